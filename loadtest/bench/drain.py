@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import importlib.util
 import time
 import uuid
 from typing import Any
 
 import pymysql
 import redis
-from sqlalchemy import create_engine, text
+from sqlalchemy import Engine, create_engine, text
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.outbox_rows import Rows, replace_rows
@@ -111,15 +112,19 @@ def _run(services: Services, options: Options) -> Findings:
         bare.drain()
         return rate_since(started)
 
-    def relay_rate() -> float:
+    def relay_rate(database: Engine) -> float:
         prepare()
         # Started, so that the epochs of the shards are known, but without its own poller.
-        with Relay(engine, [Stream(name="room", shards=_SHARDS)], settings=settings, worker=False) as relay:
+        with Relay(database, [Stream(name="room", shards=_SHARDS)], settings=settings, worker=False) as relay:
             started = time.perf_counter()
             relay.run_once()
             return rate_since(started)
 
-    rates = interleave({"bare": bare_rate, "relay": relay_rate}, rounds=rounds, warmup=options.choose(0, 1))
+    measured = {"bare": bare_rate, "relay": lambda: relay_rate(engine)}
+    if importlib.util.find_spec("MySQLdb"):
+        mysqldb = create_engine(engine.url.set(drivername="mysql+mysqldb"))
+        measured["relay_mysqldb"] = lambda: relay_rate(mysqldb)
+    rates = interleave(measured, rounds=rounds, warmup=options.choose(0, 1))
     bare.close()
     admin.close()
     variants = {name: rates_of(each, "row") for name, each in rates.items()}
@@ -147,5 +152,6 @@ BENCHMARK = Benchmark(
     {
         "bare": "PyMySQL and one redis-py pipeline: claim, XADDs, mark; no order, no dedup, no token",
         "relay": "Relay.run_once(): order proven, dedup script, fenced settle",
+        "relay_mysqldb": "the same with mysqlclient instead of PyMySQL, if it is installed",
     },
 )

@@ -146,13 +146,13 @@ def test_an_event_without_channel_is_only_deduplicated(send, redis_client):
 
 
 def test_all_keys_expire_except_stream_and_epoch(send, redis_client):
-    entry = send(1, Mode.NEXT).detail
+    send(1, Mode.NEXT)
     send(1, Mode.REPLAY, replay=1)
     ttls = {key: redis_client.pttl(key) for key in redis_client.keys("*")}
     assert {key for key, ttl in ttls.items() if ttl == -1} == {KEY, f"{KEY}:shard"}
     seen = f"{KEY}:seen:{send.ids[1]}"
     assert all(86_000_000 < ttls[key] <= 86_400_000 for key in (seen, f"{KEY}:last:room:A"))
-    send.publisher.marked([(KEY, send.ids[1], entry), (KEY, "unknown", entry)])
+    send.publisher.marked([(KEY, send.ids[1]), (KEY, "unknown")])
     assert 590_000 < redis_client.pttl(seen) <= 600_000
     assert redis_client.get(f"{KEY}:seen:unknown") is None, "what Redis has lost is not remembered"
 

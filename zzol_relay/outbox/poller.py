@@ -173,9 +173,9 @@ class Poller:
         kept = self._claims.settle(token, Status.IN_PROGRESS, [(row.id, entry) for row, entry in result.published])
         self._report_lost(len(result.published) - len(kept))
         if kept:
-            ours = [(row, entry) for row, entry in result.published if row.id in kept]
-            self._observe(Settled("poller", tuple(row.event_id for row, _ in ours)))
-            self._publisher.marked((row.stream_key, str(row.event_id), entry) for row, entry in ours)
+            ours = [row for row, _ in result.published if row.id in kept]
+            self._observe(Settled("poller", tuple(row.event_id for row in ours)))
+            self._publisher.marked((row.stream_key, str(row.event_id)) for row in ours)
         return kept
 
     def _return_deferred(self, token: bytes, result: DeliveryResult) -> None:

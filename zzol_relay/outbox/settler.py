@@ -118,6 +118,6 @@ class Settler:
         if marked:
             ours = [row for row in batch if row[0] in marked]
             self._observe(Settled("after_commit", tuple(event_id for _, _, event_id, _ in ours)))
-            self._publisher.marked((key, str(event_id), entry) for _, entry, event_id, key in ours)
+            self._publisher.marked((key, str(event_id)) for _, _, event_id, key in ours)
         if len(marked) < len(batch):
             self._observe(ClaimLost("after_commit", len(batch) - len(marked)))

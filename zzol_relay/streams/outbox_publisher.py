@@ -179,22 +179,24 @@ class OutboxPublisher:
         except (RedisError, OSError) as error:
             raise BrokerUnavailableError(f"cannot connect to Redis: {describe(error)}") from error
 
-    def marked(self, events: Iterable[tuple[str, str, str]]) -> None:
+    def marked(self, events: Iterable[tuple[str, str]]) -> None:
         """Let Redis forget these events after the deduplication window, because their rows are marked as published.
 
         Before that, Redis remembers an event for ``sequence_ttl``. So it recognises an event that is sent again long
-        after the process that sent it first has died. ``events`` are (stream key, event id, entry id). Never raises.
+        after the process that sent it first has died. ``events`` are (stream key, event id). Never raises.
         """
-        events = list(events)
+        memories: dict[str, list[str]] = {}
+        for key, event_id in events:
+            memories.setdefault(key, []).append(ShardKeys(key).seen(event_id))
+        shards = list(memories)
         try:
-            parts = self._servers.split([key for key, _, _ in events])
+            parts = self._servers.split(shards)
         except RedisError:
             return
         for client, indexes in parts:
             exchange(client, [
-                # XX: if Redis has lost the memory of an event, do not make one up.
-                ("SET", ShardKeys(key).seen(event_id), entry, "XX", "PX", self._dedup_ms)
-                for key, event_id, entry in (events[index] for index in indexes)
+                ("EVAL", scripts.FORGET, str(len(memories[key])), *memories[key], self._dedup_ms)
+                for key in (shards[index] for index in indexes)
             ])  # fmt: skip
 
     def look_for(self, stream_key: str, entries: Sequence[tuple[str, str]]) -> list[Presence]:

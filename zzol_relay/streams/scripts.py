@@ -8,6 +8,7 @@ from importlib.resources import files
 __all__ = [
     "EPOCH",
     "FIND_ENTRIES",
+    "FORGET",
     "GUARD",
     "MEMBER_LEASE",
     "PUBLISH",
@@ -26,6 +27,7 @@ def _read(name: str) -> str:
 
 EPOCH = _read("detect_data_loss.lua")
 FIND_ENTRIES = _read("find_entries.lua")
+FORGET = _read("forget.lua")
 GUARD = _read("guard.lua")
 MEMBER_LEASE = _read("member_lease.lua")
 PUBLISH = _read("publish.lua")
