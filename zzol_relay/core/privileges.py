@@ -30,7 +30,7 @@ class Needs:
 
 
 # Only these columns may change. Nobody may update the event itself.
-_DELIVERED = ("status", "retry_count", "last_error", "due_at", "claim_token", "stream_entry_id")
+_DELIVERED = ("status", "retry_count", "last_error", "due_at", "claim_token", "stream_entry_id", "published_by")
 _OPERATED = ("status", "retry_count", "due_at", "claim_token", "replays", "stream_entry_id")
 
 _READ: TableNeeds = {"SELECT": ()}
@@ -55,7 +55,7 @@ _CONSUMED: dict[str, TableNeeds] = {
 }  # fmt: skip
 _GROUPS = frozenset({
     "xreadgroup", "xack", "xautoclaim", "xclaim", "xpending", "xgroup|create", "xgroup|delconsumer", "xinfo|groups",
-    "xinfo|consumers", "del", "pexpire", "zadd", "zrange", "zrem", "zremrangebyscore",
+    "xinfo|consumers", "del", "zadd", "zrange", "zrem", "zremrangebyscore",
 })  # fmt: skip
 # For the publish script, the epochs, and the test write after an error.
 _PUBLISH = frozenset({
@@ -72,7 +72,7 @@ NEEDS: dict[Role, Needs] = {
             **_CONSUMED,
             **_MAINTENANCE,
         },
-        _PUBLISH | _GROUPS | {"xread", "xrevrange"},
+        _PUBLISH | _GROUPS | {"pexpire", "xread", "xrevrange"},
     ),
     "worker": Needs(
         {
@@ -81,7 +81,7 @@ NEEDS: dict[Role, Needs] = {
             **_INBOX_MAINTENANCE,
             **_MAINTENANCE,
         },
-        _PUBLISH | {"ping"},
+        _PUBLISH | {"pexpire", "ping"},
     ),
     "operator": Needs(
         {

@@ -162,12 +162,13 @@ class ClaimStore:
         ``source`` is IN_PROGRESS for claimed rows, and PENDING for rows that this process published after the commit.
         """
         by_id = dict(sorted(entries))
+        path = "after_commit" if source is Status.PENDING else "poller"
 
         def mark(connection: Connection, ids: Sequence[int]) -> int:
             if self._db.is_sqlite:
                 published = {
                     "status": Status.PUBLISHED.value, "claim_token": UNCLAIMED, "due_at": utc_now(),
-                    "stream_entry_id": case({id_: by_id[id_] for id_ in ids}, value=self._t.c.id),
+                    "stream_entry_id": case({id_: by_id[id_] for id_ in ids}, value=self._t.c.id), "published_by": path,
                 }  # fmt: skip
                 return connection.execute(self._owned(token, ids, source).values(published)).rowcount
             # Written as text, because SQLAlchemy would compile a new statement for each batch: 20 µs per row. INTERVAL
@@ -175,10 +176,10 @@ class ClaimStore:
             numbers = ",".join(map(str, ids))
             text = (
                 f"UPDATE {self._table_name} SET status = %s, claim_token = %s, due_at = UTC_TIMESTAMP(6),"  # noqa: S608
-                f" stream_entry_id = ELT(INTERVAL(id, {numbers}), {','.join(['%s'] * len(ids))})"
+                f" published_by = %s, stream_entry_id = ELT(INTERVAL(id, {numbers}), {','.join(['%s'] * len(ids))})"
                 f" WHERE id IN ({numbers}) AND status = %s AND claim_token = %s"
             )
-            parameters = (Status.PUBLISHED.value, UNCLAIMED, *map(by_id.__getitem__, ids), source.value, token)
+            parameters = (Status.PUBLISHED.value, UNCLAIMED, path, *map(by_id.__getitem__, ids), source.value, token)
             return connection.exec_driver_sql(text, parameters).rowcount
 
         return self._change("settle", list(by_id), mark)

@@ -30,7 +30,7 @@ class OutboxRecord:
     """One outbox row, for operators. ``payload`` is JSON.
 
     ``due_at``: when the poller may publish a pending event, or when the claim of an event in progress ends. For all
-    others, when they got their status.
+    others, when they got their status. ``published_by`` is ``after_commit`` or ``poller``, and empty until then.
     """
 
     id: int
@@ -50,6 +50,7 @@ class OutboxRecord:
     created_at: datetime
     due_at: datetime
     stream_entry_id: str
+    published_by: str
     payload: bytes
 
     @property

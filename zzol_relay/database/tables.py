@@ -80,6 +80,12 @@ class Tables:
             # For people and metrics only. The relay never decides by the age of a row.
             Column("created_at", utc_datetime(), nullable=False),
             Column("stream_entry_id", fixed_ascii(34), nullable=False, server_default=text("''")),
+            Column(
+                "published_by",
+                Enum("", "after_commit", "poller", name="outbox_path", create_constraint=False),
+                nullable=False,
+                server_default=text("''"),
+            ),
             self._unique("outbox_event", "event_id", "event_id"),
             # Finds the event before another one of its channel, and refuses a sequence that was used before.
             self._unique("outbox_event", "sequence", "channel", "sequence"),

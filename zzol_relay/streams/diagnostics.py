@@ -251,6 +251,7 @@ def _try_commands(client: redis.Redis, check_key: str, needed: Collection[str]) 
         "type": ("TYPE", key), "xadd": ("XADD", key, "*", "f", "1"), "xtrim": ("XTRIM", key, "MINID", "0"),
         "xrange": ("XRANGE", key, "-", "+"), "xrevrange": ("XREVRANGE", key, "+", "-"),
         "xread": ("XREAD", "STREAMS", key, "0"), "xinfo|stream": ("XINFO", "STREAM", key), "ping": ("PING",),
+        "pexpire": ("PEXPIRE", key, "1000"),
     }  # fmt: skip
     denied, refused = [], ""
     for name, command in tries.items():

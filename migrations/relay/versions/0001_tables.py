@@ -100,6 +100,12 @@ def upgrade() -> None:
         sa.Column("replays", sa.SmallInteger(), nullable=False),
         sa.Column("created_at", time(), nullable=False),
         sa.Column("stream_entry_id", fixed_ascii(34), nullable=False, server_default=sa.text("''")),
+        sa.Column(
+            "published_by",
+            sa.Enum("", "after_commit", "poller", name="outbox_path", create_constraint=False),
+            nullable=False,
+            server_default=sa.text("''"),
+        ),
         unique("outbox_event", "event_id", "event_id"),
         unique("outbox_event", "sequence", "channel", "sequence"),
     )
