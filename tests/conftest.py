@@ -199,6 +199,7 @@ class _SharedRedis:
             users = [user for user in client.acl_users() if user != "default"]
             if users:
                 client.acl_deluser(*users)
+            client.acl_log_reset()
             client.function_flush("SYNC")
             client.script_flush("SYNC")
             client.flushall()

@@ -218,7 +218,7 @@ def _run(services: Services, options: Options) -> Findings:
             "zzol": _PublishByHand(engine, by_hand, services.redis_url),
         }
         if importlib.util.find_spec("MySQLdb"):
-            mysqldb = create_engine(engine.url.set(drivername="mysql+mysqldb"))
+            mysqldb = create_engine(engine.url.set(drivername="mysql+mysqldb"), pool_size=_THREADS)
             variants["outbox_row_mysqldb"] = _OutboxRow(mysqldb, plain)
             variants["relay_mysqldb"] = _WithRelay(mysqldb, relay_on(mysqldb))
         times = interleave(

@@ -13,13 +13,13 @@ from zzol_relay import Event, Relay
 __all__ = ["EVENTS_PER_ROOM", "GameEvents", "repeat_in_threads"]
 
 EVENTS_PER_ROOM = 5
+_room_numbers = itertools.count()
 
 
 class GameEvents:
     """An endless supply of events. Each thread has its own rooms, so that threads do not wait for each other."""
 
     def __init__(self) -> None:
-        self._numbers = itertools.count()
         self._local = threading.local()
 
     def next_round(self) -> tuple[str, int]:
@@ -27,7 +27,7 @@ class GameEvents:
         played = getattr(self._local, "played", EVENTS_PER_ROOM)
         if played == EVENTS_PER_ROOM:
             played = 0
-            self._local.room = f"N{next(self._numbers):08d}"
+            self._local.room = f"N{next(_room_numbers):08d}"
         self._local.played = played + 1
         return self._local.room, played + 1
 

@@ -74,14 +74,7 @@ def test_it_has_the_files_of_the_package_and_no_others(wheel):
         "zzol_relay/_migrations/script.py.mako",
         *(f"zzol_relay/dashboard/{path.relative_to(DASHBOARD)}" for path in DASHBOARD.glob("[st]*/*")),
         "zzol_relay/py.typed",
-        "zzol_relay/streams/detect_data_loss.lua",
-        "zzol_relay/streams/member_lease.lua",
-        "zzol_relay/streams/guard.lua",
-        "zzol_relay/streams/stream_state.lua",
-        "zzol_relay/streams/find_entries.lua",
-        "zzol_relay/streams/publish.lua",
-        "zzol_relay/streams/trim.lua",
-        "zzol_relay/streams/shard_lease.lua",
+        *(str(path.relative_to(ROOT)) for path in ROOT.glob("zzol_relay/streams/*.lua")),
     }
     in_checkout = {f"zzol_relay/_migrations/{path.relative_to(ROOT / 'migrations' / 'relay')}"
                    for path in (ROOT / "migrations" / "relay").rglob("*.py")}  # fmt: skip
