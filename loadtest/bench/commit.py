@@ -274,6 +274,7 @@ BENCHMARK = Benchmark(
         "outbox_row": "the same, and an outbox row inserted by SQLAlchemy Core",
         "relay": "the same row, and relay.record(): sequence, order, dedup, published before commit() returns",
         "zzol": "business and outbox row, XADD after the commit, PUBLISHED in a transaction of its own",
-        "outbox_row_mysqldb, relay_mysqldb": "the same with mysqlclient instead of PyMySQL, if it is installed",
+        "outbox_row_mysqldb": "outbox_row with mysqlclient instead of PyMySQL, if it is installed",
+        "relay_mysqldb": "relay with mysqlclient instead of PyMySQL, if it is installed",
     },
 )
