@@ -10,10 +10,11 @@ from __future__ import annotations
 
 import time
 import uuid
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any
 
-from sqlalchemy import Connection, String, bindparam, case, cast, func, null, select
+import orjson
+from sqlalchemy import Connection, bindparam, case, func, null, select
 
 from zzol_relay.core.events import Event
 from zzol_relay.core.lifecycle import Status
@@ -57,7 +58,7 @@ class DueRows:
         self._search_all = False
         reach = {"from": -round(1e6 * (_FOREVER if full else started - self._none_due_before + _OVERLAP))}
         found = connection.execute(self._any, reach).first() is not None
-        rows = [_to_outgoing_event(row) for row in connection.execute(self._lock, reach)] if found else []
+        rows = [_to_outgoing_event(*row) for row in connection.execute(self._lock, reach).all()] if found else []
         # No row is due before it was created.
         self._none_due_before = started - (rows[0].age if rows else 0.0)
         if full:
@@ -69,30 +70,27 @@ class DueRows:
 
 def _select_rows(t: Any, inline_bytes: int) -> Any:
     size = func.length(t.c.payload)
-    # PyMySQL decodes each value in Python, and a NULL costs it next to nothing. So the usual values travel as NULL, and
-    # the time as text, which Python parses faster than PyMySQL does.
-    return select(
-        t.c.id, t.c.event_id, t.c.stream_key, t.c.channel, t.c.sequence, t.c.prev_sequence, t.c.event_type,
-        case((size <= inline_bytes, t.c.payload), else_=null()),
-        case((size <= inline_bytes, null()), else_=size),
-        func.nullif(t.c.schema_version, 1), func.nullif(t.c.retry_count, 0), func.nullif(t.c.replays, 0),
-        cast(t.c.occurred_at, String(26)),
+    # PyMySQL decodes each column in Python. One column of JSON is much faster than sixteen.
+    fields = func.json_array(
+        t.c.id, func.hex(t.c.event_id), t.c.stream_key, t.c.channel, t.c.sequence, t.c.prev_sequence, t.c.event_type,
+        size, t.c.schema_version, t.c.retry_count, t.c.replays, t.c.occurred_at,
         t.c.correlation_id, t.c.causation_id, t.c.traceparent, seconds_since(t.c.created_at),
     )  # fmt: skip
+    return select(fields, case((size <= inline_bytes, t.c.payload), else_=null()))
 
 
-def _to_outgoing_event(row: Any) -> OutgoingEvent:
+def _to_outgoing_event(fields: str, data: bytes | None) -> OutgoingEvent:
     (
         id_, event_id, stream_key, channel, sequence, prev_sequence, event_type,
-        data, size, schema_version, retry_count, replays, occurred_at, correlation_id, causation_id, traceparent, age,
-    ) = row  # fmt: skip
+        size, schema_version, retry_count, replays, occurred_at, correlation_id, causation_id, traceparent, age,
+    ) = orjson.loads(fields)  # fmt: skip
     event = Event(
         channel,
         event_type,
         sequence=sequence,
-        schema_version=schema_version or 1,
-        event_id=uuid.UUID(bytes=bytes(event_id)),
-        occurred_at=datetime.fromisoformat(occurred_at).replace(tzinfo=UTC),
+        schema_version=schema_version,
+        event_id=uuid.UUID(int=int(event_id, 16)),
+        occurred_at=datetime.fromisoformat(occurred_at + "Z"),
         correlation_id=correlation_id,
         causation_id=causation_id,
         traceparent=traceparent,
@@ -100,11 +98,11 @@ def _to_outgoing_event(row: Any) -> OutgoingEvent:
     return OutgoingEvent(
         id=id_,
         event=event,
-        data=None if data is None else bytes(data),
+        data=data,
         stream_key=stream_key,
         prev_sequence=prev_sequence,
-        retry_count=retry_count or 0,
-        replays=replays or 0,
-        size=size if data is None else len(data),
+        retry_count=retry_count,
+        replays=replays,
+        size=size,
         age=float(age),
     )

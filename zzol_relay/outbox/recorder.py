@@ -77,6 +77,7 @@ class Recorder:
         self._complete = complete
         self._connections: WeakKeyDictionary[Connection, RecordedEvents] = WeakKeyDictionary()
         self._place = database_identity(database.source)
+        self._insert = database.tables.outbox.insert()
         self._checked: WeakSet[Engine] = WeakSet()
         self.hook_errors = 0
         # ``zzol_relay.testing`` adds listeners.
@@ -199,11 +200,10 @@ class Recorder:
 
     def _session_connection(self, session: Session) -> Connection:
         """The connection that the Session uses for the outbox. Begins the transaction if there is none."""
-        table = self._database.tables.outbox
         routed = list(session.binds.values())
         try:
             # An INSERT, because a Session may send reads to a replica.
-            bind = session.get_bind(clause=table.insert())
+            bind = session.get_bind(clause=self._insert)
         except UnboundExecutionError:
             if not routed:
                 raise RecordingError("this Session has no engine; use Session(engine)") from None

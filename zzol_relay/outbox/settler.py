@@ -24,7 +24,7 @@ _log = get_logger("zzol_relay.after_commit")
 QUEUE_LIMIT = 20_000
 """How many rows may wait. The others stay unmarked: the poller sends them again, and Redis answers "duplicate"."""
 BATCH = 500
-GATHER_FOR = 0.02
+GATHER_FOR = 0.05
 """Seconds to wait for more rows before an UPDATE."""
 
 PublishedRow = tuple[int, str, uuid.UUID, str]

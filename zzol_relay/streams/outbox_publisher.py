@@ -187,7 +187,7 @@ class OutboxPublisher:
         """
         memories: dict[str, list[str]] = {}
         for key, event_id in events:
-            memories.setdefault(key, []).append(ShardKeys(key).seen(event_id))
+            memories.setdefault(key, []).append(event_id)
         shards = list(memories)
         try:
             parts = self._servers.split(shards)
@@ -195,7 +195,8 @@ class OutboxPublisher:
             return
         for client, indexes in parts:
             exchange(client, [
-                ("EVAL", scripts.FORGET, str(len(memories[key])), *memories[key], self._dedup_ms)
+                ("EVAL", scripts.FORGET, str(len(memories[key])), *map(ShardKeys(key).seen, memories[key]),
+                 self._dedup_ms)
                 for key in (shards[index] for index in indexes)
             ])  # fmt: skip
 
@@ -238,10 +239,12 @@ class OutboxPublisher:
         keys = ShardKeys(key)
         # The row of a restored event is marked as published already.
         remember = self._dedup_ms if command.mode is Mode.RESTORE else self._sequence_ms
+        seen = keys.seen(command.event_id)
+        replay_seen = keys.seen(command.event_id, command.replay) if command.replay else seen
         return (
             *(("EVAL", scripts.PUBLISH) if with_script else ("EVALSHA", scripts.PUBLISH_SHA)),
-            "5", key, keys.shard, keys.seen(command.event_id), keys.last_sequence(command.channel),
-            keys.seen(command.event_id, command.replay), command.mode.value, command.epoch, str(command.sequence),
+            "5", key, keys.shard, seen, keys.last_sequence(command.channel),
+            replay_seen, command.mode.value, command.epoch, str(command.sequence),
             str(command.prev_sequence), remember, self._sequence_ms, *command.fields,
         )  # fmt: skip
 
