@@ -31,7 +31,7 @@ class RecordedEvents:
 
     def add(self, connection: Connection, record: Callable[[], list[OutgoingEvent]]) -> list[OutgoingEvent]:
         """Call ``record``, which writes events to the database and returns them."""
-        undisturbed = not self.events or last_result(connection) is self._last_result
+        undisturbed = not self.events or self._nothing_happened(connection)
         recorded = record()
         self.events += recorded
         self._last_result = last_result(connection) if undisturbed else None
@@ -41,10 +41,14 @@ class RecordedEvents:
         """Those events whose rows still exist. The others were rolled back."""
         if not self.events or not connection.in_transaction():
             return []
-        if self._last_result is not None and last_result(connection) is self._last_result:
+        if self._nothing_happened(connection):
             return self.events
         present = self.writer.present(connection, [row.id for row in self.events])
         return [row for row in self.events if row.event_id in present]
+
+    def _nothing_happened(self, connection: Connection) -> bool:
+        # None proves nothing: it is also what a failed statement leaves behind.
+        return self._last_result is not None and last_result(connection) is self._last_result
 
 
 class SessionEvents:
@@ -59,6 +63,7 @@ class SessionEvents:
         self._on_commit = on_commit
         self._connection: Connection | None = None
         self._committed = False
+        self._listens = False
         self._recorded = RecordedEvents(writer)
 
     def add(self, connection: Connection, record: Callable[[], list[OutgoingEvent]]) -> list[OutgoingEvent]:
@@ -67,10 +72,24 @@ class SessionEvents:
         return self._recorded.add(connection, record)
 
     def before_commit(self, session: Session) -> None:
-        if self._connection is not None:
+        if self._connection is None:
+            return
+        if session.in_nested_transaction() or len(session.dispatch.before_commit) > 1:
+            # More may happen before the commit, and this may be the last call: the application's listeners run after
+            # ours, and a commit with an open savepoint looks like the end of that savepoint.
+            self._check_at_commit(self._connection)
+        if not session.in_nested_transaction():
             # Flush first, so that only the commit follows.
             session.flush()
-            self._recorded.events = self._recorded.present(self._connection)
+            self._check(self._connection)
+
+    def _check_at_commit(self, connection: Connection) -> None:
+        if not self._listens:
+            self._listens = True
+            event.listen(connection, "commit", self._check)
+
+    def _check(self, connection: Connection) -> None:
+        self._recorded.events = self._recorded.present(connection)
 
     def after_commit(self) -> None:
         self._committed = True
@@ -79,6 +98,9 @@ class SessionEvents:
         """Called after a commit or a rollback."""
         events, connection, committed = self._recorded.events, self._connection, self._committed
         self._recorded, self._connection, self._committed = RecordedEvents(self._writer), None, False
+        if self._listens:
+            self._listens = False
+            event.remove(connection, "commit", self._check)
         if committed and events and connection is not None:
             self._on_commit(events, connection.in_transaction())
 
@@ -98,7 +120,7 @@ def events_of(session: Session, relay: Hashable, make: Callable[[], SessionEvent
 
 @event.listens_for(Session, "before_commit")
 def _before_commit(session: Session) -> None:
-    if _UNITS in session.info and not session.in_nested_transaction():
+    if _UNITS in session.info:
         for unit in tuple(session.info[_UNITS].values()):
             unit.before_commit(session)
 
