@@ -42,7 +42,9 @@ _LONGEST_PAUSE = 0.032
 _SLOW = 0.05
 """If Redis has not answered somebody for this long, further commits do not wait for it."""
 _LARGE = 32 * 1024
-"""A thread does not send more bytes than this itself. A Redis that hangs would not even take them from it."""
+"""A thread does not send more bytes than this itself. Even a healthy Redis might not answer in time."""
+_ENVELOPE = 500
+"""About how many bytes are sent for an event beside its payload."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -129,7 +131,7 @@ class AfterCommit:
             return
         deadline = time.monotonic() + self._settings.commit_wait
         may_wait = self._settings.commit_wait > 0 and not self._redis_is_slow()
-        if may_wait and not in_greenlet() and sum(row.size for row in events) <= _LARGE:
+        if may_wait and not in_greenlet() and sum(row.size + _ENVELOPE for row in events) <= _LARGE:
             events = self._send_here(events)
             if not events:
                 return

@@ -166,7 +166,7 @@ class OutboxPublisher:
         What needs more than that gets the outcome LATER, and so does everything on a cluster.
         """
         commands = list(commands)
-        replies = None if self._open is None else self._open.exchange(map(self._pack, commands), seconds)
+        replies = None if self._open is None else self._open.exchange([*map(self._pack, commands)], seconds)
         outcomes = [Outcome(OutcomeKind.LATER)] * len(commands) if replies is None else [*map(_outcome, replies)]
         self._remember_newest(commands, outcomes)
         return [outcome if outcome.kind in _DECIDED else Outcome(OutcomeKind.LATER) for outcome in outcomes]

@@ -9,23 +9,23 @@ import dataclasses
 import itertools
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
 
 import redis
 import redis.sentinel
-from hiredis import pack_command
+from hiredis import Reader, pack_command
 from redis.backoff import NoBackoff
 from redis.exceptions import ConnectionError as RedisConnectionError
-from redis.exceptions import RedisError
-from redis.exceptions import TimeoutError as RedisTimeoutError
+from redis.exceptions import InvalidResponse, RedisError, ResponseError
 from redis.maint_notifications import MaintNotificationsConfig
 from redis.retry import Retry
 
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.masking import mask_url
-from zzol_relay.streams.redis_errors import describe, error_code
+from zzol_relay.streams.redis_errors import describe, error_code, is_moved
 
 __all__ = [
     "Address",
@@ -121,36 +121,47 @@ def exchange(client: redis.Redis, commands: Iterable[tuple[Any, ...]]) -> list[A
         failure = NotConnectedError(describe(error))
         return [failure for _ in commands]
     try:
-        return _talk(connection, commands)[0]
+        return _talk(connection, commands)
     finally:
         pool.release(connection)
 
 
 class OpenConnections:
-    """Connections for threads that must not wait for one to open. Any thread may use them."""
+    """Connections for threads that must not wait for one to open. Only one thread may call ``open``."""
 
     def __init__(self, client: redis.Redis) -> None:
         self._pool = client.connection_pool
         self._free: deque[Any] = deque()
+        # These stay ours: after a Sentinel failover, the pool of redis-py 7 neither takes them back nor replaces them.
+        self._closed: deque[Any] = deque()
         self._count = 0
 
     def open(self) -> None:
         """Open one more, up to a limit. This may take ``redis_timeout`` and longer. Raises ``RedisError``."""
-        if self._count < _MAX_OPEN:
+        if self._closed:
+            self._closed[0].connect()
+            self._free.append(self._closed.popleft())
+        elif self._count < _MAX_OPEN:
             self._free.append(self._pool.get_connection())
             self._count += 1
 
-    def exchange(self, commands: Iterable[tuple[Any, ...]], seconds: float) -> list[Any] | None:
+    def exchange(self, commands: Sequence[tuple[Any, ...]], seconds: float) -> list[Any] | None:
         """Like ``exchange``, but for at most ``seconds``. Returns None if no open connection is free."""
         connection = self._take()
         if connection is None:
             return None
         usable = False
         try:
-            replies, usable = _talk(connection, commands, time.monotonic() + seconds)
+            replies = _talk_until(connection._sock, commands, time.monotonic() + seconds)
+            usable = not any(map(is_moved, replies))
             return replies
+        except (RedisError, OSError) as error:
+            return [error] * len(commands)
         finally:
             self._free.append(connection) if usable else self._drop(connection)
+            # The others lead to the same server. Each of them would fail another commit.
+            while not usable and (other := self._take()) is not None:
+                self._drop(other)
 
     def _take(self) -> Any | None:
         while self._free:
@@ -158,25 +169,20 @@ class OpenConnections:
                 connection = self._free.pop()
             except IndexError:
                 return None
-            try:
-                # What can be read now is the end of the connection.
-                if not connection.can_read():
+            with suppress(RedisError, OSError):
+                # Sentinel's pool disowns connections to a former primary. What can be read now is the connection's end.
+                if connection._sock and self._pool.owns_connection(connection) and not connection.can_read():
                     return connection
-            except (RedisError, OSError):
-                pass
             self._drop(connection)
         return None
 
     def _drop(self, connection: Any) -> None:
         connection.disconnect()
-        self._pool.release(connection)
-        self._count -= 1
+        self._closed.append(connection)
 
 
-def _talk(
-    connection: Any, commands: Iterable[tuple[Any, ...]], deadline: float | None = None
-) -> tuple[list[Any], bool]:
-    """Send commands and read their replies. The second value says whether the connection can still be used."""
+def _talk(connection: Any, commands: Iterable[tuple[Any, ...]]) -> list[Any]:
+    """Send commands and read their replies."""
     rest = iter(commands)
     replies: list[Any] = []
     sent = 0
@@ -187,10 +193,7 @@ def _talk(
             connection.send_packed_command([b"".join(map(pack_command, batch))])
         while len(replies) < sent:
             try:
-                if deadline is None:
-                    replies.append(connection.read_response(disconnect_on_error=False))
-                else:
-                    replies.append(_read_until(connection, deadline))
+                replies.append(connection.read_response(disconnect_on_error=False))
             except RedisError as error:
                 if not error_code(error):
                     raise
@@ -199,20 +202,27 @@ def _talk(
         connection.disconnect()
         replies += [error] * (sent - len(replies))
         replies += [error for _ in rest]
-        return replies, False
     except BaseException:
         # Replies are still on their way, and the next user of the connection would take them for its own.
         connection.disconnect()
         raise
-    return replies, True
+    return replies
 
 
-def _read_until(connection: Any, deadline: float) -> Any:
-    # First wait for the beginning of the reply: read_response() has the whole time for each part of it.
-    if connection.can_read(max(0.0, deadline - time.monotonic())):
-        left = max(0.001, deadline - time.monotonic())
-        return connection.read_response(timeout=left, disconnect_on_error=False)
-    raise RedisTimeoutError("no reply in time")
+def _talk_until(sock: Any, commands: Sequence[tuple[Any, ...]], deadline: float) -> list[Any]:
+    """Use the socket itself, because the timeout of redis-py begins again with each part of a reply."""
+    reader = Reader(protocolError=InvalidResponse, replyError=ResponseError, encoding="utf-8")
+    replies: list[Any] = []
+    sock.settimeout(max(0.0, deadline - time.monotonic()))
+    sock.sendall(b"".join(map(pack_command, commands)))
+    while len(replies) < len(commands):
+        sock.settimeout(max(0.0, deadline - time.monotonic()))
+        if not (data := sock.recv(16384)):
+            raise RedisConnectionError("Redis closed the connection.")
+        reader.feed(data)
+        while (reply := reader.gets()) is not False:
+            replies.append(reply)
+    return replies
 
 
 def check_url(url: str) -> None:
