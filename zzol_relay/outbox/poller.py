@@ -138,7 +138,8 @@ class Poller:
         if not stranded:
             return rows
         self._give_back(token, stranded, self._settings.predecessor_wait, "order")
-        return [row for row in rows if row.place not in open_places]
+        given_back = {row.id for row in stranded}
+        return [row for row in rows if row.id not in given_back]
 
     def _deliver(self, token: bytes, rows: Sequence[OutgoingEvent], claimed_at: float) -> frozenset[int]:
         """Publish claimed rows. Returns the ids of those that are marked as published."""
