@@ -41,6 +41,8 @@ _log = get_logger("zzol_relay.database")
 T = TypeVar("T")
 
 _TRIES = 5
+_IDLE = 70
+"""Seconds until the server ends a silent session. The pool does not use connections that are this old."""
 _LOGIN_TIMEOUT = 5.0
 """Seconds for each step of a login, unless the application's engine has a ``connect_timeout``."""
 _DRIVERS = frozenset({"pymysql", "mysqldb", "aiomysql", "asyncmy"})
@@ -116,7 +118,10 @@ class Database:
         with connection.cursor() as cursor:
             cursor.execute(
                 "SET SESSION time_zone = '+00:00', sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION',"
-                " innodb_lock_wait_timeout = 5, autocommit = 0"
+                " innodb_lock_wait_timeout = 5, autocommit = 0,"
+                # A process that freezes in a transaction, or loses its network, would keep its rows locked for hours.
+                # Only MariaDB has a separate limit for transactions.
+                f" wait_timeout = {_IDLE} /*M! , idle_transaction_timeout = 10 */"
             )
 
     @property
