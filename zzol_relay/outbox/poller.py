@@ -138,7 +138,8 @@ class Poller:
         if not stranded:
             return rows
         self._give_back(token, stranded, self._settings.predecessor_wait, "order")
-        return [row for row in rows if row.place not in open_places]
+        given_back = {row.id for row in stranded}
+        return [row for row in rows if row.id not in given_back]
 
     def _deliver(self, token: bytes, rows: Sequence[OutgoingEvent], claimed_at: float) -> frozenset[int]:
         """Publish claimed rows. Returns the ids of those that are marked as published."""
@@ -189,9 +190,9 @@ class Poller:
     def _give_back(self, token: bytes, rows: Sequence[OutgoingEvent], delay: float, reason: str) -> None:
         if not rows:
             return
-        # The epoch is known now, so these can go next. After an outage they go to the end of the queue instead: a shard
-        # that still does not answer must not delay all others.
-        in_front = reason == "epoch"
+        # Nothing is wrong with these, so they can go next. After an outage they go to the end of the queue instead: a
+        # shard that still does not answer must not delay all others.
+        in_front = reason in ("epoch", "stopping")
         kept = self._claims.give_back(token, sorted(row.id for row in rows), delay, in_front=in_front)
         self._report_lost(len(rows) - len(kept))
         if kept:
