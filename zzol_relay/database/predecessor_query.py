@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from sqlalchemy import Connection, Table, bindparam, select, update
 
-from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.lifecycle import SETTLED, Status
 from zzol_relay.core.ordering import OutgoingEvent, Place
 from zzol_relay.database.dialect import from_now, seconds_since
 from zzol_relay.database.tables import UNCLAIMED
@@ -45,7 +45,7 @@ _LOCKED = Predecessor(Status.PENDING, False, 0.0)
 
 
 def read_predecessors(connection: Connection, outbox: Table, ids: Sequence[int]) -> dict[int, Predecessor]:
-    """By row id, its predecessor. Rows are left out if they have none, or if it was deleted.
+    """By row id, its predecessor. Rows are left out if they have none, or if it is settled or deleted.
 
     This reads one row per id through the unique key. To ask for any earlier unpublished event instead would take 200 ms
     in a channel with 300,000 rows.
@@ -55,7 +55,7 @@ def read_predecessors(connection: Connection, outbox: Table, ids: Sequence[int])
     row, before = outbox.alias("r"), outbox.alias("p")
     is_before = (before.c.channel == row.c.channel) & (before.c.sequence == row.c.prev_sequence)
     statement = select(row.c.id, before.c.status, before.c.claim_token != UNCLAIMED, seconds_since(before.c.due_at))
-    statement = statement.select_from(row.join(before, is_before))
+    statement = statement.select_from(row.join(before, is_before)).where(before.c.status.not_in(sorted(SETTLED)))
     statement = statement.where(row.c.id.in_(bindparam("ids", expanding=True, literal_execute=True)))
     found = connection.execute(statement, {"ids": ids})
     return {id_: Predecessor(Status(status), bool(owned), -float(since)) for id_, status, owned, since in found}
