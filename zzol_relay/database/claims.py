@@ -254,11 +254,12 @@ class ClaimStore:
                 # A locking read that finds nothing is expensive; see ``claim_query``.
                 return Recovery((), ())
             locked = chosen.limit(self._settings.batch_rows).with_for_update(skip_locked=True)
-            for row in connection.execute(locked).all():
-                attempts = row.retry_count + 1
+            rows = connection.execute(locked).all()
+            for attempts in {row.retry_count + 1 for row in rows}:
+                events = {row.id: row.event_id for row in rows if row.retry_count + 1 == attempts}
                 is_dead = is_last_attempt(attempts, self._settings.max_attempts)
                 # The conditions again: the poller may have renewed its claim meanwhile.
-                changed = update(t).where(t.c.id == row.id, *which)
+                changed = update(t).where(t.c.id.in_(list(events)), *which)
                 changed = changed.values(
                     status=Status.DEAD_LETTER.value if is_dead else Status.PENDING.value,
                     retry_count=attempts,
@@ -266,8 +267,10 @@ class ClaimStore:
                     claim_token=UNCLAIMED,
                     due_at=utc_now() if is_dead else self._front_of_queue(),
                 )
-                if connection.execute(changed).rowcount == 1:
-                    (dead if is_dead else recovered).append(uuid.UUID(bytes=bytes(row.event_id)))
+                if connection.execute(changed).rowcount < len(events):
+                    counted = select(t.c.id).where(t.c.id.in_(list(events)), t.c.retry_count == attempts)
+                    events = {id_: events[id_] for id_ in connection.scalars(counted)}
+                (dead if is_dead else recovered).extend(uuid.UUID(bytes=bytes(each)) for each in events.values())
             return Recovery(tuple(recovered), tuple(dead))
 
         recovery = self._db.run("recover", work)

@@ -190,9 +190,9 @@ class Poller:
     def _give_back(self, token: bytes, rows: Sequence[OutgoingEvent], delay: float, reason: str) -> None:
         if not rows:
             return
-        # The epoch is known now, so these can go next. After an outage they go to the end of the queue instead: a shard
-        # that still does not answer must not delay all others.
-        in_front = reason == "epoch"
+        # Nothing is wrong with these, so they can go next. After an outage they go to the end of the queue instead: a
+        # shard that still does not answer must not delay all others.
+        in_front = reason in ("epoch", "stopping")
         kept = self._claims.give_back(token, sorted(row.id for row in rows), delay, in_front=in_front)
         self._report_lost(len(rows) - len(kept))
         if kept:

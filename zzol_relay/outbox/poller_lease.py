@@ -58,13 +58,13 @@ class PollerLease:
             return
         held, started = self.held, time.monotonic()
         before = self._upkeep.take_duty(_DUTY, self._holder, self._settings.poller_lease)
-        self._until = 0.0 if before is None else started + self._settings.poller_lease
-        if before is None or held:
-            return
-        if before not in (b"", self._holder):
+        if before not in (None, b"", self._holder):
             _log.warning("the process that ran the poller died or hung; this one takes over")
             recover_claims(self._claims, self._settings, self._observe, before)
-        self._on_start()
+        # Only now: behind the old claims, the poller could do nothing but postpone events.
+        self._until = 0.0 if before is None else started + self._settings.poller_lease
+        if before is not None and not held:
+            self._on_start()
 
     def release(self) -> None:
         """Let another process poll at once."""

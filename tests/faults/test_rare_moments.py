@@ -1,0 +1,143 @@
+"""Publishing after the commit and claiming ahead keep their promises when a fault comes at a rare moment."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
+
+import pytest
+from sqlalchemy import event, text
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
+from tests.support.outbox import KEY, execute, record
+from tests.support.streams import entries, statuses
+from tests.support.waiting import wait_until
+from zzol_relay.core.telemetry import CircuitChanged, Claimed, Published, Recorded
+
+pytestmark = pytest.mark.usefixtures("relay_tables")
+
+
+@pytest.mark.parametrize("moment", ["in a failed statement", "in a listener", "before an open savepoint"])
+def test_events_that_were_rolled_back_are_not_published(moment, engine, make_relay, redis_client):
+    relay = make_relay(engine, worker=False)
+    # Like a deadlock, this rolls back and raises.
+    execute(engine, "CREATE PROCEDURE IF NOT EXISTS fail() BEGIN ROLLBACK; SIGNAL SQLSTATE '40001'; END")
+
+    def fail(session: Session) -> None:
+        with suppress(DBAPIError):
+            session.execute(text("CALL fail()"))
+
+    with Session(engine) as session, session.begin():
+        if moment == "in a listener":
+            event.listen(session, "before_commit", fail)
+        relay.record(session, "room:A", "t", 1)
+        session.execute(text("SELECT 1"))
+        relay.record(session, "room:B", "t", 2)
+        if moment != "in a listener":
+            fail(session)
+            relay.record(session, "room:C", "t", 3)
+        if moment == "before an open savepoint":
+            session.begin_nested()
+    assert len(entries(redis_client)) == sum(statuses(engine).values()) == (moment != "in a listener")
+
+
+def test_commit_wait_holds_if_the_reply_drips(engine, make_relay, redis_proxy, proxied_url, facts):
+    relay = make_relay(engine, redis_url=proxied_url, worker=False, commit_wait=0.5)
+    ends = list(redis_proxy._pairs)
+    redis_proxy.stall()
+    with ThreadPoolExecutor(1) as thread:
+        commit = thread.submit(record, relay, engine)
+        wait_until(lambda: relay._after_commit._sending_since)
+        for byte in b"$25\r\nPUBLISHED 1700000000000-0":
+            if wait([commit], 0.1).done:
+                break
+            for pair in ends:
+                with suppress(OSError):
+                    pair.client.send(bytes([byte]))
+    redis_proxy.heal()
+    assert facts.of(Recorded)[0].waited < 2
+
+
+def test_a_commit_of_many_small_events_is_no_outage(engine, make_relay, facts):
+    relay = make_relay(engine, worker=False, commit_wait=0.005, redis_timeout=10)
+    record(relay, engine, None, 2000)
+    wait_until(lambda: facts.of(CircuitChanged) or statuses(engine) == {"PUBLISHED": 2000})
+    assert not facts.of(CircuitChanged)
+
+
+@pytest.mark.parametrize("fault", ["silent", "read-only"])
+def test_one_failure_ends_all_open_connections(fault, engine, make_relay, redis_client, redis_proxy, proxied_url):
+    """After a failover they lead to the old primary. Each would fail another commit."""
+    relay = make_relay(engine, redis_url=proxied_url, worker=False, commit_wait=0.5)
+    record(relay, engine)
+    relay.facts.wait_for(Published)
+    relay._publisher.open_connection()
+    sockets = [connection._sock for connection in relay._publisher._open._free]
+    redis_proxy.stall() if fault == "silent" else redis_client.replicaof("127.0.0.1", 1)
+    record(relay, engine)
+    redis_proxy.heal()
+    assert {each.fileno() for each in sockets} == {-1}
+
+
+def test_unordered_events_beside_stranded_ones_do_not_stay_claimed(engine, make_relay, redis_client):
+    relay = make_relay(engine, mode="polling", start=False, batch_rows=2, predecessor_wait=30)
+    relay._learn_epochs()
+    for channel in ("A", None, "A", None):
+        record(relay, engine, channel)
+    redis_client.set(KEY, "not a stream")
+    relay.run_once()
+    assert statuses(engine) == {"PENDING": 4}
+
+
+def test_both_batches_are_recovered_after_a_database_error(engine, make_relay, redis_client, facts):
+    relay = make_relay(engine, mode="polling", start=False, batch_rows=2, claim_lease=1)
+    record(relay, engine, "A", 6)
+    failed = threading.Event()
+
+    @event.listens_for(relay._database.engine, "before_cursor_execute", retval=True)
+    def fail_once(connection, cursor, statement, parameters, *rest):
+        if "ELT(" not in statement or failed.is_set():
+            return statement, parameters
+        facts.wait_for(Claimed, count=2)
+        failed.set()
+        return "KILL CONNECTION_ID()", ()
+
+    relay.start()
+    wait_until(lambda: statuses(engine) == {"PUBLISHED": 6})
+    assert failed.is_set()
+    assert len(entries(redis_client)) == 6
+
+
+def test_a_successor_polls_only_after_it_has_freed_the_old_claims(engine, make_relay):
+    """Until then it could only postpone the whole backlog."""
+    polls = []
+    old = make_relay(engine, mode="polling", start=False)
+    new = make_relay(engine, start=False, poller_lease=60)
+    new._observers.add(lambda _: polls.append(new._poller_lease.held))
+    record(old, engine)
+    old._upkeep.take_duty("poller", old._id, 0)
+    old._claims.claim()
+    new._poller_lease.run_once()
+    assert polls == [False]
+
+
+def test_a_poller_that_stops_leaves_its_events_in_front(engine, make_relay):
+    old = make_relay(engine, mode="polling", start=False, batch_rows=2)
+    old._learn_epochs()
+    record(old, engine, "A", 6)
+    old._observers.add(lambda fact: isinstance(fact, Claimed) and old._poller.stop())
+    old.run_once()
+    assert [row.event.sequence for row in old._claims.claim().rows] == [1, 2]
+
+
+def test_the_server_frees_the_rows_of_a_process_that_froze_in_a_transaction(engine, make_relay, monkeypatch):
+    monkeypatch.setattr("zzol_relay.database.connection._IDLE", 1)
+    relay = make_relay(engine, mode="polling", start=False)
+    record(relay, engine)
+    with relay._database.engine.connect() as frozen:
+        assert relay._claims._due_rows.lock(frozen)
+        monkeypatch.undo()
+        wait_until(relay.run_once)
+        frozen.invalidate()
