@@ -114,7 +114,8 @@ def test_a_successor_polls_only_after_it_has_freed_the_old_claims(engine, make_r
     """Until then it could only postpone the whole backlog."""
     polls = []
     old = make_relay(engine, mode="polling", start=False)
-    new = make_relay(engine, start=False, poller_lease=60, observers=[lambda _: polls.append(new._poller_lease.held)])
+    new = make_relay(engine, start=False, poller_lease=60)
+    new._observers.add(lambda _: polls.append(new._poller_lease.held))
     record(old, engine)
     old._upkeep.take_duty("poller", old._id, 0)
     old._claims.claim()
