@@ -151,7 +151,7 @@ class RelayProcess:
         jobs: list[Job | DailyJob] = [Job("heartbeat", self._heartbeat, settings.heartbeat_interval)]
         if self._runs_poller:
             jobs += [
-                Job("poller-lease", self._poller_lease.run_once, settings.poller_lease / 4),
+                Job("poller-lease", self._keep_poller_lease, settings.poller_lease / 4),
                 Job("poller", self._poll, settings.poll_interval),
                 Job("recovery", self.recover, settings.recovery_interval),
                 DailyJob(
@@ -356,6 +356,13 @@ class RelayProcess:
         return self._counters.counts()
 
     # Background work
+
+    def _keep_poller_lease(self) -> None:
+        # A poller that hangs must not keep those of other processes waiting.
+        if self.health().loops.get("poller", 0.0) > self.settings.poll_interval + self.settings.claim_lease:
+            self._poller_lease.release()
+        else:
+            self._poller_lease.run_once()
 
     def _poll(self) -> None:
         if self._poller_lease.held:

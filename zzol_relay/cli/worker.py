@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import queue
 import signal
@@ -53,6 +54,8 @@ def worker(
     options = options_of(context)
     options.start_logging("info")
     relay = make_relay(options.settings)
+    # The garbage collector need not look at the imported modules again and again: that slows a backlog down.
+    gc.freeze()
     # This thread waits for signals below. A signal handler could interrupt it anywhere. Threads inherit the mask.
     signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     news: queue.SimpleQueue[signal.Signals | Exception] = queue.SimpleQueue()

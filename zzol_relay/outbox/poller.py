@@ -86,12 +86,15 @@ class Poller:
                     more = more and not waiting.intersection(claim.waiting)
                     waiting.update(claim.waiting[:1])
                     continue
-                if more and not any(row.retry_count or row.replays for row in rows):
+                if more and self._may_claim_beside(rows):
                     sending, sent = sender.submit(self._deliver, claim.token, rows, started), rows
                 else:
-                    # Events that have failed before may crash the process, so nothing is claimed beside them.
                     total += len(self._deliver(claim.token, rows, started))
             return total + (len(sending.result()) if sending is not None else 0)
+
+    def _may_claim_beside(self, rows: Sequence[OutgoingEvent]) -> bool:
+        """Events that have failed before may crash the process. And a claim that only waits must not be the last."""
+        return self._settings.max_attempts > 1 and not any(row.retry_count or row.replays for row in rows)
 
     def _claim(self, in_delivery: Sequence[OutgoingEvent]) -> tuple[Sequence[OutgoingEvent], Claim]:
         """Claim a batch. The rows are those of the claim whose shards are known."""
