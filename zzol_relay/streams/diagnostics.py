@@ -14,7 +14,6 @@ from typing import Any, cast
 import redis
 from redis.exceptions import NoPermissionError, RedisError
 
-from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.privileges import NEEDS, Role
 from zzol_relay.core.server_requirements import RedisFacts
@@ -32,8 +31,8 @@ __all__ = ["GroupLag", "Inspector", "RedisState", "StreamLength", "read_entries"
 class GroupLag:
     """A consumer group on a shard.
 
-    ``lag``: unread entries, None if unknown. ``pending``: read but not acknowledged. ``behind``: seconds between the
-    oldest of them and the newest entry.
+    ``lag``: unread entries, None if unknown. ``pending``: read but not acknowledged. ``behind``: seconds that the
+    oldest of them has waited.
     """
 
     name: str
@@ -159,14 +158,11 @@ def _stream(key: str, reply: Any) -> StreamLength:
     if not reply:
         return StreamLength(key, None, "", ())
     length, last_id, groups = reply
-    return StreamLength(key, int(length), last_id, tuple(_group(last_id, *group) for group in groups))
+    return StreamLength(key, int(length), last_id, tuple(_group(*group) for group in groups))
 
 
-def _group(last_id: str, name: str, consumers: int, pending: int, lag: int, delivered: str, oldest: str) -> GroupLag:
-    behind = 0.0
-    if pending > 0 or (lag != 0 and last_id != delivered):
-        behind = (entry_order(last_id)[0] - entry_order(oldest or delivered)[0]) / 1000
-    return GroupLag(name, consumers, pending, None if lag < 0 else lag, max(0.0, behind))
+def _group(name: str, consumers: int, pending: int, lag: int, age_ms: int) -> GroupLag:
+    return GroupLag(name, consumers, pending, None if lag < 0 else lag, age_ms / 1000)
 
 
 def _facts(

@@ -3,7 +3,7 @@
 -- KEYS  1 the stream
 --
 -- Replies {length, last entry id, groups}, or {} if there is no such stream. Each group is
--- {name, consumers, pending entries, lag (-1: unknown), last delivered id, oldest pending id ('': none)}.
+-- {name, consumers, pending entries, lag (-1: unknown), age in ms of the oldest pending or unread entry (0: none)}.
 local info = redis.pcall('XINFO', 'STREAM', KEYS[1])
 if info.err then
   return {}
@@ -16,17 +16,22 @@ local function named(list)
   return found
 end
 local stream = named(info)
+local time = redis.call('TIME')
+local now = time[1] * 1000 + math.floor(time[2] / 1000)
 local groups = {}
 for _, raw in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
   local group = named(raw)
-  local oldest = ''
+  local oldest
   if group['pending'] > 0 then
-    oldest = redis.call('XPENDING', KEYS[1], group['name'])[2] or ''
+    oldest = redis.call('XPENDING', KEYS[1], group['name'])[2]
+  else
+    local unread = redis.call('XRANGE', KEYS[1], '(' .. group['last-delivered-id'], '+', 'COUNT', 1)[1]
+    oldest = unread and unread[1]
   end
   local lag = group['lag']
   groups[#groups + 1] = {
     group['name'], group['consumers'], group['pending'], type(lag) == 'number' and lag or -1,
-    group['last-delivered-id'], oldest,
+    oldest and math.max(0, now - string.match(oldest, '%d+')) or 0,
   }
 end
 return {stream['length'], stream['last-generated-id'], groups}
