@@ -77,7 +77,8 @@ COUNTED: list[tuple[Any, ...]] = [
      'consumer_entries_total{consumer="c",outcome="declined"} 8.0'),
     (t.ConsumerFailed("c", "1-1", "no", 2), 'consumer_failed_total{consumer="c"} 1.0'),
     (t.ConsumerDeadLettered("c", "1-1", "no"), 'consumer_dead_lettered_total{consumer="c"} 1.0'),
-    (t.ConsumerBehind("c", "k", lag=2, pending=3, oldest_age=4.5),
+    (t.ConsumerBehind("c", "k", lag=2, pending=3, oldest_age=4.5, trimmed_after=6.0),
+     'consumer_trimmed_after_seconds{stream_key="k"} 6.0',
      'consumer_lag_entries{consumer="c",stream_key="k"} 2.0',
      'consumer_pending_entries{consumer="c",stream_key="k"} 3.0',
      'consumer_oldest_age_seconds{consumer="c",stream_key="k"} 4.5'),
@@ -89,8 +90,10 @@ COUNTED: list[tuple[Any, ...]] = [
 """Each telemetry event, and the samples that it changes."""
 
 READ = """
+    consumer_dead_letters{consumer="c"} 8.0
     consumer_failing_attempts{consumer="c"} 3.0
     hook_errors_total 2.0
+    live 1.0
     observer_errors_total 1.0
     outbox_backlog{status="DEAD_LETTER"} 6.0
     outbox_backlog{status="IN_PROGRESS"} 5.0
@@ -103,6 +106,7 @@ READ = """
     subscription_lag_seconds{stream_key="k"} 9.0
     subscription_last_read_timestamp_seconds{stream_key="k"} 1.8e+09
     subscription_silent_seconds{stream_key="k"} 0.5
+    worker_heartbeat_age_seconds 2.5
 """
 """The samples that are read from a relay."""
 
@@ -138,6 +142,8 @@ def test_metrics_that_are_read_from_the_relay(tmp_path, monkeypatch):
         7.5,
         now,
         DataLoss(("a", "b"), now, now, 1.0),
+        {"c": 8},
+        2.5,
     )
     reader = SubscriptionState("k", f"{NOW * 1000:.0f}-1", lag_entries=8, lag_ms=9000, silent_for=0.5, deaf=True)
     for name, value in (

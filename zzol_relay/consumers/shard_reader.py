@@ -113,7 +113,8 @@ class ShardReader:
 
     async def maintain(self) -> None:
         """Keep the turn and the member name, report how far the consumer is behind, and trim the shard."""
-        trimmed = 0.0
+        trimmed = by_time = 0.0
+        reported = False
         while True:
             await asyncio.sleep(self._pause)
             if not self.group.member:
@@ -123,16 +124,21 @@ class ShardReader:
                 _log.warning("another process uses this consumer's member name; taking a new one", extra=about)
                 await self._take_name()
             if not self._has_turn:
+                if reported:
+                    # Otherwise the metrics of this process would keep their last values for ever.
+                    self._observe(ConsumerBehind(self._consumer.name, self.group.key, 0, 0, 0.0))
+                    reported = False
                 continue
             await self._keep_turn()
             state = await self.group.state()
             age = max(0.0, time.time() - state.oldest / 1000) if state.oldest is not None else 0.0
-            self._observe(ConsumerBehind(self._consumer.name, self.group.key, state.lag, state.pending, age))
+            self._observe(ConsumerBehind(self._consumer.name, self.group.key, state.lag, state.pending, age, by_time))
+            reported = True
             if time.monotonic() - trimmed > _TRIM_INTERVAL:
                 trimmed = time.monotonic()
                 await self.group.forget_names(10 * self._settings.consumer_idle)
                 if self._consumer.stream.retention:
-                    await self._trim(self._consumer.stream.retention)
+                    by_time = await self._trim(self._consumer.stream.retention)
 
     async def leave(self) -> None:
         """Release the shard, its entries and the member name, so that other processes can take over at once."""
@@ -190,13 +196,15 @@ class ShardReader:
     def _add(self, received: list[Received]) -> int:
         return sum(self._lanes.add(lane_of(self._consumer.stream.name, one), one) for one in received)
 
-    async def _trim(self, retention: float) -> None:
+    async def _trim(self, retention: float) -> float:
+        """Returns the seconds after which another process trims the shard, or 0."""
         trimmed = await self.group.trim(retention)
         if trimmed.by_time:
             _log.warning(
                 "a process declares this stream without groups=True, and trims entries that consumers have not read",
                 extra={**self._about, "seconds": trimmed.by_time},
             )
+        return trimmed.by_time
 
     def _beat(self, seconds: float = 0.0) -> None:
         self._observe(LoopSucceeded(self.loop, seconds))

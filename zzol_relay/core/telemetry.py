@@ -313,6 +313,8 @@ class ConsumerBehind(TelemetryEvent):
     """How far a consumer is behind on one shard.
 
     ``lag``: unread entries, None if unknown. ``pending``: read but not acknowledged. ``oldest_age``: seconds.
+    ``trimmed_after``: seconds after which a process without ``groups=True`` deletes entries, or 0. All are 0 when this
+    process has given the shard to another one.
     """
 
     consumer: str
@@ -320,6 +322,7 @@ class ConsumerBehind(TelemetryEvent):
     lag: int | None
     pending: int
     oldest_age: float
+    trimmed_after: float = 0.0
 
 
 class EntriesTakenOver(TelemetryEvent):

@@ -36,12 +36,16 @@ class Backlog:
 
     A count of 100,001 means "more than 100,000"; the oldest row may then be older than ``oldest_unpublished_age``.
     ``data_loss`` says what Redis has lost, until an operator republishes or dismisses it.
+    ``consumer_dead_letters`` counts by consumer. ``worker_beat_age`` is the age of the newest heartbeat of any worker,
+    None if all workers have signed off.
     """
 
     by_status: dict[str, int]
     oldest_unpublished_age: float | None
     last_published_at: datetime | None
     data_loss: DataLoss | None = None
+    consumer_dead_letters: dict[str, int] = dataclasses.field(default_factory=dict)
+    worker_beat_age: float | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -83,14 +87,12 @@ class StatisticsStore:
 
         def read(connection: Connection) -> Overview:
             backlog = _read_backlog(connection, self._tables, _WAITING)
-            letters, duty = self._tables.inbox_dead_letter, self._tables.duty
-            dead = select(letters.c.consumer).where(letters.c.status == "DEAD_LETTER").limit(CAP).subquery()
-            by_consumer = connection.execute(select(dead.c.consumer, func.count()).group_by(dead.c.consumer)).all()
+            duty = self._tables.duty
             cleanup = select(seconds_since(duty.c.last_run_at)).where(duty.c.name == "cleanup")
             age = connection.execute(cleanup).scalar_one_or_none()
             return Overview(
                 backlog,
-                {consumer: int(count) for consumer, count in by_consumer},
+                backlog.consumer_dead_letters,
                 self._count_blocking(connection) if backlog.by_status[Status.DEAD_LETTER.value] else 0,
                 None if age is None else float(age),
             )
@@ -161,4 +163,24 @@ def _read_backlog(connection: Connection, tables: Tables, statuses: Iterable[Sta
     newest = select(t.c.due_at).where(t.c.status == Status.PUBLISHED.value)
     newest = newest.order_by(t.c.status.desc(), t.c.due_at.desc(), t.c.id.desc()).limit(1)
     published_at = connection.execute(newest).scalar()
-    return Backlog(counts, None if age is None else max(0.0, float(age)), published_at, read_loss(connection, tables))
+    return Backlog(
+        counts,
+        None if age is None else max(0.0, float(age)),
+        published_at,
+        read_loss(connection, tables),
+        _count_consumer_dead_letters(connection, tables),
+        _read_worker_beat_age(connection, tables),
+    )
+
+
+def _count_consumer_dead_letters(connection: Connection, tables: Tables) -> dict[str, int]:
+    t = tables.inbox_dead_letter
+    dead = select(t.c.consumer).where(t.c.status == "DEAD_LETTER").limit(CAP).subquery()
+    by_consumer = connection.execute(select(dead.c.consumer, func.count()).group_by(dead.c.consumer))
+    return {consumer: int(count) for consumer, count in by_consumer}
+
+
+def _read_worker_beat_age(connection: Connection, tables: Tables) -> float | None:
+    t = tables.instance
+    age = connection.execute(select(func.min(seconds_since(t.c.beat_at))).where(t.c.role.contains("worker"))).scalar()
+    return None if age is None else max(0.0, float(age))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Iterator
 from datetime import UTC
@@ -83,6 +84,7 @@ class Metrics:
         """The values that come from the relay and not from telemetry events."""
         errors, subscriptions = relay.errors(), relay.subscriptions()
         values: Values = {
+            ("zzol_live", ()): float(relay.health().live),
             ("zzol_observer_errors", ()): errors["observer"],
             ("zzol_hook_errors", ()): errors["hook"],
             ("zzol_subscription_deaf_readers", ()): sum(each.deaf for each in subscriptions),
@@ -116,6 +118,10 @@ class Metrics:
         }
         values["zzol_outbox_oldest_unpublished_age_seconds", ()] = backlog.oldest_unpublished_age or 0.0
         values["zzol_redis_lost_shards", ()] = len(backlog.data_loss.stream_keys) if backlog.data_loss else 0
+        beat_age = backlog.worker_beat_age
+        values["zzol_worker_heartbeat_age_seconds", ()] = math.inf if beat_age is None else beat_age
+        for consumer, count in backlog.consumer_dead_letters.items():
+            values["zzol_consumer_dead_letters", (consumer,)] = count
         if backlog.last_published_at is not None:
             at = backlog.last_published_at.replace(tzinfo=UTC).timestamp()
             values["zzol_outbox_last_published_timestamp_seconds", ()] = at

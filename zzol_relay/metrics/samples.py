@@ -63,6 +63,7 @@ COUNTED: dict[type, dict[str, str]] = {
         "zzol_consumer_lag_entries": "lag",
         "zzol_consumer_pending_entries": "pending",
         "zzol_consumer_oldest_age_seconds": "oldest_age",
+        "zzol_consumer_trimmed_after_seconds": "trimmed_after",
     },
     telemetry.EntriesTakenOver: {"zzol_consumer_taken_over": "count"},
     telemetry.GroupRestored: {"zzol_consumer_groups_restored": _ONE},

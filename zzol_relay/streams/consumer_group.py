@@ -142,10 +142,10 @@ class Group:
         reply = await self._execute(
             "XAUTOCLAIM", self.key, self.name, self.member, round(idle * 1000), cursor, "COUNT", count, "JUSTID"
         )
-        # Redis itself removes ids whose entries are gone.
         found = await self.fetch([id_.decode() for id_ in reply[1]])
         again = [dataclasses.replace(one, deliveries=one.deliveries + 1) for one in found]
-        return reply[0].decode(), again
+        # Redis removes ids whose entries are gone, and names them only this once.
+        return reply[0].decode(), [self._received(id_, None) for id_ in reply[2]] + again
 
     async def ack(self, ids: Sequence[str]) -> None:
         """Acknowledge entries. Ids that are not pending are ignored."""
