@@ -1,39 +1,29 @@
-"""Every command on the page for operators runs, in a deployment with the problems that the page describes."""
+"""The commands on the page for operators run. tests/alerts runs those of the alerts."""
 
+import re
 import shlex
-import string
 from typing import Any
 
 import pytest
 from sqlalchemy import Engine
 
 from tests.support.cli import run_cli
-from tests.support.outbox import add_consumer_dead_letter, make_dead
 from tests.support.pages import Page
-from tests.support.streams import statuses
-from tests.support.waiting import wait_until
-from zzol_relay import Event, Relay, migrate
+from zzol_relay import migrate
 
-COMMANDS = Page("operations.md").commands
+PAGE = Page("operations.md")
+OUTSIDE_OF_ALERTS = re.sub(r"\n## Alerts\n.*?\n## ", "", PAGE.text, flags=re.S)
+COMMANDS = [command for command in PAGE.commands if f"```sh\n{command}```" in OUTSIDE_OF_ALERTS]
 
 
 @pytest.fixture
 def deployment(engine: Engine, redis_server: Any, make_relay: Any) -> dict[str, str]:
-    """The environment for the commands. There are a worker, published events and dead letters of both kinds."""
+    """The environment for the commands. A worker runs."""
     migrate(engine)
-    relay: Relay = make_relay(engine)
-    with relay.begin(engine) as connection:
-        events = relay.record_all(connection, [Event(f"room:r{number}", "room.created") for number in range(6)])
-    wait_until(lambda: statuses(engine) == {"PUBLISHED": 6})
-    make_dead(engine, "channel IN ('room:r0', 'room:r1')")
-    make_dead(engine, "channel = 'room:r2'", ago=40 * 86400)
-    for number in (1, 2, 3):
-        add_consumer_dead_letter(engine, number, consumer="ranking")
+    make_relay(engine).beat()
     return {
         "ZZOL_DATABASE_URL": engine.url.render_as_string(hide_password=False),
         "ZZOL_REDIS_URL": redis_server.url,
-        "EVENT_ID": str(events[0].event_id),
-        "NUMBER": "1",
     }
 
 
@@ -44,7 +34,7 @@ def test_commands(command, deployment):
 
 
 def _succeeds(command: str, environment: dict[str, str]) -> bool:
-    program, *arguments = shlex.split(string.Template(command).substitute(environment))
+    program, *arguments = shlex.split(command)
     if program == "true":
         return True
     assert program == "zzol-relay"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs missing servers for the tests and the demo.
 #
-#   prepare.sh              for the tests: MariaDB, Redis, Chromium, and (best effort) mysqlclient and MySQL 9
+#   prepare.sh              for the tests: MariaDB, Redis, Chromium, promtool, and (best effort) mysqlclient and MySQL 9
 #   prepare.sh demo         for the demo: Redis
 #   prepare.sh demo mysql   for the demo: Redis, and MariaDB unless there is a MySQL
 #
@@ -88,6 +88,11 @@ install() {
     }
 }
 
+# It would start at the next boot.
+disable_service() {
+    if has systemctl; then systemctl disable "$1" >/dev/null 2>&1 || true; fi
+}
+
 missing=
 lacks() {
     say "missing: $1; install it$advice"
@@ -106,8 +111,7 @@ need_redis() {
 
 install_redis() {
     install redis-server || return 1
-    # It would start at the next boot.
-    if has systemctl; then systemctl disable redis-server >/dev/null 2>&1 || true; fi
+    disable_service redis-server
     has_redis
 }
 
@@ -129,6 +133,16 @@ need_mysqlclient() {
 need_chromium() {
     has_chromium || install chromium || true
     has_chromium || lacks "Chromium (Debian: chromium)"
+}
+
+need_promtool() {
+    # Newer releases of Debian have it in a package of its own.
+    has promtool || install promtool 2>/dev/null || install_prometheus || true
+    has promtool || lacks "promtool (Debian: promtool, or prometheus)"
+}
+
+install_prometheus() {
+    install prometheus && disable_service prometheus
 }
 
 remove_partial() {
@@ -188,6 +202,7 @@ else
     need_mariadb
     need_redis
     need_chromium
+    need_promtool
     need_mysqlclient
     mysql9 || say "MySQL 9 is left out"
     [ -z "$missing" ] || [ "${CI:-}" != true ]

@@ -1,0 +1,107 @@
+"""Each alert fires for its real cause, and its runbook ends it.
+
+To add the alert ``Name``, write its rule in docs/alerts.yml, its section in docs/operations.md, and ``test_Name`` here:
+
+1. ``start()`` processes, cause the problem, and wait until it has happened.
+2. ``prometheus.expect("Name", after=5)``: five minutes later, this alert fires and no other.
+3. ``runbook.run()`` for each block of commands. Check what they print, and do what the text says.
+4. ``prometheus.expect(after=5)``: nothing fires any more.
+"""
+
+import contextlib
+import os
+import shutil
+import socket
+
+import pytest
+from websockets.asyncio.server import serve
+
+from tests.integration.test_websockets import TOKENS, Served
+from tests.support.outbox import STREAMS
+from tests.support.prometheus import Prometheus
+from tests.support.runbooks import Runbook
+from tests.support.waiting import wait_until
+from zzol_relay import migrate
+from zzol_relay.hub import Limits
+
+
+@pytest.fixture(scope="session")
+def _database_kind() -> str:
+    # The alerts do not depend on the kind of server.
+    return "mariadb"
+
+
+@pytest.fixture
+def prometheus(tmp_path):
+    if shutil.which("promtool") is None:
+        reason = "no promtool on PATH; tests/support/prepare.sh installs it"
+        if os.environ.get("CI") == "true":
+            pytest.fail(reason, pytrace=False)
+        pytest.skip(reason)
+    return Prometheus(tmp_path)
+
+
+@pytest.fixture
+def start(prometheus, engine, make_relay):
+    """``start(name, streams, handler, **options)`` starts a relay that is scraped. It is a worker by default.
+
+    With ``handler``, it runs the consumer ``ranking``.
+    """
+    migrate(engine)
+
+    def start(name="app", streams=STREAMS, handler=None, **options):
+        quick = {"poller_delay": 0.3, "heartbeat_interval": 0.1, "consumer_lease": 2.0, "redis_timeout": 5.0}
+        relay = make_relay(engine, streams, name=name, start=False, **quick | options)
+        if handler is not None:
+            relay.consumer("ranking", stream="room")(handler)
+        prometheus.add(relay)
+        relay.start()
+        wait_until(lambda: relay.health().ready)
+        relay.facts.wait_for_beats("heartbeat", 1)
+        return relay
+
+    return start
+
+
+@pytest.fixture
+def stop(prometheus):
+    """``stop(relay)`` stops a relay. Its metrics disappear."""
+
+    def stop(relay):
+        del prometheus.targets[relay.name]
+        relay.stop()
+
+    return stop
+
+
+@pytest.fixture
+def serve_hub():
+    """``async with serve_hub(relay, **limits) as server`` serves WebSocket clients, with small network buffers."""
+
+    async def play(session):
+        async for _ in session:
+            pass
+
+    @contextlib.asynccontextmanager
+    async def serve_hub(relay, **limits):
+        listener = socket.create_server(("127.0.0.1", 0))
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+        async with (
+            relay.hub("room", tokens=TOKENS, limits=Limits(**limits)) as hub,
+            serve(hub.websocket_handler(play), sock=listener, **hub.websocket_options),
+        ):
+            yield Served(hub, listener.getsockname()[1], relay.facts, [])
+
+    return serve_hub
+
+
+@pytest.fixture
+def runbook(request, prometheus, database_url, redis_server, run_child):
+    """The runbook of the alert that the test is named after. The test must fire the alert and run all commands."""
+    alert = request.node.originalname.removeprefix("test_")
+    runbook = Runbook(alert, {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}, run_child)
+    failed = request.session.testsfailed
+    yield runbook
+    if request.session.testsfailed == failed:
+        assert alert in prometheus.fired
+        assert not runbook.blocks, "the test did not run these commands"

@@ -1,0 +1,223 @@
+"""The alerts about workers, the outbox and Redis."""
+
+import threading
+
+import pytest
+
+from tests.support.outbox import KEY, execute, let_time_pass, record
+from tests.support.streams import entries, statuses
+from tests.support.waiting import wait_until
+from zzol_relay.core.telemetry import Claimed, DeadLettered, LoopFailed, Recovered, ShardUnusable
+
+CRASHING_WORKER = """
+    import os
+    from zzol_relay import Relay
+    from zzol_relay.core.telemetry import Claimed
+
+    def crash(event):
+        if isinstance(event, Claimed):
+            os._exit(1)
+
+    relay = Relay(os.environ["ZZOL_DATABASE_URL"], observers=[crash], claim_lease=0.1)
+    relay.beat()
+    relay.run_once()
+"""
+
+
+@pytest.fixture
+def crash_a_worker(run_child, engine, database_url, redis_server):
+    """A worker process claims the waiting events and dies."""
+
+    def crash():
+        run_child(CRASHING_WORKER, ZZOL_DATABASE_URL=database_url, ZZOL_REDIS_URL=redis_server.url)
+        wait_until(lambda: "IN_PROGRESS" in statuses(engine), 60)
+
+    return crash
+
+
+def wait_until_published(engine):
+    wait_until(lambda: set(statuses(engine)) == {"PUBLISHED"}, 60)
+
+
+def refused_event(app, engine, redis_client):
+    """Redis refuses an event until it is a dead letter. Returns its id."""
+    with app.begin(engine) as connection:
+        event_id = app.record(connection, "room:A", "room.created").event_id
+        redis_client.lpush(f"{KEY}:seen:{event_id}", "of the wrong type")
+    app.facts.wait_for(lambda fact: isinstance(fact, DeadLettered) and fact.event_id == event_id)
+    redis_client.delete(f"{KEY}:seen:{event_id}")
+    return event_id
+
+
+def test_NoWorker(start, stop, prometheus, runbook, engine, crash_a_worker):
+    app = start(worker=False, mode="polling")
+    stop(start("worker", []))
+    prometheus.expect("NoWorker", after=3)
+    # A worker that dies does not sign off.
+    record(app, engine)
+    crash_a_worker()
+    prometheus.expect(after=1)
+    execute(engine, "UPDATE zzol_relay_instance SET beat_at = beat_at - INTERVAL 61 SECOND WHERE role = 'worker'")
+    prometheus.expect("NoWorker", after=3)
+    assert "No worker is running" in runbook.run()
+    wait_until_published(engine)
+    wait_until(lambda: 0 <= prometheus.highest("worker_heartbeat_age") < 60)
+    prometheus.expect(after=1)
+
+
+def test_OutboxStuck(start, prometheus, runbook, engine, redis_client):
+    app = start(on_dead_letter="block", max_attempts=1)
+    dead = refused_event(app, engine, redis_client)
+    record(app, engine)
+    execute(engine, "UPDATE zzol_outbox_event SET created_at = created_at - INTERVAL 61 SECOND")
+    prometheus.expect("OutboxStuck", "DeadLetters", after=3)
+    assert "blocked by a dead letter" in runbook.run()
+    assert str(dead) in runbook.run()
+    app.dead_letters.replay([dead])
+    wait_until_published(engine)
+    prometheus.expect(after=6)
+
+
+def test_OutboxNotWatched(start, prometheus, runbook, database_server):
+    app = start()
+    prometheus.hold(1)
+    database_server.kill()
+    app.facts.wait_for(LoopFailed)
+    prometheus.expect("OutboxNotWatched", after=6)
+    assert "database" in runbook.run(code=3)
+    database_server.start()
+    wait_until(lambda: prometheus.highest("outbox_backlog") == 0)
+    prometheus.expect(after=1)
+
+
+def test_DeadLetters(start, prometheus, runbook, engine, redis_client):
+    app = start(max_attempts=2)
+    refused_event(app, engine, redis_client)
+    let_time_pass(engine, redis_client, 31 * 86400)
+    first, _ = (refused_event(app, engine, redis_client) for _ in range(2))
+    prometheus.hold(1)
+    prometheus.miss(2)
+    prometheus.expect("DeadLetters")
+    assert "WRONGTYPE" in runbook.run(EVENT_ID=first)
+    runbook.run(EVENT_ID=first)
+    wait_until(lambda: statuses(engine) == {"PUBLISHED": 2, "DISCARDED": 1})
+    prometheus.expect(after=6)
+
+
+def test_RedisUnavailable(start, prometheus, runbook, engine, redis_server):
+    """Workers give up the poller's lease meanwhile. They still count as running."""
+    app, _ = start(), start("standby", [])
+    redis_server.stop(keep_data=True)
+    record(app, engine)
+    wait_until(lambda: prometheus.highest("circuit_open{") == 1)
+    prometheus.expect("RedisUnavailable", after=20)
+    assert "Redis does not answer" in runbook.run(code=3)
+    redis_server.start()
+    wait_until_published(engine)
+    wait_until(lambda: prometheus.highest("circuit_open{") == 0)
+    prometheus.expect(after=1)
+
+
+def test_RedisLostData(start, prometheus, runbook, engine, redis_client):
+    app = start()
+
+    def lose_data():
+        record(app, engine, count=3)
+        wait_until_published(engine)
+        app.facts.wait_for_beats("heartbeat", 2)
+        redis_client.flushall()
+        record(app, engine, "B")
+        wait_until_published(engine)
+        wait_until(app.republish.loss)
+        app.facts.wait_for_beats("heartbeat", 2)
+        prometheus.hold(30)
+        prometheus.miss(2)
+        prometheus.expect("RedisLostData")
+
+    lose_data()
+    assert "republish --since" in runbook.run()
+    assert len(entries(redis_client)) == 4
+    prometheus.expect(after=6)
+    lose_data()
+    runbook.run()
+    prometheus.expect(after=6)
+
+
+def test_ShardUnusable(start, prometheus, runbook, engine, redis_client, caplog):
+    app = start()
+    record(app, engine)
+    wait_until_published(engine)
+    prometheus.hold(1)
+    redis_client.set(KEY, "of another program")
+    record(app, engine)
+    app.facts.wait_for(ShardUnusable, count=2)
+    wait_until(app.republish.loss)
+    prometheus.expect("ShardUnusable", "RedisLostData", after=1)
+    logged = next(each for each in caplog.records if "Redis refuses writes to this shard" in each.getMessage())
+    runbook.run(STREAM_KEY=logged.stream_key)
+    wait_until_published(engine)
+    prometheus.expect("RedisLostData", after=12)
+
+
+def test_LoopSilent(start, stop, prometheus, runbook, engine):
+    """The poller hangs in an observer of the application."""
+    app = start(worker=False, mode="polling")
+    record(app, engine)
+    released = threading.Event()
+    hang = [lambda fact: isinstance(fact, Claimed) and released.wait(100)]
+    try:
+        hung = start("hung", [], observers=hang, liveness_grace=0.5, shutdown_timeout=0.1, claim_lease=1.0)
+        hung.facts.wait_for(Claimed)
+        start("standby", [])
+        wait_until(lambda: any("loop poller has" in finding.problem for finding in app.diagnose()))
+        prometheus.expect("LoopSilent", after=2)
+        assert "loop poller has made no progress" in runbook.run()
+        stop(hung)
+        wait_until_published(engine)
+        prometheus.expect(after=1)
+    finally:
+        released.set()
+
+
+def test_ClaimsExpire(start, stop, prometheus, runbook, engine, crash_a_worker):
+    app = start(worker=False, mode="polling")
+
+    def crash_and_replace(name):
+        record(app, engine)
+        crash_a_worker()
+        worker = start(name, [])
+        worker.facts.wait_for(Recovered)
+        wait_until_published(engine)
+        return worker
+
+    worker = crash_and_replace("first")
+    prometheus.expect_silence(20)
+    for name in ("second", "third"):
+        stop(worker)
+        worker = crash_and_replace(name)
+        prometheus.hold(9)
+    prometheus.expect("ClaimsExpire")
+    assert "third" in runbook.run()
+    prometheus.expect(after=11)
+
+
+def test_CommitsWait(start, stop, prometheus, runbook, engine, redis_client, redis_proxy, proxied_url):
+    app = start(redis_url=proxied_url, poller_delay=2.0, commit_wait=0.25)
+    redis_client.slowlog_reset()
+    redis_client.config_set("slowlog-log-slower-than", 5_000_000)
+    prometheus.hold(1)
+    redis_proxy.delay(0.06)
+    record(app, engine)
+    prometheus.expect_silence(15)
+    wait_until_published(engine)
+    record(app, engine)
+    prometheus.repeat(12)
+    prometheus.expect("CommitsWait")
+    assert runbook.run() == "[]", "the network is slow, and not Redis"
+    stop(app)
+    # The runbook says 0.05, which a busy test machine can overrun.
+    app = start("impatient", redis_url=proxied_url, commit_wait=0.0)
+    prometheus.hold(1)
+    record(app, engine)
+    prometheus.repeat(12)
+    prometheus.expect()

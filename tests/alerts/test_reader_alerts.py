@@ -1,0 +1,175 @@
+"""The alerts about consumers, subscriptions and WebSocket clients."""
+
+import contextlib
+import threading
+import time
+
+import pytest
+
+from tests.support.hub import add
+from tests.support.outbox import KEY, column, let_time_pass, record
+from tests.support.streams import statuses
+from tests.support.waiting import until, wait_until
+from zzol_relay import Stream
+from zzol_relay.core.telemetry import (
+    ConsumerBehind,
+    ConsumerDeadLettered,
+    ConsumerFailed,
+    EntriesMissed,
+    HubDelivered,
+    HubDetached,
+)
+from zzol_relay.streams.keys import stream_key
+
+CONSUMED = [Stream(name="room", groups=True)]
+
+
+class Handler:
+    def __init__(self, *, broken=False):
+        self.broken = broken
+        self.handled = []
+
+    def __call__(self, session, event):
+        if self.broken:
+            raise ValueError("no such player")
+        self.handled.append(event.event_id)
+
+
+def test_StreamHeldUp(start, prometheus, runbook, redis_client):
+    """A second process takes over the shard. The first one must stop reporting it."""
+    streams = [Stream(name="room", groups=True, shards=2)]
+    six_minutes_ago = f"{int(time.time() - 360) * 1000}-0"
+    released = threading.Event()
+    start("producer", [Stream(name="example")]).publish_sync("example", "t")
+    ((_, fields),) = redis_client.xrange("zzol:{example:0}")
+    redis_client.xadd(stream_key("zzol", "room", 1), fields | {"subject": "room:A"}, six_minutes_ago)
+    try:
+        start("slow", streams, lambda session, event: released.wait(100))
+        wait_until(lambda: prometheus.highest("consumer_oldest_age") > 300)
+        prometheus.expect("StreamHeldUp", after=6)
+        assert "The consumer ranking is 6" in runbook.run()
+        start("second", streams, Handler()).facts.wait_for(ConsumerBehind)
+    finally:
+        released.set()
+    wait_until(lambda: prometheus.highest("consumer_oldest_age") == 0)
+    prometheus.expect(after=1)
+
+
+def test_ConsumerNotRunning(start, stop, prometheus, runbook, redis_client):
+    start("worker", [])
+    for name in ("first", "replacement"):
+        app = start(name, CONSUMED, Handler())
+        app.facts.wait_for(ConsumerBehind)
+        prometheus.expect(after=1)
+        stop(app)
+        prometheus.expect("ConsumerNotRunning", after=6)
+    runbook.run(STREAM_KEY=KEY, CONSUMER="ranking")
+    assert redis_client.xinfo_groups(KEY) == []
+
+
+def test_ConsumerFails(start, prometheus, runbook, engine):
+    handler = Handler(broken=True)
+    app = start("app", CONSUMED, handler, max_attempts=1000, retry_delay_max=0.1)
+    (event,) = record(app, engine)
+    app.facts.wait_for(ConsumerFailed, count=5)
+    app.facts.wait_for_beats("heartbeat", 2)
+    prometheus.expect("ConsumerFails", after=2)
+    status = runbook.run()
+    assert str(event.event_id) in status
+    assert "no such player" in status
+    handler.broken = False
+    wait_until(lambda: handler.handled and not app.failing())
+    prometheus.expect(after=1)
+
+
+def test_ConsumerDeadLetters(start, stop, prometheus, runbook, engine):
+    app = start("app", CONSUMED, Handler(broken=True), max_attempts=2)
+    record(app, engine, count=2)
+    app.facts.wait_for(ConsumerDeadLettered, count=2)
+    prometheus.expect("ConsumerDeadLetters", after=1)
+    number = column(engine, "SELECT id FROM zzol_inbox_dead_letter")[0]
+    assert "no such player" in runbook.run(NUMBER=number)
+    stop(app)
+    handler = Handler()
+    start("repaired", CONSUMED, handler).facts.wait_for(ConsumerBehind)
+    prometheus.expect("ConsumerDeadLetters", after=30)
+    runbook.run(NUMBER=number)
+    wait_until(lambda: len(handler.handled) == 2)
+    prometheus.expect(after=6)
+
+
+def test_ConsumerLostEntries(start, stop, prometheus, runbook, engine, redis_client):
+    app = start("app", CONSUMED, Handler(broken=True), max_attempts=1000)
+    (event,) = record(app, engine)
+    app.facts.wait_for(ConsumerFailed)
+    wait_until(lambda: statuses(engine) == {"PUBLISHED": 1})
+    stop(app)
+    let_time_pass(engine, redis_client, 660)
+    redis_client.xtrim(KEY, maxlen=0, approximate=False)
+    handler = Handler()
+    start("repaired", CONSUMED, handler)
+    wait_until(lambda: prometheus.highest("consumer_entries") == 1)
+    prometheus.expect("ConsumerLostEntries", after=1)
+    runbook.run()
+    wait_until(lambda: handler.handled == [event.event_id])
+    prometheus.expect(after=11)
+
+
+def test_StreamTrimmedByTime(start, stop, prometheus, runbook, engine, monkeypatch):
+    monkeypatch.setattr("zzol_relay.consumers.shard_reader._TRIM_INTERVAL", 0.0)
+    start("app", CONSUMED, Handler())
+    wrong = start("wrong", [Stream(name="room")])
+    record(wrong, engine)
+    wait_until(lambda: prometheus.highest("consumer_trimmed_after") == 600)
+    prometheus.expect("StreamTrimmedByTime", after=1)
+    assert f"trimmed by time, but consumers read them: {KEY}" in runbook.run()
+    stop(wrong)
+    record(start("corrected", CONSUMED), engine)
+    wait_until(lambda: prometheus.highest("consumer_trimmed_after") == 0)
+    prometheus.expect(after=1)
+
+
+async def test_SubscriptionDeaf(start, stop, prometheus, runbook, redis_proxy, proxied_url):
+    app = start(redis_url=proxied_url, subscription_timeout=0.3)
+    async with app.subscribe("room"):
+        redis_proxy.stall()
+        await until(lambda: app.subscriptions()[0].deaf)
+        prometheus.expect("SubscriptionDeaf", after=2)
+        redis_proxy.resume()
+    stop(app)
+    async with start().subscribe("room"):
+        prometheus.expect(after=1)
+
+
+async def test_SubscriptionMissedEntries(start, prometheus, runbook, redis_client, redis_proxy, proxied_url):
+    app = start(redis_url=proxied_url)
+    async with app.subscribe("room"):
+        prometheus.hold(1)
+        redis_proxy.refuse()
+        redis_proxy.cut()
+        add(redis_client, "A", 1, 2, 3)
+        redis_client.xtrim(KEY, maxlen=1, approximate=False)
+        redis_proxy.heal()
+        await until(lambda: app.facts.of(EntriesMissed) and app.circuit == "closed")
+    prometheus.expect("SubscriptionMissedEntries", after=1)
+    prometheus.hold(11)
+    # After a failed scrape, the counter must not look new.
+    prometheus.miss(1)
+    prometheus.expect_silence(15)
+
+
+@pytest.mark.parametrize("limits", [{"max_buffered": 1000}, {"stall_timeout": 0.2}], ids=["slow", "stalled"])
+async def test_ClientsDropped(start, prometheus, runbook, redis_client, serve_hub, limits):
+    """Eighty clients a minute stop reading."""
+    app = start()
+    prometheus.hold(1)
+    async with serve_hub(app, subject_connections=80, **limits) as server, contextlib.AsyncExitStack() as clients:
+        for _ in range(80):
+            await clients.enter_async_context(server.deaf_client())
+        add(redis_client, "A", "x" * 100_000)
+        await until(lambda: app.facts.of(HubDelivered))
+        add(redis_client, "A", "more")
+        await until(lambda: len(app.facts.of(HubDetached)) == 80)
+    prometheus.repeat(11)
+    prometheus.expect("ClientsDropped")
+    prometheus.expect(after=6)
