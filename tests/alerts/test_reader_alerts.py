@@ -94,7 +94,7 @@ def test_ConsumerDeadLetters(start, stop, prometheus, runbook, engine):
     start("repaired", CONSUMED, handler).facts.wait_for(ConsumerBehind)
     prometheus.expect("ConsumerDeadLetters", after=30)
     runbook.run(NUMBER=number)
-    wait_until(lambda: len(handler.handled) == 2)
+    wait_until(lambda: len(handler.handled) == 2 and prometheus.highest("consumer_dead_letters") <= 0)
     prometheus.expect(after=6)
 
 
