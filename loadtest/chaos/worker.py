@@ -29,7 +29,7 @@ def _main(directory: str, name: str, seed: str, *activities: str) -> None:
         assert event.event_id is not None
         session.execute(text("INSERT INTO chaos_handled (event_id) VALUES (:id)"), {"id": event.event_id.bytes})
         if rng.random() < 0.1:
-            remember(session, relay.record(session, event.reply("answered", stream="echo")))
+            remember(session, relay.record(session, event.reply("answered", channel=f"echo:{event.key}")))
         if "failing-handlers" in activities and rng.random() < 0.003:
             raise RuntimeError("this handler fails sometimes, on purpose")
 

@@ -141,3 +141,21 @@ def test_the_server_frees_the_rows_of_a_process_that_froze_in_a_transaction(engi
         monkeypatch.undo()
         wait_until(relay.run_once)
         frozen.invalidate()
+
+
+def test_a_poller_that_hangs_lets_another_one_poll(engine, relay_tables, make_relay):
+    """The rest of its process still works, and could renew the lease for ever."""
+    released = threading.Event()
+
+    def hang(fact: object) -> None:
+        if isinstance(fact, Claimed):
+            released.wait(60)
+
+    hanging = make_relay(engine, mode="polling", observers=[hang], claim_lease=1.0, poller_lease=0.4, redis_timeout=0.2)
+    try:
+        record(hanging, engine)
+        hanging.facts.wait_for(Claimed)
+        make_relay(engine, [], poller_lease=0.4)
+        wait_until(lambda: statuses(engine) == {"PUBLISHED": 1})
+    finally:
+        released.set()
