@@ -86,9 +86,9 @@ bench: $(DEV_READY) ## Run all benchmarks briefly and print one table; BENCH_ARG
 	@tests/support/prepare.sh
 	@$(PY) -m loadtest bench $(BENCH_ARGS)
 
-.PHONY: wheel
-wheel: $(PY) ## Build the wheel into dist/
-	$(PY) -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir dist .
+.PHONY: dist
+dist: $(DEV_READY) ## Build the wheel and the source package into dist/
+	$(PY) -m hatchling build
 
 .PHONY: clean
 clean: ## Remove .venv, caches and everything built

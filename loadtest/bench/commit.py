@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 import redis
-from sqlalchemy import Engine, Table, create_engine, update
+from sqlalchemy import Connection, Engine, Table, create_engine, update
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from sqlalchemy.types import String
 
@@ -100,8 +100,11 @@ class _OutboxRow(_BusinessRow):
         }
         with Session(self._engine) as session, session.begin():
             session.add(_result(room, number))
-            row_id = session.connection().execute(self._insert, row).lastrowid
+            row_id = self._write(session.connection(), row)
         return row_id, row
+
+    def _write(self, connection: Connection, row: dict[str, Any]) -> int:
+        return connection.execute(self._insert, row).lastrowid
 
 
 class _PublishByHand(_OutboxRow):
@@ -113,6 +116,11 @@ class _PublishByHand(_OutboxRow):
         self._mark = update(outbox).values(status="PUBLISHED", due_at=utc_now())
 
     def transact(self) -> None:
+        row_id = self._record_and_publish()
+        with self._engine.begin() as connection:
+            connection.execute(self._mark.where(self._outbox.c.id == row_id))
+
+    def _record_and_publish(self) -> int:
         row_id, row = self._record()
         self._client.xadd(
             row["stream_key"],
@@ -125,8 +133,21 @@ class _PublishByHand(_OutboxRow):
                 "data": row["payload"],
             },
         )
-        with self._engine.begin() as connection:
-            connection.execute(self._mark.where(self._outbox.c.id == row_id))
+        return row_id
+
+
+class _RoundTrips(_PublishByHand):
+    """Only the two round trips that the relay adds to an outbox row: one numbers the event, and one publishes it."""
+
+    def transact(self) -> None:
+        self._record_and_publish()
+
+    def _write(self, connection: Connection, row: dict[str, Any]) -> int:
+        connection.exec_driver_sql(
+            "INSERT INTO plain_outbox_channel VALUES (%s, 1) ON DUPLICATE KEY UPDATE last_sequence = last_sequence + 1",
+            (row["channel"],),
+        )
+        return super()._write(connection, row)
 
 
 class _WithRelay(_BusinessRow):
@@ -214,6 +235,7 @@ def _run(services: Services, options: Options) -> Findings:
         variants = {
             "business_row": _BusinessRow(engine),
             "outbox_row": _OutboxRow(engine, plain),
+            "round_trips": _RoundTrips(engine, plain, services.redis_url),
             "relay": _WithRelay(engine, relay),
             "zzol": _PublishByHand(engine, by_hand, services.redis_url),
         }
@@ -230,6 +252,14 @@ def _run(services: Services, options: Options) -> Findings:
         )
         counters = relay.status().counters
     p50 = {name: [statistics.median(one) for one in each] for name, each in times.items()}
+    figures = {
+        "round_trips_ratio_to_outbox_row": median_ratio(p50["round_trips"], p50["outbox_row"]),
+        "round_trips_ratio_to_zzol": median_ratio(p50["round_trips"], p50["zzol"]),
+        "round_trips_throughput_ratio_to_zzol": median_ratio(rates["round_trips"], rates["zzol"]),
+    }
+    if "relay_mysqldb" in variants:
+        figures["mysqldb_ratio_to_outbox_row"] = median_ratio(p50["relay_mysqldb"], p50["outbox_row_mysqldb"])
+        figures["mysqldb_ratio_to_pymysql"] = median_ratio(p50["relay_mysqldb"], p50["relay"])
     return Findings(
         settings={
             "rounds": rounds,
@@ -256,12 +286,7 @@ def _run(services: Services, options: Options) -> Findings:
             "ratio_to_zzol": Aim(median_ratio(p50["relay"], p50["zzol"]), "at most", 0.75),
             "throughput_ratio_to_zzol": Aim(median_ratio(rates["relay"], rates["zzol"]), "at least", 1.05),
         },
-        figures={
-            "mysqldb_ratio_to_outbox_row": median_ratio(p50["relay_mysqldb"], p50["outbox_row_mysqldb"]),
-            "mysqldb_ratio_to_pymysql": median_ratio(p50["relay_mysqldb"], p50["relay"]),
-        }
-        if "relay_mysqldb" in variants
-        else {},
+        figures=figures,
     )
 
 
@@ -272,6 +297,7 @@ BENCHMARK = Benchmark(
     {
         "business_row": "one row of the application, by the ORM",
         "outbox_row": "the same, and an outbox row inserted by SQLAlchemy Core",
+        "round_trips": "the same, with a statement for the sequence and a plain XADD; the row is never marked",
         "relay": "the same row, and relay.record(): sequence, order, dedup, published before commit() returns",
         "zzol": "business and outbox row, XADD after the commit, PUBLISHED in a transaction of its own",
         "outbox_row_mysqldb": "outbox_row with mysqlclient instead of PyMySQL, if it is installed",

@@ -15,7 +15,7 @@ from zzol_relay.streams.redis_errors import is_outage
     ("owner", "names"),
     [
         # zzol_relay/streams/redis_client.py sends pipelines over connections of the pool.
-        (redis.ConnectionPool, ["get_connection", "release"]),
+        (redis.ConnectionPool, ["get_connection", "owns_connection", "release"]),
         (redis.Connection, ["on_connect", "send_command", "send_packed_command", "read_response", "disconnect"]),
         (redis.sentinel.Sentinel, ["discover_master", "master_for"]),
         # zzol_relay/streams/connection.py lets redis-py read the URL.
@@ -71,3 +71,8 @@ def test_errors_that_concern_all_commands_are_an_outage(message):
 @pytest.mark.parametrize("message", ["WRONGTYPE Operation against a key", "ERR unknown", "user_script:1: boom", ""])
 def test_other_errors_may_be_the_fault_of_one_event(message):
     assert not is_outage(ResponseError(message))
+
+
+def test_redis_py_has_the_one_private_attribute_that_we_use():
+    """A commit reads its reply from the socket itself, because redis-py has no timeout for a whole reply."""
+    assert redis.Connection()._sock is None
