@@ -167,7 +167,7 @@ def make_user(engine: Engine, producer: Relay, redis_server: Any, redis_client: 
     for user in made:
         event.remove(Engine, "before_cursor_execute", user.listen)
         execute(engine, f"DROP USER '{user.url.username}'@'127.0.0.1'")
-    refused: Any = redis_client.execute_command("ACL", "LOG")
+    refused: Any = redis_client.acl_log()
     assert {entry["object"] for entry in refused} <= {"client|setinfo", "config|get"}
     assert "denied" not in caplog.text
 

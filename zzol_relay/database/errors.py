@@ -29,7 +29,7 @@ _READ_ONLY = frozenset({1290, 1792, 1836})
 _CONNECTION_FAILED = frozenset({
     1040, 1053, 1077,  # too many connections, server shuts down
     2002, 2003, 2006, 2013, 4031,  # cannot connect, connection lost or closed
-    1044, 1045, 1049, 1129, 1130, 1203, 1226, 1862, 3118, 4151,  # login refused
+    1044, 1045, 1049, 1129, 1130, 1203, 1226, 1524, 1862, 3118, 4151,  # login refused
 })  # fmt: skip
 
 
