@@ -152,6 +152,6 @@ def _entry(event: Event) -> dict[str, str]:
     """An entry made by hand, with the fields that the hub needs."""
     return {
         "specversion": "1.0", "id": str(event.event_id), "type": event.type, "source": "compare",
-        "datacontenttype": "application/json",
+        "subject": event.channel, "datacontenttype": "application/json",
         "data": orjson.dumps(event.data).decode(),
     }  # fmt: skip

@@ -116,7 +116,7 @@ def test_dual_writes_lose_events_in_an_outage_and_the_relay_does_not(tmp_path):
     for way in ("hybrid", "polling"):
         assert [found[way][name] for name in ("lost", "ghosts", "duplicated")] == [0, 0, 0]
         assert found[way]["committed"] > 200
-    assert found["dual_write_inside"]["lost"] > 0
+    assert 0 < found["dual_write_inside"]["lost"] < found["dual_write_inside"]["committed"]
     assert found["dual_write_inside"]["ghosts"] > 0
     assert found["dual_write_after"]["lost"] > 0
     assert found["dual_write_after"]["ghosts"] == 0

@@ -68,10 +68,11 @@ def test_unreachable_servers_fail_and_passwords_stay_hidden(migrated, redis_serv
     assert bad(answer) == {"database": "fail", "redis": "fail"}
     assert "Can't connect to MySQL server" in found(answer, "database")
     assert "s3cret" not in answer.out + answer.err
-    nobody = make_url(migrated).set(username="nobody", password="s3cret")
-    assert "Access denied for user 'nobody'" in found(check(nobody, redis_server.url), "database")
+    # A wrong password, because MySQL 8.4 picks its answer for an unknown user at random.
+    nobody = make_url(migrated).set(password="s3cret")
+    assert "Access denied for user" in found(check(nobody, redis_server.url), "database")
     answer = run_cli("status", ZZOL_DATABASE_URL=nobody.render_as_string(hide_password=False))
-    assert (answer.code, "Access denied for user 'nobody'" in answer.err, "s3cret" in answer.err) == (3, True, False)
+    assert (answer.code, "Access denied for user" in answer.err, "s3cret" in answer.err) == (3, True, False)
 
 
 def test_without_the_right_to_read_the_database_fails(engine, migrated, durable_redis):

@@ -116,12 +116,14 @@ class User:
             if sent["client_port"] != ours:
                 words = sent["command"].lower().split(" ")
                 self._commands |= {words[0], "|".join(words[:2])}
+        # A copy, because the relay's threads add to it.
+        statements = self._statements.copy()
         return set(self._needs.commands - self._commands) | {
             f"{privilege} {table} {column}"
             for table, privileges in self._needs.tables.items()
             for privilege, columns in privileges.items()
             for column in columns or ("",)
-            if not any(re.search(USES[privilege].format(table, column), each) for each in self._statements)
+            if not any(re.search(USES[privilege].format(table, column), each) for each in statements)
         }
 
     def check(self, *later: str) -> None:
