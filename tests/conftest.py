@@ -28,11 +28,14 @@ from tests.support.direct import publisher  # noqa: F401 - a fixture
 from tests.support.facts import Facts
 from tests.support.hub import source  # noqa: F401 - a fixture
 from tests.support.mysql9 import DEFAULT_ROOT
+from tests.support.outbox import STREAMS
 from tests.support.processes import Child
 from tests.support.redis_kinds import make_redis
 from tests.support.subscriptions import heard, subscription  # noqa: F401 - fixtures
 from zzol_relay import Relay, Settings, Stream
 from zzol_relay.core.errors import EmbeddedServiceError
+from zzol_relay.database.claims import ClaimStore
+from zzol_relay.database.connection import Database
 from zzol_relay.database.tables import Tables
 from zzol_relay.embedded import DatabaseServer, RedisServer
 from zzol_relay.embedded import sqlite_url as make_sqlite_url
@@ -248,6 +251,13 @@ def own_redis(redis_kind: str) -> Iterator[RedisServer]:
 
 
 @pytest.fixture
+def own_client(own_redis: RedisServer) -> Iterator[redis.Redis]:
+    """A client of ``own_redis`` that returns text. It connects again after a restart."""
+    with redis.Redis.from_url(own_redis.url, decode_responses=True) as client:
+        yield client
+
+
+@pytest.fixture
 def redis_client(redis_server: RedisServer) -> Iterator[redis.Redis]:
     """A client of ``redis_server`` that returns text."""
     with redis.Redis.from_url(redis_server.url, decode_responses=True) as client:
@@ -318,6 +328,43 @@ def make_relay(redis_server: RedisServer, _relays: _Relays, facts: Facts) -> Cal
         return relay
 
     return make
+
+
+@pytest.fixture
+def producer(engine: Engine, make_relay: Any) -> Relay:
+    """Records rows that are due at once and publishes nothing by itself (polling mode)."""
+    return make_relay(engine, STREAMS, worker=False, mode="polling", start=False)
+
+
+@pytest.fixture
+def make_worker(engine: Engine, make_relay: Any) -> Callable[..., Relay]:
+    """``make_worker(**settings)`` makes a relay that declares no stream, and polls when you call ``run_once``."""
+    return lambda **settings: make_relay(engine, [], worker=False, start=False, **settings)
+
+
+@pytest.fixture
+def worker(make_worker: Callable[..., Relay]) -> Relay:
+    return make_worker()
+
+
+@pytest.fixture
+def database(engine: Engine) -> Iterator[Database]:
+    """The connections of another process, for the stores in ``zzol_relay.database``."""
+    database = Database(engine, Settings())
+    yield database
+    database.dispose()
+
+
+@pytest.fixture
+def claims(database: Database) -> ClaimStore:
+    """The claims of another poller, which the test moves step by step."""
+    return ClaimStore(database, Settings(), b"c" * 16)
+
+
+@pytest.fixture
+def child_env(engine: Engine, redis_server: RedisServer) -> dict[str, str]:
+    """Environment variables that tell a program of ``run_child`` where the servers are."""
+    return {"DATABASE_URL": engine.url.render_as_string(hide_password=False), "REDIS_URL": redis_server.url}
 
 
 @pytest.fixture

@@ -4,26 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest import mock
 
 import pytest
-import redis
 from sqlalchemy import Engine, create_engine, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from loadtest.proxy import TcpProxy
-from tests.support.facts import Facts
-from tests.support.streams import check_order, entries, outbox_rows, statuses
-from zzol_relay import Event, Relay, Stream
-from zzol_relay.core.telemetry import CircuitChanged, Deferred, LoopFailed, LoopSucceeded, Published, Recorded
+from tests.support.facts import Facts, circuit_closed, circuit_opened, failure_of
+from tests.support.outbox import STREAMS, before_sending, execute
+from tests.support.streams import entries, entries_in_order, outbox_rows, statuses, values
+from tests.support.waiting import until
+from zzol_relay import Event, Relay
+from zzol_relay.core.telemetry import Deferred, LoopSucceeded, Recorded
+from zzol_relay.database.claims import ClaimStore
 from zzol_relay.outbox import after_commit, settler
+from zzol_relay.outbox.after_commit import AfterCommit
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
-
-STREAMS = [Stream(name="room", retention=0)]
 
 
 def created(code: str, data: Any = None) -> Event:
@@ -53,34 +55,28 @@ def waits(facts: Facts) -> list[float]:
 
 
 @pytest.fixture
-def proxy(redis_server: Any) -> Any:
-    made = TcpProxy("127.0.0.1", redis_server.port)
-    yield made
-    made.close()
-
-
-def through(proxy: TcpProxy) -> str:
-    return f"redis://127.0.0.1:{proxy.port}/0"
+def behind_proxy(make_relay: Any, proxied_url: str) -> Callable[[Any], Relay]:
+    """``behind_proxy(engine)`` starts a relay without a poller. It reaches Redis through ``redis_proxy``."""
+    options = {"redis_url": proxied_url, "redis_timeout": REDIS_TIMEOUT, "commit_wait": BOUND}
+    return lambda engine: make_relay(engine, STREAMS, worker=False, **options)
 
 
 def test_with_redis_down_commits_succeed_and_do_not_wait_while_the_circuit_is_open(
-    engine, make_relay, own_redis, facts, caplog
+    engine, make_relay, own_redis, facts, caplog, own_client
 ):
     """There is one warning per outage, not one per event."""
-    relay: Relay = make_relay(engine, STREAMS, redis_url=own_redis.url, worker=True, start=False).start()
+    relay: Relay = make_relay(engine, STREAMS, redis_url=own_redis.url, worker=True)
     commit(relay, engine, "A", 0)
     own_redis.kill()
     for n in range(1, 21):
         commit(relay, engine, "A", n)
     assert max(waits(facts)) < WAITED
-    facts.wait_for(lambda fact: isinstance(fact, CircuitChanged) and fact.open)
+    facts.wait_for(circuit_opened)
     assert max(waits(facts)[-10:]) < NOT_WAITED
     own_redis.start()
-    facts.wait_for(lambda fact: isinstance(fact, CircuitChanged) and not fact.open)
+    facts.wait_for(circuit_closed)
     facts.wait_until(lambda: statuses(engine) == {"PUBLISHED": 21})
-    with redis.Redis.from_url(own_redis.url, decode_responses=True) as client:
-        found = entries(client)
-    check_order(found)
+    found = entries_in_order(own_client)
     # The first entry went with the server's memory: it had none on disk.
     assert [e.data for e in found] == list(range(1, 21))
     warnings = [r for r in caplog.records if r.name == "zzol_relay.circuit"]
@@ -88,20 +84,12 @@ def test_with_redis_down_commits_succeed_and_do_not_wait_while_the_circuit_is_op
     assert {row.retry_count for row in outbox_rows(engine)} == {0}
 
 
-def test_a_stalled_redis_bounds_the_wait_and_takes_no_connection_hostage(engine, make_relay, proxy, facts):
+def test_a_stalled_redis_bounds_the_wait_and_takes_no_connection_hostage(engine, behind_proxy, redis_proxy, facts):
     """Others can use the only connection of the application's pool while a commit waits."""
     small = create_engine(engine.url, pool_size=1, max_overflow=0, pool_timeout=1)
-    relay: Relay = make_relay(
-        small,
-        STREAMS,
-        redis_url=through(proxy),
-        redis_timeout=REDIS_TIMEOUT,
-        commit_wait=BOUND,
-        worker=False,
-        start=False,
-    ).start()
+    relay: Relay = behind_proxy(small)
     commit(relay, small, "A")
-    proxy.stall()
+    redis_proxy.stall()
     recorded = threading.Event()
 
     def commit_while_stalled() -> None:
@@ -121,38 +109,34 @@ def test_a_stalled_redis_bounds_the_wait_and_takes_no_connection_hostage(engine,
     thread.join()
     assert NOT_WAITED <= waits(facts)[-1] < WAITED
     assert queries > 3
-    facts.wait_for(lambda fact: isinstance(fact, CircuitChanged) and fact.open)
+    facts.wait_for(circuit_opened)
     commit(relay, small, "A")
     assert waits(facts)[-1] < NOT_WAITED
-    proxy.resume()
-    facts.wait_for(lambda fact: isinstance(fact, CircuitChanged) and not fact.open)
+    redis_proxy.resume()
+    facts.wait_for(circuit_closed)
     small.dispose()
 
 
 @pytest.mark.parametrize("moment", ["in the middle of a reply", "while connecting"])
-def test_commit_wait_holds_whenever_redis_stops_answering(moment, engine, make_relay, proxy, facts):
-    relay: Relay = make_relay(
-        engine, STREAMS, redis_url=through(proxy), redis_timeout=REDIS_TIMEOUT, commit_wait=BOUND, worker=False
-    )
+def test_commit_wait_holds_whenever_redis_stops_answering(moment, engine, behind_proxy, redis_proxy, facts):
+    relay: Relay = behind_proxy(engine)
     commit(relay, engine, "A")
     if moment == "while connecting":
-        proxy.stall()
-        proxy.cut()
+        redis_proxy.stall()
+        redis_proxy.cut()
     else:
-        proxy.drop_replies(after_bytes=5, close=False)
+        redis_proxy.drop_replies(after_bytes=5, close=False)
     commit(relay, engine, "A")
     assert waits(facts)[-1] < WAITED
-    proxy.heal()
-    proxy.cut()
+    redis_proxy.heal()
+    redis_proxy.cut()
 
 
-def test_while_redis_hangs_a_handful_of_commits_wait(engine, make_relay, proxy, facts):
-    relay: Relay = make_relay(
-        engine, STREAMS, redis_url=through(proxy), redis_timeout=REDIS_TIMEOUT, commit_wait=BOUND, worker=False
-    )
+def test_while_redis_hangs_a_handful_of_commits_wait(engine, behind_proxy, redis_proxy, facts):
+    relay: Relay = behind_proxy(engine)
     for thread in range(4):
         commit(relay, engine, str(thread))
-    proxy.stall()
+    redis_proxy.stall()
 
     def commit_many(name: str) -> None:
         for _ in range(50):
@@ -163,24 +147,23 @@ def test_while_redis_hangs_a_handful_of_commits_wait(engine, make_relay, proxy, 
     waited = [seconds for seconds in waits(facts) if seconds >= NOT_WAITED]
     assert len(waits(facts)) == 204
     assert 1 <= len(waited) <= 4
-    proxy.resume()
+    redis_proxy.resume()
 
 
-def test_a_lost_reply_leaves_one_entry(engine, make_relay, proxy, redis_client, facts):
+def test_a_lost_reply_leaves_one_entry(engine, make_relay, redis_proxy, redis_client, facts, proxied_url):
     """The event is sent again, and Redis ignores it."""
-    relay: Relay = make_relay(engine, STREAMS, redis_url=through(proxy), poller_delay=0.6, worker=True, start=False)
-    relay.start()
+    relay: Relay = make_relay(engine, STREAMS, redis_url=proxied_url, poller_delay=0.6, worker=True)
     commit(relay, engine, "A", 0)
-    proxy.drop_replies()
+    redis_proxy.drop_replies()
     commit(relay, engine, "A", 1)
-    proxy.resume()
+    redis_proxy.resume()
     facts.wait_until(lambda: statuses(engine) == {"PUBLISHED": 2})
-    assert [e.data for e in entries(redis_client)] == [0, 1]
+    assert values(redis_client) == [0, 1]
 
 
 def test_two_threads_on_one_channel_each_find_their_event_in_the_stream(engine, make_relay, redis_client):
     """If another thread is still publishing the event before it, the commit waits for that."""
-    relay: Relay = make_relay(engine, STREAMS, worker=False, commit_wait=1.5, start=False).start()
+    relay: Relay = make_relay(engine, STREAMS, worker=False, commit_wait=1.5)
     missing: list[str] = []
 
     def work(name: str) -> None:
@@ -191,64 +174,55 @@ def test_two_threads_on_one_channel_each_find_their_event_in_the_stream(engine, 
             if redis_client.exists(f"zzol:{{room:0}}:seen:{event.event_id}") == 0:
                 missing.append(str(event.sequence))
 
-    threads = [threading.Thread(target=work, args=(name,)) for name in "abcd"]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(40)
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(work, "abcd"))
     assert missing == []
-    found = entries(redis_client)
-    check_order(found)
-    assert len(found) == 120
+    assert len(entries_in_order(redis_client)) == 120
 
 
 def test_the_database_proves_the_order_if_redis_has_forgotten_it(engine, make_relay, redis_client):
     """The last sequence of a channel expires after ``sequence_ttl``."""
-    relay: Relay = make_relay(engine, STREAMS, worker=False, start=False).start()
+    relay: Relay = make_relay(engine, STREAMS, worker=False)
     commit(relay, engine, "A", 1)
     redis_client.delete("zzol:{room:0}:last:room:A")
-    with relay._database.engine.begin() as connection:
-        connection.execute(text("UPDATE zzol_outbox_event SET status = 'PUBLISHED'"))
+    execute(engine, "UPDATE zzol_outbox_event SET status = 'PUBLISHED'")
     commit(relay, engine, "A", 2)
-    assert [e.data for e in entries(redis_client)] == [1, 2]
+    assert values(redis_client) == [1, 2]
 
 
-def test_an_event_waits_for_an_earlier_one_that_is_unpublished(engine, make_relay, redis_client, facts):
-    waiting: Relay = make_relay(engine, STREAMS, worker=False, mode="polling", start=False)
-    relay: Relay = make_relay(engine, STREAMS, commit_wait=BOUND, worker=False, start=False).start()
-    commit(waiting, engine, "A", 1)
+def test_an_event_waits_for_an_earlier_one_that_is_unpublished(engine, make_relay, redis_client, facts, producer):
+    relay: Relay = make_relay(engine, STREAMS, commit_wait=BOUND, worker=False)
+    commit(producer, engine, "A", 1)
     commit(relay, engine, "A", 2)
     # Nobody in this process can publish the first one, so there is nothing to wait for.
     assert waits(facts)[-1] < NOT_WAITED
     assert entries(redis_client) == []
     facts.wait_for(lambda fact: isinstance(fact, Deferred) and fact.reason == "order")
-    waiting.run_once()
-    assert [e.data for e in entries(redis_client)] == [1, 2]
+    producer.run_once()
+    assert values(redis_client) == [1, 2]
     assert {row.retry_count for row in outbox_rows(engine)} == {0}
 
 
-def test_recording_behind_another_programs_event_wakes_the_poller(engine, make_relay, redis_client, facts):
+def test_recording_behind_another_programs_event_wakes_the_poller(engine, make_relay, redis_client, facts, producer):
     """Neither waits for the next poll, nor for the lease of the row that was recorded here."""
-    elsewhere: Relay = make_relay(engine, STREAMS, worker=False, mode="polling", start=False)
-    relay: Relay = make_relay(engine, STREAMS, commit_wait=BOUND, poll_interval=60.0, poller_delay=60.0, start=False)
-    relay.start()
+    relay: Relay = make_relay(engine, STREAMS, commit_wait=BOUND, poll_interval=60.0, poller_delay=60.0)
     facts.wait_for(lambda fact: isinstance(fact, LoopSucceeded) and fact.loop == "poller")
-    commit(elsewhere, engine, "A", 1)
+    commit(producer, engine, "A", 1)
     commit(relay, engine, "A", 2)
     assert waits(facts)[-1] < NOT_WAITED
     facts.wait_until(lambda: len(entries(redis_client)) == 2)
-    assert [e.data for e in entries(redis_client)] == [1, 2]
+    assert values(redis_client) == [1, 2]
 
 
-def test_recording_behind_a_dead_process_waits_for_its_lease_only(engine, make_relay, redis_client, facts, monkeypatch):
+def test_recording_behind_a_dead_process_waits_for_its_lease_only(engine, make_relay, redis_client, facts):
     dead: Relay = make_relay(engine, STREAMS, worker=False, poller_delay=1.0)
-    monkeypatch.setattr(dead._after_commit, "publish", lambda events: None)
     relay: Relay = make_relay(engine, STREAMS, commit_wait=0.1, poller_delay=60.0)
-    commit(dead, engine, "A", 1)
+    with mock.patch.object(AfterCommit, "publish"):
+        commit(dead, engine, "A", 1)
     commit(relay, engine, "A", 2)
     assert entries(redis_client) == []
     facts.wait_until(lambda: len(entries(redis_client)) == 2)
-    assert [e.data for e in entries(redis_client)] == [1, 2]
+    assert values(redis_client) == [1, 2]
 
 
 def test_events_recorded_in_an_outage_need_not_wait_for_poller_delay(engine, make_relay, own_redis, facts):
@@ -256,17 +230,19 @@ def test_events_recorded_in_an_outage_need_not_wait_for_poller_delay(engine, mak
     relay: Relay = make_relay(engine, STREAMS, redis_url=own_redis.url, worker=False, poller_delay=300.0)
     own_redis.kill()
     commit(relay, engine, "A", 1)
-    facts.wait_for(lambda fact: isinstance(fact, CircuitChanged) and fact.open)
+    facts.wait_for(circuit_opened)
     commit(relay, engine, "B", 2)
     own_redis.start()
-    facts.wait_for(lambda fact: isinstance(fact, CircuitChanged) and not fact.open)
+    facts.wait_for(circuit_closed)
     assert relay.run_once() == 2
 
 
-def test_events_that_overflow_the_queue_are_left_to_the_poller(engine, make_relay, proxy, facts, monkeypatch):
+def test_events_that_overflow_the_queue_are_left_to_the_poller(
+    engine, make_relay, redis_proxy, facts, monkeypatch, proxied_url
+):
     monkeypatch.setattr(after_commit, "QUEUE_LIMIT", 3)
-    relay: Relay = make_relay(engine, STREAMS, redis_url=through(proxy), worker=False, start=False).start()
-    proxy.stall()
+    relay: Relay = make_relay(engine, STREAMS, redis_url=proxied_url, worker=False)
+    redis_proxy.stall()
     with Session(engine) as session, session.begin():
         relay.record_all(session, [created(str(n)) for n in range(4)])
     assert facts.of(Deferred)[0].reason == "overflow"
@@ -283,7 +259,7 @@ def test_a_relay_that_is_not_started_records_and_does_not_wait(engine, make_rela
 
 def test_a_start_while_redis_is_down_succeeds_and_publishes_when_it_comes(engine, make_relay, own_redis, facts):
     own_redis.kill()
-    relay: Relay = make_relay(engine, STREAMS, redis_url=own_redis.url, worker=True, start=False).start()
+    relay: Relay = make_relay(engine, STREAMS, redis_url=own_redis.url, worker=True)
     commit(relay, engine, "A")
     assert waits(facts)[-1] < NOT_WAITED
     own_redis.start()
@@ -291,23 +267,17 @@ def test_a_start_while_redis_is_down_succeeds_and_publishes_when_it_comes(engine
 
 
 @pytest.mark.parametrize("driver", ["aiomysql", "asyncmy"])
-async def test_an_async_session_waits_without_blocking_the_loop(engine, make_relay, proxy, redis_client, facts, driver):
+async def test_an_async_session_waits_without_blocking_the_loop(
+    engine, behind_proxy, redis_proxy, redis_client, facts, driver
+):
     async_engine = create_async_engine(engine.url.set(drivername=f"mysql+{driver}"))
-    relay: Relay = make_relay(
-        async_engine,
-        STREAMS,
-        redis_url=through(proxy),
-        redis_timeout=REDIS_TIMEOUT,
-        commit_wait=BOUND,
-        worker=False,
-        start=False,
-    ).start()
+    relay: Relay = behind_proxy(async_engine)
     async with AsyncSession(async_engine) as session:
         await session.run_sync(relay.record, created("A", 1))
         await session.commit()
-        assert [e.data for e in entries(redis_client)] == [1]
+        assert values(redis_client) == [1]
 
-        proxy.stall()
+        redis_proxy.stall()
         await session.run_sync(relay.record, created("A", 2))
         waiting = asyncio.create_task(session.commit())
         ticks = 0
@@ -316,47 +286,33 @@ async def test_an_async_session_waits_without_blocking_the_loop(engine, make_rel
             ticks += 1
         assert ticks >= 5
         assert NOT_WAITED <= waits(facts)[-1] < WAITED
-        proxy.resume()
-        while len(entries(redis_client)) < 2:
-            await asyncio.sleep(0.01)
+        redis_proxy.resume()
+        await until(lambda: len(entries(redis_client)) >= 2)
 
         # Cancelled while it waits: the commit is done, and the session stays usable.
-        proxy.stall()
+        redis_proxy.stall()
         await session.run_sync(relay.record, created("B", 3))
-        cancelled = asyncio.create_task(session.commit())
-        while not relay._after_commit._sending_since:
-            await asyncio.sleep(0.001)
+        sending = threading.Event()
+        with before_sending(lambda events: sending.set()):
+            cancelled = asyncio.create_task(session.commit())
+            await until(sending.is_set)
         cancelled.cancel()
         await asyncio.gather(cancelled, return_exceptions=True)
         assert (await session.execute(text("SELECT 1"))).scalar() == 1
-    proxy.resume()
+    redis_proxy.resume()
     await async_engine.dispose()
     assert len(outbox_rows(engine)) == 3
-
-
-def test_telemetry_names_the_path_of_a_published_event(engine, make_relay, facts, redis_client):
-    relay: Relay = make_relay(engine, STREAMS, worker=False, start=False).start()
-    commit(relay, engine, "A")
-    assert facts.of(Published)[0].path == "after_commit"
 
 
 def test_new_events_do_not_shorten_the_settlers_pause_after_an_error(engine, make_relay, facts, monkeypatch):
     monkeypatch.setattr(settler, "BATCH", 1)
     monkeypatch.setattr(settler, "GATHER_FOR", 0.0)
-    relay: Relay = make_relay(engine, STREAMS, worker=False, start=False).start()
-    tries = 0
-    settle = relay._claims.settle
-
-    def away(*args: Any) -> int:
-        nonlocal tries
-        tries += 1
-        raise OperationalError("UPDATE", {}, Exception(2013, "Lost connection"))
-
-    monkeypatch.setattr(relay._claims, "settle", away)
+    relay: Relay = make_relay(engine, STREAMS, worker=False)
+    away = OperationalError("UPDATE", {}, Exception(2013, "Lost connection"))
     # Longer than the test, so a second try would come too early.
     monkeypatch.setattr("zzol_relay.outbox.settler.backoff", lambda *args, **options: 60.0)
-    for number in range(10):
-        commit(relay, engine, "A", number)
-        facts.wait_for(lambda fact: isinstance(fact, LoopFailed) and fact.loop == "settler")
-    assert tries == 1
-    monkeypatch.setattr(relay._claims, "settle", settle)
+    with mock.patch.object(ClaimStore, "settle", side_effect=away) as settle:
+        for number in range(10):
+            commit(relay, engine, "A", number)
+            facts.wait_for(failure_of("settler"))
+    assert settle.call_count == 1

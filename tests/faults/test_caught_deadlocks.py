@@ -19,6 +19,7 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from tests.support.facts import Facts
+from tests.support.outbox import execute
 from tests.support.streams import check_order, entries, outbox_rows, statuses
 from zzol_relay import Event, Relay
 from zzol_relay.database.errors import error_code
@@ -46,8 +47,7 @@ def relay(engine: Engine, make_relay: Any) -> Relay:
         connection.execute(text("TRUNCATE TABLE zzol_outbox_event"))
         connection.execute(text("CREATE TABLE seat (room CHAR(1) PRIMARY KEY, taken INT NOT NULL)"))
         connection.execute(text("INSERT INTO seat VALUES ('A', 0), ('B', 0)"))
-    relay: Relay = make_relay(engine)
-    return relay
+    return make_relay(engine)
 
 
 def event(room: str, data: Any = None) -> Event:
@@ -154,15 +154,12 @@ def in_a_procedure(relay: Relay, engine: Engine, first: str, second: str, meet: 
     ids=lambda transact: transact.__name__,
 )
 def test_deadlock(relay, engine, redis_client, facts, transact):
-    with engine.begin() as connection:
-        connection.execute(text("DROP PROCEDURE IF EXISTS take_seat"))
-        connection.execute(
-            text(
-                "CREATE PROCEDURE take_seat(wanted CHAR(1)) BEGIN"
-                " DECLARE CONTINUE HANDLER FOR 1213 BEGIN END;"
-                " UPDATE seat SET taken = taken + 1 WHERE room = wanted; END"
-            )
-        )
+    execute(
+        engine,
+        "CREATE PROCEDURE take_seat(wanted CHAR(1)) BEGIN"
+        " DECLARE CONTINUE HANDLER FOR 1213 BEGIN END;"
+        " UPDATE seat SET taken = taken + 1 WHERE room = wanted; END",
+    )
     clash(lambda *given: transact(relay, engine, *given))
     # The winner's events, and the one that the victim recorded after the deadlock.
     committed = {in_a_savepoint: 5, in_a_listener: 1}.get(transact, 3)

@@ -9,8 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import redis
-from sqlalchemy import Engine
 
 from tests.support.consumers import KEY, add_numbers, group_is_done, pending
 from tests.support.databases import ON_ONE_DATABASE
@@ -24,9 +22,8 @@ pytestmark = pytest.mark.usefixtures("relay_tables")
 
 
 @pytest.fixture
-def member(engine: Engine, redis_server: Any, run_child: Any) -> Callable[[str], Any]:
-    url = engine.url.render_as_string(hide_password=False)
-    return lambda point: run_child(CHILD, point, DATABASE_URL=url, REDIS_URL=redis_server.url)
+def member(child_env: dict[str, str], run_child: Any) -> Callable[[str], Any]:
+    return lambda point: run_child(CHILD, point, **child_env)
 
 
 @pytest.mark.parametrize(("point", "before"), [("handler", 0), ("before_ack", 3)])
@@ -35,8 +32,7 @@ def test_killed_in_the_handler_or_between_commit_and_ack(point, before, member, 
     add_numbers(redis_client, "A", range(1, 4))
     victim = member(point)
     victim.wait_for_line(f"POINT {point}")
-    victim.kill(signal.SIGKILL)
-    victim.wait()
+    victim.kill()
     assert effects.of("A") == list(range(1, before + 1))
     assert len(pending(redis_client)) == 3
     heir = member("run")
@@ -64,8 +60,7 @@ def test_five_thousand_entries_while_members_are_killed_at_random(member, effect
         time.sleep(dice.uniform(0.2, 0.8))
         if kills < 8:
             victim = members.pop(dice.randrange(len(members)))
-            victim.kill(signal.SIGKILL)
-            victim.wait()
+            victim.kill()
             kills += 1
             members.append(member("run"))
     for child in members:
@@ -80,19 +75,17 @@ def test_five_thousand_entries_while_members_are_killed_at_random(member, effect
 
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("empty", [False, True], ids=["with data", "without data"])
-def test_redis_restarts_under_a_consumer(empty, start_consumer, effects, own_redis):
+def test_redis_restarts_under_a_consumer(empty, start_consumer, effects, own_redis, own_client):
     """New entries are handled, old ones are not handled again, and no attempt is counted."""
     relay = start_consumer(redis_url=own_redis.url)
     twice = str(uuid.uuid4())
-    with redis.Redis.from_url(own_redis.url, decode_responses=True) as client:
-        add_numbers(client, "A", range(1, 6))
-        add_numbers(client, "A", [6], id=twice)
-        wait_until(lambda: effects.count() == 6 and group_is_done(client))
+    add_numbers(own_client, "A", range(1, 6))
+    add_numbers(own_client, "A", [6], id=twice)
+    wait_until(lambda: effects.count() == 6 and group_is_done(own_client))
     own_redis.restart(empty=empty)
-    with redis.Redis.from_url(own_redis.url, decode_responses=True) as client:
-        add_numbers(client, "A", [6], id=twice)
-        add_numbers(client, "A", range(7, 10))
-        wait_until(lambda: effects.count() >= 9 and group_is_done(client), timeout=20)
+    add_numbers(own_client, "A", [6], id=twice)
+    add_numbers(own_client, "A", range(7, 10))
+    wait_until(lambda: effects.count() >= 9 and group_is_done(own_client), timeout=20)
     assert effects.of("A") == list(range(1, 10))
     assert relay.facts.of(ConsumerFailed) == []
 

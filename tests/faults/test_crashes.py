@@ -11,8 +11,8 @@ from sqlalchemy import Engine
 
 from tests.support.outbox import let_time_pass, record
 from tests.support.processes import Child
-from tests.support.streams import check_order, entries, outbox_rows, statuses
-from zzol_relay import Relay, Stream
+from tests.support.streams import check_order, entries, entries_in_order, outbox_rows, statuses, values
+from zzol_relay import Relay
 from zzol_relay.core.telemetry import DuplicatesSuppressed, Recovered
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
@@ -21,12 +21,11 @@ CHILD = Path(__file__).with_name("child.py")
 
 
 @pytest.fixture
-def reach(engine: Engine, redis_server: Any, run_child: Any) -> Callable[[str, str], Child]:
+def reach(child_env: dict[str, str], run_child: Any) -> Callable[[str, str], Child]:
     """``reach(role, point)`` starts a process that goes on until this point, and waits until it is there."""
-    env = {"DATABASE_URL": engine.url.render_as_string(hide_password=False), "REDIS_URL": redis_server.url}
 
     def start(role: str, point: str) -> Child:
-        child: Child = run_child(CHILD, role, point, **env)
+        child: Child = run_child(CHILD, role, point, **child_env)
         child.wait_for_line(f"POINT {point}")
         return child
 
@@ -36,14 +35,12 @@ def reach(engine: Engine, redis_server: Any, run_child: Any) -> Callable[[str, s
 @pytest.fixture
 def survivor(engine: Engine, make_relay: Any) -> Relay:
     """A relay with a poller, in another process that is not killed."""
-    relay: Relay = make_relay(engine, [], start=False)
-    return relay
+    return make_relay(engine, [], start=False)
 
 
 @pytest.fixture
-def backlog(engine: Engine, make_relay: Any) -> None:
+def backlog(engine: Engine, producer: Relay) -> None:
     """Six events that a poller has to publish."""
-    producer: Relay = make_relay(engine, [Stream(name="room", retention=0)], worker=False, mode="polling", start=False)
     for channel in "AB":
         record(producer, engine, channel, 3)
 
@@ -66,7 +63,7 @@ def test_killed_before_publishing_the_poller_publishes(reach, engine, survivor, 
     assert entries(redis_client) == []
     survivor.start()
     facts.wait_until(all_published(engine, 2))
-    assert [e.data for e in entries(redis_client)] == [0, 1]
+    assert values(redis_client) == [0, 1]
     assert {row.retry_count for row in outbox_rows(engine)} == {0}
 
 
@@ -93,8 +90,7 @@ def test_the_claims_of_a_killed_poller_are_recovered(reach, engine, survivor, re
     let_time_pass(engine, redis_client, 3600 * hours)
     survivor.start()
     facts.wait_until(all_published(engine, 6))
-    found = entries(redis_client)
-    check_order(found)
+    found = entries_in_order(redis_client)
     assert len(found) == 6
     assert point == "holding" or found == before
     assert {row.stream_entry_id for row in outbox_rows(engine)} == {entry.entry_id for entry in found}

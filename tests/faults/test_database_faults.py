@@ -4,16 +4,17 @@ import logging
 import random
 import time
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 
 import pytest
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from tests.support.outbox import STREAMS, record
-from tests.support.streams import check_order, entries, statuses
+from tests.support.databases import TABLES
+from tests.support.facts import failure_of
+from tests.support.outbox import STREAMS, record, when
+from tests.support.streams import entries, entries_in_order, statuses
 from zzol_relay import Event, Relay, SchemaError
-from zzol_relay.core.telemetry import LoopFailed, Settled
+from zzol_relay.core.telemetry import LoopFailed, Published, Settled
 
 
 @pytest.mark.usefixtures("relay_tables")
@@ -25,7 +26,7 @@ def test_loops_survive_an_outage_of_the_database(engine, make_relay, database_se
     facts.wait_for(Settled)
     database_server.kill()
     for loop in ("poller-lease", "heartbeat", "recovery"):
-        facts.wait_for(lambda fact, loop=loop: isinstance(fact, LoopFailed) and fact.loop == loop)
+        facts.wait_for(failure_of(loop))
     with pytest.raises(DBAPIError):
         record(relay, engine, "B")
     database_server.start()
@@ -67,21 +68,12 @@ def test_a_database_that_hangs_does_not_hold_up_the_stop(engine, make_relay, dat
 
 @pytest.mark.usefixtures("relay_tables")
 def test_a_database_that_dies_between_publish_and_settle_leaves_one_entry(
-    engine, make_relay, database_server, redis_client, facts
+    engine, make_relay, database_server, redis_client, facts, producer
 ):
     """The event is sent again, and Redis ignores it."""
-    producer: Relay = make_relay(engine, STREAMS, worker=False, mode="polling")
     record(producer, engine, count=3)
     worker: Relay = make_relay(engine, [], worker=False, claim_lease=1.0)
-    worker._publisher.learn(["zzol:{room:0}"])
-    send = worker._poller._delivery.send
-
-    def die_after_publishing(events: Any, path: Any, **options: Any) -> Any:
-        sent = send(events, path, **options)
-        database_server.kill()
-        return sent
-
-    worker._poller._delivery.send = die_after_publishing  # type: ignore[method-assign]
+    when(worker, Published, database_server.kill)
     with pytest.raises(DBAPIError):
         worker.run_once()
     before = entries(redis_client)
@@ -98,7 +90,7 @@ def test_missing_tables_are_named_and_the_relay_comes_to_life_when_they_are_ther
     assert "zzol-relay migrate" in failed[0].error
     with pytest.raises(SchemaError):
         relay.run_once()
-    relay._database.tables.metadata.create_all(engine)
+    TABLES.metadata.create_all(engine)
     record(relay, engine)
     facts.wait_for(Settled)
 
@@ -118,6 +110,4 @@ def test_concurrent_recorders_of_new_channels_do_not_deadlock(engine, make_relay
     with ThreadPoolExecutor(6) as threads:
         list(threads.map(work, range(6)))
     facts.wait_until(lambda: statuses(engine) == {"PUBLISHED": 720}, timeout=30)
-    found = entries(redis_client)
-    check_order(found)
-    assert len(found) == 720
+    assert len(entries_in_order(redis_client)) == 720

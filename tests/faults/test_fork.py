@@ -5,16 +5,16 @@ import signal
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, text
+from sqlalchemy import text
 
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
-from tests.support.streams import check_order, entries, outbox_rows, statuses
-from zzol_relay.embedded import RedisServer
+from tests.support.streams import check_order, entries, outbox_rows, statuses, values
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
 HEAD = """
     import asyncio, gc, multiprocessing, os, signal, sys, threading, time, traceback
+    import redis
     from sqlalchemy import create_engine, text
     from sqlalchemy.orm import Session
     from zzol_relay import Event, Relay, Stream
@@ -35,11 +35,11 @@ HEAD = """
         ports = [client._sock.getsockname()[1] for client in clients if client._sock is not None]
         return {entry.dbapi_connection.thread_id() for entry in entries}, set(ports)
 
-    def open_sessions(relay):
+    def open_sessions():
         # What the servers say is open.
-        with relay._database.engine.begin() as connection:
+        with engine.begin() as connection:
             sql = {row.Id for row in connection.execute(text("SHOW PROCESSLIST"))}
-        clients = relay._publisher._servers.single.client_list()
+        clients = redis.Redis.from_url(options["redis_url"]).client_list()
         return sql, {int(client["addr"].rpartition(":")[2]) for client in clients}
 
     def in_child(work):
@@ -65,12 +65,8 @@ HEAD = """
 
 
 @pytest.fixture
-def fork(engine: Engine, redis_server: RedisServer, run_child: Any) -> Any:
-    def run(script: str) -> Any:
-        url = engine.url.render_as_string(hide_password=False)
-        return run_child(HEAD + script, DATABASE_URL=url, REDIS_URL=redis_server.url)
-
-    return run
+def fork(child_env: dict[str, str], run_child: Any) -> Any:
+    return lambda script: run_child(HEAD + script, **child_env)
 
 
 def test_a_relay_can_be_made_before_the_fork_and_started_in_each_child(fork, engine, redis_client):
@@ -84,7 +80,7 @@ def test_a_relay_can_be_made_before_the_fork_and_started_in_each_child(fork, eng
         with relay:
             record(relay, os.getpid())
             relay.beat()
-            told = ["CHILD", relay.name, relay._id.hex(), len(relay.status().instances)]
+            told = ["CHILD", relay.name, len(relay.status().instances)]
             # One write: three children share the pipe.
             os.write(1, (" ".join(map(str, told)) + "\\n").encode())
             os.read(together, 1)
@@ -98,7 +94,8 @@ def test_a_relay_can_be_made_before_the_fork_and_started_in_each_child(fork, eng
     """)
     child.wait_for_line("CHILD", count=3)
     told = [line.split() for line in child.lines if line.startswith("CHILD")]
-    assert len({line[1] for line in told}) == len({line[2] for line in told}) == 3, "names and ids"
+    assert len({line[1] for line in told}) == 3, "names"
+    assert max(int(line[2]) for line in told) == 3, "each has its own heartbeat"
     assert sorted(e.data for e in entries(redis_client)) == sorted(int(line[1].split(":")[1]) for line in told)
     child.send("go")
     child.wait_for_line("DONE")
@@ -119,7 +116,7 @@ def test_a_relay_can_be_started_before_the_fork(fork, engine, redis_client):
     def work():
         record(relay, "child, not started")
         assert [f.reason for f in facts if type(f).__name__ == "Deferred"] == ["stopping"], facts
-        assert relay._state == "new"
+        assert relay.health().reasons == ("not started",)
         assert sessions(relay) == (set(), set()), "the parent's connections"
         gc.collect()
         relay.start()
@@ -132,7 +129,7 @@ def test_a_relay_can_be_started_before_the_fork(fork, engine, redis_client):
         gc.collect()
 
     join(in_child(work))
-    for parents, still in zip(before, open_sessions(relay)):
+    for parents, still in zip(before, open_sessions()):
         assert parents <= still, "the parent's connections were closed"
     record(relay, "parent after", code="C")
     while relay.status().backlog.oldest_unpublished_age is not None:
@@ -209,7 +206,7 @@ def test_a_child_of_multiprocessing(fork, redis_client):
     print("DONE", flush=True)
     """)
     child.wait_for_line("DONE")
-    assert [e.data for e in entries(redis_client)] == ["parent", "child", "parent again"]
+    assert values(redis_client) == ["parent", "child", "parent again"]
 
 
 def test_the_child_may_leave_the_parents_with_block(fork, redis_client):
@@ -227,7 +224,7 @@ def test_the_child_may_leave_the_parents_with_block(fork, redis_client):
     """)
     child.wait_for_line("DONE", count=2)
     assert "INSTANCES 1" in child.lines
-    assert [e.data for e in entries(redis_client)] == ["parent", "parent again"]
+    assert values(redis_client) == ["parent", "parent again"]
 
 
 @ON_MYSQLDB_TOO
@@ -294,4 +291,4 @@ def test_subscriptions_of_the_parent_go_on(fork, redis_client):
     """)
     child.wait_for_line("HEARD")
     assert child.wait() == 0
-    assert [e.data for e in entries(redis_client)] == ["tap", "child", "tap"]
+    assert values(redis_client) == ["tap", "child", "tap"]

@@ -1,7 +1,7 @@
 """Redis fails in many ways. No event is lost, becomes a dead letter or gets out of order."""
 
 import threading
-from typing import Any, Self
+from typing import Self
 from uuid import UUID
 
 import pytest
@@ -9,9 +9,9 @@ import redis
 from sqlalchemy import Engine
 
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.facts import Facts
+from tests.support.facts import Facts, circuit_closed, circuit_opened
 from tests.support.outbox import record
-from tests.support.streams import check_order, entries, outbox_rows, statuses
+from tests.support.streams import entries_in_order, outbox_rows, statuses
 from zzol_relay import Relay, Stream
 from zzol_relay.core.telemetry import CircuitChanged, DataLossDetected, ShardUnusable
 from zzol_relay.embedded import RedisServer
@@ -65,10 +65,6 @@ class Producers:
         assert self.errors == []
 
 
-def client_of(server: Any) -> redis.Redis:
-    return redis.Redis.from_url(server.url, decode_responses=True)
-
-
 def wait_until_published(engine: Engine, facts: Facts, count: int) -> None:
     facts.wait_until(lambda: statuses(engine) == {"PUBLISHED": count}, timeout=30)
 
@@ -76,18 +72,9 @@ def wait_until_published(engine: Engine, facts: Facts, count: int) -> None:
 def check(engine: Engine, client: redis.Redis, facts: Facts, committed: list[str]) -> None:
     """Each committed event gets into its stream, once and in order. No attempt was counted."""
     wait_until_published(engine, facts, len(committed))
-    found = entries(client, shards=2)
-    check_order(found)
+    found = entries_in_order(client, shards=2)
     assert sorted(entry.event_id for entry in found) == sorted(committed)
     assert {row.retry_count for row in outbox_rows(engine)} == {0}
-
-
-def circuit_opened(fact: Any) -> bool:
-    return isinstance(fact, CircuitChanged) and fact.open
-
-
-def circuit_closed(fact: Any) -> bool:
-    return isinstance(fact, CircuitChanged) and not fact.open
 
 
 NO_PASSWORD = ["CONFIG SET requirepass secret", "AUTH secret", "CLIENT KILL TYPE normal SKIPME yes"]
@@ -104,22 +91,23 @@ NO_PASSWORD = ["CONFIG SET requirepass secret", "AUTH secret", "CLIENT KILL TYPE
         pytest.param(["ACL SETUSER default -evalsha"], "ACL SETUSER default +@all", id="NOPERM for EVALSHA"),
     ],
 )
-def test_errors_that_concern_all_events_are_an_outage(engine, make_relay, own_redis, facts, break_it, repair):
+def test_errors_that_concern_all_events_are_an_outage(
+    engine, make_relay, own_redis, facts, break_it, repair, own_client
+):
     relay: Relay = make_relay(engine, STREAMS, redis_url=own_redis.url, poller_delay=0.5, max_attempts=2)
-    with client_of(own_redis) as client:
-        with Producers(relay, engine) as producers:
-            producers.more(20)
-            for command in break_it:
-                client.execute_command(*command.split())
-            facts.wait_for(circuit_opened)
-            producers.more(40)
-            facts.wait_for_beats("poller", 10)
-            # The probe does the same as publishing, so it does not succeed too early.
-            assert len(facts.of(CircuitChanged)) == 1
-            client.execute_command(*repair.split())
-            facts.wait_for(circuit_closed)
-            producers.more(20)
-        check(engine, client, facts, producers.committed)
+    with Producers(relay, engine) as producers:
+        producers.more(20)
+        for command in break_it:
+            own_client.execute_command(*command.split())
+        facts.wait_for(circuit_opened)
+        producers.more(40)
+        facts.wait_for_beats("poller", 10)
+        # The probe does the same as publishing, so it does not succeed too early.
+        assert len(facts.of(CircuitChanged)) == 1
+        own_client.execute_command(*repair.split())
+        facts.wait_for(circuit_closed)
+        producers.more(20)
+    check(engine, own_client, facts, producers.committed)
 
 
 def test_a_restart_with_data_loses_and_repeats_nothing(engine, make_relay, facts):
@@ -137,13 +125,15 @@ def test_a_restart_with_data_loses_and_repeats_nothing(engine, make_relay, facts
                 facts.wait_for_beats("poller", polls)
                 server.start()
                 producers.more(30)
-        with client_of(server) as client:
+        with redis.Redis.from_url(server.url, decode_responses=True) as client:
             check(engine, client, facts, producers.committed)
         relay.stop()
     assert facts.of(DataLossDetected) == []
 
 
-def test_a_restart_without_data_is_detected_and_later_events_stay_in_order(engine, make_relay, own_redis, facts):
+def test_a_restart_without_data_is_detected_and_later_events_stay_in_order(
+    engine, make_relay, own_redis, facts, own_client
+):
     relay: Relay = make_relay(engine, STREAMS, redis_url=own_redis.url, poller_delay=0.5)
     with Producers(relay, engine) as producers:
         producers.more(30)
@@ -155,26 +145,23 @@ def test_a_restart_without_data_is_detected_and_later_events_stay_in_order(engin
         facts.wait_for(DataLossDetected)
         producers.more(30)
     wait_until_published(engine, facts, len(producers.committed))
-    with client_of(own_redis) as client:
-        found = entries(client, shards=2)
-    check_order(found)
+    found = entries_in_order(own_client, shards=2)
     assert unpublished <= {UUID(entry.event_id) for entry in found}
 
 
-def test_events_of_a_broken_shard_wait_while_other_shards_go_on(engine, make_relay, own_redis, facts):
+def test_events_of_a_broken_shard_wait_while_other_shards_go_on(engine, make_relay, own_redis, facts, own_client):
     """No attempt is counted, and the circuit breaker stays closed."""
     relay: Relay = make_relay(engine, STREAMS, redis_url=own_redis.url, poller_delay=0.5, max_attempts=2)
-    with client_of(own_redis) as client:
-        client.set("zzol:{room:0}", "not a stream")
-        with Producers(relay, engine) as producers:
-            producers.more(60)
-        facts.wait_for(ShardUnusable, count=3)
-        facts.wait_for_beats("poller", 20)
-        rows = outbox_rows(engine)
-        assert {row.status for row in rows if row.stream_key == "zzol:{room:1.36}"} == {"PUBLISHED"}
-        assert {row.status for row in rows if row.stream_key == "zzol:{room:0}"} <= {"PENDING", "IN_PROGRESS"}
-        client.delete("zzol:{room:0}")
-        check(engine, client, facts, producers.committed)
+    own_client.set("zzol:{room:0}", "not a stream")
+    with Producers(relay, engine) as producers:
+        producers.more(60)
+    facts.wait_for(ShardUnusable, count=3)
+    facts.wait_for_beats("poller", 20)
+    rows = outbox_rows(engine)
+    assert {row.status for row in rows if row.stream_key == "zzol:{room:1.36}"} == {"PUBLISHED"}
+    assert {row.status for row in rows if row.stream_key == "zzol:{room:0}"} <= {"PENDING", "IN_PROGRESS"}
+    own_client.delete("zzol:{room:0}")
+    check(engine, own_client, facts, producers.committed)
     assert facts.of(CircuitChanged) == []
 
 
@@ -195,8 +182,7 @@ def test_a_network_fault_in_the_middle_of_a_batch(
     """Redis may have executed any part of the batch."""
     producer: Relay = make_relay(engine, STREAMS, worker=False, mode="polling")
     committed = [str(event.event_id) for room in ROOMS for event in record(producer, engine, room, 20)]
-    worker: Relay = make_relay(engine, [], worker=False, redis_url=proxied_url, redis_timeout=0.5)
-    worker._publisher.learn(["zzol:{room:0}", "zzol:{room:1.36}"])
+    worker: Relay = make_relay(engine, STREAMS, worker=False, redis_url=proxied_url, redis_timeout=0.5)
     fault(redis_proxy)
     worker.run_once()
     redis_proxy.heal()

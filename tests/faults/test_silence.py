@@ -13,8 +13,9 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from loadtest.proxy import HOST, TcpProxy
 from tests.support.cli import WORKER, run_cli
+from tests.support.facts import failure_of
 from tests.support.outbox import record
-from tests.support.streams import check_order, entries, statuses
+from tests.support.streams import entries_in_order, statuses
 from zzol_relay import BrokerUnavailableError, Settings
 from zzol_relay.core.telemetry import LoopFailed
 from zzol_relay.database import migrate
@@ -66,13 +67,11 @@ def test_events_are_published_soon_after_the_database_answers_again(silent, engi
         proxy.cut()
         record(make_relay(engine, start=False, mode="polling"), engine, count=100)
         for loop in ("poller-lease", "recovery", "heartbeat"):
-            facts.wait_for(lambda fact, loop=loop: isinstance(fact, LoopFailed) and fact.loop == loop)
+            facts.wait_for(failure_of(loop))
         port = proxy.port
         facts.wait_until(lambda: statuses(engine) == {"PUBLISHED": 100}, timeout=8)
         theirs.dispose()
-    found = entries(redis_client)
-    check_order(found)
-    assert len(found) == 100
+    assert len(entries_in_order(redis_client)) == 100
 
 
 @pytest.mark.timeout(30)

@@ -1,29 +1,14 @@
-"""Relays without background loops, and a dashboard for them."""
+"""A dashboard, and certificates."""
 
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine
 
 from tests.support.dashboard import PASSWORD, READONLY, TOKEN, Visitor, served
-from tests.support.outbox import STREAMS
+from tests.support.tls import Authority
 from zzol_relay import Relay
-
-
-@pytest.fixture
-def producer(engine: Engine, make_relay: Any) -> Relay:
-    """Records rows that are due at once and publishes nothing by itself (polling mode)."""
-    relay: Relay = make_relay(engine, STREAMS, worker=False, mode="polling", start=False)
-    return relay
-
-
-@pytest.fixture
-def worker(engine: Engine, make_relay: Any) -> Relay:
-    """A bare worker: it declares no stream, and is driven by ``run_once``."""
-    relay: Relay = make_relay(engine, [], worker=False, start=False)
-    return relay
 
 
 @pytest.fixture
@@ -44,3 +29,8 @@ def admin(visit: Callable[..., Visitor]) -> Visitor:
     visitor = visit()
     visitor.log_in()
     return visitor
+
+
+@pytest.fixture(scope="module")
+def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+    return Authority(tmp_path_factory.mktemp("tls"))

@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 from tests.support.cli import run_cli
 from tests.support.consumers import KEY, add_numbers, group_is_done, order, record, write
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.outbox import execute
+from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterError, DeadLetterFilter, InboundEvent, Relay
 from zzol_relay.core.telemetry import ConsumerDeadLettered
@@ -34,9 +34,7 @@ class Handler:
 
 
 def statuses(engine: Engine) -> list[str]:
-    with engine.connect() as connection:
-        rows = connection.execute(text("SELECT status FROM zzol_inbox_dead_letter ORDER BY COALESCE(sequence, 9)"))
-        return list(rows.scalars())
+    return column(engine, "SELECT status FROM zzol_inbox_dead_letter ORDER BY COALESCE(sequence, 9)")
 
 
 def test_a_replayed_entry_is_handled_once_or_fails_again(engine, start_consumer, effects, redis_client):

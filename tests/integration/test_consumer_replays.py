@@ -3,7 +3,6 @@
 import threading
 import uuid
 from functools import partial
-from typing import Any
 
 import pytest
 from sqlalchemy import text
@@ -147,10 +146,6 @@ def test_a_state_machine_does_not_reject_events_that_came_after_a_gap(policy, en
             state = session.execute(text("SELECT state FROM purchase")).scalar_one()
             session.execute(text("UPDATE purchase SET state = :state"), {"state": machine.advance(state, event.type)})
 
-    def state() -> Any:
-        with engine.connect() as connection:
-            return connection.execute(text("SELECT state FROM purchase")).scalar_one()
-
     relay = start_consumer(
         handle,
         declare={"types": ["paid", "sent", "seen"], "on_gap": "wait", "on_dead_letter": policy},
@@ -163,6 +158,6 @@ def test_a_state_machine_does_not_reject_events_that_came_after_a_gap(policy, en
     assert dead.last_error is not None
     assert "sent is not allowed in state new; events before it are missing" in dead.last_error
     add_entry(redis_client, "A", 0, sequence=2, type="paid", restored="true")
-    wait_until(lambda: state() == "paid")
+    wait_until(lambda: column(engine, "SELECT state FROM purchase") == ["paid"])
     relay.consumer_dead_letters.replay([dead.id])
-    wait_until(lambda: state() == "sent")
+    wait_until(lambda: column(engine, "SELECT state FROM purchase") == ["sent"])

@@ -194,17 +194,17 @@ DEAD_LETTER = """
 
 
 @pytest.mark.usefixtures("relay_tables")
-def test_the_inbox_remembers_what_can_still_be_republished(engine, make_relay):
-    relay: Relay = make_relay(engine, [], worker=False, start=False, retention=3 * 86400.0, inbox_retention=86400.0)
+def test_the_inbox_remembers_what_can_still_be_republished(engine, make_worker):
+    relay: Relay = make_worker(retention=3 * 86400.0, inbox_retention=86400.0)
     for days in (2, 4):
         execute(engine, INBOX_EVENT, id=bytes([days]) * 16, days=days)
     assert relay.cleanup() == 1
 
 
 @pytest.mark.usefixtures("relay_tables")
-def test_cleanup_deletes_old_inbox_rows(engine, make_relay, facts):
+def test_cleanup_deletes_old_inbox_rows(engine, facts, make_worker):
     """Inbox rows, checkpoints and settled dead letters are deleted in batches, each after its own time."""
-    relay: Relay = make_relay(engine, [], worker=False, start=False, cleanup_batch=2, retention=86400.0,
+    relay: Relay = make_worker(cleanup_batch=2, retention=86400.0,
                               inbox_retention=7 * 86400.0, checkpoint_retention=90 * 86400.0)  # fmt: skip
     for days in (0, 6, 8, 9, 10):
         execute(engine, INBOX_EVENT, id=bytes([days]) * 16, days=days)

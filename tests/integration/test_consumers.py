@@ -23,10 +23,11 @@ from tests.support.consumers import (
     write,
 )
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE, change_user, create_user
-from tests.support.outbox import execute
+from tests.support.facts import failure_of
+from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
 from zzol_relay import InboundEvent, Stream
-from zzol_relay.core.telemetry import ConsumerBehind, ConsumerFailed, ConsumerHandled, GroupRestored, LoopFailed
+from zzol_relay.core.telemetry import ConsumerBehind, ConsumerFailed, ConsumerHandled, GroupRestored
 from zzol_relay.streams.keys import stream_keys
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
@@ -222,8 +223,7 @@ def test_a_deadlock_is_not_a_failure(engine, start_consumer, redis_client, effec
     record(relay, engine, [order("A", 1)])
     record(relay, engine, [order("B", 1)])
     wait_until(lambda: effects.count() == 2 and group_is_done(redis_client))
-    with engine.connect() as connection:
-        assert [row.number for row in connection.execute(text("SELECT number FROM hot"))] == [2, 2]
+    assert column(engine, "SELECT number FROM hot") == [2, 2]
     assert relay.facts.of(ConsumerFailed) == []
 
 
@@ -234,7 +234,7 @@ def test_while_the_database_is_away_entries_wait(start_consumer, redis_client, e
     database_server.kill()
     try:
         add_numbers(redis_client, "A", range(1, 31))
-        relay.facts.wait_for(lambda fact: isinstance(fact, LoopFailed) and fact.loop == "consumer billing", count=3)
+        relay.facts.wait_for(failure_of("consumer billing"), count=3)
         wait_until(lambda: len(pending(redis_client)) == 30)
     finally:
         database_server.start()
@@ -255,7 +255,7 @@ def test_a_refused_login_is_an_outage(change, undo, engine, start_consumer, redi
     relay.facts.wait_for(ConsumerBehind)
     change_user(engine, url, change)
     add_numbers(redis_client, "A", [1])
-    relay.facts.wait_for(lambda fact: isinstance(fact, LoopFailed) and fact.loop == "consumer billing", count=3)
+    relay.facts.wait_for(failure_of("consumer billing"), count=3)
     change_user(engine, url, undo)
     wait_until(lambda: effects.count() == 1 and group_is_done(redis_client), timeout=30)
     assert relay.facts.of(ConsumerFailed) == []

@@ -152,12 +152,12 @@ def test_by_id_only_dead_letters_move_and_in_batches(engine, producer, monkeypat
     assert producer.dead_letters.replay([]) == 0
 
 
-def test_two_operators_at_once_move_each_row_once(engine, make_relay, producer, monkeypatch):
+def test_two_operators_at_once_move_each_row_once(engine, producer, monkeypatch, make_worker):
     monkeypatch.setattr(store, "BATCH", 5)
     for n in range(60):
         record(producer, engine, f"r{n}")
     make_dead(engine)
-    relays = [make_relay(engine, [], worker=False, start=False) for _ in range(2)]
+    relays = [make_worker() for _ in range(2)]
     with ThreadPoolExecutor(2) as threads:
         moved = threads.map(lambda relay: relay.dead_letters.replay(DeadLetterFilter()), relays)
     assert sum(moved) == 60

@@ -21,7 +21,7 @@ from sqlalchemy.orm import Session
 
 from tests.support.databases import change_user, create_user
 from tests.support.outbox import execute, record
-from tests.support.streams import check_order, entries, outbox_rows, statuses
+from tests.support.streams import entries, entries_in_order, outbox_rows, statuses, values
 from tests.support.tls import Authority
 from zzol_relay import ConfigurationError, Event, RecordingError, Relay, Stream
 from zzol_relay.database.tables import Tables
@@ -95,8 +95,7 @@ def test_the_application_may_use_any_session_settings(engine, database_server, m
         assert poller.status().backlog.oldest_unpublished_age is None
         assert poller.recover() == 0
         poller.stop()
-    found = entries(redis_client)
-    check_order(found)
+    found = entries_in_order(redis_client)
     mine = [entry for entry in found if entry.subject == f"room:{AWKWARD}"]
     assert [entry.data for entry in mine] == [data for mode in modes for data in ([mode, AWKWARD], 0, 1)]
     assert [entry.sequence for entry in mine] == list(range(1, 3 * len(modes) + 1))
@@ -219,7 +218,7 @@ async def test_an_asyncio_engine_lends_its_arguments_and_listeners(driver, engin
         await asyncio.to_thread(relay.facts.wait_until, lambda: statuses(engine) == {"PUBLISHED": 2})
     # Looking at how it connects left nothing behind.
     assert [f.__name__ for f in theirs.sync_engine.dialect.dispatch.do_connect] == ["hand_in"]
-    assert [entry.data for entry in entries(redis_client)] == [0, 1]
+    assert values(redis_client) == [0, 1]
 
 
 def test_an_asyncio_engine_with_an_async_creator_is_refused_at_once():
@@ -229,11 +228,6 @@ def test_an_asyncio_engine_with_an_async_creator_is_refused_at_once():
     engine = create_async_engine("mysql+aiomysql://", async_creator=connect)
     with pytest.raises(ConfigurationError, match="synchronous engine"):
         Relay(engine, [Stream(name="room")])
-
-
-@pytest.fixture(scope="module")
-def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
-    return Authority(tmp_path_factory.mktemp("tls"))
 
 
 @pytest.fixture(scope="module")

@@ -10,11 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-import redis
 
 from tests.support.direct import AsyncPublisher, SyncPublisher, tap
 from tests.support.redis_kinds import ON_VALKEY_TOO
-from tests.support.streams import check_order, entries
+from tests.support.streams import entries, entries_in_order
 from zzol_relay import (
     BrokerError,
     BrokerUnavailableError,
@@ -160,14 +159,13 @@ async def test_an_error_of_one_event_differs_from_an_outage(once, either, redis_
 
 
 @ON_VALKEY_TOO
-async def test_it_reconnects_after_a_restart_of_redis(either, own_redis):
+async def test_it_reconnects_after_a_restart_of_redis(either, own_redis, own_client):
     """It notices that Redis has closed the connection before it sends anything."""
     sender = either(url=own_redis.url)
     for n in range(3):
         await sender.publish(tap(n, event_id=uuid.uuid4()), once=n == 2)
         await asyncio.to_thread(own_redis.restart)
-    with redis.Redis.from_url(own_redis.url, decode_responses=True) as client:
-        assert numbers(client) == [0, 1, 2]
+    assert numbers(own_client) == [0, 1, 2]
 
 
 @ON_VALKEY_TOO
@@ -336,8 +334,7 @@ def test_many_threads_share_a_few_connections(sync_publisher, redis_client):
 
     with ThreadPoolExecutor(24) as pool:
         told = dict(zip(map(str, range(24)), pool.map(publish, map(str, range(24))), strict=True))
-    found = entries(redis_client, shards=2)
-    check_order(found)
+    found = entries_in_order(redis_client, shards=2)
     for room, ids in told.items():
         mine = [entry for entry in found if entry.subject == f"room:{room}"]
         assert [entry.entry_id for entry in mine] == ids

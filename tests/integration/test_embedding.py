@@ -8,13 +8,12 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-import redis
 from sqlalchemy import Delete, Engine, Insert, String, Update, create_engine, select, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 from sqlalchemy.pool import Pool
 
 from tests.support.outbox import STREAMS, execute, record
-from tests.support.streams import check_order, entries, outbox_rows, statuses
+from tests.support.streams import check_order, entries, entries_in_order, outbox_rows, statuses, values
 from zzol_relay import Event, RecordingError, Relay, Stream
 from zzol_relay.core.telemetry import Published
 from zzol_relay.database.tables import Tables
@@ -73,7 +72,7 @@ def test_relays_add_no_listeners_of_their_own(engine, make_relay):
     assert class_listeners() == before
 
 
-def test_two_relays_share_a_transaction_and_nothing_else(engine, make_relay, redis_client, own_redis):
+def test_two_relays_share_a_transaction_and_nothing_else(engine, make_relay, redis_client, own_redis, own_client):
     """Two prefixes, two Redis servers, one engine: every event arrives once, each where it belongs."""
     Tables("billing_", None).metadata.create_all(engine)
     game: Any = make_relay(engine, STREAMS)
@@ -106,8 +105,7 @@ def test_two_relays_share_a_transaction_and_nothing_else(engine, make_relay, red
         session.commit()
     billing.facts.wait_for(Published, count=1)
     mine = entries(redis_client)
-    with redis.Redis.from_url(own_redis.url, decode_responses=True) as client:
-        theirs = entries(client, "invoice", prefix="billing")
+    theirs = entries(own_client, "invoice", prefix="billing")
     assert [entry.data for entry in mine] == [0, 1, 2, 3, 4, 5]
     assert [entry.data for entry in theirs] == [0, 1, 2, 3, 4, 5, 6]
     check_order(mine)
@@ -125,8 +123,7 @@ def test_two_relays_on_the_same_tables(engine, make_relay, redis_client, facts):
             one.record(session, joined(2 * n))
             other.record(session, joined(2 * n + 1))
     facts.wait_until(lambda: statuses(engine) == {"PUBLISHED": 20})
-    found = entries(redis_client)
-    check_order(found)
+    found = entries_in_order(redis_client)
     assert [entry.data for entry in found] == list(range(20))
     one.beat()
     other.beat()
@@ -150,8 +147,7 @@ def test_scoped_sessions_of_many_threads(relay, engine, redis_client):
 
     with ThreadPoolExecutor(5) as pool:
         list(pool.map(play, range(5)))
-    found = entries(redis_client)
-    check_order(found)
+    found = entries_in_order(redis_client)
     kept = [n for n in range(10) if n % 3 != 2]
     for thread in range(5):
         assert [entry.data for entry in found if entry.subject == f"room:{thread}"] == kept
@@ -171,7 +167,7 @@ def test_recording_neither_flushes_nor_expires(relay, engine, redis_client):
         relay.record(session, joined(2))
         session.commit()
         assert session.scalars(select(Player.name)).one() == "bob"
-    assert [entry.data for entry in entries(redis_client)] == [1, 2]
+    assert values(redis_client) == [1, 2]
 
 
 def test_sessions_without_autobegin(relay, engine, redis_client):
@@ -180,7 +176,7 @@ def test_sessions_without_autobegin(relay, engine, redis_client):
             relay.record(session, joined(1))
         with session.begin():
             relay.record(session, joined(2))
-    assert [entry.data for entry in entries(redis_client)] == [1, 2]
+    assert values(redis_client) == [1, 2]
 
 
 def test_two_phase_sessions(relay, engine, redis_client):
@@ -191,11 +187,11 @@ def test_two_phase_sessions(relay, engine, redis_client):
         session.prepare()
         assert entries(redis_client) == []
         session.commit()
-        assert [entry.data for entry in entries(redis_client)] == [1]
+        assert values(redis_client) == [1]
         relay.record(session, joined(2))
         session.prepare()
         session.rollback()
-    assert [entry.data for entry in entries(redis_client)] == [1]
+    assert values(redis_client) == [1]
     assert statuses(engine).keys() <= {"PUBLISHED", "PENDING"}
     assert len(outbox_rows(engine)) == 1
 
@@ -222,7 +218,7 @@ def test_tenants_by_schema_share_one_outbox(relay, engine, redis_client):
     finally:
         execute(engine, f"DROP DATABASE `{tenant}`")
     assert len(outbox_rows(engine)) == 2
-    assert [entry.data for entry in entries(redis_client)] == [1, 2]
+    assert values(redis_client) == [1, 2]
 
 
 def test_sessions_that_route_reads_to_a_replica(relay, engine, redis_client):
@@ -243,7 +239,7 @@ def test_sessions_that_route_reads_to_a_replica(relay, engine, redis_client):
     with RoutingSession() as session, pytest.raises(RecordingError, match="same transaction"):
         relay.record(session, joined(2))
     replica.dispose()
-    assert [entry.data for entry in entries(redis_client)] == [1]
+    assert values(redis_client) == [1]
     assert len(outbox_rows(engine)) == 1
 
 
@@ -259,5 +255,5 @@ def test_a_session_can_be_used_after_a_failed_commit(relay, engine, redis_client
         session.rollback()
         relay.record(session, joined("kept"))
         session.commit()
-    assert [entry.data for entry in entries(redis_client)] == ["kept"]
+    assert values(redis_client) == ["kept"]
     assert record(relay, engine)[0].sequence == 2

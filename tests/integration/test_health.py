@@ -3,7 +3,6 @@
 import itertools
 import signal
 import threading
-from typing import Any
 
 import orjson
 import pytest
@@ -11,11 +10,12 @@ from prometheus_client import CollectorRegistry
 
 from tests.support.cli import WORKER, run_cli
 from tests.support.databases import ON_ONE_DATABASE
+from tests.support.facts import circuit_opened
 from tests.support.outbox import execute, record
 from tests.support.waiting import wait_until
 from tests.support.web import request
 from zzol_relay import ConfigurationError, Health, Relay, migrate
-from zzol_relay.core.telemetry import CircuitChanged, CleanedUp, LoopFailed, Settled
+from zzol_relay.core.telemetry import CleanedUp, LoopFailed, Settled
 from zzol_relay.metrics import Metrics
 from zzol_relay.operations.process_health import LivenessTracker, SingleFlight, judge
 from zzol_relay.outbox.maintenance import Cleanup
@@ -103,7 +103,7 @@ def test_without_redis_a_process_stays_live_and_ready(sqlite_engine, make_relay,
     wait_until(lambda: relay.health().ready)
     redis_server.kill()
     record(relay, sqlite_engine)
-    facts.wait_for(lambda fact: isinstance(fact, CircuitChanged) and fact.open)
+    facts.wait_for(circuit_opened)
     facts.wait_for_beats("poller", 2)
     status = relay.status()
     assert (status.health.live, status.health.ready, status.health.reasons) == (True, True, ())
@@ -180,11 +180,6 @@ def test_a_hanging_call_runs_once_and_callers_time_out():
         SingleFlight(fail, "test")(10.0)
 
 
-def ask(server: Any, path: str, method: str = "GET") -> tuple[int, Any]:
-    """Ask a probe; returns the status, and the response."""
-    return request(server.port, path, method)
-
-
 @pytest.fixture
 def registry() -> CollectorRegistry:
     return CollectorRegistry()
@@ -194,13 +189,13 @@ def test_probes_over_http(sqlite_engine, make_relay, registry, facts):
     relay: Relay = make_relay(sqlite_engine, start=False)
     Metrics(registry).attach(relay)
     with serve_probes(relay, 0, registry=registry) as server:
-        assert ask(server, "/live") == (200, {"live": True, "reasons": []})
-        assert ask(server, "/ready") == (503, {"ready": False, "reasons": ["not started"]})
+        assert request(server.port, "/live", "GET") == (200, {"live": True, "reasons": []})
+        assert request(server.port, "/ready", "GET") == (503, {"ready": False, "reasons": ["not started"]})
         relay.start()
-        wait_until(lambda: ask(server, "/ready")[0] == 200)
+        wait_until(lambda: request(server.port, "/ready", "GET")[0] == 200)
         record(relay, sqlite_engine)
         facts.wait_for(Settled)
-        code, status = ask(server, "/status")
+        code, status = request(server.port, "/status", "GET")
         assert code == 200
         assert status["health"]["live"]
         assert status["health"]["loops"].keys() - {"cleanup"} == LOOPS
@@ -210,18 +205,18 @@ def test_probes_over_http(sqlite_engine, make_relay, registry, facts):
         assert status["backlog"]["last_published_at"].endswith("Z")
         assert status["counters"]["published_after_commit"] == 1
         assert status["errors"] == {"observer": 0, "hook": 0, "direct_dropped": 0}
-        code, text_ = ask(server, "/metrics")
+        code, text_ = request(server.port, "/metrics", "GET")
         assert code == 200
         assert 'zzol_outbox_published_total{path="after_commit"} 1.0' in text_
-        assert ask(server, "/live", "HEAD") == (200, "")
-        assert ask(server, "/live", "POST")[0] == 405
-        assert ask(server, "/elsewhere")[0] == 404
+        assert request(server.port, "/live", "HEAD") == (200, "")
+        assert request(server.port, "/live", "POST")[0] == 405
+        assert request(server.port, "/elsewhere", "GET")[0] == 404
         with pytest.raises(ConfigurationError, match=f"port {server.port}"):
             serve_probes(relay, server.port)
         relay.stop()
-        assert ask(server, "/ready")[0] == 503
+        assert request(server.port, "/ready", "GET")[0] == 503
     with pytest.raises(OSError, match="refused"):
-        ask(server, "/live")
+        request(server.port, "/live", "GET")
 
 
 @ON_ONE_DATABASE
@@ -229,17 +224,17 @@ def test_probes_answer_while_the_database_hangs(engine, relay_tables, make_relay
     relay: Relay = make_relay(engine, liveness_grace=0.5)
     Metrics(registry).attach(relay)
     with serve_probes(relay, 0, registry=registry) as server:
-        wait_until(lambda: ask(server, "/ready")[0] == 200)
+        wait_until(lambda: request(server.port, "/ready", "GET")[0] == 200)
         database_server.pause()
-        wait_until(lambda: "poller" in str(ask(server, "/live")[1]["reasons"]))
+        wait_until(lambda: "poller" in str(request(server.port, "/live", "GET")[1]["reasons"]))
         # To restart the process may help. If no process were ready, there would be an outage.
-        assert ask(server, "/live")[0] == 503
-        assert ask(server, "/ready")[0] == 200
-        assert ask(server, "/status")[1]["database"] == {"answers": False, "error": "TimeoutError"}
-        assert "zzol_gauges_failures_total" in ask(server, "/metrics")[1]
+        assert request(server.port, "/live", "GET")[0] == 503
+        assert request(server.port, "/ready", "GET")[0] == 200
+        assert request(server.port, "/status", "GET")[1]["database"] == {"answers": False, "error": "TimeoutError"}
+        assert "zzol_gauges_failures_total" in request(server.port, "/metrics", "GET")[1]
         database_server.resume()
-        wait_until(lambda: ask(server, "/live")[0] == 200)
-        wait_until(lambda: ask(server, "/status")[1]["database"]["answers"])
+        wait_until(lambda: request(server.port, "/live", "GET")[0] == 200)
+        wait_until(lambda: request(server.port, "/status", "GET")[1]["database"]["answers"])
 
 
 def test_a_worker_serves_its_probes(sqlite_url, cli_env, run_child):

@@ -17,7 +17,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
-from tests.support.streams import check_order, entries, outbox_rows
+from tests.support.streams import entries_in_order, outbox_rows
 from zzol_relay import Event, Status, Stream
 from zzol_relay.core.lifecycle import UNPUBLISHED
 from zzol_relay.core.ordering import OutgoingEvent
@@ -214,8 +214,7 @@ class Interleavings(RuleBasedStateMachine):
             self.relay.stop()
 
     def check(self) -> None:
-        found = entries(self.client)
-        check_order(found)
+        found = entries_in_order(self.client)
         in_stream = {entry.event_id for entry in found}
         rows = outbox_rows(self.engine)
         dead = {str(_uuid(row.event_id)) for row in rows if row.status == "DEAD_LETTER"}

@@ -18,6 +18,8 @@ from sqlalchemy.orm import Session
 
 import zzol_relay
 from tests.support.databases import create_user
+from tests.support.facts import circuit_closed, circuit_opened, failure_of
+from tests.support.outbox import STREAMS, when
 from zzol_relay import (
     ConfigurationError,
     Event,
@@ -26,9 +28,15 @@ from zzol_relay import (
     Relay,
     SchemaError,
     Settings,
-    Stream,
 )
-from zzol_relay.core.telemetry import CircuitChanged, DataLossDetected, DeadLettered, LoopFailed, PublishFailed, Settled
+from zzol_relay.core.telemetry import (
+    DataLossDetected,
+    DeadLettered,
+    LoopFailed,
+    Published,
+    PublishFailed,
+    Settled,
+)
 
 KEY = "zzol:{room:0}"
 PAYLOAD = "card-4111-1111"
@@ -39,26 +47,22 @@ SECRETS = (
     # As SQLAlchemy and repr() spell them.
     quote(DATABASE_PASSWORD, safe=" +"), repr(DATABASE_PASSWORD)[1:-1],
 )  # fmt: skip
-STREAMS = [Stream(name="room", retention=0)]
 
 
-class Heard(logging.Handler):
-    """Every record of every logger."""
+@pytest.fixture(autouse=True)
+def _log_everything(caplog: pytest.LogCaptureFixture) -> None:
+    # SQLAlchemy's own logger, asked for at DEBUG, prints parameters: that is the application's choice.
+    caplog.set_level(logging.DEBUG, "zzol_relay")
 
-    def __init__(self) -> None:
-        super().__init__(logging.DEBUG)
-        self.records: list[logging.LogRecord] = []
 
-    def emit(self, record: logging.LogRecord) -> None:
-        self.records.append(record)
-
-    def text(self) -> str:
-        parts = []
-        for record in self.records:
-            parts += [record.getMessage(), repr(record.__dict__), str(record.__dict__)]
-            if record.exc_info and record.exc_info[1]:
-                parts += [text_of(record.exc_info[1])]
-        return "\n".join(parts)
+def logged(caplog: pytest.LogCaptureFixture) -> str:
+    """All that a handler could show of the records of every logger."""
+    parts = []
+    for record in caplog.records:
+        parts += [record.getMessage(), repr(vars(record))]
+        if record.exc_info and record.exc_info[1]:
+            parts.append(text_of(record.exc_info[1]))
+    return "\n".join(parts)
 
 
 def text_of(error: BaseException) -> str:
@@ -80,19 +84,6 @@ def check(shown: str) -> None:
     for secret in SECRETS:
         at = shown.find(secret)
         assert at < 0, f"{secret!r} is shown: …{shown[max(0, at - 300) : at + 60]}…"
-
-
-@pytest.fixture
-def heard() -> Iterator[Heard]:
-    handler = Heard()
-    root, library = logging.getLogger(), logging.getLogger("zzol_relay")
-    level = library.level
-    # SQLAlchemy's own logger, asked for at DEBUG, prints parameters: that is the application's choice.
-    library.setLevel(logging.DEBUG)
-    root.addHandler(handler)
-    yield handler
-    root.removeHandler(handler)
-    library.setLevel(level)
 
 
 @pytest.fixture
@@ -126,7 +117,7 @@ def commit(relay: Relay, engine: Engine, event: Event) -> Event:
 
 
 @pytest.mark.usefixtures("relay_tables")
-def test_errors_of_redis(secret_engine, make_relay, own_redis, facts, heard):
+def test_errors_of_redis(secret_engine, make_relay, own_redis, facts, caplog):
     def broken(fact: Any) -> None:
         raise ValueError("the observer's own text")
 
@@ -150,20 +141,20 @@ def test_errors_of_redis(secret_engine, make_relay, own_redis, facts, heard):
     # NOAUTH, NOPERM, and a command that is gone: Redis quotes the arguments of those.
     client.execute_command("ACL", "SETUSER", "default", "-evalsha", "-eval")
     commit(relay, secret_engine, secret(4))
-    facts.wait_for(lambda fact: isinstance(fact, CircuitChanged) and fact.open)
+    facts.wait_for(circuit_opened)
     client.execute_command("ACL", "SETUSER", "default", "+@all")
-    facts.wait_for(lambda fact: isinstance(fact, CircuitChanged) and not fact.open)
+    facts.wait_for(circuit_closed)
     # Dead, and back without data and password: the handshake is refused now.
     own_redis.kill()
     commit(relay, secret_engine, secret(5))
-    facts.wait_for(lambda fact: isinstance(fact, CircuitChanged) and fact.open, count=2)
+    facts.wait_for(circuit_opened, count=2)
     own_redis.start()
     facts.clear()
     facts.wait_for_beats("poller", 3)
     lock(own_redis).close()
     facts.wait_for(DataLossDetected)
     facts.wait_until(lambda: relay.status().backlog.by_status["PENDING"] == 0)
-    shown = heard.text()
+    shown = logged(caplog)
     assert "event is a dead letter" in shown
     assert "Redis is unavailable" in shown
     assert "Redis lost data" in shown
@@ -175,7 +166,7 @@ def test_errors_of_redis(secret_engine, make_relay, own_redis, facts, heard):
 
 
 @pytest.mark.usefixtures("relay_tables")
-async def test_errors_of_publish_and_subscribe(secret_engine, make_relay, own_redis, heard):
+async def test_errors_of_publish_and_subscribe(secret_engine, make_relay, own_redis, caplog):
     client = lock(own_redis)
     relay: Relay = make_relay(secret_engine, STREAMS, redis_url=redis_url_of(own_redis), worker=False, start=False)
     errors: list[BaseException] = []
@@ -203,28 +194,20 @@ async def test_errors_of_publish_and_subscribe(secret_engine, make_relay, own_re
     assert len(errors) == 3
     for error in errors:
         check(text_of(error))
-    shown = heard.text()
+    shown = logged(caplog)
     assert "were not acknowledged" in shown
     check(shown)
 
 
 @pytest.mark.usefixtures("relay_tables")
-def test_errors_of_the_database(secret_engine, make_relay, database_server, facts, heard):
+def test_errors_of_the_database(secret_engine, make_relay, database_server, facts, caplog):
     relay: Relay = make_relay(secret_engine, STREAMS, poller_delay=0.4)
     commit(relay, secret_engine, secret(1))
     facts.wait_for(Settled)
-    send = relay._after_commit._delivery.send
-
-    def die_after_publishing(events: Any, path: Any, **options: Any) -> Any:
-        sent = send(events, path, **options)
-        database_server.kill()
-        return sent
-
-    relay._after_commit._delivery.send = die_after_publishing  # type: ignore[method-assign]
+    when(relay, Published, database_server.kill)
     commit(relay, secret_engine, secret(2))
     for loop in ("settler", "poller-lease"):
-        facts.wait_for(lambda fact, loop=loop: isinstance(fact, LoopFailed) and fact.loop == loop)
-    relay._after_commit._delivery.send = send  # type: ignore[method-assign]
+        facts.wait_for(failure_of(loop))
     with pytest.raises(DBAPIError) as gone:
         commit(relay, secret_engine, secret(3))
     check(text_of(gone.value))
@@ -242,20 +225,20 @@ def test_errors_of_the_database(secret_engine, make_relay, database_server, fact
             relay.record(session, secret(5, channel="room"))
     check(text_of(broken.value))
     assert "INSERT" in str(broken.value), "the statement itself may be shown"
-    shown = heard.text()
+    shown = logged(caplog)
     assert "could not mark published rows" in shown
     assert "a background loop failed" in shown
     check(shown)
     check(repr(facts.all()))
 
 
-def test_errors_of_wrong_settings(secret_engine, make_relay, facts, heard, sqlite_engine):
+def test_errors_of_wrong_settings(secret_engine, make_relay, facts, caplog, sqlite_engine):
     url = secret_engine.url
     relay: Relay = make_relay(secret_engine, STREAMS)
     with pytest.raises(SchemaError) as missing:
         relay.run_once()
     check(text_of(missing.value))
-    facts.wait_for(lambda fact: isinstance(fact, LoopFailed) and fact.loop == "poller-lease")
+    facts.wait_for(failure_of("poller-lease"))
     with Session(sqlite_engine) as session, pytest.raises(RecordingError) as elsewhere:
         relay.record(session, secret())
     check(text_of(elsewhere.value))
@@ -263,7 +246,7 @@ def test_errors_of_wrong_settings(secret_engine, make_relay, facts, heard, sqlit
     asked = url.set(username="leaky", password=None, database="x").update_query_dict({"password": "wrong-in-query"})
     other: Relay = make_relay(asked.render_as_string(hide_password=False), STREAMS, name="other")
     facts.clear()
-    facts.wait_for(lambda fact: isinstance(fact, LoopFailed) and fact.loop == "poller-lease", count=2)
+    facts.wait_for(failure_of("poller-lease"), count=2)
     with Session(secret_engine) as session, pytest.raises(RecordingError) as there:
         other.record(session, secret())
     assert "wrong-in-query" not in text_of(there.value)
@@ -271,8 +254,8 @@ def test_errors_of_wrong_settings(secret_engine, make_relay, facts, heard, sqlit
     facts.clear()
     make_relay(wrong, STREAMS, name="refused")
     facts.wait_for(lambda fact: isinstance(fact, LoopFailed) and "denied" in fact.error)
-    check(heard.text())
-    assert "wrong-in-query" not in heard.text()
+    check(logged(caplog))
+    assert "wrong-in-query" not in logged(caplog)
 
 
 @pytest.mark.parametrize("data", [{"card": PAYLOAD, "x": object()}, {"card": PAYLOAD, "x": float("nan")}, PAYLOAD * 9])

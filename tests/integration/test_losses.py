@@ -2,6 +2,7 @@
 
 import shlex
 from collections.abc import Callable
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -17,6 +18,7 @@ from tests.support.waiting import wait_until
 from zzol_relay import Relay, Stream, migrate
 from zzol_relay.database.losses import DataLoss
 from zzol_relay.embedded import RedisServer
+from zzol_relay.streams.outbox_publisher import OutboxPublisher
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
@@ -118,7 +120,7 @@ def test_only_a_republish_of_the_whole_time_ends_a_loss(lossy, engine):
     assert lossy.republish.loss() is None
 
 
-def test_a_loss_is_reported_even_if_the_process_that_noticed_it_died(deploy, make_relay, engine, own_redis):
+def test_a_loss_is_reported_even_if_the_process_that_noticed_it_died(deploy, engine, own_redis):
     """Redis already has a new epoch, so other processes see no change. The database still has the old one."""
     relay = deploy()
     record(relay, engine, "A", 5)
@@ -126,7 +128,8 @@ def test_a_loss_is_reported_even_if_the_process_that_noticed_it_died(deploy, mak
     relay.stop()
     own_redis.kill()
     own_redis.start()
-    make_relay(engine, STREAMS, redis_url=own_redis.url, start=False)._publisher.learn()
+    with closing(OutboxPublisher(relay.settings, STREAMS)) as publisher:
+        publisher.learn()
     assert relay.republish.loss() is None
     relay = deploy()
     wait_until(lambda: relay.republish.loss())

@@ -40,8 +40,7 @@ class Watch:
 @pytest.fixture
 def idle(engine: Engine, relay_tables: Any, make_relay: Any) -> Relay:
     """It records rows that are due at once, and publishes only when the test says so."""
-    relay: Relay = make_relay(engine, STREAMS, mode="polling", worker=False, start=False, database_pool=1)
-    return relay
+    return make_relay(engine, STREAMS, mode="polling", worker=False, start=False, database_pool=1)
 
 
 @ON_ONE_DATABASE

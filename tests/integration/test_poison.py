@@ -6,8 +6,8 @@ import pytest
 import redis
 from sqlalchemy import Engine
 
-from tests.support.outbox import KEY, execute, let_time_pass, record
-from tests.support.streams import check_order, entries, outbox_rows, statuses
+from tests.support.outbox import KEY, before_sending, execute, let_time_pass, record
+from tests.support.streams import check_order, entries, entries_in_order, outbox_rows, statuses
 from zzol_relay import Event, Relay
 from zzol_relay.core.telemetry import Claimed, DeadLettered, Deferred, PublishFailed
 
@@ -24,24 +24,22 @@ def recover(worker: Relay, engine: Engine) -> int:
     return worker.recover()
 
 
-def test_an_event_that_crashes_its_poller_becomes_a_dead_letter_alone(producer, worker, engine, monkeypatch, facts):
+def test_an_event_that_crashes_its_poller_becomes_a_dead_letter_alone(producer, worker, engine, facts):
     for code in "ABCDE":
         record(producer, engine, code, 40)
     killer = record(producer, engine, "K")[0]
     for code in "VWXYZ":
         record(producer, engine, code, 40)
-    send = worker._poller._delivery.send
 
-    def send_or_die(events: Any, path: Any, **options: Any) -> Any:
+    def die_at_the_killer(events: Any) -> None:
         if killer.event_id in [event.event_id for event in events]:
             raise Killed
-        return send(events, path, **options)
 
-    monkeypatch.setattr(worker._poller._delivery, "send", send_or_die)
     deaths = 0
     while "PENDING" in statuses(engine):
         try:
-            worker.run_once()
+            with before_sending(die_at_the_killer):
+                worker.run_once()
         except Killed:
             deaths += 1
             recover(worker, engine)
@@ -51,11 +49,11 @@ def test_an_event_that_crashes_its_poller_becomes_a_dead_letter_alone(producer, 
     assert max(row.retry_count for row in outbox_rows(engine) if row.channel != "room:K") <= 3
 
 
-def test_the_events_of_a_killed_poller_are_published_quickly(producer, worker, engine, redis_client, facts):
+def test_the_events_of_a_killed_poller_are_published_quickly(producer, worker, engine, redis_client, facts, claims):
     """In large batches, and not one by one."""
     for n in range(5):
         record(producer, engine, f"room {n}", 120)
-    assert len(worker._claims.claim().rows) == 500
+    assert len(claims.claim().rows) == 500
     assert recover(worker, engine) == 500
     assert worker.run_once() == 600
     assert len(facts.of(Claimed)) <= 12
@@ -80,23 +78,22 @@ def test_a_refused_event_becomes_a_dead_letter_while_the_others_go_on(producer, 
     assert (dead.retry_count, dead.sequence) == (10, 2)
     assert "WRONGTYPE" in dead.last_error
     assert [fact.retry_count for fact in facts.of(PublishFailed)] == list(range(1, 10))
-    found = entries(redis_client)
-    check_order(found)
+    found = entries_in_order(redis_client)
     assert [e.sequence for e in found if e.subject == "room:A"] == [1, 3]
 
 
-def test_a_replayed_row_keeps_its_number_until_it_is_published(producer, engine, make_relay, redis_client):
+def test_a_replayed_row_keeps_its_number_until_it_is_published(producer, engine, redis_client, make_worker, claims):
     """If the reply of Redis is lost, the event is sent again with the same number, and Redis ignores it."""
-    worker: Relay = make_relay(engine, [], worker=False, max_attempts=1, start=False)
+    worker: Relay = make_worker(max_attempts=1)
     (dead,) = record(producer, engine)
     poison(redis_client, dead)
     worker.run_once()
     redis_client.delete(f"{KEY}:seen:{dead.event_id}")
     worker.dead_letters.replay([dead.event_id])  # type: ignore[list-item]
-    claim = worker._claims.claim()
+    claim = claims.claim()
     first_mode = claim.rows[0].mode.value
-    worker._claims.give_back(claim.token, [claim.rows[0].id], 0)
-    again = worker._claims.claim()
+    claims.give_back(claim.token, [claim.rows[0].id], 0)
+    again = claims.claim()
     assert (first_mode, again.rows[0].mode.value) == ("replay", "replay")
     assert again.rows[0].replays == 1
 

@@ -10,7 +10,7 @@ import pytest
 import redis
 
 from tests.support.redis_kinds import ON_EACH
-from tests.support.streams import entries
+from tests.support.streams import entries, values
 from zzol_relay import Settings, Stream
 from zzol_relay.core.ordering import Mode
 from zzol_relay.core.telemetry import DataLossDetected
@@ -70,7 +70,7 @@ def test_next_publishes_only_after_its_predecessor(send, redis_client):
     assert send(1, Mode.NEXT).kind is OutcomeKind.PUBLISHED
     assert send(3, Mode.NEXT) == Outcome(OutcomeKind.DEFERRED, "1")
     assert send(2, Mode.NEXT).kind is OutcomeKind.PUBLISHED
-    assert [e.data for e in entries(redis_client)] == [1, 2]
+    assert values(redis_client) == [1, 2]
 
 
 def test_an_event_sent_twice_is_a_duplicate(send, redis_client):
@@ -85,7 +85,7 @@ def test_head_publishes_above_the_last_sequence_only(send, redis_client):
     assert send(4, Mode.HEAD) == Outcome(OutcomeKind.PAST, "5")
     assert send(4, Mode.NEXT) == Outcome(OutcomeKind.PAST, "5")
     assert send(9, Mode.HEAD).kind is OutcomeKind.PUBLISHED
-    assert [e.data for e in entries(redis_client)] == [5, 9]
+    assert values(redis_client) == [5, 9]
 
 
 def test_an_old_sequence_is_past_once_its_event_id_is_forgotten(send, redis_client):
@@ -183,7 +183,7 @@ def test_a_flushed_script_is_sent_again(send, redis_client):
     redis_client.script_flush()
     outcomes = send.publisher.publish([send.command(n, Mode.NEXT) for n in (2, 3, 4)])
     assert kinds(outcomes) == ["PUBLISHED"] * 3
-    assert [e.data for e in entries(redis_client)] == [1, 2, 3, 4]
+    assert values(redis_client) == [1, 2, 3, 4]
 
 
 def test_scripts_flushed_all_the_time_are_no_outage(send, redis_server):

@@ -11,7 +11,7 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from tests.support.databases import ON_MYSQLDB_TOO
-from tests.support.outbox import column, execute
+from tests.support.outbox import column, execute, room_event
 from tests.support.streams import check_order, entries, outbox_rows, statuses
 from zzol_relay import (
     Event,
@@ -25,6 +25,7 @@ from zzol_relay import (
 )
 from zzol_relay.core.telemetry import Published, Recorded, Settled
 from zzol_relay.database.tables import UNCLAIMED
+from zzol_relay.outbox.after_commit import AfterCommit
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 
@@ -43,13 +44,7 @@ class Room(Base):
 def relay(engine: Engine, make_relay: Any) -> Relay:
     Base.metadata.create_all(engine)
     # Without a poller, so that all events are published by the after-commit path.
-    relay: Relay = make_relay(engine, [Stream(name="room")], worker=False, start=False)
-    return relay.start()
-
-
-def room_event(code: str = "A", **changes: Any) -> Event:
-    fields: dict[str, Any] = {"channel": f"room:{code}", "type": "room.created", "data": {"code": code}}
-    return Event(**fields | changes)
+    return make_relay(engine, worker=False)
 
 
 @ON_MYSQLDB_TOO
@@ -69,6 +64,7 @@ def test_the_event_is_in_the_stream_when_commit_returns_and_is_then_marked(relay
     (row,) = outbox_rows(engine)
     assert (row.status, row.stream_entry_id) == ("PUBLISHED", found[0].entry_id)
     assert (row.claim_token, row.retry_count) == (UNCLAIMED, 0)
+    assert facts.of(Published)[0].path == "after_commit"
     for kind in (Recorded, Published, Settled):
         assert [fact.event_ids for fact in facts.of(kind)] == [(recorded.event_id,)]
 
@@ -269,7 +265,7 @@ def test_what_would_not_put_the_event_into_the_same_transaction_is_refused(relay
 
 
 def test_polling_mode_publishes_nothing_after_commit(engine, make_relay, redis_client):
-    relay: Relay = make_relay(engine, [Stream(name="room")], worker=False, mode="polling", start=False).start()
+    relay: Relay = make_relay(engine, [Stream(name="room")], worker=False, mode="polling")
     with Session(engine) as session, session.begin():
         relay.record(session, room_event())
     assert entries(redis_client) == []
@@ -280,15 +276,15 @@ def test_polling_mode_publishes_nothing_after_commit(engine, make_relay, redis_c
 def test_commit_does_not_raise_if_publishing_fails(relay, engine, monkeypatch):
     """The data is committed already. The error is logged and counted, and the poller publishes the event."""
 
-    def explode(events: Any) -> None:
+    def explode(self: AfterCommit, events: Any) -> None:
         raise RuntimeError("boom")
 
-    monkeypatch.setattr(relay._after_commit, "publish", explode)
+    monkeypatch.setattr(AfterCommit, "publish", explode)
     with Session(engine) as session:
         relay.record(session, room_event())
         session.commit()
         assert session.execute(text("SELECT 1")).scalar() == 1
-    assert relay._recorder.hook_errors == 1
+    assert relay.errors()["hook"] == 1
     assert statuses(engine) == {"PENDING": 1}
 
 

@@ -16,7 +16,7 @@ from tests.support.consumers import FAST, Effects, record, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.direct import has_closed
 from tests.support.streams import statuses
-from tests.support.waiting import wait_until
+from tests.support.waiting import until, wait_until
 from zzol_relay import BrokerUnavailableError, Entry, Event, Stream
 from zzol_relay.cli.check import check_servers as check
 from zzol_relay.metrics import Metrics
@@ -74,7 +74,7 @@ class Heard(dict[str, list[int]]):
 
     async def wait(self, count: int) -> None:
         """Wait until there are so many numbers."""
-        await asyncio.to_thread(wait_until, lambda: sum(map(len, self.values())) == count, 20)
+        await until(lambda: sum(map(len, self.values())) == count, 20)
 
 
 def test_the_dashboard_sees_every_node(sqlite_engine, make_relay, cluster, prefix, options):
@@ -133,7 +133,7 @@ async def test_the_direct_circuit_is_open_until_every_node_is_back(sqlite_engine
             await asyncio.to_thread(relay.facts.wait_for, has_closed)
             assert is_open()
             replicas_needed(second, 0)
-            await asyncio.to_thread(wait_until, lambda: not is_open())
+            await until(lambda: not is_open())
     finally:
         for node in (first, second):
             replicas_needed(node, 0)

@@ -13,7 +13,7 @@ import pytest
 import redis
 
 from tests.support.outbox import record
-from tests.support.streams import entries, statuses
+from tests.support.streams import statuses, values
 from tests.support.tls import Authority
 from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError, ConfigurationError, Event, Relay
@@ -23,11 +23,6 @@ from zzol_relay.embedded import RedisServer, free_port
 
 PASSWORD = f"p/w@:{secrets.token_hex(6)}"
 QUOTED = PASSWORD.replace("/", "%2F").replace("@", "%40").replace(":", "%3A")
-
-
-@pytest.fixture(scope="module")
-def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
-    return Authority(tmp_path_factory.mktemp("tls"))
 
 
 @pytest.fixture(scope="module")
@@ -84,7 +79,7 @@ async def test_everything_works_over_tls(url, sqlite_engine, make_relay, tls_red
             await until(lambda: len(heard) == 3)
         await asyncio.to_thread(relay.facts.wait_until, lambda: statuses(sqlite_engine) == {"PUBLISHED": 1})
     with redis.Redis.from_url(tls_redis.url, decode_responses=True) as client:
-        assert [entry.data for entry in entries(client)] == [0, 1, 2]
+        assert values(client) == [0, 1, 2]
     assert len(heard) == 3
     assert not [change for change in relay.facts.of(CircuitChanged) if change.open]
 

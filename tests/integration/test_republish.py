@@ -13,6 +13,7 @@ from tests.support.outbox import KEY, STREAMS, execute, record
 from tests.support.streams import Entry, entries, outbox_rows, statuses
 from zzol_relay import BrokerUnavailableError, ConfigurationError, Relay, Republished, Stream
 from zzol_relay.core.telemetry import DataLossDetected, DeadLettered, Restored
+from zzol_relay.database.republish import RepublishStore
 from zzol_relay.operations.republish import slices
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
@@ -137,8 +138,7 @@ def test_republishing_does_not_hide_an_unnoticed_loss(shaky, engine, make_relay)
 @pytest.fixture
 def relay(engine: Engine, make_relay: Any) -> Relay:
     """It publishes when the test calls ``run_once()``."""
-    made: Relay = make_relay(engine, STREAMS, mode="polling", start=False)
-    return made
+    return make_relay(engine, STREAMS, mode="polling", start=False)
 
 
 @pytest.fixture
@@ -164,7 +164,7 @@ def test_an_interrupted_run_can_be_repeated_without_duplicates(relay, lose_all, 
     """The run fails after Redis has stored the entries, but before the rows are updated."""
     lose_all(12)
     with monkeypatch.context() as patch:
-        patch.setattr(relay.republish._store, "moved", lambda entries: 1 / 0)
+        patch.setattr(RepublishStore, "moved", lambda store, entries: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             republish(relay)
     assert len(entries(redis_client)) == 12
@@ -254,13 +254,13 @@ def test_an_entry_id_that_belongs_to_another_event_counts_as_missing(relay, engi
     assert [entry.event_id for entry in entries(redis_client)] == ["another", lost.event_id]
 
 
-def test_a_row_with_a_newer_entry_id_is_not_changed(relay, engine):
+def test_a_row_with_a_newer_entry_id_is_not_changed(relay, engine, database):
     """Another process may have sent the event again in the meantime."""
     record(relay, engine, count=2)
     relay.run_once()
     first, second = outbox_rows(engine)
     moves = [(first.id, "1-1", "2-2"), (second.id, second.stream_entry_id, "3-3")]
-    assert relay.republish._store.moved(moves) == 1
+    assert RepublishStore(database, relay.settings).moved(moves) == 1
     assert [row.stream_entry_id for row in outbox_rows(engine)] == [first.stream_entry_id, "3-3"]
 
 

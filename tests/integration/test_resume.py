@@ -9,7 +9,6 @@ import time
 from typing import Any
 
 import pytest
-import redis
 
 from tests.support.hub import Player, add, key, redis_hub
 from zzol_relay import AttachRefusedError, BrokerUnavailableError, Entry, Settings
@@ -37,14 +36,13 @@ async def epoch(redis_server: RedisServer) -> str:
         return (await Player().enter(hub, "A")).epoch
 
 
-async def test_clients_stay_during_a_restart_of_redis(own_redis):
+async def test_clients_stay_during_a_restart_of_redis(own_redis, own_client):
     """Redis keeps its data. Clients that come back meanwhile are served from memory."""
     async with redis_hub(own_redis.url) as (_, hub):
-        with redis.Redis.from_url(own_redis.url) as client:
-            inside = Player()
-            first = await inside.enter(hub, "A")
-            add(client, "A", 1, 2)
-            await inside.get(1, 2)
+        inside = Player()
+        first = await inside.enter(hub, "A")
+        add(own_client, "A", 1, 2)
+        await inside.get(1, 2)
         await asyncio.to_thread(own_redis.stop, keep_data=True)
         outside = Player()
         assert (await outside.enter(hub, "A", f"{first.epoch}:{first.id}")).how == "memory"
@@ -52,10 +50,9 @@ async def test_clients_stay_during_a_restart_of_redis(own_redis):
         # Also in a room that nobody was in, and that got no entry.
         assert (await Player().enter(hub, "B", f"{first.epoch}:{first.id}")).how == "memory"
         await asyncio.to_thread(own_redis.start)
-        with redis.Redis.from_url(own_redis.url) as client:
-            add(client, "A", 3)
-            await inside.get(1, 2, 3)
-            await outside.get(1, 2, 3)
+        add(own_client, "A", 3)
+        await inside.get(1, 2, 3)
+        await outside.get(1, 2, 3)
         assert not inside.closed
         assert (await Player().enter(hub, "A", inside.position)).epoch == first.epoch
 
@@ -275,14 +272,13 @@ async def test_a_quiet_room_in_a_busy_shard(redis_server, redis_client):
 
 
 @pytest.mark.parametrize("instance", ["old", "new"])
-async def test_a_snapshot_from_before_a_data_loss(instance, own_redis):
+async def test_a_snapshot_from_before_a_data_loss(instance, own_redis, own_client):
     """The hub does not wait for the entry of the snapshot: it no longer exists."""
     async with redis_hub(own_redis.url) as (_, old):
         inside = Player()
-        with redis.Redis.from_url(own_redis.url, decode_responses=True) as client:
-            await inside.enter(old, "A")
-            last = add(client, "A", 1, 2)[-1]
-            await inside.get(1, 2)
+        await inside.enter(old, "A")
+        last = add(own_client, "A", 1, 2)[-1]
+        await inside.get(1, 2)
         await asyncio.to_thread(own_redis.kill)
         await asyncio.to_thread(own_redis.start)
         await inside.ended()
@@ -291,24 +287,22 @@ async def test_a_snapshot_from_before_a_data_loss(instance, own_redis):
             player = Player()
             await player.enter({"old": old, "new": new}[instance], "A", None, lambda room: Snapshot([STATE], last))
             assert time.monotonic() - began < 2
-            with redis.Redis.from_url(own_redis.url, decode_responses=True) as client:
-                add(client, "A", 3)
+            add(own_client, "A", 3)
             await player.get(3)
 
 
-async def test_without_redis_a_client_gets_its_answer_at_once(own_redis):
+async def test_without_redis_a_client_gets_its_answer_at_once(own_redis, own_client):
     """From memory if that reaches back to the snapshot. Otherwise the client has to come back later."""
-    with redis.Redis.from_url(own_redis.url, decode_responses=True) as client:
-        before = add(client, "A", 0, 1)[0]
-        async with redis_hub(own_redis.url) as (_, hub):
-            known = Player()
-            await known.enter(hub, "A")
-            after = add(client, "A", 2)[-1]
-            await known.get(2)
-            await asyncio.to_thread(own_redis.stop, keep_data=True)
-            await Player().enter(hub, "A", None, lambda room: Snapshot([STATE], after))
-            began = time.monotonic()
-            with pytest.raises(AttachRefusedError, match="cannot be read now") as refused:
-                await Player().enter(hub, "A", None, lambda room: Snapshot([STATE], before))
-            assert refused.value.code == CLOSE_TRY_LATER
-            assert time.monotonic() - began < 2
+    before = add(own_client, "A", 0, 1)[0]
+    async with redis_hub(own_redis.url) as (_, hub):
+        known = Player()
+        await known.enter(hub, "A")
+        after = add(own_client, "A", 2)[-1]
+        await known.get(2)
+        await asyncio.to_thread(own_redis.stop, keep_data=True)
+        await Player().enter(hub, "A", None, lambda room: Snapshot([STATE], after))
+        began = time.monotonic()
+        with pytest.raises(AttachRefusedError, match="cannot be read now") as refused:
+            await Player().enter(hub, "A", None, lambda room: Snapshot([STATE], before))
+        assert refused.value.code == CLOSE_TRY_LATER
+        assert time.monotonic() - began < 2

@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy.orm import Session
 
 from tests.support.outbox import STREAMS, execute, record
-from tests.support.streams import check_order, entries, statuses
+from tests.support.streams import check_order, entries, entries_in_order, statuses, values
 from zzol_relay import ConfigurationError, Event, Relay, SequenceError
 
 
@@ -20,7 +20,7 @@ def test_recording_publishing_rolling_back_and_polling(sqlite_engine, make_relay
     with Session(sqlite_engine) as session:
         relay.record(session, happened("A", 1))
         session.commit()
-        assert [e.data for e in entries(redis_client)] == [1]
+        assert values(redis_client) == [1]
         relay.record(session, happened("A", "ghost"))
         session.rollback()
         relay.record(session, happened("A", 2, sequence=10))
@@ -59,8 +59,7 @@ def test_the_fallback_recovery_and_cleanup(sqlite_engine, make_relay, redis_clie
     execute(sqlite_engine, f"UPDATE zzol_outbox_event SET due_at = {past}")
     while relay.run_once():
         pass
-    check_order(entries(redis_client))
-    assert len(entries(redis_client)) == 5
+    assert len(entries_in_order(redis_client)) == 5
     execute(sqlite_engine, f"UPDATE zzol_outbox_event SET due_at = {past}")
     assert relay.cleanup() == 5
     assert relay.status().backlog.by_status["PUBLISHED"] == 0

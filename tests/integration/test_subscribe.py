@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
-import redis
 
 from tests.support.redis_kinds import ON_VALKEY_TOO
 from tests.support.subscriptions import KEY, Heard, add
@@ -96,20 +95,19 @@ async def test_a_listener_that_raises_does_not_affect_others(redis_client, caplo
 
 
 @ON_VALKEY_TOO
-async def test_if_redis_is_down_it_begins_at_the_time_of_its_start(own_redis, subscription, heard):
+async def test_if_redis_is_down_it_begins_at_the_time_of_its_start(own_redis, subscription, heard, own_client):
     """A game server that starts during an outage must get the events that were committed meanwhile."""
-    with redis.Redis.from_url(own_redis.url) as client:
-        add(client, 1)
-        await asyncio.to_thread(own_redis.stop, keep_data=True)
-        # The entry above must be older than the start, even by a coarse clock.
+    add(own_client, 1)
+    await asyncio.to_thread(own_redis.stop, keep_data=True)
+    # The entry above must be older than the start, even by a coarse clock.
+    await asyncio.sleep(0.05)
+    async with subscription(own_redis.url):
         await asyncio.sleep(0.05)
-        async with subscription(own_redis.url):
-            await asyncio.sleep(0.05)
-            await asyncio.to_thread(own_redis.start)
-            add(client, 2)
-            assert await heard.wait(1) == [2]
-            add(client, 3)
-            assert await heard.wait(2) == [2, 3]
+        await asyncio.to_thread(own_redis.start)
+        add(own_client, 2)
+        assert await heard.wait(1) == [2]
+        add(own_client, 3)
+        assert await heard.wait(2) == [2, 3]
 
 
 async def test_a_silent_connection_is_given_up(

@@ -9,9 +9,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.outbox import execute, record
-from tests.support.streams import entries, outbox_rows
-from zzol_relay import BrokerError, Event, Relay, SequenceError, Stream, UnknownStreamError
+from tests.support.outbox import execute, record, room_event
+from tests.support.streams import entries, outbox_rows, values
+from zzol_relay import BrokerError, Relay, SequenceError, Stream, UnknownStreamError
 from zzol_relay.embedded import RedisServer
 from zzol_relay.testing import (
     RecordedEvents,
@@ -25,15 +25,9 @@ from zzol_relay.testing import (
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
 
-def room_event(code: str = "A", **changes: Any) -> Event:
-    fields: dict[str, Any] = {"channel": f"room:{code}", "type": "room.created", "data": {"code": code}}
-    return Event(**fields | changes)
-
-
 @pytest.fixture
 def relay(engine: Engine, make_relay: Any) -> Relay:
-    relay: Relay = make_relay(engine, [Stream(name="room", shards=2)], worker=False, start=False)
-    return relay
+    return make_relay(engine, [Stream(name="room", shards=2)], worker=False, start=False)
 
 
 @pytest.fixture
@@ -213,7 +207,7 @@ def test_uncommitted_events_are_published_if_a_test_asks_for_it(relay, outside, 
         relay.record(session, room_event("A", data=1))
         assert entries(redis_client, shards=2) == []
         session.commit()
-        assert [entry.data for entry in entries(redis_client, shards=2)] == [1]
+        assert values(redis_client, shards=2) == [1]
         relay.record(session, room_event("A", data="rolled back"))
         session.rollback()
         savepoint = session.begin_nested()

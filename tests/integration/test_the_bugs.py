@@ -11,7 +11,7 @@ from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session
 
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.outbox import KEY, STREAMS, column, execute, record
+from tests.support.outbox import KEY, STREAMS, before_sending, column, execute, record
 from tests.support.streams import entries, statuses
 from zzol_relay import Relay
 from zzol_relay.core.telemetry import Settled
@@ -95,9 +95,8 @@ def test_a_poller_does_not_publish_an_event_that_is_being_published_after_its_co
     record(relay, engine)
     facts.wait_for(Settled)
     polled: list[int] = []
-    send = relay._after_commit._delivery.send
 
-    def poll_meanwhile(events: Any, path: Any, **options: Any) -> Any:
+    def poll_meanwhile(events: Any) -> None:
         with engine.begin() as connection:
             for row in connection.execute(
                 text("SELECT id FROM zzol_outbox_event WHERE status = 'PENDING' FOR UPDATE SKIP LOCKED")
@@ -105,13 +104,11 @@ def test_a_poller_does_not_publish_an_event_that_is_being_published_after_its_co
                 redis_client.xadd(NAIVE_STREAM, {"row": row.id})
         polled.append(relay.run_once())
         redis_client.xadd(NAIVE_STREAM, {"row": events[0].id})
-        return send(events, path, **options)
 
-    relay._after_commit._delivery.send = poll_meanwhile  # type: ignore[method-assign]
-    record(relay, engine)
+    with before_sending(poll_meanwhile):
+        record(relay, engine)
     assert redis_client.xlen(NAIVE_STREAM) == 2, "the naive duplicate"
     assert polled == [0]
-    relay._after_commit._delivery.send = send  # type: ignore[method-assign]
     # If publishing takes longer than poller_delay, the script still prevents a duplicate.
     execute(engine, "UPDATE zzol_outbox_event SET status = 'PENDING', due_at = UTC_TIMESTAMP(6)")
     relay.run_once()

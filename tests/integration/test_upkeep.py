@@ -6,32 +6,34 @@ from typing import Any
 import pymysql
 import pytest
 
-from tests.support.outbox import execute, meanwhile, record
+from tests.support.outbox import execute, meanwhile, record, when
 from tests.support.streams import outbox_rows, statuses
 from zzol_relay import Relay, Status
 from zzol_relay.core.telemetry import CleanedUp, DeadlockRetried, Recovered
+from zzol_relay.database.audit import AuditStore
+from zzol_relay.database.maintenance import MaintenanceStore
 from zzol_relay.database.tables import UNCLAIMED
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 
 
-def test_recovery_leaves_a_claim_that_was_just_renewed(producer, worker, engine):
+def test_recovery_leaves_a_claim_that_was_just_renewed(producer, worker, engine, claims):
     """Between its SELECT and its UPDATE."""
     record(producer, engine)
-    claim = worker._claims.claim()
+    claim = claims.claim()
     row_id = claim.rows[0].id
     execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) - INTERVAL 1 SECOND")
     renewed = "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) + INTERVAL 30 SECOND"
     with meanwhile(worker, "SKIP LOCKED", renewed):
         assert worker.recover() == 0
-    assert worker._claims.settle(claim.token, Status.IN_PROGRESS, [(row_id, "1-0")]) == {row_id}
+    assert claims.settle(claim.token, Status.IN_PROGRESS, [(row_id, "1-0")]) == {row_id}
 
 
-def test_an_expired_claim_comes_back_in_front_and_costs_one_attempt(producer, worker, engine, facts):
+def test_an_expired_claim_comes_back_in_front_and_costs_one_attempt(producer, worker, engine, facts, claims):
     """The age of the event does not matter: an old one may have been claimed just now."""
     record(producer, engine)
     execute(engine, "UPDATE zzol_outbox_event SET created_at = created_at - INTERVAL 3 DAY")
-    worker._claims.claim()
+    claims.claim()
     assert worker.recover() == 0
     assert statuses(engine) == {"IN_PROGRESS": 1}
     execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) - INTERVAL 1 SECOND")
@@ -56,10 +58,10 @@ def test_cleanup_deletes_old_settled_rows_only(producer, worker, engine, redis_c
     assert worker.run_once() == 2, "the deleted rows are not missed"
 
 
-def test_cleanup_deletes_old_entries_of_the_audit_log(engine, make_relay, facts):
-    worker: Relay = make_relay(engine, [], worker=False, cleanup_batch=3, audit_retention=90 * 86400.0, start=False)
+def test_cleanup_deletes_old_entries_of_the_audit_log(engine, facts, make_worker, database):
+    worker: Relay = make_worker(cleanup_batch=3, audit_retention=90 * 86400.0)
     for n in range(10):
-        worker.republish._audit.write(actor="ann", action="replay", affected=n, detail={})
+        AuditStore(database).write(actor="ann", action="replay", affected=n, detail={})
     assert worker.cleanup() == 0
     execute(engine, "UPDATE zzol_relay_audit SET at = at - INTERVAL 91 DAY WHERE affected < 8")
     execute(engine, "UPDATE zzol_relay_audit SET at = at - INTERVAL 89 DAY WHERE affected >= 8")
@@ -71,48 +73,42 @@ def test_cleanup_deletes_old_entries_of_the_audit_log(engine, make_relay, facts)
     ]  # fmt: skip
 
 
-def test_only_one_process_cleans_at_a_time(worker, engine, make_relay):
-    other: Relay = make_relay(engine, [], worker=False, start=False)
-    assert other._upkeep.take_duty("cleanup", b"o" * 16, 60) is not None
+def test_only_one_process_cleans_at_a_time(worker, engine, database):
+    other = MaintenanceStore(database, worker.settings)
+    assert other.take_duty("cleanup", b"o" * 16, 60) is not None
     assert worker.cleanup() is None
-    other._upkeep.finish_duty("cleanup", b"o" * 16)
+    other.finish_duty("cleanup", b"o" * 16)
     assert worker.cleanup() == 0
     assert worker._cleanup.run_once(not_within=3600.0) is None
 
 
-def test_cleanup_pauses_between_batches_and_can_be_stopped_meanwhile(producer, engine, make_relay, facts):
+def test_cleanup_pauses_between_batches_and_can_be_stopped_meanwhile(producer, engine, facts, make_worker):
     """So that it does not slow down commits."""
-    worker: Relay = make_relay(engine, [], worker=False, cleanup_batch=4, cleanup_share=1e-6, start=False)
+    worker: Relay = make_worker(cleanup_batch=4, cleanup_share=1e-6)
     record(producer, engine, "A", 10)
     worker.run_once()
     execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 25 HOUR")
     with ThreadPoolExecutor(1) as pool:
         cleaning = pool.submit(worker.cleanup)
         facts.wait_for(CleanedUp)
-        worker._cleanup.stop()
+        worker.stop()
         assert cleaning.result(10) == 4
     assert statuses(engine) == {"PUBLISHED": 6}
 
 
-def test_cleanup_stops_when_another_process_has_taken_over(producer, engine, make_relay, monkeypatch):
+def test_cleanup_stops_when_another_process_has_taken_over(producer, engine, monkeypatch, make_worker):
     """Paused for longer than its lease, a process must not clean beside the next one."""
     monkeypatch.setattr("zzol_relay.outbox.maintenance._CLEANUP_LEASE", 0.0)
-    worker: Relay = make_relay(engine, [], worker=False, cleanup_batch=1, start=False)
+    worker: Relay = make_worker(cleanup_batch=1)
     record(producer, engine, "A", 3)
     worker.run_once()
     execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 25 HOUR")
-    delete = worker._upkeep.delete_settled
-
-    def overtaken() -> int:
-        execute(engine, "UPDATE zzol_relay_duty SET holder = :other", other=b"o" * 16)
-        return delete()
-
-    monkeypatch.setattr(worker._upkeep, "delete_settled", overtaken)
+    when(worker, CleanedUp, lambda: execute(engine, "UPDATE zzol_relay_duty SET holder = :other", other=b"o" * 16))
     assert worker.cleanup() == 1
 
 
-def test_heartbeats_older_than_a_day_are_deleted(worker, engine, make_relay):
-    other: Relay = make_relay(engine, [], worker=False, start=False, name="silent")
+def test_heartbeats_older_than_a_day_are_deleted(worker, engine, make_worker):
+    other: Relay = make_worker(name="silent")
     other.beat()
     execute(engine, "UPDATE zzol_relay_instance SET beat_at = beat_at - INTERVAL 25 HOUR WHERE name = 'silent'")
     worker.beat()
@@ -122,7 +118,6 @@ def test_heartbeats_older_than_a_day_are_deleted(worker, engine, make_relay):
 def test_a_transaction_that_is_refused_at_its_commit_runs_again(producer, worker, engine, facts, monkeypatch):
     """A Galera cluster refuses commits with the error of a deadlock."""
     record(producer, engine, "A", 3)
-    worker._publisher.learn()
     dialect = worker._database.engine.dialect
     commit = dialect.do_commit
     refusals: list[int] = []

@@ -1,22 +1,29 @@
 """The poller claims events, proves their order, publishes them and marks them."""
 
 import itertools
-import uuid
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest import mock
 
 import pytest
-from sqlalchemy import event, text
+from sqlalchemy import Engine, event, text
 
 from tests.support.databases import ON_MYSQLDB_TOO
-from tests.support.outbox import KEY, STREAMS, execute, record
-from tests.support.streams import check_order, entries, outbox_rows, statuses
-from zzol_relay import Event, Relay, Status
-from zzol_relay.core.telemetry import Claimed, ClaimLost, Deferred, Settled
+from tests.support.outbox import STREAMS, before_sending, execute, record, when
+from tests.support.streams import check_order, entries, entries_in_order, outbox_rows, statuses
+from zzol_relay import Event, Relay, Settings, Status
+from zzol_relay.core.telemetry import Claimed, ClaimLost, Deferred, Published, Settled
+from zzol_relay.database.claims import ClaimStore
 from zzol_relay.database.tables import UNCLAIMED
-from zzol_relay.outbox.delivery import DeliveryResult
+from zzol_relay.outbox.after_commit import AfterCommit
+from zzol_relay.outbox.delivery import Delivery, DeliveryResult
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
+
+
+def take_over(engine: Engine, sequence: int) -> None:
+    """Give an event to another poller."""
+    execute(engine, f"UPDATE zzol_outbox_event SET claim_token = :other WHERE sequence = {sequence}", other=b"o" * 16)
 
 
 @ON_MYSQLDB_TOO
@@ -26,8 +33,7 @@ def test_a_poller_without_streams_publishes_and_marks_events_in_order(producer, 
     record(producer, engine, "B", 2)
     record(producer, engine, None, 2)
     assert worker.run_once() == 7
-    found = entries(redis_client)
-    check_order(found)
+    found = entries_in_order(redis_client)
     assert len(found) == 7
     rows = outbox_rows(engine)
     assert {row.status for row in rows} == {"PUBLISHED"}
@@ -39,8 +45,8 @@ def test_a_poller_without_streams_publishes_and_marks_events_in_order(producer, 
 def test_new_events_belong_to_their_process_for_poller_delay(engine, make_relay, worker, redis_client):
     """The process that recorded them is publishing them."""
     app: Relay = make_relay(engine, STREAMS, worker=False)
-    app._after_commit.publish = lambda events: None  # type: ignore[method-assign]
-    record(app, engine)
+    with mock.patch.object(AfterCommit, "publish"):
+        record(app, engine)
     assert statuses(engine) == {"PENDING": 1}
     assert worker.run_once() == 0
     execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 2 SECOND")
@@ -48,37 +54,29 @@ def test_new_events_belong_to_their_process_for_poller_delay(engine, make_relay,
     assert len(entries(redis_client)) == 1
 
 
-def test_no_transaction_and_no_connection_is_held_while_publishing(producer, worker, engine, monkeypatch):
-    """A naive poller, shown first, holds one."""
+def test_no_transaction_and_no_connection_is_held_while_publishing(producer, worker, engine):
+    """A naive poller, shown last, holds one."""
     record(producer, engine, "A", 2)
     pool: Any = worker._database.engine.pool
     held: list[int] = []
-    publish = worker._publisher.publish
-
-    def watching(commands: Any) -> Any:
-        held.append(pool.checkedout())
-        return publish(commands)
-
-    monkeypatch.setattr(worker._publisher, "publish", watching)
-    assert worker.run_once() == 2
+    with before_sending(lambda events: held.append(pool.checkedout())):
+        assert worker.run_once() == 2
     assert held == [0]
 
     record(producer, engine, "A", 1)
     with worker._database.engine.begin() as connection:
         connection.execute(text("SELECT id FROM zzol_outbox_event WHERE status = 'PENDING' FOR UPDATE SKIP LOCKED"))
-        watching([])
+        held.append(pool.checkedout())
     assert held == [0, 1]
 
 
 @ON_MYSQLDB_TOO
 def test_pollers_that_run_at_the_same_time_publish_each_event_once_and_in_order(
-    producer, engine, make_relay, redis_client
+    producer, engine, redis_client, make_worker, worker
 ):
     for code in "ABCDEFGH":
         record(producer, engine, code, 30)
-    workers = [
-        make_relay(engine, [], worker=False, batch_rows=20, predecessor_wait=0.01, start=False) for _ in range(3)
-    ]
+    workers = [make_worker(batch_rows=20, predecessor_wait=0.01) for _ in range(3)]
 
     def work(worker: Relay) -> int:
         settled = 0
@@ -88,8 +86,7 @@ def test_pollers_that_run_at_the_same_time_publish_each_event_once_and_in_order(
 
     with ThreadPoolExecutor(3) as threads:
         assert sum(threads.map(work, workers)) == 240
-    check_order(entries(redis_client))
-    assert len(entries(redis_client)) == 240
+    assert len(entries_in_order(redis_client)) == 240
 
 
 def test_an_event_waits_while_another_poller_holds_the_one_before_it(producer, worker, engine, redis_client, facts):
@@ -130,36 +127,29 @@ def test_the_order_is_checked_after_the_events_are_locked(producer, worker, engi
 
 
 @ON_MYSQLDB_TOO
-def test_a_poller_that_has_lost_its_claim_changes_nothing(producer, worker, engine, make_relay, facts):
+def test_a_poller_that_has_lost_its_claim_changes_nothing(producer, worker, engine, facts, claims, database):
     """Fencing by token and status: by id alone, the first worker would settle the second one's claim."""
     record(producer, engine)
-    claim = worker._claims.claim()
+    claim = claims.claim()
     execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) - INTERVAL 1 SECOND")
     assert worker.recover() == 1
     execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) - INTERVAL 1 SECOND")
-    second = make_relay(engine, [], worker=False, start=False)._claims
+    second = ClaimStore(database, Settings(), b"s" * 16)
     held = second.claim()
     row_id = held.rows[0].id
     assert claim.rows[0].id == row_id
-    assert worker._claims.settle(claim.token, Status.IN_PROGRESS, [(row_id, "1-0")]) == frozenset()
-    assert worker._claims.give_back(claim.token, [row_id], 0) == frozenset()
-    assert worker._claims.renew(claim.token, [row_id]) == frozenset()
+    assert claims.settle(claim.token, Status.IN_PROGRESS, [(row_id, "1-0")]) == frozenset()
+    assert claims.give_back(claim.token, [row_id], 0) == frozenset()
+    assert claims.renew(claim.token, [row_id]) == frozenset()
     assert statuses(engine) == {"IN_PROGRESS": 1}
     assert second.renew(held.token, [row_id]) == {row_id}
     assert second.settle(held.token, Status.IN_PROGRESS, [(row_id, "1-0")]) == {row_id}
 
 
 @pytest.mark.parametrize("path", ["poller", "after_commit"])
-def test_only_events_that_were_marked_are_reported(path, engine, make_relay, monkeypatch, facts):
+def test_only_events_that_were_marked_are_reported(path, engine, make_relay, facts):
     relay: Relay = make_relay(engine, STREAMS, worker=False, mode="polling" if path == "poller" else "hybrid")
-    publish = relay._publisher.publish
-
-    def taken_meanwhile(commands: Any) -> Any:
-        outcomes = publish(commands)
-        execute(engine, "UPDATE zzol_outbox_event SET claim_token = :other WHERE sequence = 2", other=b"o" * 16)
-        return outcomes
-
-    monkeypatch.setattr(relay._publisher, "publish", taken_meanwhile)
+    when(relay, Published, lambda: take_over(engine, sequence=2))
     events = record(relay, engine, "A", 3)
     if path == "poller":
         assert relay.run_once() == 2
@@ -168,17 +158,12 @@ def test_only_events_that_were_marked_are_reported(path, engine, make_relay, mon
     assert settled == [(path, events[0].event_id), (path, events[2].event_id)]
 
 
-def test_a_poller_that_is_stopped_gives_its_events_back(producer, worker, engine, monkeypatch, facts):
+def test_a_poller_that_is_stopped_gives_its_events_back(producer, engine, facts, make_relay):
     """They lose no attempt. Only those that it still held are reported."""
     events = record(producer, engine, "A", 3)
-    payloads = worker._claims.payloads
-
-    def stop_meanwhile(ids: Any) -> Any:
-        execute(engine, "UPDATE zzol_outbox_event SET claim_token = :other WHERE sequence = 2", other=b"o" * 16)
-        worker._poller.stop()
-        return payloads(ids)
-
-    monkeypatch.setattr(worker._claims, "payloads", stop_meanwhile)
+    worker = make_relay(engine, STREAMS, worker=False)
+    when(worker, Claimed, lambda: take_over(engine, sequence=2))
+    when(worker, Claimed, worker._poller.stop)
     assert worker.run_once() == 0
     given_back = facts.of(Deferred)[-1]
     assert (given_back.event_ids, given_back.reason) == ((events[0].event_id, events[2].event_id), "stopping")
@@ -190,16 +175,15 @@ def test_a_poller_that_is_stopped_gives_its_events_back(producer, worker, engine
 
 def test_events_behind_one_whose_answer_was_lost_are_not_sent(producer, engine, make_relay, redis_client, monkeypatch):
     """They were claimed while it was on its way. If they were marked and it was not, it could never go again."""
-    worker: Relay = make_relay(engine, [], worker=False, batch_rows=2, predecessor_wait=60.0, start=False)
-    worker._publisher.learn([KEY])
+    worker: Relay = make_relay(engine, STREAMS, worker=False, batch_rows=2, predecessor_wait=60.0)
     record(producer, engine, "A", 3)
-    send, sends = worker._poller._delivery.send, itertools.count(1)
+    send, sends = Delivery.send, itertools.count(1)
 
-    def lose_the_first_answer(events: Any, path: Any) -> DeliveryResult:
-        result = send(events, path)
+    def lose_the_first_answer(delivery: Delivery, events: Any, path: Any) -> DeliveryResult:
+        result = send(delivery, events, path)
         return result if next(sends) > 1 else DeliveryResult([], [(row, "order") for row in events], [], [])
 
-    monkeypatch.setattr(worker._poller._delivery, "send", lose_the_first_answer)
+    monkeypatch.setattr(Delivery, "send", lose_the_first_answer)
     assert worker.run_once() == 0
     assert len(entries(redis_client)) == 2
     execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6)")
@@ -207,8 +191,8 @@ def test_events_behind_one_whose_answer_was_lost_are_not_sent(producer, engine, 
     assert [entry.sequence for entry in entries(redis_client)] == [1, 2, 3]
 
 
-def test_large_payloads_go_through_in_bounded_batches(producer, engine, make_relay, redis_client, facts):
-    worker: Relay = make_relay(engine, [], worker=False, batch_rows=10, batch_bytes=100_000, start=False)
+def test_large_payloads_go_through_in_bounded_batches(producer, engine, redis_client, facts, make_worker):
+    worker: Relay = make_worker(batch_rows=10, batch_bytes=100_000)
     with producer.begin(engine) as connection:
         producer.record_all(connection, [Event("room:A", "t", str(n) * 40_000) for n in range(6)])
     assert worker.run_once() == 6
@@ -216,21 +200,11 @@ def test_large_payloads_go_through_in_bounded_batches(producer, engine, make_rel
     assert max(len(fact.event_ids) for fact in facts.of(Claimed)) == 2
 
 
-def test_a_slow_poller_checks_its_claim_before_it_publishes(
-    producer, engine, make_relay, redis_client, monkeypatch, facts
-):
+def test_a_slow_poller_checks_its_claim_before_it_publishes(producer, engine, make_relay, redis_client, facts):
     """Another poller may have taken over the events."""
-    worker: Relay = make_relay(engine, [], worker=False, claim_lease=0.000003, start=False)
-    worker._publisher.learn([KEY])
+    worker: Relay = make_relay(engine, STREAMS, worker=False, claim_lease=0.000003)
     record(producer, engine, "A", 2)
-    payloads = worker._claims.payloads
-
-    def taken_meanwhile(ids: Any) -> Any:
-        stolen = "UPDATE zzol_outbox_event SET claim_token = :other WHERE sequence = 1"
-        execute(engine, stolen, other=uuid.uuid4().bytes)
-        return payloads(ids)
-
-    monkeypatch.setattr(worker._claims, "payloads", taken_meanwhile)
+    when(worker, Claimed, lambda: take_over(engine, sequence=1))
     worker.run_once()
     assert facts.of(ClaimLost)[0].count == 1
     assert entries(redis_client) == []
@@ -250,11 +224,13 @@ def test_events_behind_one_that_waits_for_its_retry_wait_as_long(claim, late, pr
     assert {tuple(row) for row in outbox_rows(engine, columns)[1:]} == {(late, "PENDING", 0)}
 
 
-def test_a_busy_channel_of_another_poller_does_not_delay_other_channels(producer, engine, make_relay, redis_client):
+def test_a_busy_channel_of_another_poller_does_not_delay_other_channels(
+    producer, engine, redis_client, make_worker, database
+):
     """The waiting events must not fill every claim, however long the other poller takes."""
-    worker: Relay = make_relay(engine, [], worker=False, batch_rows=2, start=False)
+    worker: Relay = make_worker(batch_rows=2)
     record(producer, engine, "A", 40)
-    make_relay(engine, [], worker=False, batch_rows=1, start=False)._claims.claim()
+    ClaimStore(database, Settings(batch_rows=1), b"o" * 16).claim()
     record(producer, engine, "B", 3)
     record(producer, engine, None, 2)
     assert worker.run_once() == 5
@@ -273,10 +249,10 @@ def test_the_first_claim_of_a_poller_delays_no_events(producer, worker, engine, 
 def test_with_an_open_circuit_the_poller_claims_nothing(producer, engine, make_relay, own_redis, facts):
     """Otherwise it would claim the backlog and give it back during the whole outage. It tries to reach Redis first."""
     slow = {"reconnect_delay": 60.0, "reconnect_delay_max": 60.0}
-    worker: Relay = make_relay(engine, [], worker=False, redis_url=own_redis.url, **slow)
-    record(producer, engine, "A", 2)
     own_redis.kill()
-    worker._circuit.open("Redis was killed")
+    worker = make_relay(engine, STREAMS, worker=False, redis_url=own_redis.url, **slow)
+    assert worker.circuit == "open"
+    record(producer, engine, "A", 2)
     assert worker.run_once() == 0
     assert facts.of(Claimed) == []
     own_redis.start()

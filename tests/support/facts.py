@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from typing import Any, TypeVar, overload
 
-from zzol_relay.core.telemetry import LoopSucceeded, TelemetryEvent
+from zzol_relay.core.telemetry import CircuitChanged, LoopFailed, LoopSucceeded, TelemetryEvent
 
 T = TypeVar("T")
 
@@ -82,3 +82,15 @@ class Facts:
         """Wait until a loop has finished ``count`` more rounds."""
         already = sum(1 for beat in self.of(LoopSucceeded) if beat.loop == loop)
         self.wait_for(lambda fact: isinstance(fact, LoopSucceeded) and fact.loop == loop, count=already + count)
+
+
+def circuit_opened(fact: TelemetryEvent) -> bool:
+    return isinstance(fact, CircuitChanged) and fact.open
+
+
+def circuit_closed(fact: TelemetryEvent) -> bool:
+    return isinstance(fact, CircuitChanged) and not fact.open
+
+
+def failure_of(loop: str) -> Callable[[TelemetryEvent], bool]:
+    return lambda fact: isinstance(fact, LoopFailed) and fact.loop == loop

@@ -1,9 +1,10 @@
 """Recording and changing outbox rows from a test."""
 
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
+from unittest import mock
 
 import msgspec
 import redis
@@ -12,20 +13,24 @@ from sqlalchemy.orm import Session
 
 from tests.support.databases import TABLES
 from zzol_relay import Event, Relay, Stream
+from zzol_relay.core.ordering import OutgoingEvent
 from zzol_relay.database.dialect import utc_now
+from zzol_relay.outbox.delivery import Delivery
 
 STREAMS = [Stream(name="room", retention=0)]
 KEY = "zzol:{room:0}"
+
+
+def room_event(code: str = "A", **changes: Any) -> Event:
+    fields: dict[str, Any] = {"channel": f"room:{code}", "type": "room.created", "data": {"code": code}}
+    return Event(**fields | changes)
 
 
 def record(relay: Relay, engine: Engine, channel: str | None = "A", count: int = 1, **fields: Any) -> list[Event]:
     """Record ``count`` events of one channel, or of none, in one transaction."""
     where = "room" if channel is None else f"room:{channel}"
     with Session(engine) as session, session.begin():
-        return relay.record_all(
-            session,
-            [Event(where, "t", n, **fields) for n in range(count)],
-        )
+        return relay.record_all(session, [Event(where, "t", n, **fields) for n in range(count)])
 
 
 def execute(engine: Engine, statement: str, **parameters: Any) -> int:
@@ -65,6 +70,29 @@ def meanwhile(relay: Any, wanted: str, change: str) -> Iterator[None]:
     event.listen(relay._database.engine, "after_cursor_execute", interfere)
     yield
     event.remove(relay._database.engine, "after_cursor_execute", interfere)
+
+
+def when(relay: Relay, kind: type, action: Callable[[], object]) -> None:
+    """Run ``action`` each time the relay reports telemetry of this kind, before the relay goes on."""
+
+    def observe(fact: object) -> None:
+        if isinstance(fact, kind):
+            action()
+
+    relay.observe(observe)
+
+
+@contextmanager
+def before_sending(action: Callable[[Sequence[OutgoingEvent]], object]) -> Iterator[None]:
+    """Call ``action`` with each batch that any relay of this process is about to send to Redis."""
+    send = Delivery.send
+
+    def act_and_send(delivery: Delivery, events: Sequence[OutgoingEvent], *arguments: Any, **options: Any) -> Any:
+        action(events)
+        return send(delivery, events, *arguments, **options)
+
+    with mock.patch.object(Delivery, "send", act_and_send):
+        yield
 
 
 def add_consumer_dead_letter(engine: Engine, number: int, **values: Any) -> None:

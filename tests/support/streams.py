@@ -57,6 +57,18 @@ def check_order(found: list[Entry]) -> None:
         assert sequences == sorted(sequences), f"{subject} is out of order: {sequences}"
 
 
+def entries_in_order(client: redis.Redis, shards: int = 1) -> list[Entry]:
+    """All entries of the stream ``room``. Fails the test unless they pass ``check_order``."""
+    found = entries(client, shards=shards)
+    check_order(found)
+    return found
+
+
+def values(client: redis.Redis, shards: int = 1) -> list[Any]:
+    """The data of all entries of the stream ``room``."""
+    return [entry.data for entry in entries(client, shards=shards)]
+
+
 def outbox_rows(engine: Engine, columns: str = "*") -> list[Any]:
     """The outbox's rows by id."""
     with engine.connect() as connection:

@@ -84,9 +84,10 @@ async def test_the_room_limit_holds_when_two_clients_enter_at_the_same_time(sour
 
 async def test_replay_buffers_share_a_memory_limit_and_are_removed_when_unused(source):
     async with hubs(source, replay_total_bytes=2000, replay_linger=0.01) as hub:
-        for room in "ABC":
+        gone = FakeConnection()
+        await hub.attach(gone, "A")
+        for room in "BC":
             await hub.attach(FakeConnection(), room)
-        gone = hub._rooms.members("A")[0]
         for _ in range(200):
             source.add("ABC"[len(source.entries) % 3])
             source.hear()

@@ -79,12 +79,8 @@ def hello(room: str = "A", subject: str = "ann", **more: Any) -> dict[str, Any]:
 
 
 async def test_a_session():
-    async with serving(hello(), {"op": "tap", "count": 2}, {"op": "chat", "text": "bye"}) as (
-        _,
-        game,
-        client,
-        task,
-    ):
+    messages = hello(), {"op": "tap", "count": 2}, {"op": "chat", "text": "bye"}
+    async with serving(*messages) as (_, game, client, task):
         await task
         assert game.sessions == [("A", "ann")]
         assert game.got == [Tap(2), Chat("bye")]
