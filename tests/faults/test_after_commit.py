@@ -87,7 +87,7 @@ def test_with_redis_down_commits_succeed_and_do_not_wait_while_the_circuit_is_op
 def test_a_stalled_redis_bounds_the_wait_and_takes_no_connection_hostage(engine, behind_proxy, redis_proxy, facts):
     """Others can use the only connection of the application's pool while a commit waits."""
     small = create_engine(engine.url, pool_size=1, max_overflow=0, pool_timeout=1)
-    relay: Relay = behind_proxy(small)
+    relay = behind_proxy(small)
     commit(relay, small, "A")
     redis_proxy.stall()
     recorded = threading.Event()
@@ -119,7 +119,7 @@ def test_a_stalled_redis_bounds_the_wait_and_takes_no_connection_hostage(engine,
 
 @pytest.mark.parametrize("moment", ["in the middle of a reply", "while connecting"])
 def test_commit_wait_holds_whenever_redis_stops_answering(moment, engine, behind_proxy, redis_proxy, facts):
-    relay: Relay = behind_proxy(engine)
+    relay = behind_proxy(engine)
     commit(relay, engine, "A")
     if moment == "while connecting":
         redis_proxy.stall()
@@ -133,7 +133,7 @@ def test_commit_wait_holds_whenever_redis_stops_answering(moment, engine, behind
 
 
 def test_while_redis_hangs_a_handful_of_commits_wait(engine, behind_proxy, redis_proxy, facts):
-    relay: Relay = behind_proxy(engine)
+    relay = behind_proxy(engine)
     for thread in range(4):
         commit(relay, engine, str(thread))
     redis_proxy.stall()
@@ -271,7 +271,7 @@ async def test_an_async_session_waits_without_blocking_the_loop(
     engine, behind_proxy, redis_proxy, redis_client, facts, driver
 ):
     async_engine = create_async_engine(engine.url.set(drivername=f"mysql+{driver}"))
-    relay: Relay = behind_proxy(async_engine)
+    relay = behind_proxy(async_engine)
     async with AsyncSession(async_engine) as session:
         await session.run_sync(relay.record, created("A", 1))
         await session.commit()

@@ -30,6 +30,12 @@ def older() -> Iterator[Older]:
         yield server
 
 
+@pytest.fixture
+def client(older: Older) -> Iterator[redis.Redis]:
+    with older.client() as connected:
+        yield connected
+
+
 def learn(url: str, observe: Any = lambda fact: None) -> OutboxPublisher:
     """Give the shard an epoch, as every relay does when it connects."""
     publisher = OutboxPublisher(Settings.load({}, redis_url=url), [Stream(name="room", retention=0)], observe)
@@ -58,7 +64,7 @@ async def test_a_redis_restored_from_an_older_copy_repeats_and_hides_nothing(
             await asyncio.to_thread(older.come_back)
             # Another event under an id that was given before.
             add(client, 6, id="4000-0" if clock == "behind" else "*")
-            await asyncio.to_thread(facts.wait_for, DataLossDetected)
+            await facts.until(DataLossDetected)
             assert await heard.wait(5) == [2, 3, 4, 5, 6]
             add(client, 7)
             assert await heard.wait(6) == [2, 3, 4, 5, 6, 7]
@@ -66,26 +72,25 @@ async def test_a_redis_restored_from_an_older_copy_repeats_and_hides_nothing(
     assert loss.stream_key == KEY
 
 
-async def test_an_older_copy_from_before_the_start_delivers_nothing_old(older, subscription, heard, facts):
+async def test_an_older_copy_from_before_the_start_delivers_nothing_old(older, subscription, heard, facts, client):
     """The reader has seen none of its entries. It recognises the shard by its birth."""
-    with older.client() as client:
-        add(client, 1, id="1000-0")
+    add(client, 1, id="1000-0")
+    learn(older.server.url).close()
+    await asyncio.to_thread(older.save)
+    add(client, 2, id="2000-0")
+    async with subscription(older.server.url):
+        add(client, 3)
+        await heard.wait(1)
+        await asyncio.to_thread(older.come_back)
+        await facts.until(DataLossDetected)
+        add(client, 4)
+        assert await heard.wait(2) == [3, 4]
+        await asyncio.to_thread(older.server.kill)
+        older.dump.unlink()
+        await asyncio.to_thread(older.server.start)
         learn(older.server.url).close()
-        await asyncio.to_thread(older.save)
-        add(client, 2, id="2000-0")
-        async with subscription(older.server.url):
-            add(client, 3)
-            await heard.wait(1)
-            await asyncio.to_thread(older.come_back)
-            await asyncio.to_thread(facts.wait_for, DataLossDetected)
-            add(client, 4)
-            assert await heard.wait(2) == [3, 4]
-            await asyncio.to_thread(older.server.kill)
-            older.dump.unlink()
-            await asyncio.to_thread(older.server.start)
-            learn(older.server.url).close()
-            add(client, 5, id="1000-0")
-            assert await heard.wait(3) == [3, 4, 5]
+        add(client, 5, id="1000-0")
+        assert await heard.wait(3) == [3, 4, 5]
 
 
 async def test_each_loss_is_reported_once(older, subscription, heard, facts, monkeypatch):
@@ -100,7 +105,7 @@ async def test_each_loss_is_reported_once(older, subscription, heard, facts, mon
             add(client, 2)
             await heard.wait(2)
             await asyncio.to_thread(older.come_back)
-            await asyncio.to_thread(facts.wait_for, DataLossDetected)
+            await facts.until(DataLossDetected)
             last = heard.entries[-1].id
             await asyncio.to_thread(publisher.learn, (), {KEY: last})
             # A new connection looks again.
@@ -112,7 +117,7 @@ async def test_each_loss_is_reported_once(older, subscription, heard, facts, mon
             # The next loss is another.
             client.hset(f"{KEY}:shard", "epoch", "third")
             client.client_kill_filter(_type="normal", skipme=True)
-            await asyncio.to_thread(facts.wait_for, DataLossDetected, 10.0, 2)
+            await facts.until(DataLossDetected, count=2)
             add(client, 4)
             assert await heard.wait(4) == [1, 2, 3, 4]
     publisher.close()
@@ -226,9 +231,7 @@ async def test_a_former_primary_is_left(redis_client, monkeypatch, subscription,
         add(redis_client, 1)
         await heard.wait(1)
         redis_client.execute_command("REPLICAOF", "127.0.0.1", "1")
-        await asyncio.to_thread(
-            facts.wait_for, lambda fact: isinstance(fact, LoopFailed) and "read only replica" in fact.error
-        )
+        await facts.until(lambda fact: isinstance(fact, LoopFailed) and "read only replica" in fact.error)
         redis_client.execute_command("REPLICAOF", "NO", "ONE")
         add(redis_client, 2)
         assert await heard.wait(2) == [1, 2]
@@ -274,12 +277,12 @@ async def test_missed_entries_are_counted(
         await heard.wait(1)
         redis_proxy.refuse()
         redis_proxy.cut()
-        await asyncio.to_thread(facts.wait_for, LoopFailed)
+        await facts.until(LoopFailed)
         add(redis_client, *range(2, 12))
         redis_client.xtrim(KEY, maxlen=3, approximate=False)
         redis_proxy.heal()
         assert await heard.wait(4) == [1, 9, 10, 11]
-        (missed,) = await asyncio.to_thread(facts.wait_for, EntriesMissed)
+        (missed,) = await facts.until(EntriesMissed)
         assert missed == EntriesMissed(KEY, 7)
         add(redis_client, 12)
         await heard.wait(5)
@@ -296,7 +299,7 @@ async def test_a_reader_without_answers_counts_as_deaf(own_redis, subscription, 
         (reader,) = reading.feed.readers
         assert not reader.state().deaf
         await asyncio.to_thread(own_redis.kill)
-        await asyncio.to_thread(facts.wait_for, LoopFailed)
+        await facts.until(LoopFailed)
         await until(lambda: reader.state().deaf)
         assert reader.state().silent_for > 0.3
         await asyncio.to_thread(own_redis.start)
@@ -306,7 +309,7 @@ async def test_a_reader_without_answers_counts_as_deaf(own_redis, subscription, 
 async def test_after_an_outage_readers_reconnect_one_after_another(redis_client, subscription, facts):
     async with subscription(shards=32):
         redis_client.client_kill_filter(_type="normal", skipme=True)
-        failures = await asyncio.to_thread(facts.wait_for, LoopFailed, 10.0, 32)
+        failures = await facts.until(LoopFailed, count=32)
     pauses = [failure.retry_in for failure in failures]
     assert max(pauses) - min(pauses) > 0.1
     assert max(pauses) < 1

@@ -80,7 +80,7 @@ async def test_consumers_find_the_new_primary(driver, engine, make_relay, facts)
     relay.consumer("billing", stream="orders")(write if driver == "pymysql" else write_async)
     async with relay:
         await relay.publish(order("A", 1))
-        await asyncio.to_thread(facts.wait_for, lambda fact: "1792" in getattr(fact, "error", ""))
+        await facts.until(lambda fact: "1792" in getattr(fact, "error", ""))
         server.switch()
         await asyncio.to_thread(wait_until, lambda: effects.of("A") == [1], timeout=8)
     await server.dispose()

@@ -22,7 +22,7 @@ from tests.support.consumers import (
     write,
 )
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.outbox import execute
+from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, InboundEvent, StateMachine, Stream
 from zzol_relay.core.telemetry import ConsumerFailed, ConsumerHandled
@@ -62,10 +62,9 @@ def test_compensated_before_authorized_and_both_again(engine, start_consumer, re
     pay("captured", 12)
     wait_until(lambda: inbox(engine).get("rejected") == 1 and group_is_done(redis_client))
     assert effects.all() == [("AUTHORIZED", 10), ("COMPENSATED", 11)]
-    with engine.connect() as connection:
-        assert connection.execute(text("SELECT state FROM payment")).scalar_one() == "COMPENSATED"
-        reason = connection.execute(text("SELECT reason FROM zzol_inbox_event WHERE outcome = 'rejected'"))
-        assert reason.scalar_one() == "payment: captured is not allowed in state COMPENSATED"
+    assert column(engine, "SELECT state FROM payment") == ["COMPENSATED"]
+    reasons = column(engine, "SELECT reason FROM zzol_inbox_event WHERE outcome = 'rejected'")
+    assert reasons == ["payment: captured is not allowed in state COMPENSATED"]
     assert relay.facts.of(ConsumerFailed) == [], "a rejection is not a failure"
 
 

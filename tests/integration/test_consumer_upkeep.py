@@ -177,6 +177,7 @@ def test_a_stream_that_is_trimmed_by_time_causes_a_warning(
     assert told() == f"warn: trimmed by time, but consumers read them: {KEY}"
 
 
+DAY = 86400.0
 INBOX_EVENT = """
     INSERT INTO zzol_inbox_event (consumer, event_id, channel, outcome, processed_at)
     VALUES ('c', :id, 's', 'applied', UTC_TIMESTAMP(6) - INTERVAL :days DAY)
@@ -195,7 +196,7 @@ DEAD_LETTER = """
 
 @pytest.mark.usefixtures("relay_tables")
 def test_the_inbox_remembers_what_can_still_be_republished(engine, make_worker):
-    relay: Relay = make_worker(retention=3 * 86400.0, inbox_retention=86400.0)
+    relay = make_worker(retention=3 * DAY, inbox_retention=DAY)
     for days in (2, 4):
         execute(engine, INBOX_EVENT, id=bytes([days]) * 16, days=days)
     assert relay.cleanup() == 1
@@ -204,8 +205,7 @@ def test_the_inbox_remembers_what_can_still_be_republished(engine, make_worker):
 @pytest.mark.usefixtures("relay_tables")
 def test_cleanup_deletes_old_inbox_rows(engine, facts, make_worker):
     """Inbox rows, checkpoints and settled dead letters are deleted in batches, each after its own time."""
-    relay: Relay = make_worker(cleanup_batch=2, retention=86400.0,
-                              inbox_retention=7 * 86400.0, checkpoint_retention=90 * 86400.0)  # fmt: skip
+    relay = make_worker(cleanup_batch=2, retention=DAY, inbox_retention=7 * DAY, checkpoint_retention=90 * DAY)
     for days in (0, 6, 8, 9, 10):
         execute(engine, INBOX_EVENT, id=bytes([days]) * 16, days=days)
     for days in (0, 89, 91, 92, 93):

@@ -189,13 +189,13 @@ def test_probes_over_http(sqlite_engine, make_relay, registry, facts):
     relay: Relay = make_relay(sqlite_engine, start=False)
     Metrics(registry).attach(relay)
     with serve_probes(relay, 0, registry=registry) as server:
-        assert request(server.port, "/live", "GET") == (200, {"live": True, "reasons": []})
-        assert request(server.port, "/ready", "GET") == (503, {"ready": False, "reasons": ["not started"]})
+        assert request(server.port, "/live") == (200, {"live": True, "reasons": []})
+        assert request(server.port, "/ready") == (503, {"ready": False, "reasons": ["not started"]})
         relay.start()
-        wait_until(lambda: request(server.port, "/ready", "GET")[0] == 200)
+        wait_until(lambda: request(server.port, "/ready")[0] == 200)
         record(relay, sqlite_engine)
         facts.wait_for(Settled)
-        code, status = request(server.port, "/status", "GET")
+        code, status = request(server.port, "/status")
         assert code == 200
         assert status["health"]["live"]
         assert status["health"]["loops"].keys() - {"cleanup"} == LOOPS
@@ -205,18 +205,18 @@ def test_probes_over_http(sqlite_engine, make_relay, registry, facts):
         assert status["backlog"]["last_published_at"].endswith("Z")
         assert status["counters"]["published_after_commit"] == 1
         assert status["errors"] == {"observer": 0, "hook": 0, "direct_dropped": 0}
-        code, text_ = request(server.port, "/metrics", "GET")
+        code, text_ = request(server.port, "/metrics")
         assert code == 200
         assert 'zzol_outbox_published_total{path="after_commit"} 1.0' in text_
         assert request(server.port, "/live", "HEAD") == (200, "")
         assert request(server.port, "/live", "POST")[0] == 405
-        assert request(server.port, "/elsewhere", "GET")[0] == 404
+        assert request(server.port, "/elsewhere")[0] == 404
         with pytest.raises(ConfigurationError, match=f"port {server.port}"):
             serve_probes(relay, server.port)
         relay.stop()
-        assert request(server.port, "/ready", "GET")[0] == 503
+        assert request(server.port, "/ready")[0] == 503
     with pytest.raises(OSError, match="refused"):
-        request(server.port, "/live", "GET")
+        request(server.port, "/live")
 
 
 @ON_ONE_DATABASE
@@ -224,17 +224,17 @@ def test_probes_answer_while_the_database_hangs(engine, relay_tables, make_relay
     relay: Relay = make_relay(engine, liveness_grace=0.5)
     Metrics(registry).attach(relay)
     with serve_probes(relay, 0, registry=registry) as server:
-        wait_until(lambda: request(server.port, "/ready", "GET")[0] == 200)
+        wait_until(lambda: request(server.port, "/ready")[0] == 200)
         database_server.pause()
-        wait_until(lambda: "poller" in str(request(server.port, "/live", "GET")[1]["reasons"]))
+        wait_until(lambda: "poller" in str(request(server.port, "/live")[1]["reasons"]))
         # To restart the process may help. If no process were ready, there would be an outage.
-        assert request(server.port, "/live", "GET")[0] == 503
-        assert request(server.port, "/ready", "GET")[0] == 200
-        assert request(server.port, "/status", "GET")[1]["database"] == {"answers": False, "error": "TimeoutError"}
-        assert "zzol_gauges_failures_total" in request(server.port, "/metrics", "GET")[1]
+        assert request(server.port, "/live")[0] == 503
+        assert request(server.port, "/ready")[0] == 200
+        assert request(server.port, "/status")[1]["database"] == {"answers": False, "error": "TimeoutError"}
+        assert "zzol_gauges_failures_total" in request(server.port, "/metrics")[1]
         database_server.resume()
-        wait_until(lambda: request(server.port, "/live", "GET")[0] == 200)
-        wait_until(lambda: request(server.port, "/status", "GET")[1]["database"]["answers"])
+        wait_until(lambda: request(server.port, "/live")[0] == 200)
+        wait_until(lambda: request(server.port, "/status")[1]["database"]["answers"])
 
 
 def test_a_worker_serves_its_probes(sqlite_url, cli_env, run_child):
@@ -246,9 +246,9 @@ def test_a_worker_serves_its_probes(sqlite_url, cli_env, run_child):
     line = child.wait_for_line('{"time"')
     assert "serving the probes" in line
     port = orjson.loads(line)["port"]
-    wait_until(lambda: request(port, "/ready", "GET")[0] == 200)
-    assert request(port, "/live", "GET")[0] == 200
-    assert "process_cpu_seconds_total" in request(port, "/metrics", "GET")[1]
+    wait_until(lambda: request(port, "/ready")[0] == 200)
+    assert request(port, "/live")[0] == 200
+    assert "process_cpu_seconds_total" in request(port, "/metrics")[1]
     wait_until(lambda: run_cli("status", "--health", **env).code == 0)
     answer = run_cli("status", "--health", "--json", **env)
     assert (answer.json["ok"], answer.json["findings"]) == (True, [])

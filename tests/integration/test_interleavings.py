@@ -8,47 +8,43 @@ import itertools
 import time
 import uuid
 from typing import Any
+from unittest import mock
 
 import pytest
 import redis
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
-from sqlalchemy import Engine, text
+from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
+from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
+from tests.support.outbox import KEY, STREAMS, execute
 from tests.support.streams import entries_in_order, outbox_rows
-from zzol_relay import Event, Status, Stream
+from zzol_relay import Event, Status
 from zzol_relay.core.lifecycle import UNPUBLISHED
 from zzol_relay.core.ordering import OutgoingEvent
 from zzol_relay.outbox.after_commit import _Commit, _Job
-from zzol_relay.outbox.delivery import DeliveryResult
+from zzol_relay.outbox.delivery import Delivery, DeliveryResult
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 
-KEY = "zzol:{room:0}"
 indexes = st.integers(0, 100)
 
 
 class Interleavings(RuleBasedStateMachine):
-    engine: Engine
-    client: redis.Redis
-    make_relay: Any
-
-    def __init__(self) -> None:
+    def __init__(self, engine: Engine, client: redis.Redis, make_relay: Any) -> None:
         super().__init__()
-        with self.engine.begin() as connection:
-            connection.execute(text("DELETE FROM zzol_outbox_event"))
-            connection.execute(text("DELETE FROM zzol_outbox_channel"))
-        self.client.flushall()
+        self.engine, self.client = engine, client
+        execute(engine, "DELETE FROM zzol_outbox_event")
+        execute(engine, "DELETE FROM zzol_outbox_channel")
+        client.flushall()
         options = {"batch_rows": 4, "max_attempts": 4, "retry_delay": 0.01, "retry_delay_max": 0.02}
-        streams = [Stream(name="room", retention=0)]
         self.inflight: list[OutgoingEvent] = []
-        self.relay: Any = self.make_relay(self.engine, streams, worker=False, **options, start=False)
+        self.relay: Any = make_relay(engine, STREAMS, worker=False, **options, start=False)
         self.relay._publisher.learn()
         self.relay._after_commit.publish = self.inflight.extend
         self.relay._after_commit._settler.put = lambda marks: self.marks.extend(marks)
-        self.session: Session | None = None
+        self.session = Session(engine)
         self.savepoints: list[Any] = []
         self.uncommitted: list[list[str]] = [[]]
         self.committed: set[str] = set()
@@ -58,20 +54,14 @@ class Interleavings(RuleBasedStateMachine):
         self.claims: list[Any] = []
         self.sent: list[tuple[bytes, Any]] = []
 
-    @initialize()
-    def open_session(self) -> None:
-        self.session = Session(self.engine)
-
     @rule(channel=st.sampled_from("AB"), count=st.integers(1, 2))
     def record(self, channel: str, count: int) -> None:
-        assert self.session is not None
         events = [Event(f"room:{channel}", "t")] * count
         for event in self.relay.record_all(self.session, events):
             self.uncommitted[-1].append(str(event.event_id))
 
     @rule()
     def savepoint(self) -> None:
-        assert self.session is not None
         if len(self.savepoints) < 2:
             self.savepoints.append(self.session.begin_nested())
             self.uncommitted.append([])
@@ -89,7 +79,6 @@ class Interleavings(RuleBasedStateMachine):
 
     @rule(commit=st.sampled_from([True, True, True, False]))
     def end_transaction(self, commit: bool) -> None:
-        assert self.session is not None
         while self.savepoints:
             self.end_savepoint(commit)
         if commit:
@@ -103,7 +92,6 @@ class Interleavings(RuleBasedStateMachine):
     @rule()
     def the_server_rolls_back(self) -> None:
         """As after a deadlock whose error the application has caught. The Session goes on and commits."""
-        assert self.session is not None
         if not self.savepoints:
             self.session.connection().exec_driver_sql("ROLLBACK")
             self.rolled_back |= set(self.uncommitted[0])
@@ -133,10 +121,9 @@ class Interleavings(RuleBasedStateMachine):
 
     @rule()
     def leases_end(self) -> None:
-        if not self.savepoints and self.session is not None and not self.session.in_transaction():
-            with self.engine.begin() as connection:
-                connection.execute(text("UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6)"
-                                        " WHERE status IN ('PENDING', 'IN_PROGRESS')"))  # fmt: skip
+        if not self.savepoints and not self.session.in_transaction():
+            unpublished = "status IN ('PENDING', 'IN_PROGRESS')"
+            execute(self.engine, f"UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) WHERE {unpublished}")
 
     @rule()
     def claim(self) -> None:
@@ -161,18 +148,14 @@ class Interleavings(RuleBasedStateMachine):
     @rule(lost=st.sets(st.integers(1, 4)))
     def poll(self, lost: set[int]) -> None:
         """A whole round. While a batch is on its way, the next one is claimed. The answers to some batches are lost."""
-        delivery = self.relay._poller._delivery
-        send, sends = delivery.send, itertools.count(1)
+        send, sends = Delivery.send, itertools.count(1)
 
-        def lose_some(rows: Any, path: Any) -> DeliveryResult:
-            result: DeliveryResult = send(rows, path)
+        def lose_some(delivery: Delivery, rows: Any, path: Any) -> DeliveryResult:
+            result = send(delivery, rows, path)
             return DeliveryResult([], [(row, "outage") for row in rows], [], []) if next(sends) in lost else result
 
-        delivery.send = lose_some
-        try:
+        with mock.patch.object(Delivery, "send", lose_some):
             self.relay.run_once()
-        finally:
-            delivery.send = send
 
     @rule(index=indexes)
     def crash_a_worker(self, index: int) -> None:
@@ -183,7 +166,7 @@ class Interleavings(RuleBasedStateMachine):
 
     @rule()
     def recover(self) -> None:
-        if self.session is not None and not self.session.in_transaction():
+        if not self.session.in_transaction():
             self.relay.recover()
 
     @rule()
@@ -209,7 +192,6 @@ class Interleavings(RuleBasedStateMachine):
                     break
             self.check()
         finally:
-            assert self.session is not None
             self.session.close()
             self.relay.stop()
 
@@ -217,28 +199,21 @@ class Interleavings(RuleBasedStateMachine):
         found = entries_in_order(self.client)
         in_stream = {entry.event_id for entry in found}
         rows = outbox_rows(self.engine)
-        dead = {str(_uuid(row.event_id)) for row in rows if row.status == "DEAD_LETTER"}
-        assert {str(_uuid(row.event_id)) for row in rows} == self.committed
+        dead = {str(uuid.UUID(bytes=row.event_id)) for row in rows if row.status == "DEAD_LETTER"}
+        assert {str(uuid.UUID(bytes=row.event_id)) for row in rows} == self.committed
         assert not in_stream & self.rolled_back
         assert in_stream | dead == self.committed
         assert {row.status for row in rows} <= {"PUBLISHED", "DEAD_LETTER"}
         # The crash of a poller also counts as an attempt, so four crashes make any event a dead letter.
         for row in rows:
-            if row.status == "DEAD_LETTER" and str(_uuid(row.event_id)) not in self.poisoned:
+            if row.status == "DEAD_LETTER" and str(uuid.UUID(bytes=row.event_id)) not in self.poisoned:
                 assert "its poller died" in row.last_error
-
-
-def _uuid(raw: bytes) -> Any:
-    return uuid.UUID(bytes=bytes(raw))
 
 
 @pytest.mark.timeout(180)
 def test_random_interleavings_keep_every_promise(engine, redis_client, make_relay):
-    machine = type(
-        "Machine", (Interleavings,), {"engine": engine, "client": redis_client, "make_relay": staticmethod(make_relay)}
-    )
     run_state_machine_as_test(
-        machine,
+        lambda: Interleavings(engine, redis_client, make_relay),
         settings=settings(
             max_examples=60,
             stateful_step_count=30,

@@ -1,6 +1,5 @@
 """Metrics of relays that run. tests/unit/test_metrics.py has the value of each metric."""
 
-import asyncio
 import dataclasses
 import time
 import uuid
@@ -116,9 +115,7 @@ async def test_a_subscription(sqlite_engine, make_relay, facts):
     async with relay, relay.subscribe("room"):
         for n in range(3):
             last = await relay.publish("room", "tap", n)
-        await asyncio.to_thread(
-            facts.wait_for, lambda fact: isinstance(fact, SubscriptionRead) and fact.last_id == last
-        )
+        await facts.until(lambda fact: isinstance(fact, SubscriptionRead) and fact.last_id == last)
         assert value("subscription_entries", stream_key=KEY) == 3
         assert value("subscription_lag_entries", stream_key=KEY) == 0
         assert value("subscription_lag_seconds", stream_key=KEY) == 0

@@ -84,7 +84,7 @@ def test_a_refused_event_becomes_a_dead_letter_while_the_others_go_on(producer, 
 
 def test_a_replayed_row_keeps_its_number_until_it_is_published(producer, engine, redis_client, make_worker, claims):
     """If the reply of Redis is lost, the event is sent again with the same number, and Redis ignores it."""
-    worker: Relay = make_worker(max_attempts=1)
+    worker = make_worker(max_attempts=1)
     (dead,) = record(producer, engine)
     poison(redis_client, dead)
     worker.run_once()

@@ -130,7 +130,7 @@ async def test_the_direct_circuit_is_open_until_every_node_is_back(sqlite_engine
             await asyncio.gather(*(relay.publish(tap(room, 0)) for room in ROOMS), return_exceptions=True)
             assert is_open()
             replicas_needed(first, 0)
-            await asyncio.to_thread(relay.facts.wait_for, has_closed)
+            await relay.facts.until(has_closed)
             assert is_open()
             replicas_needed(second, 0)
             await until(lambda: not is_open())

@@ -141,7 +141,7 @@ async def test_without_an_answer_the_request_times_out(relays):
         await asyncio.gather(cancelled, return_exceptions=True)
         for request in requests[:2]:
             await answering.publish(request.reply("room.entered", {"seat": 0}))
-        await asyncio.to_thread(asking.facts.wait_for, LateAnswer, 10.0, 2)
+        await asking.facts.until(LateAnswer, count=2)
         # If the same answer comes again, it does not count as a second late one.
         listener.silent = False
         await answering.publish(requests[0].reply("room.entered", event_id=uuid.uuid4()))
@@ -165,7 +165,7 @@ async def test_the_number_of_waiting_requests_is_limited(relays):
         with pytest.raises(RequestTimeoutError):
             await asking.request(events[3], timeout=0.05)
         *_, last = [await asking.publish(event.reply("room.entered")) for event in events]
-        await asyncio.to_thread(asking.facts.wait_for, lambda fact: getattr(fact, "last_id", "") == last)
+        await asking.facts.until(lambda fact: getattr(fact, "last_id", "") == last)
     assert len(asking.facts.of(LateAnswer)) == 3
     assert asking.facts.of(RequestFailed)[0].reason == "full"
 
@@ -209,11 +209,11 @@ async def test_a_request_survives_a_restart_of_redis(data, relays):
             await until(lambda: listener.heard)
             await asyncio.to_thread(server.kill)
             during = asyncio.create_task(asking.request(ask(2), timeout=15))
-            await asyncio.to_thread(asking.facts.wait_for, DirectFailed)
+            await asking.facts.until(DirectFailed)
             listener.silent = data == "kept"
             await asyncio.to_thread(server.start)
             if data == "kept":
-                await asyncio.to_thread(asking.facts.wait_for, has_closed)
+                await asking.facts.until(has_closed)
                 await until(lambda: len(listener.heard) == 2)
                 with redis.Redis.from_url(server.url, decode_responses=True) as client:
                     for found in entries(client, shards=2):

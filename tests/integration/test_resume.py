@@ -123,7 +123,7 @@ async def test_foreign_entries_in_the_stream_do_no_harm(redis_server, redis_clie
         await player.get(1)
         other = 1 - shard_of("room:A", 2)
         misplaced = redis_client.xadd(stream_key("zzol", "room", other), {"type": "t", "subject": "room:A"})
-        await asyncio.to_thread(facts.wait_for, lambda fact: getattr(fact, "last_id", "") == misplaced)
+        await facts.until(lambda fact: getattr(fact, "last_id", "") == misplaced)
         add(redis_client, "A", 2)
         await player.get(1, 2)
         assert (await late.enter(hub, "A", f"{first.epoch}:{first.id}")).how == "stream"

@@ -120,7 +120,7 @@ async def test_a_silent_connection_is_given_up(
         await heard.wait(1)
         redis_proxy.stall("server")
         add(redis_client, 2)
-        await asyncio.to_thread(facts.wait_for, LoopFailed)
+        await facts.until(LoopFailed)
         redis_proxy.heal()
         add(redis_client, 3)
         assert await heard.wait(3) == [1, 2, 3]

@@ -6,9 +6,9 @@ from typing import Any
 import pymysql
 import pytest
 
-from tests.support.outbox import execute, meanwhile, record, when
+from tests.support.outbox import execute, make_due, meanwhile, record, when
 from tests.support.streams import outbox_rows, statuses
-from zzol_relay import Relay, Status
+from zzol_relay import Status
 from zzol_relay.core.telemetry import CleanedUp, DeadlockRetried, Recovered
 from zzol_relay.database.audit import AuditStore
 from zzol_relay.database.maintenance import MaintenanceStore
@@ -22,7 +22,7 @@ def test_recovery_leaves_a_claim_that_was_just_renewed(producer, worker, engine,
     record(producer, engine)
     claim = claims.claim()
     row_id = claim.rows[0].id
-    execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) - INTERVAL 1 SECOND")
+    make_due(engine)
     renewed = "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) + INTERVAL 30 SECOND"
     with meanwhile(worker, "SKIP LOCKED", renewed):
         assert worker.recover() == 0
@@ -36,7 +36,7 @@ def test_an_expired_claim_comes_back_in_front_and_costs_one_attempt(producer, wo
     claims.claim()
     assert worker.recover() == 0
     assert statuses(engine) == {"IN_PROGRESS": 1}
-    execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) - INTERVAL 1 SECOND")
+    make_due(engine)
     assert worker.recover() == 1
     (row,) = outbox_rows(engine, "*, due_at = created_at AS in_front")
     assert (row.status, row.retry_count, row.claim_token, row.in_front) == ("PENDING", 1, UNCLAIMED, 1)
@@ -59,7 +59,7 @@ def test_cleanup_deletes_old_settled_rows_only(producer, worker, engine, redis_c
 
 
 def test_cleanup_deletes_old_entries_of_the_audit_log(engine, facts, make_worker, database):
-    worker: Relay = make_worker(cleanup_batch=3, audit_retention=90 * 86400.0)
+    worker = make_worker(cleanup_batch=3, audit_retention=90 * 86400.0)
     for n in range(10):
         AuditStore(database).write(actor="ann", action="replay", affected=n, detail={})
     assert worker.cleanup() == 0
@@ -84,7 +84,7 @@ def test_only_one_process_cleans_at_a_time(worker, engine, database):
 
 def test_cleanup_pauses_between_batches_and_can_be_stopped_meanwhile(producer, engine, facts, make_worker):
     """So that it does not slow down commits."""
-    worker: Relay = make_worker(cleanup_batch=4, cleanup_share=1e-6)
+    worker = make_worker(cleanup_batch=4, cleanup_share=1e-6)
     record(producer, engine, "A", 10)
     worker.run_once()
     execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 25 HOUR")
@@ -99,7 +99,7 @@ def test_cleanup_pauses_between_batches_and_can_be_stopped_meanwhile(producer, e
 def test_cleanup_stops_when_another_process_has_taken_over(producer, engine, monkeypatch, make_worker):
     """Paused for longer than its lease, a process must not clean beside the next one."""
     monkeypatch.setattr("zzol_relay.outbox.maintenance._CLEANUP_LEASE", 0.0)
-    worker: Relay = make_worker(cleanup_batch=1)
+    worker = make_worker(cleanup_batch=1)
     record(producer, engine, "A", 3)
     worker.run_once()
     execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 25 HOUR")
@@ -108,7 +108,7 @@ def test_cleanup_stops_when_another_process_has_taken_over(producer, engine, mon
 
 
 def test_heartbeats_older_than_a_day_are_deleted(worker, engine, make_worker):
-    other: Relay = make_worker(name="silent")
+    other = make_worker(name="silent")
     other.beat()
     execute(engine, "UPDATE zzol_relay_instance SET beat_at = beat_at - INTERVAL 25 HOUR WHERE name = 'silent'")
     worker.beat()

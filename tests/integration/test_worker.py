@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import Engine, event, text
 
 from tests.support.databases import ON_MYSQLDB_TOO
-from tests.support.outbox import STREAMS, before_sending, execute, record, when
+from tests.support.outbox import STREAMS, before_sending, execute, make_due, record, when
 from tests.support.streams import check_order, entries, entries_in_order, outbox_rows, statuses
 from zzol_relay import Event, Relay, Settings, Status
 from zzol_relay.core.telemetry import Claimed, ClaimLost, Deferred, Published, Settled
@@ -131,9 +131,9 @@ def test_a_poller_that_has_lost_its_claim_changes_nothing(producer, worker, engi
     """Fencing by token and status: by id alone, the first worker would settle the second one's claim."""
     record(producer, engine)
     claim = claims.claim()
-    execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) - INTERVAL 1 SECOND")
+    make_due(engine)
     assert worker.recover() == 1
-    execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) - INTERVAL 1 SECOND")
+    make_due(engine)
     second = ClaimStore(database, Settings(), b"s" * 16)
     held = second.claim()
     row_id = held.rows[0].id
@@ -192,7 +192,7 @@ def test_events_behind_one_whose_answer_was_lost_are_not_sent(producer, engine, 
 
 
 def test_large_payloads_go_through_in_bounded_batches(producer, engine, redis_client, facts, make_worker):
-    worker: Relay = make_worker(batch_rows=10, batch_bytes=100_000)
+    worker = make_worker(batch_rows=10, batch_bytes=100_000)
     with producer.begin(engine) as connection:
         producer.record_all(connection, [Event("room:A", "t", str(n) * 40_000) for n in range(6)])
     assert worker.run_once() == 6
@@ -228,7 +228,7 @@ def test_a_busy_channel_of_another_poller_does_not_delay_other_channels(
     producer, engine, redis_client, make_worker, database
 ):
     """The waiting events must not fill every claim, however long the other poller takes."""
-    worker: Relay = make_worker(batch_rows=2)
+    worker = make_worker(batch_rows=2)
     record(producer, engine, "A", 40)
     ClaimStore(database, Settings(batch_rows=1), b"o" * 16).claim()
     record(producer, engine, "B", 3)

@@ -1,5 +1,6 @@
 """Keeps the telemetry of a relay, so that a test can wait for an event."""
 
+import asyncio
 import threading
 import time
 from collections.abc import Callable
@@ -62,6 +63,10 @@ class Facts:
                     )
                 self._news.wait(left)
         return matching
+
+    async def until(self, wanted: Any, count: int = 1) -> list[Any]:
+        """Like ``wait_for``, for asyncio."""
+        return await asyncio.to_thread(self.wait_for, wanted, count=count)
 
     def wait_until(self, condition: Callable[[], object], timeout: float = 15.0) -> None:
         """Wait until ``condition()`` is true. It is called again after each event. Fails the test after a timeout."""

@@ -124,6 +124,11 @@ class FakeSource(StreamSource):
         for _ in range(count):
             self.add(room)
 
+    def deliver(self, count: int = 1, room: str = "A") -> None:
+        """Add entries, and let the hub read them at once."""
+        self.add_many(count, room)
+        self.hear()
+
     def hear(self, count: int = 1_000_000) -> None:
         """Let the hub read up to ``count`` new entries."""
         batch = self.entries[self.heard : self.heard + count]
@@ -185,6 +190,13 @@ def source() -> FakeSource:
 async def hubs(source: FakeSource, **limits: Any) -> AsyncIterator[Hub]:
     async with Hub(source, tokens=None, limits=Limits(**limits)) as hub:
         yield hub
+
+
+@pytest.fixture
+async def hub(source: FakeSource) -> AsyncIterator[Hub]:
+    """A running hub that reads ``source``, with the default limits."""
+    async with hubs(source) as running:
+        yield running
 
 
 def seen(connection: FakeConnection) -> list[int]:

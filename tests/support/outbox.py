@@ -45,6 +45,11 @@ def column(engine: Engine, statement: str) -> list[Any]:
         return list(connection.execute(text(statement)).scalars())
 
 
+def make_due(engine: Engine) -> None:
+    """End the claims and the pauses of all rows."""
+    execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) - INTERVAL 1 SECOND")
+
+
 def make_dead(engine: Engine, where: str = "1 = 1", error: str = "ERR no", ago: float = 0) -> None:
     """Turn these rows into dead letters, as if their last attempt had failed ``ago`` seconds ago."""
     execute(

@@ -15,8 +15,7 @@ async def test_a_restarted_hub_has_no_gaps(source):
     await hub.start()
     old, late, back = FakeConnection(), FakeConnection(), FakeConnection()
     await hub.attach(old, "A")
-    source.add()
-    source.hear()
+    source.deliver()
     await hub.stop()
     assert (old.closed_with, len(hub), len(hub._buffers), hub._buffers.bytes) == ([CLOSE_RESTART], 0, 0, 0)
     with pytest.raises(AttachRefusedError) as refused:
@@ -26,8 +25,7 @@ async def test_a_restarted_hub_has_no_gaps(source):
     source.add()
     source.heard = 2
     async with hub:
-        source.add()
-        source.hear()
+        source.deliver()
         assert (await hub.attach(back, "A", "e1:0-0")).recovered
         assert (seen(old), seen(back)) == ([1], [1, 2, 3])
 
@@ -135,8 +133,7 @@ async def test_clients_of_a_quiet_room_get_their_position(source):
     async with hubs(source, position_interval=5.0) as hub:
         connection = FakeConnection()
         await hub.attach(connection, "A")
-        source.add_many(3, "B")
-        source.hear()
+        source.deliver(3, "B")
         room = hub._buffers.get("A")
         assert room is not None
         hub._maintenance.check_rooms(room.position_at + 4.9)
@@ -160,8 +157,7 @@ async def test_an_entry_that_cannot_be_rendered_is_left_out(source):
         one, two = FakeConnection(), FakeConnection()
         await hub.attach(one, "A")
         await hub.attach(two, "A")
-        source.add_many(5)
-        source.hear()
+        source.deliver(5)
         assert seen(one) == seen(two) == [1, 4]
         # Each entry is rendered once, and all connections get the same object.
         assert calls == ["1-0", "2-0", "3-0", "4-0", "5-0"]

@@ -16,24 +16,21 @@ from zzol_relay.hub import CLOSE_TRY_LATER, Snapshot
 from zzol_relay.hub.replay_buffer import Message, ReplayBuffer
 
 
-async def test_a_new_client_gets_a_position_and_all_later_entries(source):
-    async with hubs(source) as hub:
-        source.add()
-        source.hear()
-        source.add()
-        connection = FakeConnection()
-        attached = await hub.attach(connection, "A")
-        assert (attached.recovered, attached.how, attached.id, attached.epoch) == (False, "fresh", "1-0", "e1")
-        source.add("B")
-        source.add()
-        source.hear()
-        assert connection.ops("attached") == [
-            {"op": "attached", "room": "A", "epoch": "e1", "id": "1-0", "recovered": False}
-        ]
-        assert seen(connection) == [2, 4]
-        assert connection.ops("event")[0] == {
-            "op": "event", "id": "2-0", "event_id": "", "room": "A", "type": "t", "data": 2, "sequence": None
-        }  # fmt: skip
+async def test_a_new_client_gets_a_position_and_all_later_entries(source, hub):
+    source.deliver()
+    source.add()
+    connection = FakeConnection()
+    attached = await hub.attach(connection, "A")
+    assert (attached.recovered, attached.how, attached.id, attached.epoch) == (False, "fresh", "1-0", "e1")
+    source.add("B")
+    source.deliver()
+    assert connection.ops("attached") == [
+        {"op": "attached", "room": "A", "epoch": "e1", "id": "1-0", "recovered": False}
+    ]
+    assert seen(connection) == [2, 4]
+    assert connection.ops("event")[0] == {
+        "op": "event", "id": "2-0", "event_id": "", "room": "A", "type": "t", "data": 2, "sequence": None
+    }  # fmt: skip
 
 
 async def test_one_read_of_the_stream_serves_the_next_clients_too(source):
@@ -83,8 +80,7 @@ async def test_a_client_that_cannot_resume_starts_afresh(resume, how, source):
 async def test_a_client_that_missed_too_much_starts_afresh(source):
     async with hubs(source, max_buffered=1500) as hub:
         await hub.attach(FakeConnection(), "A")
-        source.add_many(20)
-        source.hear()
+        source.deliver(20)
         assert (await hub.attach(FakeConnection(), "A", "e1:0-0")).how == "far"
         assert (await hub.attach(FakeConnection(), "A", "e1:15-0")).how == "memory"
 
@@ -102,8 +98,7 @@ async def test_without_redis_clients_resume_from_memory_only():
     source = FakeSource()
     async with hubs(source, replay_entries=2) as hub:
         await hub.attach(FakeConnection(), "A")
-        source.add_many(5)
-        source.hear()
+        source.deliver(5)
         source.away = True
         assert (await hub.attach(FakeConnection(), "A", "e1:4-0")).how == "memory"
         assert (await hub.attach(FakeConnection(), "A", "e1:1-0")).how == "unavailable"
@@ -117,54 +112,48 @@ async def test_without_redis_clients_resume_from_memory_only():
 
 
 @pytest.mark.parametrize("given", ["", "2-0", "6-0"])
-async def test_after_a_snapshot_come_the_entries_that_are_not_in_it(given, source):
+async def test_after_a_snapshot_come_the_entries_that_are_not_in_it(given, source, hub):
     """Also those that come while it is prepared. The hub waits if the snapshot is ahead of it."""
-    async with hubs(source) as hub:
-        await hub.attach(FakeConnection(), "A")
-        source.add_many(3)
-        source.hear()
+    await hub.attach(FakeConnection(), "A")
+    source.deliver(3)
 
-        async def snapshot(room: str) -> Snapshot:
-            assert room == "A"
-            source.add_many(4)
-            source.hear(1)
-            asyncio.get_running_loop().call_later(0.01, source.hear)
-            await asyncio.sleep(0)
-            messages = [b'{"op": "snapshot"}']
-            return Snapshot(messages, given) if given else Snapshot.committed(messages)
+    async def snapshot(room: str) -> Snapshot:
+        assert room == "A"
+        source.add_many(4)
+        source.hear(1)
+        asyncio.get_running_loop().call_later(0.01, source.hear)
+        await asyncio.sleep(0)
+        messages = [b'{"op": "snapshot"}']
+        return Snapshot(messages, given) if given else Snapshot.committed(messages)
 
-        connection = FakeConnection()
-        attached = await hub.attach(connection, "A", "invalid", snapshot)
-        assert attached.id == (given or "3-0")
-        await asyncio.sleep(0.02)
-        assert [message["op"] for message in connection.messages[:2]] == ["attached", "snapshot"]
-        assert connection.messages[0]["id"] == attached.id
-        assert seen(connection) == list(range(entry_order(attached.id)[0] + 1, 8))
-        # A client that can resume gets no snapshot.
-        assert (await hub.attach(FakeConnection(), "A", "e1:5-0", snapshot)).recovered
+    connection = FakeConnection()
+    attached = await hub.attach(connection, "A", "invalid", snapshot)
+    assert attached.id == (given or "3-0")
+    await asyncio.sleep(0.02)
+    assert [message["op"] for message in connection.messages[:2]] == ["attached", "snapshot"]
+    assert connection.messages[0]["id"] == attached.id
+    assert seen(connection) == list(range(entry_order(attached.id)[0] + 1, 8))
+    # A client that can resume gets no snapshot.
+    assert (await hub.attach(FakeConnection(), "A", "e1:5-0", snapshot)).recovered
 
 
 @pytest.mark.parametrize("trimmed", [0, 3, 4, 5])
-async def test_a_snapshot_may_be_older_than_the_stream(trimmed, source):
+async def test_a_snapshot_may_be_older_than_the_stream(trimmed, source, hub):
     """Perhaps nothing has happened in the room since."""
-    async with hubs(source) as hub:
-        source.add_many(5)
-        source.hear()
-        source.trimmed = trimmed
-        connection = FakeConnection()
-        snapshot = Snapshot([b'{"op": "event", "data": "up to 3"}'], "3-0")
-        attached = await hub.attach(connection, "A", None, lambda room: snapshot)
-        assert (attached.recovered, attached.id) == (False, "3-0" if trimmed < 5 else "5-0")
-        source.add()
-        source.hear()
-        assert seen(connection) == ["up to 3", *range(max(3, trimmed) + 1, 7)]
+    source.deliver(5)
+    source.trimmed = trimmed
+    connection = FakeConnection()
+    snapshot = Snapshot([b'{"op": "event", "data": "up to 3"}'], "3-0")
+    attached = await hub.attach(connection, "A", None, lambda room: snapshot)
+    assert (attached.recovered, attached.id) == (False, "3-0" if trimmed < 5 else "5-0")
+    source.deliver()
+    assert seen(connection) == ["up to 3", *range(max(3, trimmed) + 1, 7)]
 
 
 async def test_if_too_much_follows_a_snapshot_the_oldest_messages_are_left_out(source):
     async with hubs(source, max_buffered=1500) as hub:
         await hub.attach(FakeConnection(), "A")
-        source.add_many(20)
-        source.hear()
+        source.deliver(20)
         connection = FakeConnection()
         await hub.attach(connection, "A", None, lambda room: Snapshot([], "0-0"))
         numbers = seen(connection)
