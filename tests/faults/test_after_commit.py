@@ -20,7 +20,7 @@ from tests.support.outbox import STREAMS, before_sending, execute
 from tests.support.streams import entries, entries_in_order, outbox_rows, statuses, values
 from tests.support.waiting import until
 from zzol_relay import Event, Relay
-from zzol_relay.core.telemetry import Deferred, LoopSucceeded, Recorded
+from zzol_relay.core.telemetry import Deferred, LoopSucceeded, Published, Recorded
 from zzol_relay.database.claims import ClaimStore
 from zzol_relay.outbox import after_commit, settler
 from zzol_relay.outbox.after_commit import AfterCommit
@@ -287,7 +287,7 @@ async def test_an_async_session_waits_without_blocking_the_loop(
         assert ticks >= 5
         assert NOT_WAITED <= waits(facts)[-1] < WAITED
         redis_proxy.resume()
-        await until(lambda: len(entries(redis_client)) >= 2)
+        await until(lambda: len(facts.of(Published)) == 2)
 
         # Cancelled while it waits: the commit is done, and the session stays usable.
         redis_proxy.stall()

@@ -292,3 +292,12 @@ def test_subscriptions_of_the_parent_go_on(fork, redis_client):
     child.wait_for_line("HEARD")
     assert child.wait() == 0
     assert values(redis_client) == ["tap", "child", "tap"]
+
+
+def test_a_stopped_relay_stays_stopped(fork):
+    child = fork("""
+    relay = Relay(engine, streams, worker=False, **options).start()
+    relay.stop()
+    join(in_child(lambda: print("CHILD", *relay.health().reasons, flush=True)))
+    """)
+    assert child.wait_for_line("CHILD") == "CHILD stopping or stopped"

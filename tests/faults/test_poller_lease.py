@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from loadtest.proxy import TcpProxy
-from tests.support.outbox import execute, record
+from tests.support.outbox import STREAMS, execute, record, when
 from tests.support.streams import entries_in_order, outbox_rows, statuses
 from tests.support.waiting import wait_until
 from zzol_relay import Settings
-from zzol_relay.core.telemetry import Claimed, LoopSucceeded, Recovered
+from zzol_relay.core.telemetry import Claimed, LoopSucceeded, Published, Recovered
 from zzol_relay.database.claims import ClaimStore
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
@@ -83,3 +83,18 @@ def test_taking_over_does_not_cost_an_event_its_last_attempt(producer, engine, d
     assert len(second.recover(old).recovered) == 1
     rows = outbox_rows(engine, "channel, status, retry_count")
     assert {tuple(row) for row in rows} == {("room:A", "IN_PROGRESS", 9), ("room:B", "PENDING", 1)}
+
+
+def test_a_poller_that_loses_its_lease_claims_no_further_batch(producer, engine, make_relay, facts):
+    def take_the_lease() -> None:
+        taken = "holder = :other, lease_until = UTC_TIMESTAMP(6) + INTERVAL 1 HOUR"
+        execute(engine, f"UPDATE zzol_relay_duty SET {taken} WHERE name = 'poller'", other=b"o" * 16)
+        facts.wait_for_beats("poller-lease", 2)
+
+    record(producer, engine, count=3)
+    relay = make_relay(engine, STREAMS, poller_lease=0.4, batch_rows=1, start=False)
+    when(relay, Claimed, take_the_lease)
+    relay.start()
+    facts.wait_for(Published)
+    facts.wait_for_beats("poller", 1)
+    assert statuses(engine) == {"PUBLISHED": 1, "PENDING": 2}

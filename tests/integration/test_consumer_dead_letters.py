@@ -140,3 +140,10 @@ def test_a_failing_consumer_is_reported_at_once(
     wait_until(lambda: effects.of("A") == [1, 2] and not attempts())
     relay.beat()
     assert "failing:billing" not in [each.name for each in relay.diagnose()]
+
+
+@ON_ONE_DATABASE
+def test_with_skip_a_dead_letter_is_no_gap_to_wait_for(start_consumer, effects, redis_client):
+    start_consumer(Handler(2), declare={"on_gap": "wait"}, max_attempts=2, consumer_gap_wait=60.0)
+    add_numbers(redis_client, "A", [1, 2, 3])
+    wait_until(lambda: effects.of("A") == [1, 3])

@@ -16,6 +16,7 @@ from tests.support.waiting import wait_until
 from tests.support.web import request
 from zzol_relay import ConfigurationError, Health, Relay, migrate
 from zzol_relay.core.telemetry import CleanedUp, LoopFailed, Settled
+from zzol_relay.database.instances import InstanceStore
 from zzol_relay.metrics import Metrics
 from zzol_relay.operations.process_health import LivenessTracker, SingleFlight, judge
 from zzol_relay.outbox.maintenance import Cleanup
@@ -34,7 +35,7 @@ def test_ready_from_the_start_to_the_stop(sqlite_engine, make_relay, monkeypatch
     # "cleanup" is there while a cleanup runs, as one does at the start.
     assert set(health.loops) - {"cleanup"} == LOOPS
     while_stopping: list[Health] = []
-    monkeypatch.setattr(relay._instances, "leave", lambda instance: while_stopping.append(relay.health()))
+    monkeypatch.setattr(InstanceStore, "leave", lambda store, instance: while_stopping.append(relay.health()))
     relay.stop()
     (health,) = while_stopping
     assert (health.live, health.ready, health.reasons) == (True, False, ("stopping or stopped",))
@@ -72,6 +73,11 @@ def test_only_a_running_cleanup_can_hang(sqlite_engine, make_relay, monkeypatch)
     go_on.set()
     wait_until(lambda: relay.health().live)
     assert set(relay.health().loops) == LOOPS
+
+
+@pytest.mark.parametrize(("state", "live"), [("new", True), ("started", False), ("stopped", True)])
+def test_only_the_loops_of_a_running_relay_can_hang(state, live):
+    assert judge(state, "", {"poller": 11.0}, {"poller": 10.0}).live is live
 
 
 def test_a_cleanup_is_live_while_it_makes_progress():
@@ -189,13 +195,13 @@ def test_probes_over_http(sqlite_engine, make_relay, registry, facts):
     relay: Relay = make_relay(sqlite_engine, start=False)
     Metrics(registry).attach(relay)
     with serve_probes(relay, 0, registry=registry) as server:
-        assert request(server.port, "/live") == (200, {"live": True, "reasons": []})
-        assert request(server.port, "/ready") == (503, {"ready": False, "reasons": ["not started"]})
+        assert request(server.port, "/live", "GET") == (200, {"live": True, "reasons": []})
+        assert request(server.port, "/ready", "GET") == (503, {"ready": False, "reasons": ["not started"]})
         relay.start()
-        wait_until(lambda: request(server.port, "/ready")[0] == 200)
+        wait_until(lambda: request(server.port, "/ready", "GET")[0] == 200)
         record(relay, sqlite_engine)
         facts.wait_for(Settled)
-        code, status = request(server.port, "/status")
+        code, status = request(server.port, "/status", "GET")
         assert code == 200
         assert status["health"]["live"]
         assert status["health"]["loops"].keys() - {"cleanup"} == LOOPS
@@ -205,18 +211,18 @@ def test_probes_over_http(sqlite_engine, make_relay, registry, facts):
         assert status["backlog"]["last_published_at"].endswith("Z")
         assert status["counters"]["published_after_commit"] == 1
         assert status["errors"] == {"observer": 0, "hook": 0, "direct_dropped": 0}
-        code, text_ = request(server.port, "/metrics")
+        code, text_ = request(server.port, "/metrics", "GET")
         assert code == 200
         assert 'zzol_outbox_published_total{path="after_commit"} 1.0' in text_
         assert request(server.port, "/live", "HEAD") == (200, "")
         assert request(server.port, "/live", "POST")[0] == 405
-        assert request(server.port, "/elsewhere")[0] == 404
+        assert request(server.port, "/elsewhere", "GET")[0] == 404
         with pytest.raises(ConfigurationError, match=f"port {server.port}"):
             serve_probes(relay, server.port)
         relay.stop()
-        assert request(server.port, "/ready")[0] == 503
+        assert request(server.port, "/ready", "GET")[0] == 503
     with pytest.raises(OSError, match="refused"):
-        request(server.port, "/live")
+        request(server.port, "/live", "GET")
 
 
 @ON_ONE_DATABASE
@@ -224,17 +230,17 @@ def test_probes_answer_while_the_database_hangs(engine, relay_tables, make_relay
     relay: Relay = make_relay(engine, liveness_grace=0.5)
     Metrics(registry).attach(relay)
     with serve_probes(relay, 0, registry=registry) as server:
-        wait_until(lambda: request(server.port, "/ready")[0] == 200)
+        wait_until(lambda: request(server.port, "/ready", "GET")[0] == 200)
         database_server.pause()
-        wait_until(lambda: "poller" in str(request(server.port, "/live")[1]["reasons"]))
+        wait_until(lambda: "poller" in str(request(server.port, "/live", "GET")[1]["reasons"]))
         # To restart the process may help. If no process were ready, there would be an outage.
-        assert request(server.port, "/live")[0] == 503
-        assert request(server.port, "/ready")[0] == 200
-        assert request(server.port, "/status")[1]["database"] == {"answers": False, "error": "TimeoutError"}
-        assert "zzol_gauges_failures_total" in request(server.port, "/metrics")[1]
+        assert request(server.port, "/live", "GET")[0] == 503
+        assert request(server.port, "/ready", "GET")[0] == 200
+        assert request(server.port, "/status", "GET")[1]["database"] == {"answers": False, "error": "TimeoutError"}
+        assert "zzol_gauges_failures_total" in request(server.port, "/metrics", "GET")[1]
         database_server.resume()
-        wait_until(lambda: request(server.port, "/live")[0] == 200)
-        wait_until(lambda: request(server.port, "/status")[1]["database"]["answers"])
+        wait_until(lambda: request(server.port, "/live", "GET")[0] == 200)
+        wait_until(lambda: request(server.port, "/status", "GET")[1]["database"]["answers"])
 
 
 def test_a_worker_serves_its_probes(sqlite_url, cli_env, run_child):
@@ -246,9 +252,9 @@ def test_a_worker_serves_its_probes(sqlite_url, cli_env, run_child):
     line = child.wait_for_line('{"time"')
     assert "serving the probes" in line
     port = orjson.loads(line)["port"]
-    wait_until(lambda: request(port, "/ready")[0] == 200)
-    assert request(port, "/live")[0] == 200
-    assert "process_cpu_seconds_total" in request(port, "/metrics")[1]
+    wait_until(lambda: request(port, "/ready", "GET")[0] == 200)
+    assert request(port, "/live", "GET")[0] == 200
+    assert "process_cpu_seconds_total" in request(port, "/metrics", "GET")[1]
     wait_until(lambda: run_cli("status", "--health", **env).code == 0)
     answer = run_cli("status", "--health", "--json", **env)
     assert (answer.json["ok"], answer.json["findings"]) == (True, [])

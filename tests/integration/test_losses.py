@@ -120,6 +120,14 @@ def test_only_a_republish_of_the_whole_time_ends_a_loss(lossy, engine):
     assert lossy.republish.loss() is None
 
 
+def test_a_loss_does_not_end_while_redis_refuses_one_of_its_events(lossy, own_client):
+    refused = lossy.events.of_channel("room:A")[0]
+    own_client.lpush(f"{refused.stream_key}:seen:{refused.event_id}", "of the wrong type")
+    done = lossy.republish(loss_of(lossy).since.replace(tzinfo=UTC))
+    assert (done.restored, done.failed) == (4, 1)
+    assert lossy.republish.loss() is not None
+
+
 def test_a_loss_is_reported_even_if_the_process_that_noticed_it_died(deploy, engine, own_redis):
     """Redis already has a new epoch, so other processes see no change. The database still has the old one."""
     relay = deploy()

@@ -17,8 +17,7 @@ from sqlalchemy.orm import Session
 
 from tests.support.outbox import KEY, column, execute, record
 from tests.support.waiting import wait_until
-from zzol_relay import DeadLetterFilter, Relay, Settings
-from zzol_relay.database.maintenance import MaintenanceStore
+from zzol_relay import DeadLetterFilter, Relay
 from zzol_relay.operations.operator import DashboardTools
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.timeout(180)]
@@ -70,7 +69,7 @@ def large_outbox(engine: Engine, digits: None) -> None:
 @pytest.fixture
 def worker(engine: Engine, make_relay: Any) -> Relay:
     relay: Relay = make_relay(engine, [], worker=False, database_pool=1, start=False)
-    relay._publisher.learn([KEY])
+    relay._publisher.learn(["zzol:{room:0}"])
     return relay
 
 
@@ -146,15 +145,14 @@ def test_an_empty_poll_stays_cheap_during_a_long_transaction(way, writes, engine
         assert pages_read(engine, worker.recover) < 2_000
 
 
-def test_cleanup_stays_cheap_during_a_long_transaction(engine, database, digits):
+def test_cleanup_stays_cheap_during_a_long_transaction(engine, worker, digits):
     execute(engine, FILL, status="PUBLISHED", due=-3 * 86400, rows=20_000)
-    delete = MaintenanceStore(database, Settings()).delete_settled
     with long_transaction(engine, writes=True):
-        assert delete() == 200
-        first = pages_read(engine, delete)
+        assert worker._upkeep.delete_settled() == 200
+        first = pages_read(engine, worker._upkeep.delete_settled)
         for _ in range(50):
-            assert delete() == 200
-        assert pages_read(engine, delete) < 2 * first
+            assert worker._upkeep.delete_settled() == 200
+        assert pages_read(engine, worker._upkeep.delete_settled) < 2 * first
 
 
 def test_the_next_full_search_finds_rows_of_slow_transactions(engine, producer, worker):

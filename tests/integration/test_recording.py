@@ -245,6 +245,8 @@ def test_what_would_not_put_the_event_into_the_same_transaction_is_refused(relay
     elsewhere = create_engine(f"sqlite:///{tmp_path}/other.db")
     with Session(elsewhere) as session, pytest.raises(RecordingError, match="same transaction"):
         relay.record(session, room_event())
+    with pytest.raises(RecordingError, match="same transaction"), relay.begin(elsewhere):
+        pass
     twin = create_engine(engine.url)
     with Session(engine, binds={Room: twin}) as session, pytest.raises(RecordingError, match="several engines"):
         relay.record(session, room_event())

@@ -271,8 +271,10 @@ def test_a_row_without_an_entry_id_is_only_counted(relay, engine):
     assert republish(relay) == Republished(examined=1, unknown=1)
 
 
-def test_it_is_audited_and_changes_nothing_else_in_the_rows(relay, lose_all, engine, redis_client):
-    lose_all(3)
+def test_it_is_audited_and_changes_nothing_else_in_the_rows(relay, engine, redis_client):
+    record(relay, engine, count=4)
+    relay.run_once()
+    lose(redis_client, *entries(redis_client)[1:])
     columns = "id, status, due_at, retry_count, replays"
     before = outbox_rows(engine, columns)
     republish(relay, stream="room", actor="ann")

@@ -127,6 +127,15 @@ def test_a_refused_event_is_left_out_and_later_changes_of_the_data_are_not_seen(
     assert events.one().data == {"players": ["ann"]}
 
 
+def test_a_block_sees_only_its_own_events_even_within_another(relay, engine):
+    with recorded_events(relay) as outer:
+        with recorded_events(relay) as inner:
+            record(relay, engine, "A")
+        record(relay, engine, "B")
+    assert [event.key for event in inner] == ["A"]
+    assert [event.key for event in outer] == ["A", "B"]
+
+
 def test_filters_and_their_error_messages(relay, outside):
     with recorded_events(relay) as events, joined(outside) as session:
         relay.record(session, room_event("A", data={"host": "ann", "seats": 4}))

@@ -1,5 +1,6 @@
 """Recovery, cleanup, heartbeats and status."""
 
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -41,6 +42,13 @@ def test_an_expired_claim_comes_back_in_front_and_costs_one_attempt(producer, wo
     (row,) = outbox_rows(engine, "*, due_at = created_at AS in_front")
     assert (row.status, row.retry_count, row.claim_token, row.in_front) == ("PENDING", 1, UNCLAIMED, 1)
     assert facts.of(Recovered)[0].count == 1
+
+
+def test_recovery_goes_on_after_a_full_batch(producer, make_worker, claims, engine):
+    record(producer, engine, count=5)
+    claims.claim()
+    execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) - INTERVAL 1 SECOND")
+    assert make_worker(batch_rows=2).recover() == 5
 
 
 def test_cleanup_deletes_old_settled_rows_only(producer, worker, engine, redis_client):
@@ -134,3 +142,16 @@ def test_a_transaction_that_is_refused_at_its_commit_runs_again(producer, worker
     assert worker.run_once() == 3
     assert statuses(engine) == {"PUBLISHED": 3}
     assert {"claim", "settle"} <= {fact.operation for fact in facts.of(DeadlockRetried)}
+
+
+def test_several_threads_may_write_the_first_heartbeat_at_once(worker):
+    together = threading.Barrier(4, timeout=10)
+
+    def beat() -> None:
+        together.wait()
+        worker.beat()
+
+    with ThreadPoolExecutor(4) as pool:
+        for beats in [pool.submit(beat) for _ in range(4)]:
+            beats.result(20)
+    assert len(worker.status().instances) == 1

@@ -169,8 +169,8 @@ def test_a_poller_that_is_stopped_gives_its_events_back(producer, engine, facts,
     assert (given_back.event_ids, given_back.reason) == ((events[0].event_id, events[2].event_id), "stopping")
     rows = [row for row in outbox_rows(engine) if row.sequence != 2]
     assert {(row.status, row.retry_count, row.claim_token) for row in rows} == {("PENDING", 0, UNCLAIMED)}
-    assert worker.run_once() == 0, "it claims no more"
-    assert outbox_rows(engine)[0].status == "PENDING"
+    assert worker.run_once() == 0
+    assert len(facts.of(Claimed)) == 1, "it claims no more"
 
 
 def test_events_behind_one_whose_answer_was_lost_are_not_sent(producer, engine, make_relay, redis_client, monkeypatch):

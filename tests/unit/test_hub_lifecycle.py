@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from tests.support.hub import FakeConnection, hubs, seen
+from tests.support.waiting import until
 from zzol_relay import AttachRefusedError
 from zzol_relay.hub import CLOSE_RESTART, CLOSE_SLOW, Hub
 
@@ -162,3 +163,13 @@ async def test_an_entry_that_cannot_be_rendered_is_left_out(source):
         # Each entry is rendered once, and all connections get the same object.
         assert calls == ["1-0", "2-0", "3-0", "4-0", "5-0"]
         assert one.written[-1] is two.written[-1]
+
+
+async def test_a_broken_connection_does_not_stop_the_check_of_the_others(source):
+    async with hubs(source, stall_timeout=0.1) as hub:
+        broken, gone = FakeConnection(), FakeConnection()
+        await hub.attach(broken, "A")
+        await hub.attach(gone, "A")
+        del broken.buffered
+        gone.close(1006, "")
+        await until(lambda: len(hub) == 0, timeout=5)

@@ -13,6 +13,7 @@ from tests.support.hub import FakeConnection, FakeSource, hubs, seen
 from zzol_relay import AttachRefusedError
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.hub import CLOSE_TRY_LATER, Snapshot
+from zzol_relay.hub.recovery import parse_position
 from zzol_relay.hub.replay_buffer import Message, ReplayBuffer
 
 
@@ -150,6 +151,17 @@ async def test_a_snapshot_may_be_older_than_the_stream(trimmed, source, hub):
     assert seen(connection) == ["up to 3", *range(max(3, trimmed) + 1, 7)]
 
 
+async def test_a_snapshot_may_contain_entries_that_redis_has_lost(source):
+    """The client gets all that the hub has of the room."""
+    async with hubs(source) as hub:
+        await hub.attach(FakeConnection(), "A")
+        source.add()
+        source.hear()
+        connection = FakeConnection()
+        attached = await hub.attach(connection, "A", None, lambda room: Snapshot([], "9-0"))
+        assert (attached.id, seen(connection)) == ("1-0", [1])
+
+
 async def test_if_too_much_follows_a_snapshot_the_oldest_messages_are_left_out(source):
     async with hubs(source, max_buffered=1500) as hub:
         await hub.attach(FakeConnection(), "A")
@@ -225,3 +237,7 @@ def test_a_replay_buffer_stays_within_its_limits():
     assert not buffer.prepend("5-0", [Message("6-0", b"x")])
     buffer.append(Message("10-0", b"y" * 11))
     assert (len(buffer), buffer.bytes) == (0, 0)
+
+
+def test_a_position_is_normalised():
+    assert parse_position("e:007-01") == ("e", "7-1")

@@ -137,6 +137,13 @@ async def test_an_invalid_message_gets_an_error_and_the_session_goes_on(bad):
         assert client.closed_with == [CLOSE_ENDED]
 
 
+@pytest.mark.parametrize(("size", "code"), [(1000, CLOSE_ENDED), (1001, CLOSE_TOO_BIG)])
+async def test_a_message_over_the_limit_ends_the_session(size, code):
+    async with serving(hello(), '{"op":"chat","text":"bye"}'.ljust(size), max_message=1000) as (_, _, client, task):
+        await task
+        assert client.closed_with == [code]
+
+
 async def test_too_many_invalid_messages_end_the_session():
     async with serving(hello(), *["nonsense"] * 15, strikes=10) as (_, _, client, task):
         await task
