@@ -213,7 +213,7 @@ class Interleavings(RuleBasedStateMachine):
 @pytest.mark.timeout(180)
 def test_random_interleavings_keep_every_promise(engine, redis_client, make_relay):
     run_state_machine_as_test(
-        lambda: Interleavings(engine, redis_client, make_relay),
+        lambda: Interleavings(engine, redis_client, make_relay),  # type: ignore[arg-type]
         settings=settings(
             max_examples=60,
             stateful_step_count=30,

@@ -89,7 +89,7 @@ def test_a_replayed_row_keeps_its_number_until_it_is_published(producer, engine,
     poison(redis_client, dead)
     worker.run_once()
     redis_client.delete(f"{KEY}:seen:{dead.event_id}")
-    worker.dead_letters.replay([dead.event_id])  # type: ignore[list-item]
+    worker.dead_letters.replay([dead.event_id])
     claim = claims.claim()
     first_mode = claim.rows[0].mode.value
     claims.give_back(claim.token, [claim.rows[0].id], 0)
