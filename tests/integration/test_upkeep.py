@@ -6,12 +6,14 @@ from typing import Any
 
 import pymysql
 import pytest
+from sqlalchemy import event
 
 from tests.support.outbox import execute, make_due, meanwhile, record, when
 from tests.support.streams import outbox_rows, statuses
 from zzol_relay import Status
 from zzol_relay.core.telemetry import CleanedUp, DeadlockRetried, Recovered
 from zzol_relay.database.audit import AuditStore
+from zzol_relay.database.instances import InstanceStore
 from zzol_relay.database.maintenance import MaintenanceStore
 from zzol_relay.database.tables import UNCLAIMED
 
@@ -144,14 +146,14 @@ def test_a_transaction_that_is_refused_at_its_commit_runs_again(producer, worker
     assert {"claim", "settle"} <= {fact.operation for fact in facts.of(DeadlockRetried)}
 
 
-def test_several_threads_may_write_the_first_heartbeat_at_once(worker):
-    together = threading.Barrier(4, timeout=10)
+def test_two_threads_may_write_the_first_heartbeat_at_once(database):
+    instances, together = InstanceStore(database), threading.Barrier(2, timeout=10)
 
-    def beat() -> None:
-        together.wait()
-        worker.beat()
+    @event.listens_for(database.engine, "before_cursor_execute")
+    def insert_together(connection: Any, cursor: Any, statement: str, *rest: Any) -> None:
+        if statement.startswith("INSERT"):
+            together.wait()
 
-    with ThreadPoolExecutor(4) as pool:
-        for beats in [pool.submit(beat) for _ in range(4)]:
-            beats.result(20)
-    assert len(worker.status().instances) == 1
+    with ThreadPoolExecutor(2) as threads:
+        list(threads.map(lambda _: instances.beat(b"i" * 16, "one", "0.1", "worker", "closed", {}), range(2)))
+    assert len(instances.all()) == 1
