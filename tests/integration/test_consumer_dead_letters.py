@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 from tests.support.cli import run_cli
 from tests.support.consumers import KEY, add_numbers, group_is_done, order, record, write
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.outbox import execute
+from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterError, DeadLetterFilter, InboundEvent, Relay
 from zzol_relay.core.telemetry import ConsumerDeadLettered
@@ -34,9 +34,7 @@ class Handler:
 
 
 def statuses(engine: Engine) -> list[str]:
-    with engine.connect() as connection:
-        rows = connection.execute(text("SELECT status FROM zzol_inbox_dead_letter ORDER BY COALESCE(sequence, 9)"))
-        return list(rows.scalars())
+    return column(engine, "SELECT status FROM zzol_inbox_dead_letter ORDER BY COALESCE(sequence, 9)")
 
 
 def test_a_replayed_entry_is_handled_once_or_fails_again(engine, start_consumer, effects, redis_client):
@@ -142,3 +140,10 @@ def test_a_failing_consumer_is_reported_at_once(
     wait_until(lambda: effects.of("A") == [1, 2] and not attempts())
     relay.beat()
     assert "failing:billing" not in [each.name for each in relay.diagnose()]
+
+
+@ON_ONE_DATABASE
+def test_with_skip_a_dead_letter_is_no_gap_to_wait_for(start_consumer, effects, redis_client):
+    start_consumer(Handler(2), declare={"on_gap": "wait"}, max_attempts=2, consumer_gap_wait=60.0)
+    add_numbers(redis_client, "A", [1, 2, 3])
+    wait_until(lambda: effects.of("A") == [1, 3])

@@ -1,11 +1,12 @@
 """Keeps the telemetry of a relay, so that a test can wait for an event."""
 
+import asyncio
 import threading
 import time
 from collections.abc import Callable
 from typing import Any, TypeVar, overload
 
-from zzol_relay.core.telemetry import LoopSucceeded, TelemetryEvent
+from zzol_relay.core.telemetry import CircuitChanged, LoopFailed, LoopSucceeded, TelemetryEvent
 
 T = TypeVar("T")
 
@@ -63,6 +64,10 @@ class Facts:
                 self._news.wait(left)
         return matching
 
+    async def until(self, wanted: Any, count: int = 1) -> list[Any]:
+        """Like ``wait_for``, for asyncio."""
+        return await asyncio.to_thread(self.wait_for, wanted, count=count)
+
     def wait_until(self, condition: Callable[[], object], timeout: float = 15.0) -> None:
         """Wait until ``condition()`` is true. It is called again after each event. Fails the test after a timeout."""
         deadline = time.monotonic() + timeout
@@ -82,3 +87,15 @@ class Facts:
         """Wait until a loop has finished ``count`` more rounds."""
         already = sum(1 for beat in self.of(LoopSucceeded) if beat.loop == loop)
         self.wait_for(lambda fact: isinstance(fact, LoopSucceeded) and fact.loop == loop, count=already + count)
+
+
+def circuit_opened(fact: TelemetryEvent) -> bool:
+    return isinstance(fact, CircuitChanged) and fact.open
+
+
+def circuit_closed(fact: TelemetryEvent) -> bool:
+    return isinstance(fact, CircuitChanged) and not fact.open
+
+
+def failure_of(loop: str) -> Callable[[TelemetryEvent], bool]:
+    return lambda fact: isinstance(fact, LoopFailed) and fact.loop == loop

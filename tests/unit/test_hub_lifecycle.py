@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from tests.support.hub import FakeConnection, hubs, seen
+from tests.support.waiting import until
 from zzol_relay import AttachRefusedError
 from zzol_relay.hub import CLOSE_RESTART, CLOSE_SLOW, Hub
 
@@ -15,8 +16,7 @@ async def test_a_restarted_hub_has_no_gaps(source):
     await hub.start()
     old, late, back = FakeConnection(), FakeConnection(), FakeConnection()
     await hub.attach(old, "A")
-    source.add()
-    source.hear()
+    source.deliver()
     await hub.stop()
     assert (old.closed_with, len(hub), len(hub._buffers), hub._buffers.bytes) == ([CLOSE_RESTART], 0, 0, 0)
     with pytest.raises(AttachRefusedError) as refused:
@@ -26,8 +26,7 @@ async def test_a_restarted_hub_has_no_gaps(source):
     source.add()
     source.heard = 2
     async with hub:
-        source.add()
-        source.hear()
+        source.deliver()
         assert (await hub.attach(back, "A", "e1:0-0")).recovered
         assert (seen(old), seen(back)) == ([1], [1, 2, 3])
 
@@ -84,9 +83,10 @@ async def test_the_room_limit_holds_when_two_clients_enter_at_the_same_time(sour
 
 async def test_replay_buffers_share_a_memory_limit_and_are_removed_when_unused(source):
     async with hubs(source, replay_total_bytes=2000, replay_linger=0.01) as hub:
-        for room in "ABC":
+        gone = FakeConnection()
+        await hub.attach(gone, "A")
+        for room in "BC":
             await hub.attach(FakeConnection(), room)
-        gone = hub._rooms.members("A")[0]
         for _ in range(200):
             source.add("ABC"[len(source.entries) % 3])
             source.hear()
@@ -134,8 +134,7 @@ async def test_clients_of_a_quiet_room_get_their_position(source):
     async with hubs(source, position_interval=5.0) as hub:
         connection = FakeConnection()
         await hub.attach(connection, "A")
-        source.add_many(3, "B")
-        source.hear()
+        source.deliver(3, "B")
         room = hub._buffers.get("A")
         assert room is not None
         hub._maintenance.check_rooms(room.position_at + 4.9)
@@ -159,9 +158,18 @@ async def test_an_entry_that_cannot_be_rendered_is_left_out(source):
         one, two = FakeConnection(), FakeConnection()
         await hub.attach(one, "A")
         await hub.attach(two, "A")
-        source.add_many(5)
-        source.hear()
+        source.deliver(5)
         assert seen(one) == seen(two) == [1, 4]
         # Each entry is rendered once, and all connections get the same object.
         assert calls == ["1-0", "2-0", "3-0", "4-0", "5-0"]
         assert one.written[-1] is two.written[-1]
+
+
+async def test_a_broken_connection_does_not_stop_the_check_of_the_others(source):
+    async with hubs(source, stall_timeout=0.1) as hub:
+        broken, gone = FakeConnection(), FakeConnection()
+        await hub.attach(broken, "A")
+        await hub.attach(gone, "A")
+        del broken.buffered
+        gone.close(1006, "")
+        await until(lambda: len(hub) == 0, timeout=5)

@@ -79,12 +79,8 @@ def hello(room: str = "A", subject: str = "ann", **more: Any) -> dict[str, Any]:
 
 
 async def test_a_session():
-    async with serving(hello(), {"op": "tap", "count": 2}, {"op": "chat", "text": "bye"}) as (
-        _,
-        game,
-        client,
-        task,
-    ):
+    messages = hello(), {"op": "tap", "count": 2}, {"op": "chat", "text": "bye"}
+    async with serving(*messages) as (_, game, client, task):
         await task
         assert game.sessions == [("A", "ann")]
         assert game.got == [Tap(2), Chat("bye")]
@@ -139,6 +135,13 @@ async def test_an_invalid_message_gets_an_error_and_the_session_goes_on(bad):
         assert error["code"] == "invalid"
         assert 0 < len(error["message"]) <= 200
         assert client.closed_with == [CLOSE_ENDED]
+
+
+@pytest.mark.parametrize(("size", "code"), [(1000, CLOSE_ENDED), (1001, CLOSE_TOO_BIG)])
+async def test_a_message_over_the_limit_ends_the_session(size, code):
+    async with serving(hello(), '{"op":"chat","text":"bye"}'.ljust(size), max_message=1000) as (_, _, client, task):
+        await task
+        assert client.closed_with == [code]
 
 
 async def test_too_many_invalid_messages_end_the_session():
