@@ -111,6 +111,13 @@ groups:
         annotations:
           summary: A process deletes events without waiting for consumers.
           runbook: docs/operations.md#streamtrimmedbytime
+      - alert: PauseForgotten
+        expr: max by (kind, name) (zzol_paused) > 0
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: Something has been paused for an hour.
+          runbook: docs/operations.md#pauseforgotten
       - alert: LoopSilent
         expr: zzol_live == 0
         for: 1m

@@ -13,6 +13,7 @@ from zzol_relay.core.errors import (
     ForbiddenTransitionError,
     GuardBusyError,
     InvalidEventError,
+    PausedError,
     PayloadTooLargeError,
     PublishUncertainError,
     RecordingError,
@@ -28,15 +29,18 @@ from zzol_relay.core.errors import (
 from zzol_relay.core.events import Event
 from zzol_relay.core.inbound_event import InboundEvent
 from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.pauses import Pause
 from zzol_relay.core.telemetry import Observer, TelemetryEvent
 from zzol_relay.database.audit import AuditEntry
 from zzol_relay.database.dead_letter_queue import ConsumerDeadLetter
-from zzol_relay.database.dead_letters import DeadLetterFilter
+from zzol_relay.database.error_groups import ErrorGroup
+from zzol_relay.database.failure_list import DeadLetterFilter
 from zzol_relay.database.outbox import OutboxRecord
+from zzol_relay.database.retries import Retry
 from zzol_relay.database.statistics import Backlog
 from zzol_relay.migrations import migrate
 from zzol_relay.operations.diagnosis import Finding
-from zzol_relay.operations.find import EventHistory
+from zzol_relay.operations.event_history import DirectEvent, EventHistory
 from zzol_relay.operations.process_health import Health, RelayStatus
 from zzol_relay.operations.republish import Republished
 from zzol_relay.settings import Settings, Stream
@@ -54,8 +58,10 @@ __all__ = [
     "ConsumerDeadLetter",
     "DeadLetterError",
     "DeadLetterFilter",
+    "DirectEvent",
     "EmbeddedServiceError",
     "Entry",
+    "ErrorGroup",
     "Event",
     "EventError",
     "EventHistory",
@@ -68,6 +74,8 @@ __all__ = [
     "Listener",
     "Observer",
     "OutboxRecord",
+    "Pause",
+    "PausedError",
     "PayloadTooLargeError",
     "PublishUncertainError",
     "RecordingError",
@@ -78,6 +86,7 @@ __all__ = [
     "Republished",
     "RequestError",
     "RequestTimeoutError",
+    "Retry",
     "SchemaError",
     "SequenceError",
     "Settings",

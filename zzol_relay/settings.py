@@ -194,7 +194,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     database_timeout: Seconds = 30.0
     """MySQL has to answer the relay within this time."""
     heartbeat_interval: Seconds = 5.0
-    """How often each process reports its state to the table ``relay_instance``."""
+    """How often each process reports its state to the table ``relay_instance``. It reads the pauses five times as
+    often."""
     liveness_grace: Seconds = 120.0
     """A process counts as hung if a background loop is late by more than this time. Keep it longer than
     ``database_timeout``, so that a slow database does not restart your processes."""

@@ -171,13 +171,26 @@ def _fill(engine: Engine, tables: Tables, size: _Size) -> None:
                 " last_error = CONCAT('WRONGTYPE, shard ', id MOD 7) WHERE status = 'DEAD_LETTER'"
             )
         )
+        dead = f"FROM {tables.outbox.name} WHERE status = 'DEAD_LETTER'"
+        # Each of these errors has a text of its own, which is the most work for their groups.
+        error = "CONCAT('LookupError: customer ', id, ' has no account')"
+        for statement in (
+            f"INSERT INTO {tables.inbox_dead_letter.name} (consumer, stream_key, entry_id, event_id, event_type,"
+            " channel, fields, status, deliveries, replays, last_error, created_at, updated_at) SELECT 'billing',"
+            f" stream_key, id, event_id, event_type, channel, '', status, 10, 0, {error}, due_at, due_at {dead}",
+            f"INSERT INTO {tables.failure.name} (consumer, stream_key, event_id, event_type, channel, status, attempts,"
+            " attempt_times, last_error, location, traceback, first_at, last_at, next_at) SELECT 'mail', stream_key,"
+            f" event_id, event_type, channel, 'RETRYING', 1, '', {error}, '', '', due_at, due_at, due_at {dead}"
+            f" LIMIT {size.dead // 10}",
+        ):
+            connection.execute(text(statement))
 
 
 def _requests(dashboard: _Dashboard) -> dict[str, Callable[[], float]]:
     """A function for each kind of request, which returns its milliseconds."""
     first_page = "/dead-letters?order=newest"
     event_id = re.findall(r'name="id" value="([^"]+)"', dashboard.get(first_page))[0]
-    channel = re.search(r"find\?q=([^\"]+)\"", dashboard.get(f"/events/{event_id}"))
+    channel = re.search(r"find\?q=(room[^\"]+)\"", dashboard.get(f"/events/{event_id}"))
     assert channel is not None
     deep = first_page
     for _ in range(100):
@@ -196,6 +209,10 @@ def _requests(dashboard: _Dashboard) -> dict[str, Callable[[], float]]:
         "find_channel": f"/find?q={channel[1]}",
         "find_correlation": f"/find?q={quote('no such id')}",
         "consumers": "/consumer-dead-letters",
+        "find_newest": "/find",
+        "find_key": "/find?q=R00000007",
+        "retries": "/retries",
+        "pauses": "/pauses",
         "audit": "/audit",
     }
 
@@ -237,6 +254,8 @@ def _run(services: Services, options: Options) -> Findings:
     samples: dict[str, list[float]] = {}
     work = _Work(services, tables, size)
     with contextlib.closing(_Dashboard(services)) as dashboard, work.relay:
+        for number in range(2 * size.dead):
+            work.relay.publish_sync(f"room:T{number % 100}", "tap", number)
         for name, request in _requests(dashboard).items():
             request()
             before = _rows_read(engine)
@@ -299,7 +318,11 @@ BENCHMARK = Benchmark(
         "find_id": "an event by its id",
         "find_channel": "a channel's events",
         "find_correlation": "an unknown correlation id",
-        "consumers": "the dead letters of consumers, none",
+        "consumers": "as many dead letters of a consumer, each with an error of its own",
+        "find_newest": "the newest events, beside twice as many direct events as dead letters",
+        "find_key": "the events of a room code",
+        "retries": "a tenth as many retries",
+        "pauses": "the pauses",
         "audit": "the audit log, empty",
         "preview_matching": "how many dead letters a replay would take",
         "commit": "record() and commit, one event a transaction",

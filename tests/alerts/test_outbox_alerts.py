@@ -221,3 +221,15 @@ def test_CommitsWait(start, stop, prometheus, runbook, engine, redis_client, red
     record(app, engine)
     prometheus.repeat(12)
     prometheus.expect()
+
+
+def test_PauseForgotten(start, prometheus, runbook):
+    app = start()
+    app.pauses.pause("stream", "room", reason="a migration", actor="ann")
+    wait_until(app.paused)
+    prometheus.expect(after=30)
+    prometheus.expect("PauseForgotten", after=35)
+    assert "paused by ann: a migration" in runbook.run()
+    runbook.run(NAME="room")
+    wait_until(lambda: not app.paused())
+    prometheus.expect(after=1)

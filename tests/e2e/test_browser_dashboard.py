@@ -12,10 +12,12 @@ import pytest
 from playwright.sync_api import Browser, Dialog, Page, expect, sync_playwright
 from sqlalchemy.orm import Session
 
+from tests.support import consumers
 from tests.support.browser import launch_options
 from tests.support.dashboard import PASSWORD, READONLY, served
 from tests.support.outbox import KEY, STREAMS, add_consumer_dead_letter, execute, make_dead, record
-from zzol_relay import Event, Relay, Stream
+from tests.support.waiting import wait_until
+from zzol_relay import Event, InboundEvent, Relay, Stream
 from zzol_relay.cli.dashboard import under_prefix
 from zzol_relay.core.telemetry import DeadLettered
 
@@ -65,6 +67,8 @@ class OnCall:
         self.page.set_viewport_size(SIZES["phone"])  # type: ignore[arg-type]
         width = self.page.evaluate("document.documentElement.scrollWidth")
         assert width <= 360, width
+        hidden = "[...document.querySelectorAll('.scroll')].filter((box) => box.scrollWidth > box.clientWidth).length"
+        assert self.page.evaluate(hidden) == 0, "no column is off the screen"
         self.page.set_viewport_size(SIZES["desktop"])  # type: ignore[arg-type]
 
 
@@ -151,6 +155,7 @@ def test_a_poison_event_is_found_mended_replayed_and_audited(engine, make_relay,
     on_call.fits()
     page.get_by_role("link", name=str(event.event_id)).click()
     expect(page.locator("#status")).to_have_text("PUBLISHED")
+    expect(page.get_by_role("heading", name="Earlier error of publishing")).to_be_visible()
     page.get_by_role("link", name="Audit").click()
     expect(page.locator("tbody tr").first).to_contain_text("ann (dashboard)")
     on_call.fits()
@@ -161,6 +166,40 @@ def test_a_poison_event_is_found_mended_replayed_and_audited(engine, make_relay,
     page.keyboard.press("Enter")
     expect(page.locator("tbody tr")).to_have_count(1)
     on_call.fits()
+
+
+def test_a_failing_consumer_is_paused_mended_and_retried(engine, start_consumer, effects, open_page):
+    broken = [True]
+
+    def handle(session: Session, event: InboundEvent) -> None:
+        if broken:
+            raise TimeoutError("the bank does not answer")
+        consumers.write(session, event)
+
+    relay: Relay = start_consumer(handle, retry_delay=600.0, retry_delay_max=600.0)
+    consumers.record(relay, engine, [consumers.order(key, 1) for key in "ABC"])
+    on_call: OnCall = open_page(relay)
+    on_call.log_in()
+    page = on_call.page
+    expect(page.locator("[data-finding=retries]")).to_contain_text("tried again: 3 (billing)")
+    expect(page.locator("#counts")).to_contain_text("Failed attempts of consumers3")
+    page.get_by_role("link", name="Pauses").click()
+    page.get_by_label("What").select_option(label="The consumer billing")
+    page.get_by_label("Reason").fill("the bank is down")
+    page.get_by_role("button", name="Pause", exact=True).click()
+    wait_until(relay.paused)
+    on_call.fits()
+    page.get_by_role("link", name="Retries").click()
+    expect(page.locator(".paused")).to_contain_text("billing is paused: the bank is down · ann (dashboard)")
+    expect(page.locator("tbody tr").first).to_contain_text("test_browser_dashboard.py:")
+    on_call.fits()
+    broken.clear()
+    page.get_by_role("button", name="Retry these").click()
+    page.get_by_role("button", name="Retry 3").click()
+    expect(page.locator("#job .pill")).to_have_text(["RETRYING"] * 3)
+    page.get_by_role("link", name="Pauses").click()
+    page.get_by_role("button", name="Resume").click()
+    effects.wait_for(3)
 
 
 def test_a_reader_sees_no_buttons_and_is_asked_again_when_the_session_ends(engine, make_relay, open_page):
@@ -210,6 +249,7 @@ def test_nothing_that_an_event_holds_is_run(engine, make_relay, open_page):
     relay.dead_letters._audit.write(
         actor=evil, action=evil[:32], affected=1, detail={"filter": {evil: evil}, evil: evil}
     )
+    relay.pauses.pause("all", reason=evil, actor=evil)
     with served(under_prefix("/ops", relay.dashboard(password=PASSWORD))) as port:
         on_call: OnCall = open_page(relay, prefix="/ops", port=port)
         on_call.log_in(name=evil)
@@ -218,7 +258,7 @@ def test_nothing_that_an_event_holds_is_run(engine, make_relay, open_page):
         expect(page.locator("#instances")).to_contain_text("<img src=x")
         on_call.fits()
         for path in ("/dead-letters", f"/events/{event.event_id}", "/consumer-dead-letters",
-                     "/consumer-dead-letters/1", "/audit",
+                     "/consumer-dead-letters/1", "/audit", "/pauses",
                      f"/find?q={quote(evil)}", f"/dead-letters?error={quote(evil)}", f"/{quote(evil)}"):  # fmt: skip
             page.goto(f"{on_call.url}{path}")
             expect(page.locator("main")).to_contain_text("<img src=x" if path[1:4] != "%3C" else "no such page")
@@ -227,7 +267,7 @@ def test_nothing_that_an_event_holds_is_run(engine, make_relay, open_page):
         page.get_by_label("Select all on this page").check()
         expect(page.get_by_role("button", name="Replay selected (1)")).to_be_enabled()
         page.get_by_role("button", name="Discard selected").click()
-        expect(page.get_by_role("heading", name="Discard 1 consumer dead letter?")).to_be_visible()
+        expect(page.get_by_role("heading", name="Discard 1 consumer failure?")).to_be_visible()
         page.locator("#confirm").click()
         expect(page.locator("#job .pill")).to_have_text("DISCARDED")
         assert page.url.startswith(f"{on_call.url}/jobs/")

@@ -83,7 +83,7 @@ def test_without_the_right_to_read_the_database_fails(engine, migrated, durable_
 
 
 def test_the_needed_privileges_depend_on_the_role(engine, migrated, durable_redis):
-    """An operator needs neither DELETE nor XREAD, and an application does not need PING."""
+    """An operator deletes only pauses and needs no XREAD, and an application does not need PING."""
     with redis.Redis.from_url(durable_redis.url) as client:
         allowed = ["+@read", "+@write", "+@scripting", "+info", "+time", "+config|get", "-xread", "-ping"]
         client.acl_setuser("relay", enabled=True, passwords=["+pw"], keys=["zzol:*"], commands=allowed)
@@ -95,12 +95,20 @@ def test_the_needed_privileges_depend_on_the_role(engine, migrated, durable_redi
     for role in ("app", "worker", "operator"):
         answer = run_cli("check", "--role", role, "--json", **env)
         denied[role] = (found(answer, "privileges").split(" | ")[0], found(answer, "redis commands").split(" | ")[0])
-    tables = ("inbox_checkpoint", "inbox_dead_letter", "inbox_event", "outbox_event", "relay_audit", "relay_instance")
+    tables = (
+        "inbox_checkpoint",
+        "inbox_dead_letter",
+        "inbox_event",
+        "outbox_event",
+        "relay_audit",
+        "relay_failure",
+        "relay_instance",
+    )
     deletes = "denied: " + ", ".join(f"DELETE on zzol_{table}" for table in tables)
     assert denied == {
         "app": (deletes, "denied: XREAD"),
         "worker": (deletes, "denied: PING"),
-        "operator": ("the relay may read and write its tables", "denied: PING"),
+        "operator": ("denied: DELETE on zzol_relay_pause", "denied: PING"),
     }
     assert run_cli("check", "--role", "somebody", **env).code == 2
 

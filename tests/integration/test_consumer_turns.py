@@ -93,7 +93,7 @@ async def test_a_process_that_slept_takes_over_the_entries_of_others_before_it_r
     async def room() -> None:
         await asyncio.sleep(0.01)
 
-    shard = ShardReader(consumer, ours, 0, "us", lanes, room, settings, facts)
+    shard = ShardReader(consumer, ours, 0, "us", lanes, room, lambda: False, settings, facts)
     keep_name, wait = ours.keep_name, ours.wait
 
     async def sleepy_keep_name(token: str) -> bool:

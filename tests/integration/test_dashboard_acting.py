@@ -88,28 +88,27 @@ def test_invalid_forms_are_refused(admin):
 
 
 def test_events_are_found(producer, engine, admin):
+    producer.beat()
     (event,) = record(producer, engine, "A", correlation_id="round 7")
     record(producer, engine, "B")
     assert admin.get(f"/find?q={event.event_id}").place == f"/events/{event.event_id}"
-    assert "no event with the id" in admin.get(f"/find?q={uuid.uuid4()}").text
-    for wanted in ("room:A", "round+7"):
+    assert "Nothing found" in admin.get(f"/find?q={uuid.uuid4()}").text
+    for wanted in ("room:A", "A", "round+7"):
         page = admin.get(f"/find?q={wanted}").text
         assert re.findall(r'/events/([0-9a-f-]{36})"', page) == [str(event.event_id)], wanted
-    assert "Nothing found" in admin.get("/find?q=round+8").text
-    assert "Search for a correlation id instead" in admin.get("/find?q=room:A").text
-    assert "Nothing found" in admin.get("/find?q=room:A&below=newest").text
+    assert "/events/" not in admin.get("/find?q=round+8").text
 
 
 def test_a_slow_search_for_a_correlation_id_continues_where_it_stopped(producer, engine, admin, monkeypatch):
     monkeypatch.setattr("zzol_relay.dashboard.events._SEARCH_TIME", 0.0)
-    monkeypatch.setattr("zzol_relay.database.find_events._PIECE", 2)
+    monkeypatch.setattr("zzol_relay.database.find_events.PIECE", 2)
     (oldest,) = record(producer, engine, "A", 1, correlation_id="c")
     record(producer, engine, "B", 3)
-    page = admin.get("/find?q=c&below=newest").text
+    page = admin.get("/find?q=c").text
     assert "Search older events" in page
-    below = re.search(r"q=c&amp;below=(\d+)", page)
+    below = re.search(r"only=recorded&amp;after=([\d-]+)", page)
     assert below is not None
-    assert str(oldest.event_id) in admin.get(f"/find?q=c&below={below[1]}").text
+    assert str(oldest.event_id) in admin.get(f"/find?q=c&only=recorded&after={below[1]}").text
 
 
 HIDING: list[dict[str, Any]] = [{"payloads": False}, {"hidden_types": ["u.*", "t*"]}]
@@ -157,12 +156,12 @@ def test_consumer_dead_letters(start_consumer, redis_client, visit):
     page = visitor.get("/consumer-dead-letters").text
     assert "no such player" in page
     (id_,) = re.findall(r'name="id" value="(\d+)"', page)
-    assert "No consumer dead letters match" in visitor.get("/consumer-dead-letters?consumer=other").text
+    assert "No consumer failures match" in visitor.get("/consumer-dead-letters?consumer=other").text
     page = visitor.get(f"/consumer-dead-letters/{id_}").text
     assert "billing" in page
     assert "order.paid" in page
     broken = False
     preview, _ = act(visitor, "consumer-dead-letters", "replay-matching", ("consumer", "billing"))
-    assert "Replay 1 consumer dead letter?" in preview.text
+    assert "Replay 1 consumer failure?" in preview.text
     wait_until(lambda: "DONE" in visitor.get(f"/consumer-dead-letters/{id_}").text)
     assert "consumer-replay" in visitor.get("/audit").text

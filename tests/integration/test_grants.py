@@ -54,6 +54,11 @@ DEAD_LETTER = """
     INSERT INTO zzol_inbox_dead_letter (consumer, stream_key, entry_id, channel, fields, status, deliveries, replays,
         created_at, updated_at) VALUES ('c', 'k', '1-1', 's:A', '', :status, 1, 0, '2020-01-01', '2020-01-01')
 """
+FAILURE = """
+    INSERT INTO zzol_relay_failure (event_id, consumer, stream_key, channel, event_type, status, attempts,
+        attempt_times, last_error, location, traceback, first_at, last_at, next_at)
+    VALUES ('0123456789abcdef', 'c', 'k', 's:A', 't', 'RETRYING', 1, '', 'no', '', '', :at, :at, :at)
+"""
 
 
 def sql_statements(user: str) -> list[str]:
@@ -179,6 +184,7 @@ def prepare_work(engine: Engine, producer: Relay, client: redis.Redis) -> None:
     *_, poisoned = record(producer, engine, count=4)
     client.lpush(f"{KEY}:seen:{poisoned.event_id}", "of the wrong type")
     execute(engine, DEAD_LETTER, status="DONE")
+    execute(engine, FAILURE, at="2020-01-01")
     for statement in OLD_ROWS.split(";"):
         execute(engine, statement)
 
@@ -241,6 +247,10 @@ def test_an_operator(make_user, engine, producer, make_relay, redis_client):
     execute(engine, "UPDATE zzol_outbox_event SET status = IF(sequence < 3, 'DEAD_LETTER', 'PUBLISHED'),"
                     " stream_entry_id = '1-1'")  # fmt: skip
     execute(engine, DEAD_LETTER, status="DEAD_LETTER")
+    # A replayed event fails again.
+    execute(engine, FAILURE, at="2020-01-02")
+    execute(engine, "INSERT INTO zzol_inbox_event (consumer, event_id, channel, outcome, processed_at)"
+                    " VALUES ('c', '0123456789abcdef', 's:A', 'dead', '2020-01-01')")  # fmt: skip
     redis_client.lpush(f"{KEY}:seen:{events[2].event_id}", "of the wrong type")
     # A consumer has read an entry and not finished it.
     redis_client.xadd(KEY, {"id": "direct"})
@@ -251,6 +261,9 @@ def test_an_operator(make_user, engine, producer, make_relay, redis_client):
     relay.ping_redis()
     assert relay.dead_letters.replay([events[0].event_id]) == relay.dead_letters.discard([events[1].event_id]) == 1
     assert relay.consumer_dead_letters.replay(DeadLetterFilter()) == 1
+    assert relay.retries.discard(DeadLetterFilter()) == 1
+    assert relay.pauses.pause("all", reason="a test")
+    assert relay.pauses.resume("all")
     done = relay.republish(datetime.now(UTC) - timedelta(hours=1), include_trimmed=True)
     assert (done.restored, done.failed) == (1, 1)
     assert relay.events.history(events[3].event_id).entry == "present"

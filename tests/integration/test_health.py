@@ -22,7 +22,17 @@ from zzol_relay.operations.process_health import LivenessTracker, SingleFlight, 
 from zzol_relay.outbox.maintenance import Cleanup
 from zzol_relay.probes import serve_probes
 
-LOOPS = {"heartbeat", "poller", "poller-lease", "recovery", "overdue-cleanup", "dispatcher", "settler"}
+LOOPS = {
+    "heartbeat",
+    "poller",
+    "poller-lease",
+    "recovery",
+    "retries",
+    "pauses",
+    "overdue-cleanup",
+    "dispatcher",
+    "settler",
+}
 
 
 def test_ready_from_the_start_to_the_stop(sqlite_engine, make_relay, monkeypatch):

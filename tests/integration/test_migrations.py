@@ -15,6 +15,7 @@ from zzol_relay import Settings
 from zzol_relay.database import migrate
 from zzol_relay.database.tables import Tables
 
+REVISIONS = ("0001", "0002")
 PREFIXES = ["zzol_", "", "other_"]
 
 
@@ -77,7 +78,7 @@ def test_tables_may_be_in_another_schema(engine, make_relay, redis_client):
     execute(engine, f"CREATE DATABASE `{other}`")
     try:
         there = settings(schema=other)
-        assert migrate.upgrade(engine, there) == ("0001",)
+        assert migrate.upgrade(engine, there) == REVISIONS
         assert migrate.pending_revisions(engine, there) == ()
         assert inspect(engine).get_table_names() == []
         relay = make_relay(theirs, schema=other, mode="polling", start=False)
@@ -101,7 +102,7 @@ def test_several_processes_may_migrate_at_once(database_url, engine, sqlite_url)
         for url in (database_url, sqlite_url):
             answers = list(pool.map(lambda _, url=url: run_cli_process("migrate", ZZOL_DATABASE_URL=url), range(2)))
             assert [answer.err for answer in answers] == ["", ""]
-            assert sorted(answer.out for answer in answers) == ["applied 0001\n", "nothing to do\n"]
+            assert sorted(answer.out for answer in answers) == [f"applied {', '.join(REVISIONS)}\n", "nothing to do\n"]
     assert differences(engine, "zzol_") == []
 
 
@@ -114,7 +115,7 @@ def test_an_interrupted_migration_can_run_again(made, engine):
         for index in list(table.indexes):
             table.indexes.discard(index)
         table.create(engine)
-    assert migrate.upgrade(engine, settings()) == ("0001",)
+    assert migrate.upgrade(engine, settings()) == REVISIONS
     assert differences(engine, "zzol_") == []
 
 
@@ -134,4 +135,4 @@ def test_the_schema_of_a_newer_release_needs_no_migration(sqlite_url):
 def test_the_lock_is_released(engine):
     migrate.upgrade(engine, settings())
     assert column(engine, "SELECT id FROM information_schema.processlist WHERE state = 'User lock'") == []
-    assert migrate.upgrade(engine, settings(table_prefix="again_")) == ("0001",)
+    assert migrate.upgrade(engine, settings(table_prefix="again_")) == REVISIONS

@@ -202,9 +202,9 @@ def test_pages_of_the_dashboard(tools, monkeypatch):
     limits: dict[str, tuple[int, Callable[[], object]]] = {
         "overview": (DEAD * 3 + CONSUMERS * 3, overview.overview),
         "stream keys": (20, overview.stream_keys),
-        "outcomes": (30, lambda: overview.outcomes(letter.event_id)),
+        "deliveries": (30, lambda: tools.finder.deliveries(letter.event_id)),
         "predecessor": (5, lambda: tools.finder.predecessor(letter)),
-        "history": (100, lambda: tools.events.history(letter.event_id)),
+        "newest": (120, lambda: tools.events.search(limit=50)),
         "channel": (200, lambda: tools.finder.by_channel("room:PUBLISHED7", payloads=False)),
         "correlation": ((PUBLISHED + DEAD) * 2 + 100, lambda: tools.events.of_correlation("none")),
         "audit": (5, tools.audit.page),
@@ -219,8 +219,10 @@ def test_pages_of_the_dashboard(tools, monkeypatch):
             limits[f"{store} {order} {after}, no match"] = (SCAN_LIMIT * 3, partial(page, nothing))
     check(tools, limits)
     # A search without an index stops after its time, but reads one piece at least.
-    monkeypatch.setattr("zzol_relay.database.find_events._PIECE", 1000)
-    check(tools, {"slow search": (2100, lambda: tools.finder.by_correlation("none", seconds=0.0))})
+    monkeypatch.setattr("zzol_relay.database.find_events.PIECE", 1000)
+    monkeypatch.setattr("zzol_relay.operations.find.PIECE", 1000)
+    check(tools, {"slow search": (2100, lambda: tools.events.search("none", seconds=0.0))})
+    check(tools, {"history": (4200, lambda: tools.events.history(letter.event_id, seconds=0.0))})
 
 
 def test_pages_lead_to_the_end_of_the_list(tools):

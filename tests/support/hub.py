@@ -12,6 +12,7 @@ from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError, Entry, Settings, Stream
 from zzol_relay.app.realtime import RealTime
 from zzol_relay.core.event_defaults import complete
+from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.telemetry import Observer, TelemetryEvent
 from zzol_relay.hub import Attached, DisconnectedError, Frames, Hub, Limits, Tokens
 from zzol_relay.hub.recovery import SnapshotSource
@@ -215,7 +216,8 @@ async def redis_hub(
             observer(fact)
 
     settings = Settings.load({}, redis_url=url, redis_timeout=0.5, reconnect_delay=0.02, reconnect_delay_max=0.1)
-    parts = RealTime(settings, {"room": Stream(name="room", shards=2, retention=0)}, complete, observe)
+    no_pauses = KnownPauses(tuple, lambda: None)
+    parts = RealTime(settings, {"room": Stream(name="room", shards=2, retention=0)}, complete, no_pauses, observe)
     try:
         async with parts.hub("room", Limits(**limits), tokens=tokens) as hub:
             yield parts.direct, hub

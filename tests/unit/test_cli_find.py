@@ -33,8 +33,7 @@ def test_find_shows_the_history_of_an_event(ids, cli_env):
     assert ["status", "PUBLISHED"] in answer.rows
     assert ["entry", "present"] in answer.rows
     steps = [row[1] for row in answer.rows[answer.rows.index(["when", "what"]) + 1 :]]
-    assert steps[:2] == ["occurred", "recorded"]
-    assert steps[2].startswith("published, ")
+    assert steps == ["Recorded", "Published by the poller"]
     assert "4nn" not in answer.out
     assert ["payload", '{"n":"4nn"}'] in run_cli("find", ids[1], "--payload", **cli_env).rows
 
@@ -47,9 +46,11 @@ def test_find_shows_the_history_of_an_event(ids, cli_env):
 def test_find_shows_errors_and_what_operators_did(relay, sqlite_engine, cli_env):
     id = str(record(relay, sqlite_engine)[0].event_id)
     execute(sqlite_engine, "UPDATE zzol_outbox_event SET status = 'DEAD_LETTER', retry_count = 10, last_error = 'no'")
-    assert "DEAD_LETTER, 10 attempt(s) failed: no" in run_cli("find", id, **cli_env).out
+    assert ["last_error", "no"] in run_cli("find", id, **cli_env).rows
     assert run_cli("dead-letters", "replay", id, **cli_env).code == 0
-    assert "replay by " in run_cli("find", id, **cli_env).out
+    assert "Replayed by " in run_cli("find", id, **cli_env).out
+    assert relay.run_once() == 1
+    assert ["earlier_error", "no"] in run_cli("find", id, **cli_env).rows
 
 
 def test_find_by_channel_and_by_correlation(ids, cli_env):
@@ -59,6 +60,15 @@ def test_find_by_channel_and_by_correlation(ids, cli_env):
     assert [row[1] for row in by_correlation[1:]] == ids[1:]
     newest = run_cli("find", "--channel", "room:A", "--limit", "1", **cli_env).rows
     assert [row[1] for row in newest[1:]] == ids[2:]
+
+
+def test_find_by_any_text_also_finds_direct_events(relay, ids, cli_env):
+    relay.beat()
+    relay.publish_sync("room:A", "tap")
+    for text, types in {"": "t t t tap", "A": "t t t tap", "req-1": "t t", "tap": "tap"}.items():
+        assert [row[2] for row in run_cli("find", text, **cli_env).rows[1:]] == types.split(), text
+    (tap,) = run_cli("find", "tap", "--json", **cli_env).json
+    assert "Added to its stream" in run_cli("find", tap["event_id"], **cli_env).out
 
 
 @pytest.mark.usefixtures("sqlite_engine")

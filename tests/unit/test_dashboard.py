@@ -10,8 +10,8 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
 from tests.support.waiting import until
-from zzol_relay.dashboard.dead_letters import Query
-from zzol_relay.dashboard.formatting import causes, charts, format_rate, format_size, pretty
+from zzol_relay.dashboard.failure_lists import Query
+from zzol_relay.dashboard.formatting import charts, format_rate, format_size, pretty
 from zzol_relay.dashboard.live import Crowded, Live
 from zzol_relay.dashboard.login import local_path
 from zzol_relay.dashboard.origins import check_sender
@@ -24,20 +24,6 @@ def test_rates_sizes_and_payloads_are_shown():
     assert [format_size(size) for size in (512, 5 * 1024 * 1024)] == ["512 B", "5.0 MiB"]
     assert [pretty(data) for data in (b'{"a":1}', b"\xffno")] == ['{\n  "a": 1\n}', "\ufffdno"]
     assert pretty(b'"' + b"x" * 300_000 + b'"').endswith("characters more")
-
-
-def test_dead_letters_are_grouped_by_the_text_that_their_errors_share():
-    pairs: list[tuple[str | None, str | None]] = [
-        ("a", f"WRONGTYPE of key {number}, script: 4e80dabc") for number in range(5)
-    ]
-    pairs += [("b", "WRONGTYPE of key 7"), ("b", "'x' is no number"), (None, None)]
-    found = causes(pairs)
-    assert [(each.number, each.type, each.error) for each in found] == [
-        (5, "a", "WRONGTYPE of key"), (1, "b", "WRONGTYPE of key"), (1, "b", "'x' is no number"), (1, None, ""),
-    ]  # fmt: skip
-    assert found[0].query == {"type": "a", "error": "WRONGTYPE of key"}
-    assert found[3].query == {}
-    assert causes(pairs[:5]) == [], "there is only one group"
 
 
 def test_a_chart_has_a_gap_where_nobody_looked():

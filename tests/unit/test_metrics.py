@@ -17,7 +17,7 @@ from prometheus_client import CollectorRegistry, Histogram, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support.processes import ROOT
-from zzol_relay import Backlog, Relay, Stream, SubscriptionState
+from zzol_relay import Backlog, Pause, Relay, Stream, SubscriptionState
 from zzol_relay.core import telemetry as t
 from zzol_relay.database.instances import Failing
 from zzol_relay.database.losses import DataLoss
@@ -92,6 +92,7 @@ COUNTED: list[tuple[Any, ...]] = [
 READ = """
     consumer_dead_letters{consumer="c"} 8.0
     consumer_failing_attempts{consumer="c"} 3.0
+    paused{kind="stream",name="room"} 1.0
     hook_errors_total 2.0
     live 1.0
     observer_errors_total 1.0
@@ -150,6 +151,7 @@ def test_metrics_that_are_read_from_the_relay(tmp_path, monkeypatch):
         ("errors", {"observer": 1, "hook": 2}),
         ("failing", {"c": Failing("e", 3, "no")}),
         ("gauges", backlog),
+        ("paused", (Pause("stream", "room", "a test", "ann", now),)),
         ("subscriptions", (reader,)),
     ):
         monkeypatch.setattr(relay, name, lambda value=value: value)

@@ -13,13 +13,13 @@ import zzol_relay
 
 PUBLIC = [
     "AttachRefusedError", "AuditEntry", "Backlog", "BrokerError", "BrokerUnavailableError", "ConfigurationError",
-    "ConsumerDeadLetter", "DeadLetterError", "DeadLetterFilter", "EmbeddedServiceError", "Entry", "Event",
-    "EventError", "EventHistory", "Finding", "ForbiddenTransitionError", "GuardBusyError", "Health", "InboundEvent",
-    "InvalidEventError", "Listener", "Observer", "OutboxRecord", "PayloadTooLargeError", "PublishUncertainError",
-    "RecordingError", "RejectedError", "Relay", "RelayError", "RelayStatus", "Republished", "RequestError",
-    "RequestTimeoutError", "SchemaError", "SequenceError", "Settings", "StateMachine", "Status", "Stream",
-    "Subscription", "SubscriptionState", "TelemetryEvent", "TooManyRequestsError", "UnknownStreamError",
-    "__version__", "migrate", "stream_keys",
+    "ConsumerDeadLetter", "DeadLetterError", "DeadLetterFilter", "DirectEvent", "EmbeddedServiceError", "Entry",
+    "ErrorGroup", "Event", "EventError", "EventHistory", "Finding", "ForbiddenTransitionError", "GuardBusyError",
+    "Health", "InboundEvent", "InvalidEventError", "Listener", "Observer", "OutboxRecord", "Pause", "PausedError",
+    "PayloadTooLargeError", "PublishUncertainError", "RecordingError", "RejectedError", "Relay", "RelayError",
+    "RelayStatus", "Republished", "RequestError", "RequestTimeoutError", "Retry", "SchemaError", "SequenceError",
+    "Settings", "StateMachine", "Status", "Stream", "Subscription", "SubscriptionState", "TelemetryEvent",
+    "TooManyRequestsError", "UnknownStreamError", "__version__", "migrate", "stream_keys",
 ]  # fmt: skip
 ROOT = Path(zzol_relay.__file__).parent
 MODULES = sorted(

@@ -13,9 +13,11 @@ from zzol_relay.consumers.execution import Execution
 from zzol_relay.consumers.lanes import Lanes
 from zzol_relay.consumers.runner import ConsumerRunner
 from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.telemetry import Observer
 from zzol_relay.database.connection import Database, connector
 from zzol_relay.database.dead_letter_queue import DeadLetterQueue
+from zzol_relay.database.failed_attempts import FailedAttempts
 from zzol_relay.database.inbox import Inbox
 from zzol_relay.database.instances import Failing
 from zzol_relay.operations.process_health import LivenessTracker
@@ -39,12 +41,14 @@ class Consumers:
         settings: Settings,
         observe: Observer,
         liveness: LivenessTracker,
+        pauses: KnownPauses,
     ) -> None:
         self._engine = engine
         self._database = database
         self._settings = settings
         self._observe = observe
         self._liveness = liveness
+        self._pauses = pauses
         self.declared: dict[str, Consumer] = {}
         self._running: list[ConsumerRunner] = []
         self._own_engine: Engine | None = None
@@ -132,10 +136,11 @@ class Consumers:
         )
         inbox = Inbox(self._database.tables, consumer.name, blocks=consumer.on_dead_letter == "block")
         dead = DeadLetterQueue(self._database, settings)
-        execution = Execution(consumer, engine, lanes, inbox, dead, settings)
+        failures = FailedAttempts(self._database)
+        execution = Execution(consumer, engine, lanes, inbox, dead, failures, settings)
         start = "0" if consumer.start == "begin" else "$"
         groups = [
             Group(settings, key, consumer.name, start)
             for key in stream_keys(settings.key_prefix, stream.name, stream.shards)
         ]
-        return ConsumerRunner(consumer, groups, lanes, execution, settings, self._observe)
+        return ConsumerRunner(consumer, groups, lanes, execution, failures, self._pauses, settings, self._observe)

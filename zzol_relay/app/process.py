@@ -16,20 +16,24 @@ from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from zzol_relay.app.consumers import Consumers
+from zzol_relay.app.heartbeat import heartbeat
 from zzol_relay.app.realtime import RealTime
 from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError
 from zzol_relay.core.event_defaults import complete
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.observers import Counters, Observers
+from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.telemetry import Observer
 from zzol_relay.database.claims import ClaimStore
 from zzol_relay.database.connection import Database
 from zzol_relay.database.dead_letter_queue import DeadLetterQueue
 from zzol_relay.database.errors import log_failure
+from zzol_relay.database.failed_attempts import FailedAttempts
 from zzol_relay.database.instances import InstanceStore
 from zzol_relay.database.losses import LossStore
 from zzol_relay.database.maintenance import MaintenanceStore
 from zzol_relay.database.outbox import OutboxWriter
+from zzol_relay.database.pauses import PauseStore
 from zzol_relay.operations.operator import DashboardTools, Operator, OperatorTools
 from zzol_relay.operations.process_health import Health, HealthMonitor
 from zzol_relay.operations.republish import LossDetector
@@ -102,6 +106,7 @@ class RelayProcess:
         self._claims = ClaimStore(self._database, settings, self._id)
         self._instances = InstanceStore(self._database)
         self._upkeep = MaintenanceStore(self._database, settings)
+        self._pauses = KnownPauses(PauseStore(self._database).all, self._resume)
         self._build_publishing()
         self._cleanup = Cleanup(self._upkeep, DeadLetterQueue(self._database, settings), settings, self._id, observe)
         self._losses = LossDetector(
@@ -111,8 +116,11 @@ class RelayProcess:
         tools = OperatorTools(self._database, self._publisher, settings, self.wake, observe)
         self.dead_letters, self.consumer_dead_letters = tools.dead_letters, tools.consumer_dead_letters
         self.events, self.republish = tools.events, tools.republish
-        self._consumers = Consumers(self._engine, self._database, settings, observe, self._health.liveness)
-        self._realtime = RealTime(settings, self._streams, self._complete, observe)
+        self.retries, self.pauses = tools.retries, tools.pauses
+        self._consumers = Consumers(
+            self._engine, self._database, settings, observe, self._health.liveness, self._pauses
+        )
+        self._realtime = RealTime(settings, self._streams, self._complete, self._pauses, observe)
 
     def _build_publishing(self) -> None:
         settings, observe = self.settings, self._observers
@@ -127,9 +135,9 @@ class RelayProcess:
         delivery = Delivery(self._publisher, self._circuit, settings, observe)
         settler = Settler(self._claims, self._publisher, self._id, settings, observe)
         self._after_commit = AfterCommit(
-            delivery, settler, self._claims, self._publisher, self._circuit, settings, observe, self.wake
+            delivery, settler, self._claims, self._publisher, self._circuit, self._pauses, settings, observe, self.wake
         )
-        self._poller = Poller(self._claims, delivery, self._publisher, self._circuit, settings, observe)
+        self._poller = Poller(self._claims, delivery, self._publisher, self._circuit, self._pauses, settings, observe)
         self._poller_lease = PollerLease(
             self._upkeep, self._claims, self._circuit, settings, self._id, observe, self.wake
         )
@@ -148,12 +156,16 @@ class RelayProcess:
     def _build_jobs(self) -> None:
         """The background jobs of this process. Without ``worker=False``, it also publishes, recovers and cleans up."""
         settings = self.settings
-        jobs: list[Job | DailyJob] = [Job("heartbeat", self._heartbeat, settings.heartbeat_interval)]
+        jobs: list[Job | DailyJob] = [
+            Job("heartbeat", self._heartbeat, settings.heartbeat_interval),
+            Job("pauses", self._read_pauses, settings.heartbeat_interval / 5),
+        ]
         if self._runs_poller:
             jobs += [
                 Job("poller-lease", self._keep_poller_lease, settings.poller_lease / 4),
                 Job("poller", self._poll, settings.poll_interval),
                 Job("recovery", self.recover, settings.recovery_interval),
+                Job("retries", self._end_finished_retries, settings.recovery_interval),
                 DailyJob(
                     "cleanup", lambda: self._clean_up(12 * 3600.0), settings.cleanup_at, settings.cleanup_timezone
                 ),
@@ -299,6 +311,7 @@ class RelayProcess:
 
     def run_once(self) -> int:
         """Publish all committed events now, on this thread. Returns how many. Works without ``start()``."""
+        self._pauses.refresh()
         self._claims.search_from_start()
         return self._poller.run_once()
 
@@ -321,22 +334,7 @@ class RelayProcess:
 
     def beat(self) -> None:
         """Report the state of this process to the table ``relay_instance``."""
-        health = self.health()
-        loops = {loop: round(age, 3) for loop, age in health.loops.items()}
-        counters: dict[str, Any] = {
-            **self.counters,
-            "health": {"live": health.live, "ready": health.ready, "reasons": health.reasons, "loops": loops},
-            "ages": self._counters.publish_ages(),
-            "declared": {
-                "streams": {stream.name: stream.shards for stream in self._streams.values()},
-                "on_dead_letter": self.settings.on_dead_letter,
-                "consumers": {
-                    each.name: {"stream": each.stream.name, "on_dead_letter": each.on_dead_letter}
-                    for each in self._consumers.declared.values()
-                },
-            },
-            "failing": self._consumers.failing(),
-        }
+        counters = heartbeat(self.health(), self._counters, self._streams, self._consumers, self.settings)
         self._instances.beat(self._id, self.name, __version__, self._role, self.circuit, counters)
 
     # The state of this process
@@ -368,6 +366,18 @@ class RelayProcess:
         if self._poller_lease.held:
             self._poller.run_once(lambda: self._poller_lease.held)
 
+    def _read_pauses(self) -> None:
+        if self._health.schema_fits():
+            self._pauses.refresh()
+
+    def _resume(self) -> None:
+        self._claims.search_from_start()
+        self.wake()
+
+    def _end_finished_retries(self) -> None:
+        if self._poller_lease.held:
+            FailedAttempts(self._database).end_finished()
+
     def _heartbeat(self) -> None:
         # No error if the tables are missing, so that the relay is ready soon after the migration.
         if self._health.schema_fits():
@@ -383,8 +393,10 @@ class RelayProcess:
         newest: dict[str, str] = {}
         try:
             newest = self._claims.newest_entries()
+            # Publishing begins after this, so it has to know them.
+            self._pauses.refresh()
         except Exception as error:
-            log_failure(_log, "could not read the newest published entries", error)
+            log_failure(_log, "could not read the newest published entries and the pauses", error)
         self._publisher.learn((), newest)
 
     def _probe_redis(self) -> None:

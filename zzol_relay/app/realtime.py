@@ -8,8 +8,9 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from zzol_relay.core.errors import UnknownStreamError
+from zzol_relay.core.errors import PausedError, UnknownStreamError
 from zzol_relay.core.events import Event
+from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.telemetry import Observer
 from zzol_relay.hub.hub import Hub
 from zzol_relay.hub.limits import Limits
@@ -27,11 +28,22 @@ class RealTime:
     """Direct publishing, requests, guards, subscriptions and hubs. Each connects when it is first used."""
 
     def __init__(
-        self, settings: Settings, streams: Mapping[str, Stream], complete: Callable[[Event], Event], observe: Observer
+        self,
+        settings: Settings,
+        streams: Mapping[str, Stream],
+        complete: Callable[[Event], Event],
+        pauses: KnownPauses,
+        observe: Observer,
     ) -> None:
+        def admit(event: Event) -> Event:
+            # A direct event has no place to wait in.
+            if pauses.current and (pause := pauses.of("stream", event.stream)):
+                raise PausedError(f"{pause}. The event was not published; '{pause.resume_command}' lifts the pause")
+            return complete(event)
+
         self._observe = observe
-        self.direct = DirectPublisher(settings, streams, complete, observe)
-        self.direct_sync = SyncDirectPublisher(settings, streams, complete, observe)
+        self.direct = DirectPublisher(settings, streams, admit, observe)
+        self.direct_sync = SyncDirectPublisher(settings, streams, admit, observe)
         self.guards = Guards(settings, observe)
         self.requests = Requests(
             settings, functools.partial(self.direct.publish, once=True), self.subscribe, complete, observe

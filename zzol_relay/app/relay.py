@@ -15,6 +15,7 @@ from zzol_relay.consumers.sequence_check import GapPolicy, ReplayPolicy
 from zzol_relay.core.errors import ConfigurationError, UnknownStreamError
 from zzol_relay.core.events import Event, event_of
 from zzol_relay.core.inbound_event import InboundEvent
+from zzol_relay.core.pauses import Pause
 from zzol_relay.core.telemetry import Observer
 from zzol_relay.database.instances import Failing
 from zzol_relay.database.statistics import Backlog, StatisticsStore
@@ -328,6 +329,10 @@ class Relay(RelayProcess):
     def failing(self) -> dict[str, Failing]:
         """For each consumer of this process, the event that has failed most often and is still tried again."""
         return self._consumers.failing()
+
+    def paused(self) -> tuple[Pause, ...]:
+        """The pauses that this process respects right now. Unlike ``pauses.list()``, it does not ask the database."""
+        return tuple(self._pauses.current)
 
     def status(self) -> RelayStatus:
         """The backlog, this process, and all processes of the deployment. Reads the database."""

@@ -44,11 +44,16 @@ def options_of(context: typer.Context) -> Options:
 
 @contextmanager
 def open_relay(options: Options) -> Iterator[Relay]:
-    """A relay that is not started: it connects when a command asks something, and is closed at the end."""
+    """A relay that is not started: it connects when a command asks something, and is closed at the end.
+
+    After the command, it reminds you of what is paused.
+    """
     relay = make_relay(options.settings)
     options.start_logging("warning")
     try:
         yield relay
+        for pause in relay.pauses.list():
+            print(f"zzol-relay: {pause}. To lift it: {pause.resume_command}", file=sys.stderr)
     finally:
         relay.stop()
 

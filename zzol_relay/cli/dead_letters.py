@@ -14,12 +14,13 @@ import typer
 from zzol_relay.app import Relay
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
-from zzol_relay.cli.output import print_json, print_pairs, print_table, progress, record_fields
+from zzol_relay.cli.filters import InGroup, NewerThan, OfChannel, OfConsumer, OfType, OlderThan, WithError
+from zzol_relay.cli.output import print_groups, print_json, print_pairs, print_table, progress, record_fields
 from zzol_relay.database.audit import AuditEntry
 from zzol_relay.database.dead_letter_queue import ConsumerDeadLetter
-from zzol_relay.database.dead_letters import DeadLetterFilter
+from zzol_relay.database.failure_list import DeadLetterFilter
 from zzol_relay.database.outbox import OutboxRecord
-from zzol_relay.operations.formatting import format_time, parse_duration
+from zzol_relay.operations.formatting import format_time
 
 __all__ = ["app"]
 
@@ -40,18 +41,6 @@ def _parse_id(text: str) -> uuid.UUID | int:
 
 
 Consumers = Annotated[bool, typer.Option("--consumers", help="Consumer dead letters, not those of the outbox.")]
-OfConsumer = Annotated[str | None, typer.Option("--consumer", metavar="NAME", help="Only those of this consumer.")]
-OfChannel = Annotated[
-    str | None, typer.Option("--channel", metavar="ROOM:ABCD", help="Only this channel; ROOM for the whole stream.")
-]
-OfType = Annotated[str | None, typer.Option("--type", help="Only this event type.")]
-WithError = Annotated[str | None, typer.Option("--error", metavar="TEXT", help="Only if the last error contains this.")]
-OlderThan = Annotated[
-    float | None, typer.Option(parser=parse_duration, metavar="DURATION", help="Only if dead for longer: 15m, 2h.")
-]
-NewerThan = Annotated[
-    float | None, typer.Option(parser=parse_duration, metavar="DURATION", help="Only if dead for less than this.")
-]
 
 
 @app.command("list")
@@ -62,6 +51,7 @@ def list_(
     channel: OfChannel = None,
     type: OfType = None,
     error: WithError = None,
+    group: InGroup = None,
     older_than: OlderThan = None,
     newer_than: NewerThan = None,
     limit: Annotated[int, typer.Option(min=1, max=10_000, help="Print so many at most.")] = 100,
@@ -71,7 +61,13 @@ def list_(
 ) -> None:
     """List dead letters, oldest first, without their payloads."""
     wanted = DeadLetterFilter(
-        channel=channel, type=type, error=error, older_than=older_than, newer_than=newer_than, consumer=consumer
+        channel=channel,
+        type=type,
+        error=error,
+        older_than=older_than,
+        newer_than=newer_than,
+        consumer=consumer,
+        group=group,
     )
     consumers = consumers or consumer is not None
     with open_relay(options_of(context)) as relay:
@@ -85,6 +81,16 @@ def list_(
         return
     columns = ("No", "Event id", "Type", "Channel", "Sequence", "Attempts", "Since", "Error")
     print_table(("Consumer", *columns) if consumers else columns, [_row(letter) for letter in found])
+
+
+@app.command()
+def errors(
+    context: typer.Context, consumers: Consumers = False, consumer: OfConsumer = None, json: Json = False
+) -> None:
+    """Group dead letters by their error. Other commands take a group's number as --group."""
+    with open_relay(options_of(context)) as relay:
+        letters = _dead_letters(relay, consumers or consumer is not None)
+        print_groups(letters.groups(DeadLetterFilter(consumer=consumer)), json)
 
 
 @app.command()
@@ -120,13 +126,20 @@ def move(
     channel: OfChannel = None,
     type: OfType = None,
     error: WithError = None,
+    group: InGroup = None,
     older_than: OlderThan = None,
     newer_than: NewerThan = None,
     yes: Yes = False,
 ) -> None:
     """Replay or discard the dead letters with these ids, or all that match."""
     wanted = DeadLetterFilter(
-        channel=channel, type=type, error=error, older_than=older_than, newer_than=newer_than, consumer=consumer
+        channel=channel,
+        type=type,
+        error=error,
+        older_than=older_than,
+        newer_than=newer_than,
+        consumer=consumer,
+        group=group,
     )
     ids = list(dict.fromkeys(ids or ()))
     if every == bool(ids):
@@ -166,7 +179,7 @@ def audit(
     limit: Annotated[int, typer.Option(min=1, max=10_000, help="Print so many at most.")] = 100,
     json: Json = False,
 ) -> None:
-    """Show who replayed, discarded or republished what, newest first."""
+    """Show who replayed, discarded, paused or republished what, newest first."""
     with open_relay(options_of(context)) as relay:
         found = relay.dead_letters.audit(limit)
     if json:
@@ -211,7 +224,8 @@ def _text(value: object) -> object:
 
 def _audit_row(entry: AuditEntry) -> tuple[object, ...]:
     detail = {name: value for name, value in entry.detail.items() if value is not None}
-    ids = detail.pop("event_ids", None) or detail.pop("ids", None) or []
+    event_ids = detail.pop("event_ids", None)
+    ids = detail.pop("ids", None) or event_ids or []
     what = f"{ids[0]} and {len(ids) - 1} more" if len(ids) > 1 else str(ids[0]) if ids else ""
     if detail:
         what = f"{orjson.dumps(detail).decode()} {what}".strip()

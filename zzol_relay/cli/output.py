@@ -13,9 +13,12 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 from rich.text import Text
 
+from zzol_relay.database.error_groups import ErrorGroup
 from zzol_relay.database.outbox import OutboxRecord
+from zzol_relay.operations.event_history import DirectEvent
+from zzol_relay.operations.formatting import format_relative
 
-__all__ = ["print_json", "print_pairs", "print_table", "progress", "record_fields"]
+__all__ = ["print_groups", "print_json", "print_pairs", "print_table", "progress", "record_fields"]
 
 
 def print_json(value: object) -> None:
@@ -50,14 +53,27 @@ def print_pairs(pairs: Sequence[tuple[str, object]]) -> None:
             print(f"{name.lower().replace(' ', '_')}\t{_clean(value)}")
 
 
-def record_fields(record: OutboxRecord, *, payload: bool = False) -> dict[str, Any]:
+def print_groups(groups: Sequence[ErrorGroup], json: bool) -> None:
+    """Print groups of equal errors."""
+    if json:
+        print_json(groups)
+        return
+    rows = [(g.id, g.count, format_relative(g.first_seen), format_relative(g.last_seen), g.error) for g in groups]
+    print_table(("Group", "Events", "First seen", "Last seen", "Error"), rows)
+
+
+def record_fields(record: OutboxRecord | DirectEvent, *, payload: bool = False) -> dict[str, Any]:
     """The row as a dictionary. It holds the decoded payload only on request, which may contain personal data."""
     fields = {field.name: getattr(record, field.name) for field in dataclasses.fields(record)}
-    fields["status"] = record.status.value
-    fields["published_at"] = record.published_at
+    fields["status"] = str(record.status)
+    fields["published_at"] = record.published_at if isinstance(record, OutboxRecord) else record.created_at
     del fields["payload"]
     if payload:
-        fields["payload"] = orjson.loads(record.payload)
+        try:
+            fields["payload"] = orjson.loads(record.payload)
+        except orjson.JSONDecodeError:
+            # Any program may write to a stream.
+            fields["payload"] = record.payload.decode(errors="backslashreplace")
     return fields
 
 

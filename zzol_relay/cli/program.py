@@ -13,7 +13,9 @@ from zzol_relay.cli.dead_letters import app as dead_letters
 from zzol_relay.cli.failures import reported
 from zzol_relay.cli.find import find
 from zzol_relay.cli.migrate import migrate
+from zzol_relay.cli.pause import pause, resume
 from zzol_relay.cli.republish import dismiss_loss, republish
+from zzol_relay.cli.retries import app as retries
 from zzol_relay.cli.settings import settings
 from zzol_relay.cli.status import status
 from zzol_relay.cli.worker import cleanup, recover, worker
@@ -49,6 +51,9 @@ app.command("worker")(worker)
 app.command("dashboard")(dashboard)
 app.command("check")(check)
 app.command("status")(status)
+app.command("pause")(pause)
+app.command("resume")(resume)
+app.add_typer(retries, name="retries")
 app.add_typer(dead_letters, name="dead-letters")
 app.command("find")(find)
 app.command("republish")(republish)

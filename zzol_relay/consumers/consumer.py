@@ -63,6 +63,11 @@ class Consumer:
         call: Any = self.handler if inspect.isroutine(self.handler) else type(self.handler).__call__
         return inspect.iscoroutinefunction(call)
 
+    @property
+    def package(self) -> str:
+        """The top-level package or module that defines the handler."""
+        return str(getattr(getattr(self.handler, "func", self.handler), "__module__", "")).partition(".")[0]
+
     def knows(self, event: InboundEvent) -> bool:
         """Whether the consumer declared the event's type and schema version."""
         if self.types is not None and event.type not in self.types:

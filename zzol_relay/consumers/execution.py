@@ -16,22 +16,37 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from sqlalchemy import Engine
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import StatementError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.util.concurrency import await_
 
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.lanes import Batch, BatchResult, Lanes
-from zzol_relay.consumers.transaction import HandlerSession, OutOfOrderError, Transaction, keep_thread_alive
-from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError, InvalidEventError, RejectedError
-from zzol_relay.core.inbound_event import InboundEvent
+from zzol_relay.consumers.transaction import (
+    HandlerSession,
+    OutOfOrderError,
+    Transaction,
+    keep_thread_alive,
+    received_again,
+)
+from zzol_relay.core.error_report import report_error, without_data
+from zzol_relay.core.errors import (
+    BrokerUnavailableError,
+    ConfigurationError,
+    InvalidEventError,
+    PausedError,
+    RejectedError,
+)
+from zzol_relay.core.inbound_event import InboundEvent, decode_event
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.retry_policy import backoff, is_last_attempt
 from zzol_relay.database.dead_letter_queue import ConsumerDeadLetter, DeadLetterQueue
-from zzol_relay.database.errors import is_missing_table, is_outage, is_read_only, is_retryable
+from zzol_relay.database.errors import is_missing_table, is_outage, is_read_only, is_retryable, log_failure
+from zzol_relay.database.failed_attempts import FailedAttempt, FailedAttempts
 from zzol_relay.database.inbox import Inbox
 from zzol_relay.settings import Settings
+from zzol_relay.streams.consumer_group import Received
 
 __all__ = ["Execution", "OutageError"]
 
@@ -60,6 +75,7 @@ class Execution:
         lanes: Lanes,
         inbox: Inbox,
         dead_letters: DeadLetterQueue,
+        failures: FailedAttempts,
         settings: Settings,
     ) -> None:
         if consumer.is_async != isinstance(engine, AsyncEngine):
@@ -72,6 +88,7 @@ class Execution:
         self._lanes = lanes
         self._inbox = inbox
         self._dead_letters = dead_letters
+        self._failures = failures
         self._settings = settings
         self._random = random.Random()
         self._deadlocks: dict[str, int] = {}
@@ -118,7 +135,7 @@ class Execution:
                 return bool(found)
             except RejectedError as error:
                 # Record it in a new transaction: this one was rolled back with the handler's changes.
-                rejected[found[0].id] = str(error)
+                rejected[found[0].id] = without_data(self._data(received_again(found[0])), str(error))
             except Exception as error:
                 if _is_unavailable(error) or not found:
                     raise OutageError(repr(error)) from error
@@ -126,18 +143,27 @@ class Execution:
                     return False
                 about = {"consumer": self._consumer.name, "dead_letter": found[0].id}
                 _log.warning("replaying a dead letter failed", extra=about, exc_info=error)
-                await asyncio.to_thread(self._dead_letters.fail, found[0].id, _text(error))
+                received = received_again(found[0])
+                await self._note(received, error, None)
+                await asyncio.to_thread(self._dead_letters.fail, found[0].id, self._text(received, error))
                 return True
 
     async def _in_transaction(self, work: Callable[[Transaction], T]) -> T:
         handler = self._consumer.handler
         if not self._consumer.is_async:
 
-            def run() -> T:
-                with HandlerSession(self._bind, expire_on_commit=False) as session:
-                    return self._transact(session, functools.partial(handler, session), work)
+            def run() -> T | TimeoutError:
+                try:
+                    with HandlerSession(self._bind, expire_on_commit=False) as session:
+                        return self._transact(session, functools.partial(handler, session), work)
+                except TimeoutError as error:
+                    # asyncio would replace it with a new one, which has no traceback.
+                    return error
 
-            return await asyncio.get_running_loop().run_in_executor(self._threads, run)
+            result = await asyncio.get_running_loop().run_in_executor(self._threads, run)
+            if isinstance(result, TimeoutError):
+                raise result
+            return result
         async with AsyncSession(self._bind, expire_on_commit=False, sync_session_class=HandlerSession) as session:
 
             def call_handler(event: InboundEvent) -> None:
@@ -151,7 +177,9 @@ class Execution:
         with keep_thread_alive(), session.begin():
             try:
                 return work(Transaction(self._consumer, self._inbox, self._dead_letters, session, call_handler))
-            except DBAPIError as error:
+            except StatementError as error:
+                # The error will be logged, and its parameters may come from the payload.
+                error.hide_parameters = True
                 if is_read_only(error):
                     # Otherwise the application's pool would keep this connection to a server that became read-only.
                     session.invalidate()
@@ -186,9 +214,18 @@ class Execution:
 
     async def _after_failure(self, batches: list[Batch], error: Exception) -> list[BatchResult]:
         """Decide what happens to the batches of a transaction that was rolled back."""
-        self._check_outage(batches, error)
         batch = batches[0]
-        if len(batches) > 1 or len(batch.entries) > 1:
+        several = len(batches) > 1 or len(batch.entries) > 1
+        if isinstance(error, PausedError):
+            # The handler publishes to a paused stream. That costs no attempt, and other lanes go on.
+            if not several:
+                await self._note(batch.entries[0], error, _RETRY_STOPPED)
+            return [BatchResult(each, alone=True, retry_in=0.0 if several else _RETRY_STOPPED) for each in batches]
+        if is_missing_table(error) and not several:
+            # This costs no attempt, but it does not end by itself as an outage does.
+            await self._note(batch.entries[0], error, self._settings.reconnect_delay_max)
+        self._check_outage(batches, error)
+        if several:
             # Try each entry alone to find out which one is to blame.
             return [BatchResult(each, alone=True) for each in batches]
         (received,) = batch.entries
@@ -206,10 +243,10 @@ class Execution:
             "deliveries": received.deliveries,
         }
         if isinstance(error, RejectedError):
-            reason = str(error)
+            reason = without_data(self._data(received), str(error))
             _log.info("event rejected", extra={**about, "reason": reason})
             return await self._record(batch, lambda transaction: transaction.reject(batch, reason))
-        text = _text(error)
+        text = self._text(received, error)
         is_no_event = isinstance(error, InvalidEventError) and error.field == "entry"
         # Another attempt cannot succeed if the entry is not an event, or if events before it are missing.
         if (
@@ -218,11 +255,44 @@ class Execution:
             or is_last_attempt(received.deliveries, self._settings.max_attempts)
         ):
             _log.error("entry is a dead letter", extra=about, exc_info=error)
+            await self._note(received, error, None)
             return await self._record(batch, lambda transaction: transaction.dead_letter(batch, text))
         base, cap = self._settings.retry_delay, self._settings.retry_delay_max
         pause = backoff(received.deliveries, self._random.random(), base=base, cap=cap)
+        if not await self._note(received, error, pause):
+            # It was discarded meanwhile. This finds that in the inbox, and only finishes the entry.
+            return await self._record(batch, lambda transaction: transaction.dead_letter(batch, text))
         _log.warning("handling an entry failed", extra={**about, "again_in": round(pause, 3)}, exc_info=error)
         return [BatchResult(batch, alone=True, retry_in=pause, failed=True, error=text)]
+
+    async def _note(self, received: Received, error: Exception, retry_in: float | None) -> bool:
+        """Note a failed attempt for operators. Returns False if one of them has discarded the event."""
+        event = self._event(received)
+        if event is None or event.event_id is None:
+            return True
+        report = report_error(error, event.data, self._consumer.package)
+        attempt = FailedAttempt(
+            event.event_id.bytes, received.key, event.channel, event.sequence, event.type, report, retry_in
+        )
+        try:
+            return await asyncio.to_thread(self._failures.note, self._consumer.name, attempt)
+        except Exception as problem:
+            log_failure(_log, "could not note a failed attempt", problem, event_id=str(event.event_id))
+            return True
+
+    def _text(self, received: Received, error: Exception) -> str:
+        return report_error(error, self._data(received)).text
+
+    def _data(self, received: Received) -> object:
+        event = self._event(received)
+        return None if event is None else event.data
+
+    def _event(self, received: Received) -> InboundEvent | None:
+        fields = {} if received.entry is None else received.entry.fields
+        try:
+            return decode_event(self._consumer.stream.name, received.id, fields, received.deliveries)
+        except InvalidEventError:
+            return None
 
     async def _record(self, batch: Batch, work: Callable[[Transaction], BatchResult]) -> list[BatchResult]:
         """Record a rejection or a dead letter. If that fails, the entry is handled again later."""
@@ -244,10 +314,6 @@ class Execution:
         for batch in batches:
             self._lanes.give_back(BatchResult(batch, alone=batch.alone or several))
         raise OutageError(repr(error)) from error
-
-
-def _text(error: BaseException) -> str:
-    return f"{type(error).__name__}: {error}"
 
 
 def _is_unavailable(error: BaseException) -> bool:

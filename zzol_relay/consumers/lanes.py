@@ -17,7 +17,7 @@ import threading
 import time
 import zlib
 from collections import Counter, deque
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from zzol_relay.core.events import MAX_CHANNEL
 from zzol_relay.streams.consumer_group import Received
@@ -242,6 +242,13 @@ class Lanes:
                 self._enqueue(lane)
             if lane.empty:
                 del self._lanes[lane.name]
+        self.ready.set()
+
+    def retry_now(self, names: Collection[str]) -> None:
+        """End the delay of these lanes."""
+        with self._lock:
+            self._delayed = [(0.0 if lane.name in names else at, order, lane) for at, order, lane in self._delayed]
+            heapq.heapify(self._delayed)
         self.ready.set()
 
     def to_load(self) -> list[tuple[str, tuple[Received, ...]]]:

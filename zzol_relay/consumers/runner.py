@@ -11,16 +11,19 @@ import contextlib
 import random
 import secrets
 import time
+import uuid
 from collections.abc import Awaitable, Callable, Sequence
 
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.execution import Execution, OutageError
-from zzol_relay.consumers.lanes import Batch, BatchResult, Lanes
+from zzol_relay.consumers.lanes import Batch, BatchResult, Lanes, lane_of
 from zzol_relay.consumers.shard_reader import ShardReader
 from zzol_relay.core.errors import BrokerError
 from zzol_relay.core.log import get_logger
+from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.retry_policy import backoff
 from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled, LoopFailed, Observer
+from zzol_relay.database.failed_attempts import FailedAttempts
 from zzol_relay.database.instances import Failing
 from zzol_relay.settings import Settings
 from zzol_relay.streams.consumer_group import Group, Received
@@ -45,6 +48,8 @@ class ConsumerRunner:
         groups: Sequence[Group],
         lanes: Lanes,
         execution: Execution,
+        failures: FailedAttempts,
+        pauses: KnownPauses,
         settings: Settings,
         observe: Observer,
     ) -> None:
@@ -52,13 +57,18 @@ class ConsumerRunner:
         self._groups = {group.key: group for group in groups}
         self._lanes = lanes
         self._execution = execution
+        self._stream = consumer.stream.name
+        self._failures = failures
+        self._pauses = pauses
         self._settings = settings
         self._observe = observe
         self._random = random.Random()
         # Tokens sort by age: the oldest member keeps its shards when others join.
         token = f"{time.time_ns():020}-{secrets.token_hex(8)}"
         self._shards = tuple(
-            ShardReader(consumer, group, number, token, lanes, self._wait_until_free, settings, observe)
+            ShardReader(
+                consumer, group, number, token, lanes, self._wait_until_free, self._is_paused, settings, observe
+            )
             for number, group in enumerate(groups)
         )
         self._batch_done = asyncio.Event()
@@ -92,6 +102,7 @@ class ConsumerRunner:
             self._spawn(f"{name} acks", self._acknowledge),
             self._spawn(f"{name} lanes", self._load_lanes),
             self._spawn(f"{name} replays", self._replay),
+            self._spawn(f"{name} retries", self._retry_on_request),
             *(self._spawn(f"{name} upkeep {shard.group.key}", shard.maintain) for shard in self._shards),
             *(self._spawn(f"{name} worker {number}", self._work) for number in range(self._execution.concurrency)),
         ]
@@ -142,11 +153,21 @@ class ConsumerRunner:
 
     async def _wait_until_free(self) -> None:
         self._batch_done.clear()
-        if self._lanes.free <= 0:
+        if self._lanes.free <= 0 or self._is_paused():
             await _wait(self._batch_done, _PAUSE)
+
+    def _is_paused(self) -> bool:
+        return not self._pauses.were_read or self._pauses.of("consumer", self.name) is not None
+
+    async def _wait_while_paused(self) -> None:
+        if not self._pauses.were_read:
+            await asyncio.to_thread(self._pauses.refresh)
+        while self._is_paused():
+            await asyncio.sleep(_PAUSE / 4)
 
     async def _work(self) -> None:
         while True:
+            await self._wait_while_paused()
             self._lanes.ready.clear()
             batch = self._lanes.take()
             if batch is None:
@@ -240,9 +261,27 @@ class ConsumerRunner:
 
     async def _replay(self) -> None:
         while True:
-            while not self._stopping and await self._execution.replay_next():
-                pass
+            await self._wait_while_paused()
+            if self._stopping or not await self._execution.replay_next():
+                await asyncio.sleep(_REPLAY_INTERVAL)
+
+    async def _retry_on_request(self) -> None:
+        """End the delay of failed events that an operator has retried or discarded."""
+        while True:
             await asyncio.sleep(_REPLAY_INTERVAL)
+            waiting = {}
+            for key, (received, failing) in self._failing.items():
+                # An entry that is not an event has no such id.
+                with contextlib.suppress(ValueError):
+                    waiting[uuid.UUID(failing.event_id)] = key, received, failing
+            if waiting:
+                lanes = set()
+                for event_id in await asyncio.to_thread(self._failures.due, self.name, waiting):
+                    key, received, failing = waiting[event_id]
+                    # If it has failed again meanwhile, it has a new delay.
+                    if self._failing.get(key) == (received, failing):
+                        lanes.add(lane_of(self._stream, received))
+                self._lanes.retry_now(lanes)
 
 
 async def _wait(event: asyncio.Event, timeout: float | None) -> None:

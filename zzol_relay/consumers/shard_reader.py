@@ -45,6 +45,7 @@ class ShardReader:
         token: str,
         lanes: Lanes,
         wait_until_free: Callable[[], Awaitable[None]],
+        is_paused: Callable[[], bool],
         settings: Settings,
         observe: Observer,
     ) -> None:
@@ -55,6 +56,7 @@ class ShardReader:
         self._token = token
         self._lanes = lanes
         self._wait_until_free = wait_until_free
+        self._is_paused = is_paused
         self._settings = settings
         self._observe = observe
         self._pause = min(_PAUSE, settings.consumer_lease / 10)
@@ -188,7 +190,8 @@ class ShardReader:
             self._observe(EntriesTakenOver(self._consumer.name, taken))
 
     async def _wait_for_lanes(self) -> None:
-        while self._lanes.free <= 0:
+        # An entry that was read counts as delivered, so a paused consumer reads none.
+        while self._lanes.free <= 0 or self._is_paused():
             # The handlers may wait for the database. This loop is not stuck.
             self._beat()
             await self._wait_until_free()

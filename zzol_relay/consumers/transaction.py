@@ -26,7 +26,14 @@ from zzol_relay.database.inbox import Done, Inbox, Progress
 from zzol_relay.streams.consumer_group import Received
 from zzol_relay.streams.entry import Entry
 
-__all__ = ["HandlerExitError", "HandlerSession", "OutOfOrderError", "Transaction", "keep_thread_alive"]
+__all__ = [
+    "HandlerExitError",
+    "HandlerSession",
+    "OutOfOrderError",
+    "Transaction",
+    "keep_thread_alive",
+    "received_again",
+]
 
 
 class HandlerSession(Session):
@@ -125,6 +132,9 @@ class Transaction:
                 on_replay=consumer.on_replay,
             )
             if decision is Decision.DUPLICATE:
+                if outcomes[id_] == "discarded" and consumer.on_gap == "wait":
+                    # Later events need not wait for this one.
+                    checkpoint = next_checkpoint(checkpoint, event.sequence, replayed=event.replayed)
                 result.counts["duplicates"] += 1
                 result.handled.append(received)
                 continue
@@ -155,7 +165,7 @@ class Transaction:
         event = self._decode(batch.entries[0])
         progress = self._inbox.enter(self.connection, batch.lane, [_id(event)])
         if _is_done(event, progress):
-            return _finished(batch, "duplicates")
+            return self._skip(batch, event, progress)
         done = _done(event, "rejected", progress, reason)
         self._inbox.leave(self.connection, batch.lane, [done], _new_checkpoint(event, progress))
         return _finished(batch, "rejected")
@@ -171,7 +181,7 @@ class Transaction:
         if event is not None:
             progress = self._inbox.enter(self.connection, batch.lane, [_id(event)])
             if _is_done(event, progress):
-                return _finished(batch, "duplicates")
+                return self._skip(batch, event, progress)
             # Later events need not wait for this one any more.
             skip = consumer.on_gap == "wait" and consumer.on_dead_letter == "skip"
             checkpoint = _new_checkpoint(event, progress) if skip else None
@@ -195,8 +205,7 @@ class Transaction:
         ``rejected`` is the reason if the handler has rejected it already.
         """
         consumer = self._consumer
-        raw = [part for name, value in dead.fields.items() for part in (name.encode(), value)]
-        received = Received(dead.stream_key, dead.entry_id, Entry(dead.entry_id, raw), dead.deliveries + dead.replays)
+        received = received_again(dead)
         event = dataclasses.replace(self._decode(received), replayed=True)
         lane = lane_of(consumer.stream.name, received)
         progress = self._inbox.enter(self.connection, lane, [_id(event)])
@@ -212,6 +221,12 @@ class Transaction:
             done = _done(event, "applied" if rejected is None else "rejected", progress, rejected)
             self._inbox.leave(self.connection, lane, [done], _new_checkpoint(event, progress))
         self._dead_letters.finish(self.connection, dead.id)
+
+    def _skip(self, batch: Batch, event: InboundEvent, progress: Progress) -> BatchResult:
+        """Finish the only entry, which the inbox has already. Later events need not wait for a discarded one."""
+        if progress.outcomes[_id(event).bytes] == "discarded" and self._consumer.on_gap == "wait":
+            self._inbox.leave(self.connection, batch.lane, [], _new_checkpoint(event, progress))
+        return _finished(batch, "duplicates")
 
     def _known_events(self, result: BatchResult, retry_in: float) -> list[tuple[Received, InboundEvent]]:
         events = []
@@ -252,6 +267,12 @@ class Transaction:
         # The next handler gets a session without pending changes and cached objects.
         self._session.flush()
         self._session.expire_all()
+
+
+def received_again(dead: ConsumerDeadLetter) -> Received:
+    """A dead letter as the entry that it was."""
+    raw = [part for name, value in dead.fields.items() for part in (name.encode(), value)]
+    return Received(dead.stream_key, dead.entry_id, Entry(dead.entry_id, raw), dead.deliveries + dead.replays)
 
 
 def _finished(batch: Batch, outcome: str) -> BatchResult:

@@ -13,6 +13,7 @@ __all__ = [
     "ForbiddenTransitionError",
     "GuardBusyError",
     "InvalidEventError",
+    "PausedError",
     "PayloadTooLargeError",
     "PublishUncertainError",
     "RecordingError",
@@ -109,6 +110,10 @@ class BrokerError(RelayError):
 
 class BrokerUnavailableError(BrokerError):
     """Redis cannot be reached, or refuses every write. Nothing was written. Try again later."""
+
+
+class PausedError(BrokerUnavailableError):
+    """An operator has paused the event's stream. Nothing was written. Try again later."""
 
 
 class PublishUncertainError(BrokerError):

@@ -39,6 +39,8 @@ _MAINTENANCE: dict[str, TableNeeds] = {
     "relay_duty": {"SELECT": (), "INSERT": (), "UPDATE": ()},
     "relay_audit": {"SELECT": (), "DELETE": ()},
     "relay_secret": _READ,
+    "relay_failure": EVERYTHING,
+    "relay_pause": _READ,
     "relay_shard": {"SELECT": (), "INSERT": (), "UPDATE": ()},
 }
 _INBOX_MAINTENANCE: dict[str, TableNeeds] = {
@@ -87,15 +89,17 @@ NEEDS: dict[Role, Needs] = {
         {
             "outbox_event": {"SELECT": (), "UPDATE": _OPERATED},
             "outbox_channel": _READ,
-            "inbox_event": _READ,
+            "inbox_event": {"SELECT": (), "INSERT": (), "UPDATE": ("outcome", "processed_at")},
             "inbox_checkpoint": _READ,
             "inbox_dead_letter": {"SELECT": (), "UPDATE": ("status", "replays", "updated_at")},
             "relay_instance": _READ,
             "relay_duty": _READ,
+            "relay_failure": {"SELECT": (), "UPDATE": ("next_at",)},
+            "relay_pause": {"SELECT": (), "INSERT": (), "DELETE": ()},
             "relay_audit": {"SELECT": (), "INSERT": ()},
             "relay_secret": {"SELECT": (), "INSERT": ()},
             "relay_shard": {"SELECT": (), "INSERT": (), "UPDATE": ()},
         },
-        _PUBLISH | {"ping", "xinfo|groups", "xpending"},
+        _PUBLISH | {"ping", "xinfo|groups", "xpending", "xrevrange"},
     ),
 }

@@ -62,7 +62,7 @@ class Deferred(TelemetryEvent):
 
     path: PublishPath
     event_ids: tuple[uuid.UUID, ...]
-    reason: Literal["circuit", "outage", "order", "overflow", "shard", "stopping", "epoch", "error"]
+    reason: Literal["circuit", "outage", "order", "overflow", "shard", "stopping", "epoch", "error", "paused"]
 
 
 class Settled(TelemetryEvent):

@@ -17,13 +17,14 @@ from starlette.types import Scope
 from zzol_relay.core.errors import ConfigurationError, InvalidEventError, SchemaError
 from zzol_relay.core.log import get_logger
 from zzol_relay.dashboard.auth import Access, Sessions
-from zzol_relay.dashboard.dead_letters import dead_letter_routes
 from zzol_relay.dashboard.events import EventPages
+from zzol_relay.dashboard.failure_lists import failure_routes
 from zzol_relay.dashboard.headers import HostCheck, LastResort, SecurityHeaders
 from zzol_relay.dashboard.live import Live
 from zzol_relay.dashboard.login import Login
 from zzol_relay.dashboard.overview import OverviewPages
 from zzol_relay.dashboard.pages import Site
+from zzol_relay.dashboard.pauses import PausePages
 from zzol_relay.database.errors import is_outage
 from zzol_relay.operations.deployment_state import Sampler
 from zzol_relay.operations.operator import Operator
@@ -62,7 +63,7 @@ def make_dashboard(
     )  # fmt: skip
     live = Live(Sampler(operator).look)
     site = Site(operator, sessions, live, payloads=payloads, hidden_types=tuple(hidden_types))
-    login, overview, events = Login(site), OverviewPages(site), EventPages(site)
+    login, overview, events, pauses = Login(site), OverviewPages(site), EventPages(site), PausePages(site)
 
     async def failed(request: Request, error: Exception) -> Response:
         status, text = _explain(error)
@@ -80,12 +81,16 @@ def make_dashboard(
         Route("/login", login.form, methods=["GET"]),
         Route("/login", login.log_in, methods=["POST"]),
         Route("/logout", site.action(login.log_out, readers=True), methods=["POST"]),
-        Route("/", site.page(overview.overview)),
-        Route("/live", site.page(overview.updates)),
-        Route("/state.json", site.page(overview.state)),
+        # These work without the database, and have the pauses among their findings.
+        Route("/", site.page(overview.overview, pauses=False)),
+        Route("/live", site.page(overview.updates, pauses=False)),
+        Route("/state.json", site.page(overview.state, pauses=False)),
         Route("/loss", site.page(overview.loss)),
         Route("/loss/dismiss", site.action(overview.dismiss_loss), methods=["POST"]),
-        *dead_letter_routes(site),
+        *failure_routes(site),
+        Route("/pauses", site.page(pauses.list)),
+        Route("/pauses/pause", site.action(pauses.pause), methods=["POST"]),
+        Route("/pauses/resume", site.action(pauses.resume), methods=["POST"]),
         Route("/events/{id}", site.page(events.event)),
         Route("/find", site.page(events.find)),
         Route("/audit", site.page(events.audit)),

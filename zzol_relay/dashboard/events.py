@@ -2,26 +2,31 @@
 
 from __future__ import annotations
 
-import uuid
+import functools
 from typing import Any
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
+from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.formatting import parse_number, pretty
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.database.outbox import OutboxRecord
+from zzol_relay.operations.find import Found
+from zzol_relay.operations.formatting import parse_event_id
 
 __all__ = ["EventPages"]
 
 _PAGE = 50
 _AUDITED = 300
 _LONGEST_SEARCH = 300
-_NEWEST = "newest"
-_SEARCH_TIME = 0.05
-"""A search for a correlation id stops after so many seconds."""
+_FOUND = 25
+_SEARCH_TIME = 0.02
+"""A search without an index stops after so many seconds. The page then offers to go on."""
+_FURTHER_TIME = 2.0
+"""The same, if the viewer has asked to go on."""
 
 
 class EventPages:
@@ -31,51 +36,41 @@ class EventPages:
         self._site = site
 
     async def event(self, request: Request, viewer: Viewer) -> Response:
-        event_id = _uuid(request.path_params["id"])
-        parts = self._site.parts
-        history = await self._site.ask(parts.events.history, event_id, audited=_AUDITED) if event_id else None
-        if event_id is None or history is None:
-            raise HTTPException(404, "The outbox does not have this event. It deletes events after the retention.")
+        event_id, parts = parse_event_id(request.path_params["id"]), self._site.parts
+        entry_id = request.query_params.get("entry", "")
+        read = functools.partial(parts.events.history, audited=_AUDITED, entry_id=entry_id)
+        history = None
+        if event_id is not None:
+            history = await self._site.ask(read, event_id, seconds=_SEARCH_TIME / 4)
+            history = history or await self._site.ask(read, event_id, seconds=_FURTHER_TIME)
+        if history is None:
+            raise HTTPException(404, "This event was not found. The outbox and the streams delete old events.")
         record = history.record
-        before = await self._site.ask(parts.finder.predecessor, record)
-        outcomes = await self._site.ask(parts.overview.outcomes, event_id)
-        shown = self._site.shows_payload(record.event_type)
+        before = await self._site.ask(parts.finder.predecessor, record) if isinstance(record, OutboxRecord) else None
+        shown = self._site.shows_payload(record.event_type or None)
         return self._site.render(
-            request, "event.html", viewer, history=history, record=record, before=before, outcomes=outcomes,
-            payload=pretty(record.payload) if shown else None, cause=_uuid(record.causation_id or ""),
+            request, "event.html", viewer, history=history, record=record, before=before,
+            payload=pretty(record.payload) if shown else None, cause=parse_event_id(record.causation_id or ""),
             max_attempts=self._site.settings.max_attempts, policy=self._site.settings.on_dead_letter,
         )  # fmt: skip
 
     async def find(self, request: Request, viewer: Viewer) -> Response:
-        """Search events by event id, channel (``room:ABCD``) or correlation id."""
-        wanted = request.query_params.get("q", "").strip()[:_LONGEST_SEARCH]
-        finder = self._site.parts.finder
-        event_id = _uuid(wanted)
-        event = await self._site.ask(finder.by_id, event_id) if event_id is not None else None
-        if event is not None:
+        """Search both kinds of events. ``only`` and ``after`` go on with one of them."""
+        wanted, only, after = (request.query_params.get(name, "").strip() for name in ("q", "only", "after"))
+        wanted, events = wanted[:_LONGEST_SEARCH], self._site.parts.events
+        event_id = parse_event_id(wanted)
+        record = await self._site.ask(events.find, event_id) if event_id is not None and not only else None
+        if record is not None:
             return RedirectResponse(f"{root(request)}/events/{event_id}", 303)
-        below = request.query_params.get("below", "")
-        channel: list[OutboxRecord] = []
-        correlated: list[OutboxRecord] = []
-        further: int | str | None = None
-        if wanted and not below:
-            channel = await self._site.ask(finder.by_channel, wanted, limit=_PAGE, payloads=False)
-        if channel:
-            # The text was probably a channel. The search by correlation id has no index, so the page links to it.
-            further = _NEWEST
-        elif wanted:
-            correlated, further = await self._site.ask(
-                finder.by_correlation,
-                wanted,
-                below=parse_number(below),
-                limit=_PAGE,
-                seconds=_SEARCH_TIME,
-                payloads=False,
-            )
-        return self._site.render(
-            request, "find.html", viewer, wanted=wanted, event_id=event_id, channel=channel[::-1],
-            correlated=correlated, further=further,
-        )  # fmt: skip
+        found: dict[str, Found | None] = {}
+        for kind, search in (("recorded", events.search), ("direct", events.search_direct)):
+            if only in ("", "related", kind):
+                seconds = _FURTHER_TIME if "longer" in request.query_params else _SEARCH_TIME
+                try:
+                    found[kind] = await self._site.ask(search, wanted, limit=_FOUND, after=after, seconds=seconds)
+                except BrokerUnavailableError:
+                    found[kind] = None
+        return self._site.render(request, "find.html", viewer, wanted=wanted, found=found, limit=_FOUND)
 
     async def audit(self, request: Request, viewer: Viewer) -> Response:
         below = parse_number(request.query_params.get("below", ""))
@@ -98,10 +93,3 @@ def _what(detail: dict[str, Any]) -> dict[str, Any]:
         "tag": detail.get("tag"),
         "rest": {name: value for name, value in detail.items() if name not in known and value is not None},
     }
-
-
-def _uuid(text: str) -> uuid.UUID | None:
-    try:
-        return uuid.UUID(text) if len(text) >= 32 else None
-    except ValueError:
-        return None

@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 import dataclasses
-import re
-from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
 from typing import Any
 
 import orjson
+from markupsafe import Markup
 
 from zzol_relay.operations.deployment_state import Point
-from zzol_relay.operations.formatting import format_count, format_duration
+from zzol_relay.operations.formatting import format_count, format_duration, format_relative
 
-__all__ = ["Cause", "Chart", "causes", "charts", "format_rate", "format_size", "parse_number", "pretty"]
+__all__ = ["Chart", "charts", "format_rate", "format_size", "parse_number", "pretty", "relative_time"]
 
 _WIDTH, _HEIGHT = 300, 72
 _LONGEST = 256 * 1024
-_ERROR = 100
-_SPECIAL = re.compile(r"\b[0-9a-f]{6,}|\d|['\"`]", re.IGNORECASE)
 
 
 def format_rate(number: float) -> str:
@@ -38,34 +36,13 @@ def parse_number(text: str) -> int | None:
     return int(text) if text.isdecimal() and len(text) < 19 else None
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Cause:
-    """Dead letters of one type with the same error. ``error`` is the part of the text that they share."""
-
-    number: int
-    type: str | None
-    error: str
-
-    @property
-    def query(self) -> dict[str, str]:
-        """The filter that shows only these dead letters."""
-        given = {"type": self.type or "", "error": self.error}
-        return {name: value for name, value in given.items() if value}
-
-
-def causes(pairs: Iterable[tuple[str | None, str | None]], most: int = 6) -> list[Cause]:
-    """Group (type, error) pairs and return the ``most`` frequent groups; nothing if there is only one.
-
-    Errors belong together if they are equal up to the first number, id or quotation mark.
-    """
-    counted = Counter((type, _common(error or "")) for type, error in pairs)
-    found = [Cause(number, type, error) for (type, error), number in counted.most_common(most)]
-    return found if len(found) > 1 else []
-
-
-def _common(error: str) -> str:
-    start = _SPECIAL.split(error, maxsplit=1)[0].strip()[:_ERROR]
-    return start if len(start) >= 8 else error[:_ERROR].strip()
+def relative_time(moment: datetime | float | None) -> str:
+    """``3 min ago``, with the exact time as its tooltip."""
+    if moment is None:
+        return "–"
+    at = moment if isinstance(moment, datetime) else datetime.fromtimestamp(moment, UTC)
+    element = Markup('<time datetime="{0}Z" title="{0}">{1}</time>')
+    return element.format(f"{at:%Y-%m-%d %H:%M:%S}", format_relative(at))
 
 
 def pretty(payload: bytes) -> str:

@@ -17,12 +17,12 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from zzol_relay.dashboard.auth import Sessions, Viewer
-from zzol_relay.dashboard.formatting import format_rate, format_size
+from zzol_relay.dashboard.formatting import format_rate, format_size, relative_time
 from zzol_relay.dashboard.forms import Form, read_form
 from zzol_relay.dashboard.jobs import Jobs
 from zzol_relay.dashboard.live import Live
 from zzol_relay.dashboard.origins import check_sender
-from zzol_relay.operations.formatting import format_count, format_duration, format_time
+from zzol_relay.operations.formatting import format_count, format_duration
 from zzol_relay.operations.operator import DashboardTools, Operator
 from zzol_relay.version import __version__
 
@@ -58,7 +58,7 @@ class Site:
             trim_blocks=True, lstrip_blocks=True,
         )  # fmt: skip
         self._templates.filters.update(
-            count=format_count, seconds=format_duration, when=format_time, rate=format_rate, size=format_size
+            count=format_count, seconds=format_duration, when=relative_time, rate=format_rate, size=format_size
         )
         self._templates.globals.update(version=__version__, assets=_assets_version())
 
@@ -80,14 +80,22 @@ class Site:
             raise HTTPException(503, "The dashboard is busy. Try again in a moment.")
         return await anyio.to_thread.run_sync(lambda: work(*args, **kwargs), limiter=self._limiter)
 
-    def page(self, page: Page) -> Endpoint:
-        """The endpoint of a page for everybody who is logged in."""
+    def page(self, page: Page, *, pauses: bool = True) -> Endpoint:
+        """The endpoint of a page for everybody who is logged in. With ``pauses``, it begins with what is paused."""
 
         async def endpoint(request: Request) -> Response:
             viewer = await self.sessions.viewer(request)
-            return self._ask_to_log_in(request) if viewer is None else await page(request, viewer)
+            if viewer is None:
+                return self._ask_to_log_in(request)
+            if pauses:
+                await self.show_pauses(request)
+            return await page(request, viewer)
 
         return endpoint
+
+    async def show_pauses(self, request: Request) -> None:
+        """Let the answer to this request begin with what is paused."""
+        request.state.pauses = await self.ask(self.parts.pauses.list)
 
     def action(self, action: Action, *, readers: bool = False) -> Endpoint:
         """The endpoint of a form for admins; with ``readers=True`` also for read-only viewers."""
@@ -114,7 +122,12 @@ class Site:
         self, request: Request, template: str, viewer: Viewer | None, *, status: int = 200, **values: Any
     ) -> HTMLResponse:
         html = self._templates.get_template(template).render(
-            root=root(request), viewer=viewer, can_log_out=self.sessions.access.has_login, here=_path(request), **values
+            root=root(request),
+            viewer=viewer,
+            can_log_out=self.sessions.access.has_login,
+            here=_path(request),
+            pauses=getattr(request.state, "pauses", ()),
+            **values,
         )
         return HTMLResponse(html, status)
 

@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Any
 
 import orjson
-from sqlalchemy import Connection, Select, select
+from sqlalchemy import Connection, Select, func, select
 
 from zzol_relay.database.connection import Database
 from zzol_relay.database.dialect import utc_now
@@ -65,8 +65,10 @@ class AuditStore:
 
     def about(self, event_id: uuid.UUID, among: int = 10_000) -> list[AuditEntry]:
         """The entries that name this event, oldest first, among the ``among`` newest."""
-        newest = self.page(limit=among)
-        return [entry for entry in newest[::-1] if str(event_id) in entry.detail.get("event_ids", ())]
+        t = self._t
+        named = (t.c.id > self.last_id() - among, func.instr(t.c.detail, str(event_id).encode()) > 0)
+        found = self._read(select(t).where(*named).order_by(t.c.id))
+        return [entry for entry in found if str(event_id) in entry.detail.get("event_ids", ())]
 
     def write(self, *, actor: str, action: str, affected: int, detail: Mapping[str, Any]) -> None:
         """Write an entry in a transaction of its own."""

@@ -10,11 +10,12 @@ from __future__ import annotations
 
 import time
 import uuid
+from collections.abc import Sequence
 from datetime import datetime
 from typing import Any
 
 import orjson
-from sqlalchemy import Connection, bindparam, case, func, null, select
+from sqlalchemy import ColumnElement, Connection, bindparam, case, func, null, select
 
 from zzol_relay.core.events import Event
 from zzol_relay.core.lifecycle import Status
@@ -51,14 +52,15 @@ class DueRows:
         """Make the next search a full one. Any thread may call this."""
         self._search_all = True
 
-    def lock(self, connection: Connection) -> list[OutgoingEvent]:
-        """Lock up to a batch of due rows."""
+    def lock(self, connection: Connection, only: Sequence[ColumnElement[bool]] = ()) -> list[OutgoingEvent]:
+        """Lock up to a batch of due rows. They have to meet the conditions in ``only``."""
+        any_row, lock = (self._any.where(*only), self._lock.where(*only)) if only else (self._any, self._lock)
         started = time.monotonic()
         full = self._search_all or started >= self._next_full_search
         self._search_all = False
         reach = {"from": -round(1e6 * (_FOREVER if full else started - self._none_due_before + _OVERLAP))}
-        found = connection.execute(self._any, reach).first() is not None
-        rows = [_to_outgoing_event(*row) for row in connection.execute(self._lock, reach).all()] if found else []
+        found = connection.execute(any_row, reach).first() is not None
+        rows = [_to_outgoing_event(*row) for row in connection.execute(lock, reach).all()] if found else []
         # No row is due before it was created.
         self._none_due_before = started - (rows[0].age if rows else 0.0)
         if full:

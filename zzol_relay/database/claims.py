@@ -15,24 +15,27 @@ from typing import Any
 
 from sqlalchemy import BindParameter, Connection, bindparam, case, func, select, update
 
+from zzol_relay.core.error_report import MAX_ERROR, ErrorReport
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.ordering import DeadLetterPolicy, OutgoingEvent, Place, plan_batch
 from zzol_relay.core.retry_policy import batch_limit, is_last_attempt
 from zzol_relay.database.claim_query import DueRows
 from zzol_relay.database.connection import Database
 from zzol_relay.database.dialect import from_now, utc_now
-from zzol_relay.database.outbox import newest_per_key
+from zzol_relay.database.failed_attempts import FailedAttempt, note_attempts
+from zzol_relay.database.outbox import in_stream, newest_per_key
 from zzol_relay.database.predecessor_query import (
     Predecessor,
     postpone,
     predecessors_of_locked,
     read_predecessors,
 )
-from zzol_relay.database.tables import MAX_ERROR, UNCLAIMED
+from zzol_relay.database.tables import UNCLAIMED
 from zzol_relay.settings import Settings
 
 __all__ = ["Claim", "ClaimStore", "Failure", "Recovery"]
 
+_POLLER_DIED = "its poller died or hung"
 _PREFIX = 8
 """This many bytes of a claim's token come from the process. The others are random."""
 
@@ -105,16 +108,20 @@ class ClaimStore:
         """Make the next claim search all due rows, also those that have been due for long."""
         self._due_rows.search_from_start()
 
-    def claim(self, in_delivery: Collection[Place] = ()) -> Claim:
+    def claim(self, in_delivery: Collection[Place] = (), paused: Collection[str] = ()) -> Claim:
         """Claim the next batch of due rows that may be published in order.
 
-        ``in_delivery`` are the places of the last batch, if it is still being sent. See ``plan_batch``.
+        ``in_delivery`` are the places of the last batch, if it is still being sent. See ``plan_batch``. Rows of the
+        ``paused`` streams stay where they are.
         """
         token = self._process[:_PREFIX] + os.urandom(_PREFIX)
-        return self._db.run("claim", lambda connection: self._claim(connection, token, in_delivery))
+        return self._db.run("claim", lambda connection: self._claim(connection, token, in_delivery, paused))
 
-    def _claim(self, connection: Connection, token: bytes, in_delivery: Collection[Place]) -> Claim:
-        rows = self._due_rows.lock(connection)
+    def _claim(
+        self, connection: Connection, token: bytes, in_delivery: Collection[Place], paused: Collection[str] = ()
+    ) -> Claim:
+        others = [~in_stream(self._t.c.stream_key, self._settings.key_prefix, stream) for stream in paused]
+        rows = self._due_rows.lock(connection, others)
         if not rows:
             return Claim(token, (), (), False)
         before = predecessors_of_locked(connection, self._t, rows, in_delivery)
@@ -226,6 +233,7 @@ class ClaimStore:
                 )
                 if connection.execute(changed).rowcount == 1:
                     kept.add(failure.id)
+            self._note(connection, [failure for failure in failures if failure.id in kept])
             return frozenset(kept)
 
         return self._db.run("fail", write) if failures else frozenset()
@@ -250,6 +258,7 @@ class ClaimStore:
         def work(connection: Connection) -> Recovery:
             recovered: list[uuid.UUID] = []
             dead: list[uuid.UUID] = []
+            failures = []
             if connection.execute(chosen.limit(1)).first() is None:
                 # A locking read that finds nothing is expensive; see ``claim_query``.
                 return Recovery((), ())
@@ -263,7 +272,7 @@ class ClaimStore:
                 changed = changed.values(
                     status=Status.DEAD_LETTER.value if is_dead else Status.PENDING.value,
                     retry_count=attempts,
-                    last_error="its poller died or hung",
+                    last_error=_POLLER_DIED,
                     claim_token=UNCLAIMED,
                     due_at=utc_now() if is_dead else self._front_of_queue(),
                 )
@@ -271,12 +280,25 @@ class ClaimStore:
                     counted = select(t.c.id).where(t.c.id.in_(list(events)), t.c.retry_count == attempts)
                     events = {id_: events[id_] for id_ in connection.scalars(counted)}
                 (dead if is_dead else recovered).extend(uuid.UUID(bytes=bytes(each)) for each in events.values())
+                failures += [Failure(id_, _POLLER_DIED, attempts, 0.0, is_dead) for id_ in events]
+            self._note(connection, failures)
             return Recovery(tuple(recovered), tuple(dead))
 
         recovery = self._db.run("recover", work)
         if recovery.recovered:
             self.search_from_start()
         return recovery
+
+    def _note(self, connection: Connection, failures: Sequence[Failure]) -> None:
+        c = self._t.c
+        by_id = {failure.id: failure for failure in failures}
+        rows = select(c.id, c.event_id, c.stream_key, c.channel, c.sequence, c.event_type).where(c.id.in_(by_id))
+        attempts = []
+        for id_, event_id, key, channel, sequence, type_ in connection.execute(rows):
+            failure = by_id[id_]
+            error, retry_in = ErrorReport(failure.error), None if failure.dead else failure.delay
+            attempts.append(FailedAttempt(bytes(event_id), key, channel, sequence, type_, error, retry_in))
+        note_attempts(connection, self._db.tables, "", attempts)
 
     def _owned(self, token: bytes, ids: Sequence[int], source: Status = Status.IN_PROGRESS) -> Any:
         t = self._t

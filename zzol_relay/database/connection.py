@@ -29,7 +29,7 @@ from zzol_relay.core.errors import ConfigurationError, SchemaError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.masking import mask_url
 from zzol_relay.core.telemetry import DeadlockRetried, Observer
-from zzol_relay.database.dialect import utc_now
+from zzol_relay.database.dialect import SQLITE_FUNCTIONS, utc_now
 from zzol_relay.database.errors import error_code, is_missing_column, is_missing_table, is_read_only, is_retryable
 from zzol_relay.database.tables import Tables
 from zzol_relay.settings import Settings
@@ -321,6 +321,8 @@ def _sqlite_engine(url: URL) -> Engine:
     def prepare(connection: Any, entry: Any) -> None:
         connection.execute("PRAGMA journal_mode=WAL")
         connection.execute("PRAGMA synchronous=NORMAL")
+        for name, function in SQLITE_FUNCTIONS.items():
+            connection.create_function(name, -1, function)
         # The driver must not begin transactions itself: they would not be IMMEDIATE.
         connection.isolation_level = None
 

@@ -15,10 +15,10 @@ import msgspec
 from sqlalchemy import Connection, Row, delete, select, update
 from sqlalchemy.exc import IntegrityError
 
+from zzol_relay.core.error_report import MAX_ERROR
 from zzol_relay.core.inbound_event import InboundEvent
 from zzol_relay.database.connection import Database
 from zzol_relay.database.dialect import from_now, utc_now
-from zzol_relay.database.tables import MAX_ERROR
 from zzol_relay.settings import Settings
 
 __all__ = ["ConsumerDeadLetter", "DeadLetterQueue", "to_dead_letter"]

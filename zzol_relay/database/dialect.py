@@ -6,18 +6,24 @@ their own clocks.
 
 from __future__ import annotations
 
+import re
+import zlib
+from collections.abc import Callable
 from typing import Any
 
-from sqlalchemy import BigInteger, DateTime, Float, Integer, LargeBinary, String, literal
+from sqlalchemy import BigInteger, DateTime, Float, Integer, LargeBinary, String, func, literal
 from sqlalchemy.dialects import mysql
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.functions import FunctionElement
 from sqlalchemy.types import TypeEngine
 
 __all__ = [
+    "SQLITE_FUNCTIONS",
+    "VARYING",
     "ascii_name",
     "big_id",
     "blob",
+    "error_group",
     "fixed_ascii",
     "from_now",
     "seconds_since",
@@ -27,6 +33,14 @@ __all__ = [
     "utc_now",
     "uuid_bytes",
 ]
+
+VARYING = "[0-9a-f]{8}-[-0-9a-f]{27}|[0-9]+"
+"""The parts in which errors of one group may differ: UUIDs and numbers."""
+SQLITE_FUNCTIONS: dict[str, Callable[..., Any]] = {
+    "crc32": lambda text: zlib.crc32((text or "").encode()),
+    "regexp_replace": lambda text, pattern, by: re.sub(pattern, by, text),
+}
+"""Functions of MySQL that SQLite lacks."""
 
 
 class utc_now(FunctionElement[Any]):  # noqa: N801 - reads as SQL
@@ -53,6 +67,11 @@ class seconds_since(FunctionElement[Any]):  # noqa: N801
 def from_now(seconds: float) -> utc_after:
     """The time that many seconds from now; a negative number for the past."""
     return utc_after(literal(round(seconds * 1e6)))
+
+
+def error_group(error: Any) -> Any:
+    """A number that is the same for errors that differ only in ``VARYING``."""
+    return func.crc32(func.regexp_replace(func.coalesce(error, ""), VARYING, ""))
 
 
 @compiles(utc_now)

@@ -17,8 +17,9 @@ from typing import Any
 from sqlalchemy import Connection, delete, func, select
 from sqlalchemy.dialects import mysql, sqlite
 
+from zzol_relay.core.error_report import MAX_ERROR
 from zzol_relay.database.dialect import utc_now
-from zzol_relay.database.tables import MAX_ERROR, Tables
+from zzol_relay.database.tables import Tables
 
 __all__ = ["Done", "Inbox", "Progress"]
 
@@ -85,7 +86,8 @@ class Inbox:
         if again := [one.event_id.bytes for one in done if one.again]:
             i = self._inbox.c
             # Never delete "applied": SQLite has no row locks that would keep two transactions from applying an event.
-            replaced = (i.consumer == self._consumer, i.event_id.in_(again), i.outcome != "applied")
+            # Nor "discarded", which an operator may have written while the handler ran.
+            replaced = (i.consumer == self._consumer, i.event_id.in_(again), i.outcome.not_in(("applied", "discarded")))
             connection.execute(delete(self._inbox).where(*replaced))
         if done:
             rows = [

@@ -44,6 +44,12 @@ class Instance:
     started_at: datetime
     beat_age: float
 
+    def declares(self, what: str) -> dict[str, Any]:
+        """Its ``"streams"`` with the number of their shards, or its ``"consumers"`` with their policies."""
+        declared = self.counters.get("declared")
+        found = declared.get(what) if isinstance(declared, dict) else None
+        return found if isinstance(found, dict) else {}
+
     @property
     def failing(self) -> dict[str, Failing]:
         """By consumer, the event that failed most often in this process."""

@@ -14,12 +14,15 @@ from sqlalchemy import Connection, Table, bindparam, select, update
 
 from zzol_relay.core.lifecycle import SETTLED, Status
 from zzol_relay.core.ordering import OutgoingEvent, Place
-from zzol_relay.database.dialect import from_now, seconds_since
+from zzol_relay.database.dialect import from_now, seconds_since, utc_now
 from zzol_relay.database.tables import UNCLAIMED
 from zzol_relay.settings import Settings
 
-__all__ = ["Predecessor", "postpone", "predecessors_of_locked", "read_predecessors"]
+__all__ = ["Predecessor", "postpone", "predecessors_of_locked", "read_predecessors", "release_followers"]
 
+_RELEASED = 5000
+"""Most waiting rows that one transaction makes due."""
+_IDS = 500
 _DELAY_STEP = 0.05
 """Delays are rounded up to steps of 50 ms, so that a few statements postpone many rows."""
 
@@ -105,3 +108,24 @@ def postpone(
     for step, ids in by_step.items():
         waiting = update(outbox).where(outbox.c.id.in_(ids), outbox.c.status == Status.PENDING.value)
         connection.execute(waiting.values(due_at=from_now(step * _DELAY_STEP)))
+
+
+def release_followers(connection: Connection, outbox: Table, places: Collection[Place]) -> None:
+    """Let the events go on that waited behind these, after an operator has acted.
+
+    They were postponed for up to a minute, because nobody knew when that would be.
+    """
+    c = outbox.c
+    first: dict[str, int] = {}
+    for channel, sequence in places:
+        if sequence is not None:
+            first[channel] = min(sequence, first.get(channel, sequence))
+    pending = c.status == Status.PENDING.value
+    ids: list[int] = []
+    for channel, sequence in first.items():
+        waiting = select(c.id).where(c.channel == channel, c.sequence > sequence, pending)
+        ids += connection.execute(waiting.order_by(c.sequence).limit(max(1, _RELEASED // len(first)))).scalars()
+    ids.sort()
+    for start in range(0, len(ids), _IDS):
+        still_waiting = (c.id.in_(ids[start : start + _IDS]), pending, c.due_at > utc_now())
+        connection.execute(update(outbox).where(*still_waiting).values(due_at=utc_now()))

@@ -8,7 +8,6 @@ limited part of an index.
 from __future__ import annotations
 
 import dataclasses
-import uuid
 from collections.abc import Iterable
 from datetime import datetime
 from typing import Any
@@ -18,15 +17,17 @@ from sqlalchemy import Connection, Select, func, literal_column, select
 from zzol_relay.core.lifecycle import SETTLED, UNPUBLISHED, Status
 from zzol_relay.database.connection import Database
 from zzol_relay.database.dialect import seconds_since
+from zzol_relay.database.failed_attempts import is_retrying
 from zzol_relay.database.losses import DataLoss, read_loss
 from zzol_relay.database.tables import Tables
 
-__all__ = ["CAP", "Backlog", "Overview", "StatisticsStore"]
+__all__ = ["CAP", "MAX_RETRIES", "Backlog", "Overview", "StatisticsStore"]
 
 CAP = 100_000
 """Counts of a status end here: ``CAP + 1`` means "more than ``CAP``"."""
 _WAITING = (*sorted(UNPUBLISHED), Status.DEAD_LETTER)
-_MAX_CONSUMERS = 100
+MAX_RETRIES = 1000
+"""The overview counts no more retries than this."""
 _MAX_DEAD_LETTERS = 200
 
 
@@ -54,13 +55,15 @@ class Overview:
 
     ``backlog`` leaves out published and discarded rows. ``inbox_dead`` counts the consumers' dead letters by consumer.
     ``blocked`` counts dead letters (of the first 200) that have an unpublished event behind them in their channel.
-    ``cleanup_age`` is in seconds; None if no cleanup has ended yet.
+    ``cleanup_age`` is in seconds; None if no cleanup has ended yet. ``retrying`` counts the events that will be
+    tried again by consumer, with '' for the outbox.
     """
 
     backlog: Backlog
     inbox_dead: dict[str, int]
     blocked: int
     cleanup_age: float | None
+    retrying: dict[str, int] = dataclasses.field(default_factory=dict)
 
 
 class StatisticsStore:
@@ -90,11 +93,16 @@ class StatisticsStore:
             duty = self._tables.duty
             cleanup = select(seconds_since(duty.c.last_run_at)).where(duty.c.name == "cleanup")
             age = connection.execute(cleanup).scalar_one_or_none()
+            failed = (
+                select(self._tables.failure.c.consumer).where(is_retrying(self._tables)).limit(MAX_RETRIES).subquery()
+            )
+            retrying = connection.execute(select(failed.c.consumer, func.count()).group_by(failed.c.consumer)).all()
             return Overview(
                 backlog,
                 backlog.consumer_dead_letters,
                 self._count_blocking(connection) if backlog.by_status[Status.DEAD_LETTER.value] else 0,
                 None if age is None else float(age),
+                {consumer: int(count) for consumer, count in retrying},
             )
 
         return self._db.run("overview", read)
@@ -103,27 +111,6 @@ class StatisticsStore:
         """The Redis keys of all shards that relays have published to."""
         key = self._tables.shard.c.stream_key
         return self._db.run("overview", lambda connection: [*connection.execute(select(key).order_by(key)).scalars()])
-
-    def outcomes(self, event_id: uuid.UUID) -> dict[str, str]:
-        """By consumer, what it did with an event (``inbox_event.outcome``), until the inbox is cleaned up."""
-        t = self._tables.inbox
-
-        def read(connection: Connection) -> dict[str, str]:
-            found: dict[str, str] = {}
-            consumer = ""
-            # The index begins with the consumer: two steps of it for each.
-            for _ in range(_MAX_CONSUMERS):
-                following = select(t.c.consumer).where(t.c.consumer > consumer).order_by(t.c.consumer).limit(1)
-                consumer = connection.execute(following).scalar_one_or_none() or ""
-                if not consumer:
-                    break
-                chosen = select(t.c.outcome).where(t.c.consumer == consumer, t.c.event_id == event_id.bytes)
-                outcome = connection.execute(chosen).scalar_one_or_none()
-                if outcome is not None:
-                    found[consumer] = outcome
-            return found
-
-        return self._db.run("overview", read)
 
     def _count_blocking(self, connection: Connection) -> int:
         t = self._tables.outbox

@@ -19,16 +19,16 @@ from sqlalchemy import (
     text,
 )
 
+from zzol_relay.core.error_report import MAX_ERROR, MAX_LOCATION, MAX_TRACEBACK
 from zzol_relay.core.events import MAX_CHANNEL, MAX_NAME, MAX_TYPE
 from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.pauses import MAX_REASON
 from zzol_relay.database.dialect import ascii_name, big_id, blob, fixed_ascii, unicode_name, utc_datetime, uuid_bytes
 
 T = TypeVar("T", bound=tuple[Any, ...])
 
-__all__ = ["MAX_ERROR", "UNCLAIMED", "Tables"]
+__all__ = ["UNCLAIMED", "Tables"]
 
-MAX_ERROR = 500
-"""Longer error messages are cut to so many characters."""
 UNCLAIMED = bytes(16)
 """The ``claim_token`` of an event that nobody has claimed."""
 _OPTIONS: dict[str, Any] = {
@@ -150,7 +150,7 @@ class Tables:
             Column("event_id", uuid_bytes(), nullable=False),
             Column("channel", unicode_name(MAX_CHANNEL), nullable=False),
             Column("sequence", BigInteger),
-            # applied, rejected, stale, declined or dead. A replay is handled again after the last three.
+            # applied, rejected, discarded, stale, declined or dead. A replay is handled again after the last three.
             Column("outcome", ascii_name(16), nullable=False),
             Column("reason", unicode_name(MAX_ERROR)),
             Column("processed_at", utc_datetime(), nullable=False),
@@ -191,6 +191,41 @@ class Tables:
             self._unique("inbox_dead_letter", "entry", "consumer", "stream_key", "entry_id"),
             self._index("inbox_dead_letter", "status", "status", "consumer", "id"),
             self._index("inbox_dead_letter", "channel", "consumer", "channel", "status"),
+        )
+        # The failed attempts of the outbox (consumer '') or of a consumer on one event. Only for operators: the outbox
+        # and Redis count the attempts that decide.
+        self.failure = self._table(
+            "relay_failure",
+            Column("id", big_id(), primary_key=True, autoincrement=True),
+            Column("event_id", uuid_bytes(), nullable=False),
+            Column("consumer", ascii_name(MAX_NAME), nullable=False),
+            Column("stream_key", ascii_name(128), nullable=False),
+            Column("channel", unicode_name(MAX_CHANNEL), nullable=False),
+            Column("sequence", BigInteger),
+            Column("event_type", ascii_name(MAX_TYPE), nullable=False),
+            # RETRYING or ENDED.
+            Column("status", ascii_name(16), nullable=False),
+            Column("attempts", Integer, nullable=False),
+            # Of the latest attempts, with spaces between them.
+            Column("attempt_times", ascii_name(600), nullable=False),
+            Column("last_error", unicode_name(MAX_ERROR), nullable=False),
+            Column("location", unicode_name(MAX_LOCATION), nullable=False),
+            Column("traceback", unicode_name(MAX_TRACEBACK), nullable=False),
+            Column("first_at", utc_datetime(), nullable=False),
+            Column("last_at", utc_datetime(), nullable=False),
+            Column("next_at", utc_datetime(), nullable=False),
+            self._unique("relay_failure", "event", "event_id", "consumer"),
+            self._index("relay_failure", "status", "status", "consumer", "id"),
+            self._index("relay_failure", "last", "last_at"),
+        )
+        # What operators have paused.
+        self.pause = self._table(
+            "relay_pause",
+            Column("kind", ascii_name(16), primary_key=True),
+            Column("name", ascii_name(MAX_NAME), primary_key=True),
+            Column("reason", unicode_name(MAX_REASON), nullable=False),
+            Column("actor", unicode_name(128), nullable=False),
+            Column("since", utc_datetime(), nullable=False),
         )
 
     def by_due(self, statement: Select[T]) -> Select[T]:

@@ -100,6 +100,8 @@ class Metrics:
                 values["zzol_subscription_last_read_timestamp_seconds", labels] = read_at
         for name, failing in relay.failing().items():
             values["zzol_consumer_failing_attempts", (name,)] = failing.attempts
+        for pause in relay.paused():
+            values["zzol_paused", (pause.kind, pause.name)] = 1
         return {**values, **self._read_backlog(relay)}
 
     def _read_backlog(self, relay: Relay) -> Values:

@@ -81,6 +81,7 @@ METRICS = (
     Metric("zzol_consumer_pending_entries", "gauge", "Entries read but not finished.", ("consumer", "stream_key")),
     Metric("zzol_consumer_oldest_age_seconds", "gauge", "Age of the oldest of both.", ("consumer", "stream_key")),
     Metric("zzol_last_publish_timestamp_seconds", "gauge", "When this process last published an event.", ("path",)),
+    Metric("zzol_paused", "gauge", "1 for each pause that this process respects.", ("kind", "name")),
     Metric("zzol_circuit_open", "gauge", "1 while this process cannot reach Redis."),
     Metric("zzol_circuit_openings", "counter", "How often this process could no longer reach Redis."),
     Metric("zzol_redis_data_losses", "counter", "How often this process noticed that a shard had lost events."),

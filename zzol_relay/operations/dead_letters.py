@@ -10,9 +10,10 @@ from typing import Generic, TypeVar
 
 from zzol_relay.core.errors import DeadLetterError
 from zzol_relay.database.audit import AuditEntry, AuditStore
-from zzol_relay.database.dead_letters import Action, DeadLetterFilter, DeadLetterStore
+from zzol_relay.database.error_groups import ErrorGroup
+from zzol_relay.database.failure_list import Action, DeadLetterFilter, FailureList
 
-__all__ = ["DeadLetters", "Progress", "process_user"]
+__all__ = ["DeadLetters", "FailedEvents", "Progress", "process_user"]
 
 Letter = TypeVar("Letter")
 Id = TypeVar("Id", uuid.UUID, int)
@@ -20,17 +21,66 @@ Progress = Callable[[int], None]
 """Called after each batch with the number of dead letters moved so far."""
 
 
-class DeadLetters(Generic[Letter, Id]):
+class FailedEvents(Generic[Letter, Id]):
+    """What dead letters and retries have in common."""
+
+    def __init__(self, store: FailureList[Letter, Id], audit: AuditStore, wake: Callable[[], None]) -> None:
+        self.store: FailureList[Letter, Id] = store
+        self._audit = audit
+        self._wake = wake
+
+    def count(self, filter: DeadLetterFilter | None = None) -> int:
+        """How many match."""
+        return self.store.count(filter or DeadLetterFilter()).number
+
+    def groups(self, filter: DeadLetterFilter | None = None, *, limit: int = 20) -> list_of[ErrorGroup]:
+        """The most frequent errors of those that match."""
+        return self.store.groups(filter or DeadLetterFilter(), limit=limit)
+
+    def discard(
+        self,
+        which: Sequence[Id] | DeadLetterFilter,
+        *,
+        limit: int | None = None,
+        actor: str | None = None,
+        progress: Progress | None = None,
+        tag: str | None = None,
+    ) -> int:
+        """Give up events for good. The parameters are those of ``DeadLetters.replay``. Returns how many."""
+        return self._move("discard", which, limit, actor, progress, tag)
+
+    def audit(self, limit: int = 100) -> list_of[AuditEntry]:
+        """What operators did, newest first. This includes all lists, pauses, and republished events."""
+        return self._audit.page(limit=limit)
+
+    def _move(
+        self,
+        action: Action,
+        which: Sequence[Id] | DeadLetterFilter,
+        limit: int | None,
+        actor: str | None,
+        progress: Progress | None,
+        tag: str | None,
+    ) -> int:
+        total = 0
+        try:
+            for moved in self.store.move(action, which, actor or process_user(), limit=limit, tag=tag):
+                total += moved
+                if progress is not None:
+                    progress(total)
+        finally:
+            if total:
+                # A discard, too, may let the next event of a channel go.
+                self._wake()
+        return total
+
+
+class DeadLetters(FailedEvents[Letter, Id]):
     """``relay.dead_letters`` are events that could not be published. Their ids are event ids.
 
     ``relay.consumer_dead_letters`` are stream entries that a consumer could not handle. Their ids are row numbers,
     because several consumers can fail on the same event.
     """
-
-    def __init__(self, store: DeadLetterStore[Letter, Id], audit: AuditStore, wake: Callable[[], None]) -> None:
-        self.store: DeadLetterStore[Letter, Id] = store
-        self._audit = audit
-        self._wake = wake
 
     def list(self, filter: DeadLetterFilter | None = None, *, limit: int = 100, after: int = 0) -> list_of[Letter]:
         """The first ``limit`` dead letters that match, oldest first; those of consumers are sorted by consumer.
@@ -41,10 +91,6 @@ class DeadLetters(Generic[Letter, Id]):
         position = self.store.position(after) if after else None
         wanted = filter or DeadLetterFilter()
         return self.store.page(wanted, order="oldest", after=position, limit=limit, payloads=True).letters
-
-    def count(self, filter: DeadLetterFilter | None = None) -> int:
-        """How many dead letters match."""
-        return self.store.count(filter or DeadLetterFilter()).number
 
     def show(self, id: Id) -> Letter:
         """One dead letter. Raises ``DeadLetterError`` if there is none with this id."""
@@ -75,43 +121,6 @@ class DeadLetters(Generic[Letter, Id]):
         order. Consumers handle theirs again within a second, out of order, and never twice.
         """
         return self._move("replay", which, limit, actor, progress, tag)
-
-    def discard(
-        self,
-        which: Sequence[Id] | DeadLetterFilter,
-        *,
-        limit: int | None = None,
-        actor: str | None = None,
-        progress: Progress | None = None,
-        tag: str | None = None,
-    ) -> int:
-        """Give up dead letters for good. The parameters are those of ``replay``. Returns how many were discarded."""
-        return self._move("discard", which, limit, actor, progress, tag)
-
-    def audit(self, limit: int = 100) -> list_of[AuditEntry]:
-        """What operators did, newest first. This includes dead letters of both kinds, and republished events."""
-        return self._audit.page(limit=limit)
-
-    def _move(
-        self,
-        action: Action,
-        which: Sequence[Id] | DeadLetterFilter,
-        limit: int | None,
-        actor: str | None,
-        progress: Progress | None,
-        tag: str | None,
-    ) -> int:
-        total = 0
-        try:
-            for moved in self.store.move(action, which, actor or process_user(), limit=limit, tag=tag):
-                total += moved
-                if progress is not None:
-                    progress(total)
-        finally:
-            if total:
-                # A discard, too, may let the next event of a channel go.
-                self._wake()
-        return total
 
 
 def process_user() -> str:

@@ -11,15 +11,14 @@ from typing import Any, TypeVar
 
 from zzol_relay.core.errors import SchemaError
 from zzol_relay.core.lifecycle import UNPUBLISHED
+from zzol_relay.core.pauses import Pause
 from zzol_relay.database.instances import Instance
 from zzol_relay.database.statistics import Overview
 from zzol_relay.operations.formatting import format_error
 from zzol_relay.operations.operator import Operator
 from zzol_relay.operations.process_health import SingleFlight
 from zzol_relay.operations.trends import Trends, quantile
-from zzol_relay.settings import Settings
 from zzol_relay.streams.diagnostics import RedisState
-from zzol_relay.streams.keys import stream_keys
 
 __all__ = ["Point", "Sample", "Sampler", "declared"]
 
@@ -66,6 +65,7 @@ class Sample:
     counts: Mapping[str, tuple[int, int]]
     history: tuple[Point, ...]
     hidden_shards: int = 0
+    pauses: tuple[Pause, ...] = ()
 
     @property
     def now(self) -> Point:
@@ -86,6 +86,7 @@ class Sampler:
         self._history: deque[Point] = deque(maxlen=_POINTS)
         self._settled: dict[str, int] = {}
         self._refresh_at = float("-inf")
+        self._pauses: tuple[Pause, ...] = ()
         self._keys: list[str] = []
         self._database = SingleFlight(self._ask_database, "zzol-relay-dashboard-db")
         self._redis = SingleFlight(self._ask_redis, "zzol-relay-dashboard-redis")
@@ -115,6 +116,7 @@ class Sampler:
                 counts=self._trends.counts(),
                 history=tuple(self._history),
                 hidden_shards=max(0, len(self._keys) - _SHARDS),
+                pauses=self._pauses,
             )
 
     def _point(self, overview: Overview | None) -> Point:
@@ -130,9 +132,10 @@ class Sampler:
         parts = self._operator.parts
         overview = parts.overview.overview()
         instances = parts.instances()
+        self._pauses = tuple(parts.pauses.list())
         if time.monotonic() > self._refresh_at:
             self._settled = parts.overview.settled()
-            self._keys = sorted({*parts.overview.stream_keys(), *_declared_keys(instances, self._operator.settings)})
+            self._keys = parts.shards()
             self._refresh_at = time.monotonic() + _REFRESH
         return overview, instances
 
@@ -144,17 +147,6 @@ def declared(instance: Instance) -> dict[str, Any]:
     """The streams, consumers and policies that a process declared; empty if it runs an older release."""
     found = instance.counters.get("declared")
     return found if isinstance(found, dict) else {}
-
-
-def _declared_keys(instances: list[Instance], settings: Settings) -> set[str]:
-    """The shards of all declared streams. A stream with direct events only leaves no rows that would name it."""
-    found: set[str] = set()
-    for instance in instances:
-        streams = declared(instance).get("streams")
-        for name, shards in streams.items() if isinstance(streams, dict) else ():
-            if isinstance(shards, int) and 0 < shards <= 1024:
-                found.update(stream_keys(settings.key_prefix, str(name), shards))
-    return found
 
 
 def _try(ask: Callable[[float], T]) -> tuple[T | None, Exception | None]:

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator
+from datetime import UTC
 from typing import Any, Literal
 
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.database.instances import Failing, Instance
+from zzol_relay.database.statistics import MAX_RETRIES
 from zzol_relay.operations.deployment_state import Sample, declared
 from zzol_relay.operations.formatting import format_count, format_duration
 from zzol_relay.settings import Settings
@@ -55,7 +57,14 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
                 "Run 'zzol-relay migrate'. Until then, no event can be recorded or published.",
             )
         ]  # fmt: skip
-    found = [*_servers(sample), *_processes(sample, settings), *_events(sample), *_consumers(sample, settings)]
+    found = [
+        *_servers(sample),
+        *_pauses(sample, settings),
+        *_processes(sample, settings),
+        *_events(sample),
+        *_retries(sample),
+        *_consumers(sample, settings),
+    ]
     return sorted(found, key=lambda finding: _LEVELS.index(finding.level))
 
 
@@ -102,6 +111,37 @@ def _servers(sample: Sample) -> Iterator[Finding]:
             "memory", "warning", f"Redis uses {redis.memory / redis.limit:.0%} of its maxmemory.",
             "Give Redis more memory, or shorten the retention of your streams. When its memory is full, Redis refuses"
             " writes, and events wait in the outbox.",
+        )  # fmt: skip
+
+
+def _pauses(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    for pause in sample.pauses:
+        age = max(0.0, sample.at - pause.since.replace(tzinfo=UTC).timestamp())
+        refused = "" if pause.kind == "consumer" else " Direct events are refused."
+        yield Finding(
+            f"paused:{pause.name or pause.kind}", "warning", f"{pause}.",
+            f"Events have been waiting for up to {format_duration(age)}.{refused} Resume it when the reason is gone.",
+            "pauses", pause.resume_command,
+        )  # fmt: skip
+    running = [each for each in sample.instances if not is_silent(each, settings)]
+    ignoring = [each.name for each in running if not each.counters.get("respects_pauses")]
+    if sample.pauses and ignoring:
+        yield Finding(
+            "pause-ignored", "critical", f"Some processes ignore pauses: {', '.join(ignoring[:5])}.",
+            "They run release 0.1. Upgrade them, or stop them.", "#instances",
+        )  # fmt: skip
+
+
+def _retries(sample: Sample) -> Iterator[Finding]:
+    retrying = sample.overview.retrying if sample.overview is not None else {}
+    if total := sum(retrying.values()):
+        yield Finding(
+            "retries", "warning" if total >= _FAILURES_IN_A_ROW else "notice",
+            f"Events that have failed and will be tried again: {'at least ' if total >= MAX_RETRIES else ''}{total:,}"
+            f" ({', '.join(sorted(name or 'publishing' for name in retrying))}).",
+            "Read their errors. If the fix takes time, pause the consumer or the stream, so that they do not become"
+            " dead letters.",
+            "retries",
         )  # fmt: skip
 
 
@@ -160,12 +200,16 @@ def _events(sample: Sample) -> Iterator[Finding]:
         return
     age = overview.backlog.oldest_unpublished_age or 0.0
     if age > _LATE and sample.redis_error is None:
+        advice = (
+            "Publishing is paused. If events of other streams wait too, read the workers' logs."
+            if any(pause.kind != "consumer" for pause in sample.pauses)
+            else "If the number falls, wait: the poller is sending them. If not, look for retries and for dead letters"
+            " that block a channel, and read the workers' logs."
+        )
         yield Finding(
             "late", "critical" if age > _VERY_LATE else "warning",
             f"Events waiting for Redis: {format_count(sample.now.backlog)}, the oldest for {format_duration(age)}.",
-            "If the number falls, wait: workers are sending them. If not, look for dead letters that block a channel,"
-            " read the workers' logs, and start another 'zzol-relay worker'.",
-            "dead-letters",
+            advice, "retries",
         )  # fmt: skip
     dead = overview.backlog.by_status.get(Status.DEAD_LETTER.value, 0)
     if dead:
@@ -205,14 +249,14 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
     if dead:
         yield Finding(
             "consumer-dead-letters", "warning",
-            f"Consumer dead letters: {format_count(sum(dead.values()))} ({', '.join(sorted(dead))}).",
+            f"Events that consumers have given up: {format_count(sum(dead.values()))} ({', '.join(sorted(dead))}).",
             "Open them, read the error, and fix the handler or its data. Then replay them.", "consumer-dead-letters",
         )  # fmt: skip
     for name, number in sorted(dead.items()):
         if any(_blocks(instance, name) for instance in sample.instances):
             yield Finding(
                 f"consumer-blocked:{name}", "critical",
-                f"Consumer dead letters that block channels: {format_count(number)} ({name}).",
+                f"Consumer failures that block channels: {format_count(number)} ({name}).",
                 "Replay or discard them. Later events of their channels wait because the consumer's on_dead_letter is"
                 " \"block\".",
                 "consumer-dead-letters",
@@ -220,7 +264,7 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
     groups = [group for stream in sample.redis.streams for group in stream.groups] if sample.redis is not None else []
     for name in sorted({group.name for group in groups}):
         behind = max(group.behind for group in groups if group.name == name)
-        if behind > _CONSUMER_BEHIND:
+        if behind > _CONSUMER_BEHIND and not any(pause.covers("consumer", name) for pause in sample.pauses):
             waiting = sum(group.pending + (group.lag or 0) for group in groups if group.name == name)
             yield Finding(
                 f"lag:{name}", "warning",
@@ -237,6 +281,7 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
                 f" {failing.error.rstrip('.')}.",
                 "Fix the handler, its data, or the service that it calls. The event is tried again automatically. If it"
                 " has become a dead letter, replay it.",
+                f"retries?consumer={name}",
             )  # fmt: skip
 
 
@@ -251,6 +296,5 @@ def _most_failed(sample: Sample, settings: Settings) -> dict[str, Failing]:
 
 
 def _blocks(instance: Instance, consumer: str) -> bool:
-    consumers = declared(instance).get("consumers")
-    found = consumers.get(consumer) if isinstance(consumers, dict) else None
+    found = instance.declares("consumers").get(consumer)
     return isinstance(found, dict) and found.get("on_dead_letter") == "block"

@@ -1,44 +1,89 @@
-"""Finds events in the outbox and says what became of them."""
+"""Finds events in the outbox and in the streams, and says what became of them."""
 
 from __future__ import annotations
 
 import dataclasses
+import functools
+import math
+import re
+import sys
+import time
 import uuid
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC
 
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.events import validate_channel
 from zzol_relay.core.lifecycle import SETTLED
-from zzol_relay.database.audit import AuditEntry, AuditStore
-from zzol_relay.database.find_events import EventFinder
+from zzol_relay.database.audit import AuditStore
+from zzol_relay.database.find_events import PIECE, EventFinder
 from zzol_relay.database.outbox import OutboxRecord
+from zzol_relay.database.retries import Retry, RetryStore
+from zzol_relay.operations.event_history import DirectEvent, EventHistory, direct_event
+from zzol_relay.streams.keys import logical_stream
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
+from zzol_relay.streams.search_entries import search_entries
 
-__all__ = ["EventHistory", "Events"]
+__all__ = ["Events", "Found"]
+
+_NEWEST = 10**17
+"""Above all row ids."""
+_CAUSED = 50
+_CLOCKS_DIFFER = 60_000
+"""Milliseconds by which the clock of Redis may be behind that of the database."""
+_SOON = 1000
+"""Most effects of an event follow within so many milliseconds."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class EventHistory:
-    """What became of an event.
+class Found:
+    """Events without their payloads, newest first. If there may be more, pass ``further`` as ``after``."""
 
-    ``entry`` says whether Redis still has the event: ``present``, ``absent``, ``trimmed`` (gone because of its age),
-    ``unreachable`` (Redis does not answer), or None if the event was not published or its entry id is unknown.
-    ``waiting_behind`` counts later events of the channel that are not published yet. ``audit`` lists what operators did
-    to the event, oldest first.
-    """
-
-    record: OutboxRecord
-    entry: str | None
-    waiting_behind: int
-    audit: list[AuditEntry]
+    events: list[OutboxRecord | DirectEvent]
+    further: str = ""
 
 
 class Events:
-    """``relay.events``: finds events in the outbox, which keeps published ones for the retention (24 h)."""
+    """``relay.events``: finds recorded events for the retention (24 h), and direct ones while their stream has them."""
 
-    def __init__(self, finder: EventFinder, audit: AuditStore, publisher: OutboxPublisher) -> None:
+    def __init__(
+        self,
+        finder: EventFinder,
+        audit: AuditStore,
+        retries: RetryStore,
+        publisher: OutboxPublisher,
+        shards: Callable[[], list[str]],
+    ) -> None:
         self._finder = finder
         self._audit = audit
+        self._retries = retries
         self._publisher = publisher
+        self._shards = shards
+
+    def search(self, text: str = "", *, limit: int = 100, after: str = "", seconds: float = math.inf) -> Found:
+        """Recorded events by channel (``room:ABCD``), key (``ABCD``), type, correlation id or causation id.
+
+        Without ``text``, the newest events. Only channels and keys have an index. For the others, this reads the table
+        until it has ``limit`` events, or for ``seconds``.
+        """
+        # Channels come from their index, however old they are. So each of the two searches has its own place.
+        places = re.fullmatch("([0-9]{1,18})-([0-9]{1,18})", after)
+        below, channels_below = map(int, places.groups()) if places else (_NEWEST, _NEWEST)
+        found, further = self._finder.search(text, limit=limit, below=below, seconds=seconds)
+        if text and channels_below:
+            for channel in {text, *(f"{logical_stream(key)}:{text}" for key in self._shards())}:
+                found += self._finder.by_channel(channel, limit=limit, payloads=False, below=channels_below)
+        newest = sorted({record.id: record for record in found}.values(), key=lambda record: -record.id)[:limit]
+        end = newest[-1].id if len(newest) == limit else 0
+        below, channels_below = min(below, max(further or 0, end)), min(channels_below, end)
+        return Found([*newest], f"{below}-{channels_below}" if below or channels_below else "")
+
+    def search_direct(self, text: str = "", *, limit: int = 100, after: str = "", seconds: float = math.inf) -> Found:
+        """Like ``search``, for direct events. It reads the streams, and raises ``BrokerUnavailableError``."""
+        return self._search_streams(
+            text, limit, after if re.fullmatch("[1-9][0-9]{0,17}-[0-9]{1,18}", after) else "", seconds
+        )
 
     def find(self, event_id: uuid.UUID) -> OutboxRecord | None:
         """The event's row, or None if the outbox does not have it."""
@@ -52,7 +97,7 @@ class Events:
     def of_correlation(self, correlation_id: str, *, limit: int = 100) -> list[OutboxRecord]:
         """The newest ``limit`` events with a correlation id, oldest first. Reads the whole table, as there is no
         index."""
-        found, _ = self._finder.by_correlation(correlation_id, limit=limit)
+        found, _ = self._finder.search(correlation_id, ["correlation_id"], limit=limit, payloads=True)
         return found[::-1]
 
     def waiting_behind(self, event_id: uuid.UUID) -> int:
@@ -60,16 +105,78 @@ class Events:
         record = self._finder.by_id(event_id)
         return 0 if record is None else self._finder.waiting_behind(record)
 
-    def history(self, event_id: uuid.UUID, *, audited: int = 10_000) -> EventHistory | None:
-        """What became of an event, or None if the outbox does not have it.
+    def failures(self, event_id: uuid.UUID) -> list[Retry]:
+        """The failed attempts of the poller and of each consumer on an event, with their tracebacks."""
+        return self._retries.of_event(event_id)
 
-        What operators did is searched in the ``audited`` newest entries of the audit.
+    def history(
+        self, event_id: uuid.UUID, *, audited: int = 10_000, seconds: float = math.inf, entry_id: str = ""
+    ) -> EventHistory | None:
+        """What became of an event, or None if neither the outbox nor a stream that answers has it.
+
+        What operators did is searched in the ``audited`` newest entries of the audit. ``seconds`` limits each search
+        without an index. A direct event is found at once if you know its ``entry_id``.
         """
-        record = self._finder.by_id(event_id)
+        record = self._finder.by_id(event_id) or self._find_direct(event_id, entry_id, seconds)
         if record is None:
             return None
-        waiting = 0 if record.status in SETTLED else self._finder.waiting_behind(record)
-        return EventHistory(record, self._entry(record), waiting, self._audit.about(event_id, audited))
+        entry: str | None = "present"
+        waiting = 0
+        if isinstance(record, OutboxRecord):
+            entry = self._entry(record)
+            waiting = 0 if record.status in SETTLED else self._finder.waiting_behind(record)
+        return EventHistory(
+            record, entry, waiting, self._audit.about(event_id, audited), self.failures(event_id),
+            self._finder.deliveries(event_id), *self._caused(record, seconds),
+        )  # fmt: skip
+
+    def _find_direct(self, event_id: uuid.UUID, entry_id: str, seconds: float) -> DirectEvent | None:
+        # The ids that the relay makes begin with their time.
+        given = re.match("[0-9]{1,15}", entry_id)
+        near = int(given[0]) + 1 if given else (event_id.int >> 80) + 20 if event_id.version == 7 else 0
+        with suppress(BrokerUnavailableError):
+            for before in (f"{near}-0", "") if near else ("",):
+                for event in self._search_streams(str(event_id), sys.maxsize, before, seconds).events:
+                    if event.event_id == event_id and isinstance(event, DirectEvent):
+                        return event
+        return None
+
+    def _caused(
+        self, cause: OutboxRecord | DirectEvent, seconds: float
+    ) -> tuple[list[OutboxRecord | DirectEvent], bool]:
+        """Search from the newest event back to the cause. If that takes too long, search right behind the cause too."""
+        id_, above = str(cause.event_id), cause.id if isinstance(cause, OutboxRecord) else 0
+        search = functools.partial(self._finder.search, id_, ["causation_id"], limit=_CAUSED, above=above)
+        recorded, further = search(seconds=seconds)
+        found: list[OutboxRecord | DirectEvent] = [*recorded]
+        if further and above:
+            found += search(below=above + PIECE)[0]
+        at = round(cause.created_at.replace(tzinfo=UTC).timestamp() * 1000)
+        complete = False
+        with suppress(BrokerUnavailableError):
+            direct = self._search_streams(id_, _CAUSED, "", seconds, at - _CLOCKS_DIFFER)
+            found += direct.events
+            if direct.further:
+                found += self._search_streams(id_, _CAUSED, f"{at + _SOON}-0", seconds, at).events
+            complete = not further and not direct.further
+        return list({event.event_id: event for event in found if event.causation_id == id_}.values()), complete
+
+    def _search_streams(self, text: str, limit: int, before: str, seconds: float, since_ms: int = 0) -> Found:
+        until = time.monotonic() + seconds
+        steps = search_entries(self._publisher.servers, self._shards(), text, before=before, since_ms=max(0, since_ms))
+        found: list[OutboxRecord | DirectEvent] = []
+        for matches, reached in steps:
+            events = [event for key, entry in matches if (event := direct_event(key, entry))]
+            recorded = self._finder.recorded([event.event_id for event in events])
+            for event in events:
+                # Entries of different shards may have the same id. A page must not end between them.
+                if len(found) >= limit and event.stream_entry_id != found[-1].stream_entry_id:
+                    return Found(found, found[-1].stream_entry_id)
+                if event.event_id not in recorded:
+                    found.append(event)
+            if len(found) >= limit or time.monotonic() >= until:
+                return Found(found, reached)
+        return Found(found)
 
     def _entry(self, record: OutboxRecord) -> str | None:
         if not record.stream_entry_id:

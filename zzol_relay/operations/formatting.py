@@ -3,12 +3,22 @@
 from __future__ import annotations
 
 import re
+import uuid
 from datetime import UTC, datetime, timedelta
 
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.database.statistics import CAP
 
-__all__ = ["format_count", "format_duration", "format_error", "format_time", "parse_duration", "parse_time"]
+__all__ = [
+    "format_count",
+    "format_duration",
+    "format_error",
+    "format_relative",
+    "format_time",
+    "parse_duration",
+    "parse_event_id",
+    "parse_time",
+]
 
 _DURATION = re.compile(r"(\d{1,9}(?:\.\d+)?)\s*(s|min|m|h|d|)")
 _SECONDS = {"": 1.0, "s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
@@ -43,6 +53,12 @@ def format_time(moment: datetime | float | None) -> str:
     return f"{found:%Y-%m-%d %H:%M:%S}Z"
 
 
+def format_relative(moment: datetime, now: datetime | None = None) -> str:
+    """``3 min ago``, ``now`` or ``in 12 s``. Both times are UTC."""
+    ahead = round((moment.replace(tzinfo=UTC) - (now or datetime.now(UTC)).replace(tzinfo=UTC)).total_seconds())
+    return f"in {format_duration(ahead)}" if ahead > 0 else f"{format_duration(-ahead)} ago" if ahead else "now"
+
+
 def format_error(error: BaseException) -> str:
     """What a database driver says, without the SQL statement and its parameters, which SQLAlchemy appends."""
     cause = getattr(error, "orig", None) or error
@@ -56,6 +72,14 @@ def parse_duration(text: str) -> float:
     if match is None:
         raise ConfigurationError(f"{text!r} is not a duration; write 90s, 15m, 2h or 1d")
     return float(match[1]) * _SECONDS[match[2]]
+
+
+def parse_event_id(text: str) -> uuid.UUID | None:
+    """None if the text is not a UUID."""
+    try:
+        return uuid.UUID(text)
+    except ValueError:
+        return None
 
 
 def parse_time(text: str) -> datetime:

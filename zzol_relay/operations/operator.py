@@ -18,14 +18,19 @@ from zzol_relay.database.dead_letters import ConsumerDeadLetterStore, OutboxDead
 from zzol_relay.database.find_events import EventFinder
 from zzol_relay.database.instances import InstanceStore
 from zzol_relay.database.losses import LossStore
+from zzol_relay.database.pauses import PauseStore
 from zzol_relay.database.republish import RepublishStore
+from zzol_relay.database.retries import RetryStore
 from zzol_relay.database.secret import read_secret
 from zzol_relay.database.statistics import StatisticsStore
 from zzol_relay.operations.dead_letters import DeadLetters
 from zzol_relay.operations.find import Events
+from zzol_relay.operations.pauses import Pauses
 from zzol_relay.operations.republish import Republisher
+from zzol_relay.operations.retries import Retries
 from zzol_relay.settings import Settings
 from zzol_relay.streams.diagnostics import Inspector
+from zzol_relay.streams.keys import stream_keys
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
 
 __all__ = ["DashboardTools", "Operator", "OperatorTools"]
@@ -36,7 +41,7 @@ _TIMEOUT = 10.0
 
 
 class OperatorTools:
-    """What ``relay.dead_letters``, ``consumer_dead_letters``, ``events`` and ``republish`` refer to."""
+    """What ``relay.dead_letters``, ``retries``, ``pauses``, ``events`` and so on refer to."""
 
     def __init__(
         self,
@@ -46,14 +51,29 @@ class OperatorTools:
         wake: Callable[[], None],
         observe: Observer = lambda fact: None,
     ) -> None:
+        self._key_prefix = settings.key_prefix
+        self.overview = StatisticsStore(database)
+        self.instances = InstanceStore(database).all
         self.audit = AuditStore(database)
         self.finder = EventFinder(database)
         self.dead_letters = DeadLetters(OutboxDeadLetterStore(database, settings), self.audit, wake)
         self.consumer_dead_letters = DeadLetters(ConsumerDeadLetterStore(database, settings), self.audit, wake)
-        self.events = Events(self.finder, self.audit, publisher)
+        retries = RetryStore(database, settings)
+        self.retries = Retries(retries, self.audit, wake)
+        self.pauses = Pauses(PauseStore(database), InstanceStore(database))
+        self.events = Events(self.finder, self.audit, retries, publisher, self.shards)
         self.republish = Republisher(
             RepublishStore(database, settings), LossStore(database, settings), self.audit, publisher, settings, observe
         )
+
+    def shards(self) -> list[str]:
+        """The keys of all shards that a relay has published to, or that a process declares."""
+        found = set(self.overview.stream_keys())
+        for instance in self.instances():
+            for name, shards in instance.declares("streams").items():
+                if isinstance(shards, int) and 0 < shards <= 1024:
+                    found.update(stream_keys(self._key_prefix, name, shards))
+        return sorted(found)
 
 
 class DashboardTools(OperatorTools):
@@ -71,9 +91,7 @@ class DashboardTools(OperatorTools):
         settings = msgspec.structs.replace(settings, database_pool=_CONNECTIONS, database_timeout=timeout)
         self._database = Database(engine, settings)
         super().__init__(self._database, publisher, settings, wake)
-        self.overview = StatisticsStore(self._database)
         self.secret = functools.partial(read_secret, self._database)
-        self.instances = InstanceStore(self._database).all
         self.redis = Inspector(settings)
 
     def close(self) -> None:

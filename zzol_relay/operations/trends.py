@@ -13,7 +13,16 @@ __all__ = ["COUNTS", "PATHS", "Trends", "quantile"]
 
 PATHS = {"after_commit": "published_after_commit", "poller": "published_poller", "direct": "direct_published"}
 """The ways to publish an event, and the counter of each."""
-COUNTS = ("retried", "recovered", "duplicates_suppressed", "failed", "dead_lettered", "claims_lost", "data_losses")
+COUNTS = (
+    "retried",
+    "recovered",
+    "duplicates_suppressed",
+    "failed",
+    "consumer_failed",
+    "dead_lettered",
+    "claims_lost",
+    "data_losses",
+)
 """The counters that the dashboard shows."""
 
 _WINDOW = 60.0

@@ -21,6 +21,7 @@ from sqlalchemy.util.concurrency import await_, in_greenlet
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.ordering import Mode, OutgoingEvent, channel_order, predecessor_done
+from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.telemetry import Deferred, LoopFailed, LoopSucceeded, Observer
 from zzol_relay.database.claims import ClaimStore
 from zzol_relay.database.errors import log_failure
@@ -79,6 +80,7 @@ class AfterCommit:
         claims: ClaimStore,
         publisher: OutboxPublisher,
         circuit: CircuitBreaker,
+        pauses: KnownPauses,
         settings: Settings,
         observe: Observer,
         wake_poller: Callable[[], None],
@@ -88,6 +90,7 @@ class AfterCommit:
         self._claims = claims
         self._publisher = publisher
         self._circuit = circuit
+        self._pauses = pauses
         self._settings = settings
         self._observe = observe
         self._wake_poller = wake_poller
@@ -125,6 +128,8 @@ class AfterCommit:
 
         Returns when they are published or left to the poller, but after ``commit_wait`` at the latest.
         """
+        if self._pauses.current and not (events := self._without_paused(events)):
+            return
         full = self._queue.qsize() + len(self._repeats) + len(events) > QUEUE_LIMIT
         if reason := self.refusal or ("overflow" if full else ""):
             self._report_deferred(events, reason)
@@ -145,6 +150,12 @@ class AfterCommit:
             await_(_wait(commit.published, self._settings.commit_wait))
         else:
             wait([commit.published], max(0.0, deadline - time.monotonic()))
+
+    def _without_paused(self, events: Sequence[OutgoingEvent]) -> list[OutgoingEvent]:
+        paused = {row.id: row for row in events if self._pauses.of("stream", row.event.stream)}
+        if paused:
+            self._report_deferred(list(paused.values()), "paused")
+        return [row for row in events if row.id not in paused]
 
     def _send_here(self, events: Sequence[OutgoingEvent]) -> list[OutgoingEvent]:
         """Publish on this thread. Returns the events for the dispatcher."""

@@ -73,6 +73,7 @@ class Cleanup:
             ("inbox_event", self._upkeep.delete_inbox),
             ("inbox_checkpoint", self._upkeep.delete_checkpoints),
             ("inbox_dead_letter", self._dead.delete_settled),
+            ("relay_failure", self._upkeep.delete_failures),
             ("relay_audit", self._upkeep.delete_audited),
         ):
             deleted, complete = self._delete_all(table, delete)

@@ -18,6 +18,7 @@ from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.ordering import Mode, OutgoingEvent
+from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.retry_policy import backoff, is_last_attempt
 from zzol_relay.core.telemetry import Claimed, ClaimLost, DeadLettered, Deferred, Observer, PublishFailed, Settled
 from zzol_relay.database.claims import Claim, ClaimStore, Failure
@@ -44,6 +45,7 @@ class Poller:
         delivery: Delivery,
         publisher: OutboxPublisher,
         circuit: CircuitBreaker,
+        pauses: KnownPauses,
         settings: Settings,
         observe: Observer,
     ) -> None:
@@ -51,6 +53,7 @@ class Poller:
         self._delivery = delivery
         self._publisher = publisher
         self._circuit = circuit
+        self._pauses = pauses
         self._settings = settings
         self._observe = observe
         self._random = random.Random()
@@ -66,13 +69,15 @@ class Poller:
 
         Raises if the database fails. Events that are claimed then are recovered later.
         """
+        if not self._pauses.were_read:
+            self._pauses.refresh()
         total = 0
         more = True
         sending: Future[frozenset[int]] | None = None
         sent: Sequence[OutgoingEvent] = ()
         waiting: set[uuid.UUID] = set()
         with self._turn, ThreadPoolExecutor(1, "zzol-relay-delivery") as sender:
-            while more and may_continue() and not self._stopping.is_set() and self._circuit.check():
+            while more and may_continue() and self._may_claim():
                 started = time.monotonic()
                 rows, claim = self._claim(sent)
                 more = claim.more
@@ -92,6 +97,9 @@ class Poller:
                     total += len(self._deliver(claim.token, rows, started))
             return total + (len(sending.result()) if sending is not None else 0)
 
+    def _may_claim(self) -> bool:
+        return not self._stopping.is_set() and not self._pauses.of("all") and self._circuit.check()
+
     def _may_claim_beside(self, rows: Sequence[OutgoingEvent]) -> bool:
         """Events that have failed before may crash the process. And a claim that only waits must not be the last."""
         return self._settings.max_attempts > 1 and not any(row.retry_count or row.replays for row in rows)
@@ -100,7 +108,7 @@ class Poller:
         """Claim a batch. The rows are those of the claim whose shards are known."""
         # Read before the claim: if Redis loses data in between, it refuses what was proven under the old epoch.
         epochs = self._publisher.epochs()
-        claim = self._claims.claim({row.place for row in in_delivery})
+        claim = self._claims.claim({row.place for row in in_delivery}, self._pauses.streams)
         if claim.waiting:
             self._observe(Deferred("poller", claim.waiting, "order"))
         if not claim.rows:

@@ -75,6 +75,11 @@ class OutboxPublisher:
         self._lock = threading.Lock()
         self._shards: dict[str, _Shard] = {key: _Shard() for key in self._retentions}
 
+    @property
+    def servers(self) -> Servers:
+        """Its connections, for the searches of operators."""
+        return self._servers
+
     def epoch(self, stream_key: str) -> str | None:
         """The last known epoch of a shard; None before the first ``learn``."""
         shard = self._shards.get(stream_key)

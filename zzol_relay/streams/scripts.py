@@ -13,6 +13,7 @@ __all__ = [
     "MEMBER_LEASE",
     "PUBLISH",
     "PUBLISH_SHA",
+    "SEARCH_ENTRIES",
     "SHARD_LEASE",
     "STREAM_STATE",
     "TRIM",
@@ -31,6 +32,7 @@ FORGET = _read("forget.lua")
 GUARD = _read("guard.lua")
 MEMBER_LEASE = _read("member_lease.lua")
 PUBLISH = _read("publish.lua")
+SEARCH_ENTRIES = _read("search_entries.lua")
 SHARD_LEASE = _read("shard_lease.lua")
 STREAM_STATE = _read("stream_state.lua")
 TRIM = _read("trim.lua")

@@ -48,10 +48,6 @@ if (live) {
   source.onerror = () => showConnection("connection lost, trying again", "lost");
 }
 
-// On a phone, the filter is closed until somebody opens it.
-const folds = document.querySelector("details[data-folds='1']");
-if (folds && matchMedia("(max-width: 40rem)").matches) folds.open = false;
-
 const list = document.querySelector("#letters");
 if (list) {
   const boxes = [...list.querySelectorAll("input[name=id]")];

@@ -1,4 +1,4 @@
-"""Lists dead letters, and replays or discards one, some, or all that match a filter.
+"""Lists dead letters and retries, and acts on one, some, a group, or all that match a filter.
 
 A preview says how many it will be. A background job then moves them, and its page shows what became of each.
 """
@@ -9,7 +9,7 @@ import copy
 import dataclasses
 import time
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 from urllib.parse import urlencode
@@ -21,30 +21,33 @@ from starlette.routing import Route
 
 from zzol_relay.core.errors import ConfigurationError, InvalidEventError
 from zzol_relay.core.lifecycle import UNPUBLISHED, Status
+from zzol_relay.core.pauses import Pause
 from zzol_relay.dashboard.auth import Viewer
-from zzol_relay.dashboard.formatting import causes, parse_number, pretty
+from zzol_relay.dashboard.formatting import parse_number, pretty
 from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.jobs import Busy, first_entry
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.database.audit import AuditEntry
-from zzol_relay.database.dead_letters import Count, DeadLetterFilter, Order, Page, Position
-from zzol_relay.operations.dead_letters import DeadLetters
+from zzol_relay.database.error_groups import ErrorGroup
+from zzol_relay.database.failed_attempts import RETRYING
+from zzol_relay.database.failure_list import Count, DeadLetterFilter, Order, Page, Position
+from zzol_relay.database.retries import Retry
 from zzol_relay.operations.diagnosis import is_silent
-from zzol_relay.operations.formatting import parse_duration
+from zzol_relay.operations.formatting import parse_duration, parse_time
 
-__all__ = ["DeadLetterPages", "Query", "dead_letter_routes"]
+__all__ = ["ListPages", "Query", "failure_routes"]
 
-EVENTS, CONSUMERS = "dead-letters", "consumer-dead-letters"
-"""The two kinds, and the addresses of their lists: events that could not be published, and entries that a consumer
-could not handle."""
+EVENTS, CONSUMERS, RETRIES = "dead-letters", "consumer-dead-letters", "retries"
+"""The three lists, and their addresses: events that could not be published, events that a consumer has given up, and
+events that will be tried again."""
+_NOUNS = {EVENTS: "dead letter", CONSUMERS: "consumer failure", RETRIES: "failing event"}
 
 _PAGE = 50
 _SCANNED = 10_000
 """Dead letters that the search for one page reads at most."""
 _COUNTED = 100_000
 """Dead letters that the preview reads at most to count those that match."""
-_SAMPLED = 1000
-"""Dead letters that are grouped by cause."""
+_GROUPS = 8
 _SELECTED = 500
 _AUDITED = 200
 """Audit entries that are searched for those of a job. Each covers up to 500 dead letters."""
@@ -55,7 +58,7 @@ _FOLLOWED = 120.0
 class Query:
     """A filter as text, as it appears in addresses and forms."""
 
-    NAMES = ("channel", "type", "error", "older_than", "newer_than", "consumer")
+    NAMES = ("channel", "type", "error", "older_than", "newer_than", "consumer", "group")
 
     def __init__(self, values: Mapping[str, str]) -> None:
         self.values = {name: values.get(name, "").strip()[:200] for name in self.NAMES}
@@ -63,8 +66,14 @@ class Query:
 
     def filter(self) -> DeadLetterFilter:
         """Raises ``ConfigurationError`` or ``InvalidEventError`` for invalid text."""
-        fields = {name: parse_duration(text) if name.endswith("_than") else text for name, text in self.given.items()}
-        return DeadLetterFilter(**fields)  # type: ignore[arg-type]
+        fields: dict[str, Any] = {
+            name: parse_duration(text) if name.endswith("_than") else text for name, text in self.given.items()
+        }
+        if "group" in fields:
+            fields["group"] = parse_number(fields["group"])
+            if fields["group"] is None:
+                raise ConfigurationError("group is not a number")
+        return DeadLetterFilter(**fields)
 
     def address(self, **more: str | None) -> str:
         return urlencode(self.given | {name: value for name, value in more.items() if value})
@@ -80,25 +89,26 @@ class _Choice:
     query: Query
 
 
-class DeadLetterPages:
-    """The pages of one kind of dead letters."""
+class ListPages:
+    """The pages of one list."""
 
     def __init__(self, site: Site, kind: str) -> None:
         self._site = site
         self._kind = kind
-        self._of_consumers = kind == CONSUMERS
+        self._by_consumer = kind != EVENTS
+        self._again = "retry" if kind == RETRIES else "replay"
 
     @property
-    def _letters(self) -> DeadLetters[Any, Any]:
+    def _letters(self) -> Any:
         parts = self._site.parts
-        return parts.consumer_dead_letters if self._of_consumers else parts.dead_letters
+        return {EVENTS: parts.dead_letters, CONSUMERS: parts.consumer_dead_letters, RETRIES: parts.retries}[self._kind]
 
     async def list(self, request: Request, viewer: Viewer) -> Response:
         query = Query(request.query_params)
         order: Order = "oldest" if request.query_params.get("order") == "oldest" else "newest"
         after = self._position(request.query_params.get("after", ""))
         page: Page[Any] = Page([], None, True)
-        sample: Sequence[Any] = ()
+        groups: Sequence[ErrorGroup] = ()
         error = ""
         try:
             wanted = query.filter()
@@ -107,13 +117,13 @@ class DeadLetterPages:
         else:
             read = self._letters.store.page
             page = await self._site.ask(read, wanted, order=order, after=after, limit=_PAGE, scan_limit=_SCANNED)
-            if page.next is not None and after is None and not query.given:
-                sample = (await self._site.ask(read, wanted, limit=_SAMPLED)).letters
+            if page.letters and after is None and wanted.group is None:
+                groups = await self._site.ask(self._letters.store.groups, wanted, limit=_GROUPS, scan_limit=_SCANNED)
         next_ = f"{page.next.id}@{page.next.key}" if page.next else None
         return self._site.render(
-            request, "letters.html", viewer, status=400 if error else 200, path=self._kind,
-            of_consumers=self._of_consumers, page=page, query=query, order=order, error=error, scanned=_SCANNED,
-            causes=causes((letter.event_type, letter.last_error) for letter in sample), sampled=len(sample),
+            request, "failure_list.html", viewer, status=400 if error else 200, path=self._kind,
+            again=self._again, page=page, query=query, order=order, error=error, scanned=_SCANNED,
+            groups=groups, is_paused=_is_paused,
             begins=after is None, first=query.address(order=order),
             next=query.address(order=order, after=next_) if next_ else None,
             other=query.address(order="newest" if order == "oldest" else "oldest"),
@@ -128,24 +138,37 @@ class DeadLetterPages:
         shown = self._site.shows_payload(entry.event_type)
         fields = {name: value.decode(errors="replace") for name, value in entry.fields.items() if name != "data"}
         data = entry.fields.get("data")
+        failures = await self._site.ask(self._site.parts.events.failures, entry.event_id) if entry.event_id else []
         return self._site.render(
             request, "entry.html", viewer, entry=entry, fields=fields if shown else None,
+            failure=next((each for each in failures if each.consumer == entry.consumer), None),
             payload=pretty(data) if data is not None and shown else None,
         )  # fmt: skip
 
     async def preview(self, request: Request, viewer: Viewer, form: Form) -> Response:
         """Ask for confirmation: how many dead letters, and what will happen to them."""
         choice = self._choice(form)
+        now = await self._site.ask(self._letters.store.now)
         if choice.selected:
             counted = Count(len(choice.ids), True)
         else:
             counted = await self._site.ask(self._letters.store.count, choice.query.filter(), scan_limit=_COUNTED)
+        example = None
+        if not choice.selected and "group" in choice.query.given and counted.number:
+            page = await self._site.ask(self._letters.store.page, choice.query.filter(), limit=1)
+            example = page.letters[0].last_error if page.letters else None
+        await self._site.show_pauses(request)
         sample = await self._site.live.latest()
         settings = self._site.settings
         running = [each for each in sample.instances if not is_silent(each, settings)]
-        fields = [("do", form.get("do")), ("expected", str(counted.number)), *choice.query.given.items()]
+        fields = [
+            ("do", form.get("do")),
+            ("expected", str(counted.number)),
+            ("at", now.isoformat()),
+            *choice.query.given.items(),
+        ]
         return self._site.render(
-            request, "preview.html", viewer, path=self._kind, of_consumers=self._of_consumers, choice=choice,
+            request, "preview.html", viewer, path=self._kind, noun=_NOUNS[self._kind], choice=choice, example=example,
             counted=counted, fields=[*fields, *(("id", id) for id in choice.ids)],
             worker=any("worker" in each.role for each in running), redis=sample.redis_error is None,
             policy=settings.on_dead_letter, retention=settings.retention,
@@ -156,16 +179,18 @@ class DeadLetterPages:
         # No more than the preview counted: nobody has confirmed what died since then.
         number = len(choice.ids) if choice.selected else parse_number(form.get("expected")) or 0
         if not number:
-            raise HTTPException(400, "There is nothing to do: no dead letter is selected.")
+            raise HTTPException(400, "There is nothing to do: nothing is selected.")
         which = choice.ids if choice.selected else choice.query.filter()
+        if self._kind == RETRIES and isinstance(which, DeadLetterFilter):
+            # Retries come and go by themselves, so the same number may mean other events by now.
+            which = dataclasses.replace(which, failed_before=parse_time(form.get("at")).replace(tzinfo=None))
         actor = f"{viewer.name} (dashboard)"
-        letters = self._letters
-        move = letters.replay if choice.action == "replay" else letters.discard
+        move: Callable[..., int] = getattr(self._letters, choice.action)
 
         def work(tag: str, progress: Any) -> int:
             return move(which, limit=number, actor=actor, progress=progress, tag=tag)
 
-        noun = "consumer dead letter" if self._of_consumers else "dead letter"
+        noun = _NOUNS[self._kind]
         title = f"{choice.action.capitalize()} {number:,} {noun}{'' if number == 1 else 's'}"
         newest = await self._site.ask(self._site.parts.audit.last_id)
         try:
@@ -183,11 +208,11 @@ class DeadLetterPages:
         return [(id, found.get(id), _note(found.get(id))) for id in parsed]
 
     def _id(self, value: Any) -> Any:
-        return int(value) if self._of_consumers else uuid.UUID(value)
+        return int(value) if self._by_consumer else uuid.UUID(value)
 
     def _choice(self, form: Form) -> _Choice:
         action, _, scope = form.get("do").partition("-")
-        if action not in ("replay", "discard") or scope not in ("selected", "matching"):
+        if action not in (self._again, "discard") or scope not in ("selected", "matching"):
             raise HTTPException(400, "This form asks for an unknown action.")
         ids = form.all("id") if scope == "selected" else []
         if len(ids) > _SELECTED:
@@ -201,10 +226,10 @@ class DeadLetterPages:
     def _position(self, text: str) -> Position | None:
         """The place that ``after`` in an address names. None for anything invalid."""
         id, _, key = text.partition("@")
-        if not id.isdecimal() or len(id) > 18 or not key:
+        if not id.isdecimal() or len(id) > 18 or not key or not key.isascii():
             return None
         try:
-            return Position(int(id), key if self._of_consumers else datetime.fromisoformat(key))
+            return Position(int(id), key if self._by_consumer else datetime.fromisoformat(key))
         except ValueError:
             return None
 
@@ -212,7 +237,7 @@ class DeadLetterPages:
 class JobPages:
     """The progress of a job, and what became of each dead letter."""
 
-    def __init__(self, site: Site, pages: Mapping[str, DeadLetterPages]) -> None:
+    def __init__(self, site: Site, pages: Mapping[str, ListPages]) -> None:
         self._site = site
         self._pages = pages
 
@@ -227,19 +252,19 @@ class JobPages:
         entries = await self._site.ask(self._site.parts.audit.tagged, id, above=above, limit=_AUDITED)
         if job is None and not entries:
             raise HTTPException(404, "This process does not know the job, and the audit has no entry of it.")
-        action = entries[0].action if entries else ""
-        kind = job.kind if job else CONSUMERS if action.startswith("consumer-") else EVENTS
+        prefix, _, action = entries[0].action.rpartition("-") if entries else ("", "", "")
+        kind = job.kind if job else {"consumer": CONSUMERS, "retries": RETRIES}.get(prefix, EVENTS)
         ids = _ids(entries)
         pages = max(1, -(-len(ids) // _PAGE))
         number = min(parse_number(request.query_params.get("page", "")) or 1, pages)
         results = await self._pages[kind].results(ids[(number - 1) * _PAGE : number * _PAGE])
-        waits = any(letter is not None and letter.status in UNPUBLISHED for _, letter, _ in results)
+        waits = any(letter is not None and letter.status in (*UNPUBLISHED, RETRYING) for _, letter, _ in results)
         recent = job is not None and job.ended is not None and time.time() - job.ended < _FOLLOWED
         running = job is not None and job.state == "running"
         return self._site.render(
             request, "job.html", viewer, job=job, id=id, path=kind, results=results,
             moved=job.moved if job else sum(entry.affected for entry in entries),
-            title=job.title if job else action.removeprefix("consumer-").capitalize(),
+            title=job.title if job else action.capitalize(),
             actor=job.actor if job else entries[0].actor,
             total=len(ids), page=number, pages=pages, polls=running or (waits and recent),
         )  # fmt: skip
@@ -250,8 +275,8 @@ class JobPages:
         return RedirectResponse(f"{root(request)}/jobs/{id}", 303)
 
 
-def dead_letter_routes(site: Site) -> list[Route]:
-    pages = {kind: DeadLetterPages(site, kind) for kind in (EVENTS, CONSUMERS)}
+def failure_routes(site: Site) -> list[Route]:
+    pages = {kind: ListPages(site, kind) for kind in _NOUNS}
     jobs = JobPages(site, pages)
     routes = [
         Route(f"/{CONSUMERS}/{{id:int}}", site.page(pages[CONSUMERS].entry)),
@@ -267,12 +292,18 @@ def dead_letter_routes(site: Site) -> list[Route]:
     return routes
 
 
+def _is_paused(retry: Retry, pauses: Sequence[Pause]) -> bool:
+    if retry.consumer:
+        return any(pause.covers("consumer", retry.consumer) for pause in pauses)
+    return any(pause.covers("stream", retry.channel.partition(":")[0]) for pause in pauses)
+
+
 def _note(letter: Any) -> str | None:
     if letter is None:
         return None
     # A replay resets the attempts. Until one fails, the error is from before the replay.
     failed_again = letter.status in UNPUBLISHED and getattr(letter, "retry_count", 0) > 0
-    if letter.status == Status.DEAD_LETTER or failed_again:
+    if letter.status in (Status.DEAD_LETTER, RETRYING) or failed_again:
         return str(letter.last_error)
     return getattr(letter, "stream_entry_id", None)
 
@@ -280,5 +311,5 @@ def _note(letter: Any) -> str | None:
 def _ids(entries: Sequence[AuditEntry]) -> list[Any]:
     found: dict[Any, None] = {}
     for entry in entries:
-        found.update(dict.fromkeys(entry.detail.get("event_ids") or entry.detail.get("ids") or ()))
+        found.update(dict.fromkeys(entry.detail.get("ids") or entry.detail.get("event_ids") or ()))
     return list(found)

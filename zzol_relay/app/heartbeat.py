@@ -1,0 +1,35 @@
+"""What a process says about itself in each heartbeat. The dashboard and ``zzol-relay status`` read it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from zzol_relay.app.consumers import Consumers
+from zzol_relay.core.observers import Counters
+from zzol_relay.operations.process_health import Health
+from zzol_relay.settings import Settings, Stream
+
+__all__ = ["heartbeat"]
+
+
+def heartbeat(
+    health: Health, counters: Counters, streams: Mapping[str, Stream], consumers: Consumers, settings: Settings
+) -> dict[str, Any]:
+    """Other releases read this too, so only add to it."""
+    loops = {loop: round(age, 3) for loop, age in health.loops.items()}
+    return {
+        **counters.counts(),
+        "health": {"live": health.live, "ready": health.ready, "reasons": health.reasons, "loops": loops},
+        "ages": counters.publish_ages(),
+        "declared": {
+            "streams": {stream.name: stream.shards for stream in streams.values()},
+            "on_dead_letter": settings.on_dead_letter,
+            "consumers": {
+                each.name: {"stream": each.stream.name, "on_dead_letter": each.on_dead_letter}
+                for each in consumers.declared.values()
+            },
+        },
+        "failing": consumers.failing(),
+        "respects_pauses": True,
+    }

@@ -1,0 +1,43 @@
+"""``zzol-relay pause`` and ``resume``."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from zzol_relay.cli.context import open_relay, options_of
+from zzol_relay.cli.failures import Exit
+from zzol_relay.core.pauses import PauseKind
+
+__all__ = ["pause", "resume"]
+
+Kind = Annotated[PauseKind, typer.Argument(metavar="consumer|stream|all", show_default=False)]
+Name = Annotated[str, typer.Argument(metavar="[NAME]", show_default=False)]
+Actor = Annotated[str | None, typer.Option("--by", metavar="NAME", help="Your name. Default: your user name here.")]
+
+
+def pause(
+    context: typer.Context,
+    kind: Kind,
+    reason: Annotated[str, typer.Option(help="Why. Everybody sees it until the pause is lifted.", show_default=False)],
+    name: Name = "",
+    by: Actor = None,
+    force: Annotated[bool, typer.Option("--force", help="Even if no running process declares this name.")] = False,
+) -> None:
+    """Pause a consumer, a stream's publishing, or everything.
+
+    All processes follow within about a second. Recorded events wait, and none is lost. Direct events of a paused stream
+    are refused.
+    """
+    with open_relay(options_of(context)) as relay:
+        print("paused" if relay.pauses.pause(kind, name, reason=reason, actor=by, force=force) else "paused already")
+
+
+def resume(context: typer.Context, kind: Kind, name: Name = "", by: Actor = None) -> None:
+    """Lift a pause. The exit code is 1 if there is no such pause."""
+    with open_relay(options_of(context)) as relay:
+        lifted = relay.pauses.resume(kind, name, actor=by)
+        print("resumed" if lifted else "there is no such pause")
+    if not lifted:
+        raise typer.Exit(Exit.FAILED)

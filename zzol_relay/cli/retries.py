@@ -1,0 +1,95 @@
+"""``zzol-relay retries``: list the events that have failed and will be tried again, retry them now, or discard them."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Annotated
+
+import typer
+
+from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
+from zzol_relay.cli.failures import Exit
+from zzol_relay.cli.filters import InGroup, OfChannel, OfConsumer, OfType, WithError
+from zzol_relay.cli.output import print_groups, print_json, print_table
+from zzol_relay.database.failure_list import DeadLetterFilter
+from zzol_relay.operations.formatting import format_relative
+
+__all__ = ["app"]
+
+app = typer.Typer(
+    help="List, retry and discard events that are failing.\n\n"
+    "The poller or a consumer will try them again. NO is the number that list shows."
+    " 'zzol-relay find EVENT_ID' shows the traceback and each attempt.",
+    no_args_is_help=True,
+    rich_markup_mode=None,
+)
+
+
+@app.command("list")
+def list_(
+    context: typer.Context,
+    consumer: OfConsumer = None,
+    channel: OfChannel = None,
+    type: OfType = None,
+    error: WithError = None,
+    group: InGroup = None,
+    limit: Annotated[int, typer.Option(min=1, max=10_000, help="Print so many at most.")] = 100,
+    json: Json = False,
+) -> None:
+    """List what is being retried, with the last error and the next attempt."""
+    wanted = DeadLetterFilter(consumer=consumer, channel=channel, type=type, error=error, group=group)
+    with open_relay(options_of(context)) as relay:
+        found = relay.retries.list(wanted, limit=limit)
+    if json:
+        print_json(found)
+        return
+    print_table(
+        ("No", "Consumer", "Event id", "Type", "Channel", "Attempts", "Next", "Error", "Where"),
+        [
+            (each.id, each.consumer or "(publishing)", each.event_id, each.event_type, each.channel, each.attempts,
+             format_relative(each.next_at), each.last_error, each.location or None)
+            for each in found
+        ],
+    )  # fmt: skip
+
+
+@app.command()
+def errors(context: typer.Context, consumer: OfConsumer = None, json: Json = False) -> None:
+    """Group retries by their error. Other commands take a group's number as --group."""
+    with open_relay(options_of(context)) as relay:
+        print_groups(relay.retries.groups(DeadLetterFilter(consumer=consumer)), json)
+
+
+@app.command("now", help="Make the next attempt now. It counts like any other.")
+@app.command("discard", help="Give up events for good. Asks for confirmation.")
+def move(
+    context: typer.Context,
+    ids: Annotated[list[int] | None, typer.Argument(metavar="NO", show_default=False)] = None,
+    every: Annotated[bool, typer.Option("--all", help="All that match the filters.")] = False,
+    consumer: OfConsumer = None,
+    channel: OfChannel = None,
+    type: OfType = None,
+    error: WithError = None,
+    group: InGroup = None,
+    yes: Yes = False,
+) -> None:
+    """Retry or discard the events with these numbers, or all that match."""
+    wanted = DeadLetterFilter(consumer=consumer, channel=channel, type=type, error=error, group=group)
+    if every == bool(ids) or (ids and wanted.given()):
+        raise typer.BadParameter("give either numbers, or --all with any filters")
+    with open_relay(options_of(context)) as relay:
+        if context.info_name == "now":
+            moved = relay.retries.retry(ids or wanted)
+            print(f"retried {moved}")
+        else:
+            # Nobody confirms what begins to fail while the question is open.
+            wanted = dataclasses.replace(wanted, failed_before=relay.retries.store.now())
+            if total := len(ids) if ids else relay.retries.count(wanted):
+                confirm(f"Discard {total} event(s) for good?", yes)
+            moved = relay.retries.discard(ids or wanted, limit=total)
+            print(f"discarded {moved}")
+            if moved < total:
+                why = "have ended, are being tried right now, or wait behind an unpublished event"
+                typer.echo(f"zzol-relay: {total - moved} of {total} {why}", err=True)
+    if not moved:
+        raise typer.Exit(Exit.FAILED)

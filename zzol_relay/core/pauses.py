@@ -1,0 +1,81 @@
+"""What a pause is, and which pauses a process has to respect."""
+
+from __future__ import annotations
+
+import dataclasses
+import threading
+from collections.abc import Callable, Sequence
+from datetime import datetime
+from typing import Literal
+
+from zzol_relay.core.log import get_logger
+
+__all__ = ["MAX_REASON", "KnownPauses", "Pause", "PauseKind"]
+
+_log = get_logger("zzol_relay.pauses")
+
+MAX_REASON = 200
+PauseKind = Literal["consumer", "stream", "all"]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Pause:
+    """An operator (``actor``) has paused a consumer, the publishing of a stream, or all of them. ``since`` is UTC."""
+
+    kind: PauseKind
+    name: str
+    reason: str
+    actor: str
+    since: datetime
+
+    @property
+    def subject(self) -> str:
+        """What is paused, as the start of a sentence."""
+        return {"consumer": "The consumer ", "stream": "The stream ", "all": "Everything"}[self.kind] + self.name
+
+    @property
+    def resume_command(self) -> str:
+        """The shell command that lifts it."""
+        return f"zzol-relay resume {self.kind} {self.name}".rstrip()
+
+    def covers(self, kind: PauseKind, name: str = "") -> bool:
+        """Whether it stops this consumer or stream."""
+        return self.kind == "all" or (self.kind, self.name) == (kind, name)
+
+    def __str__(self) -> str:
+        return f"{self.subject} is paused by {self.actor}: {self.reason.rstrip('.')}"
+
+
+class KnownPauses:
+    """The pauses as this process has last read them. If the database fails, they stay as they are."""
+
+    def __init__(self, read: Callable[[], Sequence[Pause]], on_resume: Callable[[], None]) -> None:
+        self._read = read
+        self._on_resume = on_resume
+        self._lock = threading.Lock()
+        self.current: Sequence[Pause] = ()
+        self.were_read = False
+
+    def refresh(self) -> None:
+        """Read them again. Raises the database's errors."""
+        with self._lock:
+            before, self.current = set(self.current), self._read()
+            self.were_read = True
+            now = set(self.current)
+        for pause in now - before:
+            _log.warning("paused by an operator", extra={"pause": str(pause)})
+        for pause in before - now:
+            _log.warning("a pause was lifted", extra={"pause": pause.subject})
+            self._on_resume()
+
+    def of(self, kind: PauseKind, name: str = "") -> Pause | None:
+        """The pause that stops this consumer or stream, if there is one."""
+        for pause in self.current:
+            if pause.covers(kind, name):
+                return pause
+        return None
+
+    @property
+    def streams(self) -> list[str]:
+        """The streams that are paused by name."""
+        return [pause.name for pause in self.current if pause.kind == "stream"]

@@ -1,0 +1,141 @@
+"""Everything that happened to an event, and how to tell it step by step. Nothing here does any I/O."""
+
+from __future__ import annotations
+
+import dataclasses
+import uuid
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import Literal
+
+from zzol_relay.core.lifecycle import Status
+from zzol_relay.database.audit import AuditEntry
+from zzol_relay.database.failed_attempts import RETRYING
+from zzol_relay.database.find_events import Delivered
+from zzol_relay.database.outbox import OutboxRecord
+from zzol_relay.database.retries import Retry
+from zzol_relay.streams.entry import Entry
+
+__all__ = ["DirectEvent", "EventHistory", "Step", "direct_event"]
+
+Tone = Literal["", "good", "bad", "next"]
+
+_PATHS = {"after_commit": " right after its commit", "poller": " by the poller"}
+_ACTIONS = {
+    "replay": "Replayed",
+    "discard": "Discarded",
+    "consumer-replay": "Replayed for a consumer",
+    "consumer-discard": "Discarded for a consumer",
+    "retries-retry": "Retried at once",
+    "retries-discard": "Discarded between two attempts",
+    "republish": "Sent again",
+}
+_OUTCOMES: dict[str, tuple[str, Tone]] = {
+    "applied": ("handled it", "good"),
+    "rejected": ("rejected it", "bad"),
+    "dead": ("gave up, and made it a dead letter", "bad"),
+    "discarded": ("skips it, because it was discarded", ""),
+    "stale": ("ignored it, because it had handled a later event", ""),
+    "declined": ("declined the replay", ""),
+}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class DirectEvent:
+    """An event that is in its stream, but not in the outbox. The fields are named as those of ``OutboxRecord``."""
+
+    event_id: uuid.UUID
+    stream_key: str
+    stream_entry_id: str
+    channel: str
+    sequence: int | None
+    event_type: str
+    schema_version: int
+    correlation_id: str | None
+    causation_id: str | None
+    created_at: datetime
+    payload: bytes
+    status: str = "DIRECT"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Step:
+    """One line of a history. ``tone`` is ``next`` if it has yet to happen. ``other`` is an event that it names."""
+
+    at: datetime
+    text: str
+    tone: Tone = ""
+    other: OutboxRecord | DirectEvent | None = None
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class EventHistory:
+    """What became of an event. ``record`` is its row in the outbox, or a ``DirectEvent``.
+
+    ``entry`` says whether Redis still has the event: ``present``, ``absent``, ``trimmed`` (gone because of its age),
+    ``unreachable`` (Redis does not answer), or None if the event was not published or its entry id is unknown.
+    ``waiting_behind`` counts later events of the channel that are not published yet. ``audit`` lists what operators did
+    to the event, oldest first. ``caused`` are events with its id as their ``causation_id``; without ``complete``, there
+    may be more.
+    """
+
+    record: OutboxRecord | DirectEvent
+    entry: str | None
+    waiting_behind: int
+    audit: list[AuditEntry]
+    failures: list[Retry]
+    deliveries: list[Delivered]
+    caused: list[OutboxRecord | DirectEvent]
+    complete: bool
+
+    def steps(self) -> list[Step]:
+        """All of this in the order of time."""
+        steps = [*_publishing(self.record), *(step for failure in self.failures for step in _attempts(failure))]
+        steps += [Step(each.at, f"{_ACTIONS.get(each.action, each.action)} by {each.actor}") for each in self.audit]
+        for each in self.deliveries:
+            what, tone = _OUTCOMES.get(each.outcome, (each.outcome, ""))
+            steps.append(Step(each.at, f"{each.consumer} {what}" + (f": {each.reason}" if each.reason else ""), tone))
+        steps += [
+            Step(each.created_at, f"Caused {each.event_type} in {each.channel}", "", each) for each in self.caused
+        ]
+        return sorted(steps, key=lambda step: (step.tone == "next", step.at))
+
+
+def direct_event(stream_key: str, entry: Entry) -> DirectEvent | None:
+    """None if the entry is not an event."""
+    try:
+        event_id, added_at = uuid.UUID(entry.event_id), _added_at(entry.id)
+    except (ValueError, OverflowError):
+        return None
+    return DirectEvent(
+        event_id, stream_key, entry.id, entry.channel, entry.sequence, entry.type, entry.schema_version,
+        entry.correlation_id, entry.causation_id, added_at, entry.data,
+    )  # fmt: skip
+
+
+def _added_at(entry_id: str) -> datetime:
+    return datetime.fromtimestamp(int(entry_id.partition("-")[0]) / 1000, UTC).replace(tzinfo=None)
+
+
+def _publishing(record: OutboxRecord | DirectEvent) -> Iterator[Step]:
+    if isinstance(record, DirectEvent):
+        yield Step(record.created_at, "Added to its stream", "good")
+        return
+    yield Step(record.created_at, "Recorded")
+    if record.status is Status.PUBLISHED:
+        # The row is marked a moment later, when a consumer may have handled the event. Redis knows the time itself.
+        at = _added_at(record.stream_entry_id) if record.stream_entry_id else record.due_at
+        at = min(max(at, record.created_at), record.due_at)
+        yield Step(at, f"Published{_PATHS.get(record.published_by, '')}", "good")
+    elif record.status is Status.DEAD_LETTER:
+        yield Step(record.due_at, "It is a dead letter, and waits for an operator", "next")
+    elif record.status is Status.PENDING:
+        yield Step(record.due_at, "The poller may publish it", "next")
+
+
+def _attempts(failure: Retry) -> Iterator[Step]:
+    first = failure.attempts - len(failure.attempt_times) + 1
+    for number, at in enumerate(failure.attempt_times, first):
+        yield Step(at, f"{failure.consumer or 'Publishing'} failed, attempt {number}", "bad")
+    if failure.status == RETRYING and failure.consumer:
+        yield Step(failure.next_at, f"{failure.consumer} tries again", "next")

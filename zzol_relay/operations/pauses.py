@@ -1,0 +1,72 @@
+"""Lets an operator pause and resume consumers and streams."""
+
+from __future__ import annotations
+
+from builtins import list as list_of
+
+from zzol_relay.core.errors import ConfigurationError, InvalidEventError
+from zzol_relay.core.events import validate_name
+from zzol_relay.core.pauses import MAX_REASON, Pause, PauseKind
+from zzol_relay.database.instances import InstanceStore
+from zzol_relay.database.pauses import PauseStore
+from zzol_relay.operations.dead_letters import process_user
+
+__all__ = ["Pauses"]
+
+
+class Pauses:
+    """``relay.pauses``: stops work in all processes within about a second, until you resume it.
+
+    ::
+
+        relay.pauses.pause("consumer", "billing", reason="the bank is down")
+        relay.pauses.resume("consumer", "billing")
+
+    A paused ``"consumer"`` finishes what it has begun, and its events wait in Redis. Recorded events of a paused
+    ``"stream"`` wait in the outbox, and ``publish()`` raises ``PausedError``. ``"all"`` pauses every one of both.
+    """
+
+    def __init__(self, store: PauseStore, instances: InstanceStore) -> None:
+        self._store = store
+        self._instances = instances
+
+    def list(self) -> list_of[Pause]:
+        """What is paused now."""
+        return self._store.all()
+
+    def names(self, kind: PauseKind) -> list_of[str]:
+        """The consumers or the streams that processes have declared."""
+        return sorted({name for instance in self._instances.all() for name in instance.declares(f"{kind}s")})
+
+    def pause(
+        self, kind: PauseKind, name: str = "", *, reason: str, actor: str | None = None, force: bool = False
+    ) -> bool:
+        """Pause something. Returns False if it was paused already. ``actor`` is by default the user of this process.
+
+        Raises ``ConfigurationError`` if no process declares the name, because a typing mistake would pause nothing.
+        With ``force``, you can pause something before its process starts.
+        """
+        _validate(kind, name)
+        reason = reason.strip()
+        if not reason or len(reason) > MAX_REASON or not reason.isprintable():
+            raise ConfigurationError(f"a pause needs a reason of one line, with up to {MAX_REASON} characters")
+        if kind != "all" and not force and name not in (known := self.names(kind)):
+            raise ConfigurationError(
+                f"no running process declares the {kind} {name!r} (known: {', '.join(known) or 'none'});"
+                " check the name, or force the pause"
+            )
+        return self._store.add(kind, name, reason, actor or process_user())
+
+    def resume(self, kind: PauseKind, name: str = "", *, actor: str | None = None) -> bool:
+        """Lift one pause. Returns False if there was none. Resuming ``"all"`` leaves the other pauses in place."""
+        _validate(kind, name)
+        return self._store.remove(kind, name, actor or process_user())
+
+
+def _validate(kind: str, name: str) -> None:
+    if kind not in ("consumer", "stream", "all") or (kind == "all") == bool(name):
+        raise ConfigurationError("give 'consumer' or 'stream' with a name, or 'all' without one")
+    try:
+        validate_name(kind, name or kind)
+    except InvalidEventError as error:
+        raise ConfigurationError(str(error)) from None

@@ -1,0 +1,35 @@
+"""Events that have failed and will be tried again, in the hands of an operator: list, retry now, discard."""
+
+from __future__ import annotations
+
+from builtins import list as list_of
+from collections.abc import Sequence
+
+from zzol_relay.database.failure_list import DeadLetterFilter
+from zzol_relay.database.retries import Retry
+from zzol_relay.operations.dead_letters import FailedEvents, Progress
+
+__all__ = ["Retries"]
+
+
+class Retries(FailedEvents[Retry, int]):
+    """``relay.retries`` are the events that the poller or a consumer has failed on, and will try again.
+
+    Their ids are row numbers. An outage of Redis or of the database is no failed attempt, so it adds nothing here.
+    """
+
+    def list(self, filter: DeadLetterFilter | None = None, *, limit: int = 100) -> list_of[Retry]:
+        """The first ``limit`` that match: those of the outbox, then those of each consumer."""
+        return self.store.page(filter or DeadLetterFilter(), order="oldest", limit=limit).letters
+
+    def retry(
+        self,
+        which: Sequence[int] | DeadLetterFilter,
+        *,
+        limit: int | None = None,
+        actor: str | None = None,
+        progress: Progress | None = None,
+        tag: str | None = None,
+    ) -> int:
+        """Make the next attempt now. It counts like any other. The parameters are those of ``DeadLetters.replay``."""
+        return self._move("retry", which, limit, actor, progress, tag)
