@@ -217,8 +217,8 @@ def _requests(dashboard: _Dashboard) -> dict[str, Callable[[], float]]:
     }
 
     def fresh_overview() -> float:
-        # The dashboard reads its figures at most every two seconds.
-        time.sleep(2.05)
+        # The dashboard reads its figures at most every three seconds.
+        time.sleep(3.05)
         return dashboard.time("/")
 
     form = [("do", "replay-matching"), ("error", "shard 3")]
@@ -308,7 +308,7 @@ BENCHMARK = Benchmark(
     "the dashboard's requests beside a million rows, and what an open one costs",
     _run,
     {
-        "overview": "the overview, mostly with figures that are up to 2 s old",
+        "overview": "the overview, mostly with figures that are up to 3 s old",
         "overview_fresh": "the overview with new figures",
         "dead_letters": "the first page of the dead letters",
         "dead_letters_deep": "the hundredth page of them",

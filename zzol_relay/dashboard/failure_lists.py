@@ -48,6 +48,8 @@ _SCANNED = 10_000
 _COUNTED = 100_000
 """Dead letters that the preview reads at most to count those that match."""
 _GROUPS = 8
+_GROUPED = 5000
+"""Events that are grouped by error at most. The preview of an action counts the others too."""
 _SELECTED = 500
 _AUDITED = 200
 """Audit entries that are searched for those of a job. Each covers up to 500 dead letters."""
@@ -118,12 +120,12 @@ class ListPages:
             read = self._letters.store.page
             page = await self._site.ask(read, wanted, order=order, after=after, limit=_PAGE, scan_limit=_SCANNED)
             if page.letters and after is None and wanted.group is None:
-                groups = await self._site.ask(self._letters.store.groups, wanted, limit=_GROUPS, scan_limit=_SCANNED)
+                groups = await self._site.ask(self._letters.store.groups, wanted, limit=_GROUPS, scan_limit=_GROUPED)
         next_ = f"{page.next.id}@{page.next.key}" if page.next else None
         return self._site.render(
             request, "failure_list.html", viewer, status=400 if error else 200, path=self._kind,
             again=self._again, page=page, query=query, order=order, error=error, scanned=_SCANNED,
-            groups=groups, is_paused=_is_paused,
+            groups=groups, grouped=_GROUPED, is_paused=_is_paused,
             begins=after is None, first=query.address(order=order),
             next=query.address(order=order, after=next_) if next_ else None,
             other=query.address(order="newest" if order == "oldest" else "oldest"),

@@ -24,7 +24,7 @@ class Crowded(Exception):  # noqa: N818 - not an error
 class Live:
     """Calls ``look`` on a thread to take a sample, at most every ``interval`` seconds, for up to ``most`` viewers."""
 
-    def __init__(self, look: Callable[[], Sample], *, interval: float = 2.0, most: int = 50) -> None:
+    def __init__(self, look: Callable[[], Sample], *, interval: float = 3.0, most: int = 50) -> None:
         self._look = look
         self._interval = interval
         self._most = most
