@@ -126,9 +126,13 @@ def change_user(engine: Engine, url: URL, change: str) -> None:
     """Change the user of ``url``, such as ``ACCOUNT LOCK``, and end all sessions of that user."""
     with engine.begin() as connection:
         connection.execute(text(f"ALTER USER '{url.username}'@'127.0.0.1' {change}"))
-        # information_schema.processlist fails where another session's statement holds bytes.
-        for row in connection.execute(text("SHOW PROCESSLIST")).all():
-            if row.User == url.username:
+        # Statements of other sessions may hold bytes. information_schema.processlist fails on those, and PyMySQL
+        # cannot decode them.
+        connection.execute(text("SET character_set_results = binary"))
+        sessions = connection.execute(text("SHOW PROCESSLIST")).all()
+        connection.execute(text("SET character_set_results = utf8mb4"))
+        for row in sessions:
+            if row.User.decode() == url.username:
                 # A session that was closing may be gone by now.
                 with suppress(OperationalError):
                     connection.execute(text(f"KILL {row.Id}"))
