@@ -1,7 +1,9 @@
 #!/usr/bin/env bash
 # Installs missing servers for the tests and the demo.
 #
-#   prepare.sh              for the tests: MariaDB, Redis, Chromium, promtool, and (best effort) mysqlclient and MySQL 9
+#   prepare.sh              for the tests: MariaDB, Redis, Chromium, promtool, Node with client libraries, and (best
+#                           effort) mysqlclient and MySQL 9
+#   prepare.sh clients      only Node and the client libraries
 #   prepare.sh demo         for the demo: Redis
 #   prepare.sh demo mysql   for the demo: Redis, and MariaDB unless there is a MySQL
 #
@@ -145,6 +147,23 @@ install_prometheus() {
     install prometheus && disable_service prometheus
 }
 
+need_clients() {
+    local target=$venv/clients wanted=tests/support/clients
+    has npm || install nodejs npm || true
+    has npm || { lacks "Node 18 or later (Debian: nodejs, npm)" && return; }
+    if cat "$wanted"/* | cmp -s - "$target/installed"; then return 0; fi
+    rm -rf "$target"
+    mkdir -p "$target"
+    cp "$wanted/package.json" "$target"
+    # The newest centrifuge-python is in the virtual environment, so the oldest needs a directory of its own.
+    if npm install --prefix "$target" --ignore-scripts --no-package-lock --no-audit --no-fund --loglevel error >&2 &&
+        "$venv/bin/python" -m pip install -qq --no-deps --target "$target/python-oldest" -r "$wanted/python-oldest.txt"; then
+        cat "$wanted"/* >"$target/installed"
+    else
+        lacks "a client library of $wanted"
+    fi
+}
+
 remove_partial() {
     local mounted
     # An interrupted bootstrap leaves /proc mounted in there.
@@ -197,12 +216,17 @@ if [ "${1:-}" = demo ]; then
     need_redis
     [ "${2:-}" != mysql ] || has_mysql || need_mariadb
     [ -z "$missing" ]
+elif [ "${1:-}" = clients ]; then
+    advice=" and try again"
+    need_clients
+    [ -z "$missing" ]
 else
     advice=", or its tests are skipped"
     need_mariadb
     need_redis
     need_chromium
     need_promtool
+    need_clients
     need_mysqlclient
     mysql9 || say "MySQL 9 is left out"
     [ -z "$missing" ] || [ "${CI:-}" != true ]

@@ -1,0 +1,24 @@
+"""Finds Node and the client libraries that ``tests/support/prepare.sh clients`` installs."""
+
+import os
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+
+def installed(name: str) -> Path:
+    """A path such as ``node_modules/ws``. Without the libraries the test is skipped; in CI it fails."""
+    root = Path(sys.prefix) / "clients"
+    if shutil.which("node") and (root / "installed").exists():
+        return root / name
+    reason = "Node or the client libraries are missing (tests/support/prepare.sh clients)"
+    if os.environ.get("CI") == "true":
+        pytest.fail(reason, pytrace=False)
+    pytest.skip(reason)
+
+
+def node_env() -> dict[str, str]:
+    """The environment in which ``require()`` finds the libraries. ``import`` needs a link to ``node_modules``."""
+    return {**os.environ, "NODE_PATH": str(installed("node_modules"))}
