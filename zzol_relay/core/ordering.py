@@ -51,11 +51,11 @@ class OutgoingEvent:
     event: Event
     data: bytes | None
     stream_key: str
-    prev_sequence: int | None
-    retry_count: int
-    replays: int
-    size: int
-    age: float
+    prev_sequence: int | None = None
+    retry_count: int = 0
+    replays: int = 0
+    size: int = 0
+    age: float = 0.0
     mode: Mode = Mode.UNORDERED
     epoch: str = ""
 

@@ -16,6 +16,7 @@ from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import InvalidEventError, SequenceError
 from zzol_relay.core.events import Event
 from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.ordering import OutgoingEvent
 from zzol_relay.database.dialect import utc_after, utc_now
 from zzol_relay.database.tables import Tables
 
@@ -62,20 +63,19 @@ class OutboxRecord:
 class _Prepared:
     """A statement that is compiled once per driver. SQLAlchemy would otherwise add 25 µs or more to every record()."""
 
-    def __init__(self, statement: Any, columns: Sequence[str]) -> None:
-        """``columns`` are those that get their values from ``execute``."""
+    def __init__(self, statement: Any) -> None:
         self._statement = statement
-        self._columns = list(columns)
         self._compiled: dict[tuple[str, str], tuple[str, dict[str, Any], Sequence[str] | None]] = {}
 
     def execute(self, connection: Connection, values: dict[str, Any]) -> CursorResult[Any]:
+        """``values`` must have the same keys in each call."""
         dialect = connection.dialect
         if dialect.name == "sqlite":
             # Its driver cannot take a datetime as it is; those of MySQL can.
             return connection.execute(self._statement, values)
         key = (dialect.name, dialect.driver)
         if key not in self._compiled:
-            compiled = self._statement.compile(dialect=dialect, column_keys=self._columns)
+            compiled = self._statement.compile(dialect=dialect, column_keys=list(values))
             self._compiled[key] = (str(compiled), dict(compiled.params), compiled.positiontup)
         text, constants, positions = self._compiled[key]
         parameters = {**constants, **values}
@@ -99,17 +99,15 @@ class OutboxWriter:
                 status=Status.PENDING.value,
                 retry_count=0,
                 replays=0,
-            ),
-            ("event_id", "stream_key", "channel", "sequence", "prev_sequence", "event_type", "schema_version",
-             "payload", "correlation_id", "causation_id", "traceparent", "occurred_at", "claim_token"),
-        )  # fmt: skip
+            )
+        )
 
         channel, last = tables.channel, tables.channel.c.last_sequence
         # One upsert, because SELECT FOR UPDATE deadlocks on new channels. LAST_INSERT_ID(expr) returns the number with
         # the statement's own reply.
         upsert = mysql.insert(channel).values(last_sequence=func.last_insert_id(1))
         upsert = upsert.on_duplicate_key_update(last_sequence=func.last_insert_id(last + 1))
-        self._next_sequence = _Prepared(upsert, ("channel",))
+        self._next_sequence = _Prepared(upsert)
         # The same for a number given by the caller. It returns the last number before, 0 for a new channel.
         given: Any = bindparam("given")
         reserve = mysql.insert(channel).values(last_sequence=given + func.last_insert_id(0))
@@ -122,7 +120,7 @@ class OutboxWriter:
         lock = lock.on_conflict_do_update(index_elements=["channel"], set_={"last_sequence": last})
         self._lock_on_sqlite = lock.returning(last)
 
-    def allocate(self, connection: Connection, event: Event) -> tuple[int, int]:
+    def _allocate(self, connection: Connection, event: Event) -> tuple[int, int]:
         """The event's sequence, and the one before it in its channel. The channel stays locked until the commit.
 
         Raises ``SequenceError`` if the caller gave a sequence that is not above the channel's last one.
@@ -145,33 +143,27 @@ class OutboxWriter:
             raise SequenceError(event.channel, sequence, last)
         return sequence, last
 
-    def insert(
-        self,
-        connection: Connection,
-        event: Event,
-        data: bytes,
-        stream_key: str,
-        prev_sequence: int | None,
-        *,
-        leased: bool = True,
-    ) -> int:
-        """Insert a completed event as a PENDING row; returns the row's id.
+    def insert(self, connection: Connection, row: OutgoingEvent, *, leased: bool) -> None:
+        """Insert a completed event as a PENDING row. ``row`` gets its id and its sequence.
 
         With ``leased`` the row belongs to this process, which publishes it after the commit. Otherwise the poller may
         take it at once. Raises ``InvalidEventError`` or ``SequenceError`` if the outbox already has the event's id or
         sequence.
         """
-        assert event.event_id is not None
+        if row.event.ordered:
+            sequence, row.prev_sequence = self._allocate(connection, row.event)
+            row.event = dataclasses.replace(row.event, sequence=sequence)
+        event = row.event
         assert event.occurred_at is not None
         values = {
-            "event_id": event.event_id.bytes,
-            "stream_key": stream_key,
+            "event_id": row.event_id.bytes,
+            "stream_key": row.stream_key,
             "channel": event.channel,
             "sequence": event.sequence,
-            "prev_sequence": prev_sequence,
+            "prev_sequence": row.prev_sequence,
             "event_type": event.type,
             "schema_version": event.schema_version,
-            "payload": data,
+            "payload": row.data,
             "correlation_id": event.correlation_id,
             "causation_id": event.causation_id,
             "traceparent": event.traceparent,
@@ -180,7 +172,7 @@ class OutboxWriter:
             "lease": self._lease if leased else 0,
         }
         try:
-            return int(self._insert.execute(connection, values).lastrowid)
+            row.id = int(self._insert.execute(connection, values).lastrowid)
         except StatementError as error:
             # The application will log this error, and the payload is among the parameters.
             error.hide_parameters = True

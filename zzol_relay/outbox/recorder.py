@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import dataclasses
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from typing import NamedTuple
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError, UnboundExecutionError
 from sqlalchemy.orm import Session, scoped_session
 
 from zzol_relay.core.errors import RecordingError, UnknownStreamError
-from zzol_relay.core.event_defaults import complete
 from zzol_relay.core.events import Event, encode_data, validate
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.masking import mask_url
@@ -24,7 +22,7 @@ from zzol_relay.database.connection import Database, database_identity, unsuppor
 from zzol_relay.database.errors import is_missing_table
 from zzol_relay.database.outbox import OutboxWriter
 from zzol_relay.outbox.after_commit import AfterCommit
-from zzol_relay.outbox.transactions import RecordedEvents, SessionEvents, events_of
+from zzol_relay.outbox.transactions import RecordedEvents, events_of
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams.keys import shard_of, stream_key
 
@@ -65,7 +63,7 @@ class Recorder:
         epoch: Callable[[str], str | None],
         after_commit: AfterCommit | None,
         observe: Observer,
-        complete: Callable[[Event], Event] = complete,
+        complete: Callable[[Event], Event],
     ) -> None:
         self._database = database
         self._writer = writer
@@ -75,7 +73,7 @@ class Recorder:
         self._after_commit = after_commit
         self._observe = observe
         self._complete = complete
-        self._connections: WeakKeyDictionary[Connection, RecordedEvents] = WeakKeyDictionary()
+        self._connections: dict[Connection, RecordedEvents] = {}
         self._place = database_identity(database.source)
         self._insert = database.tables.outbox.insert()
         self._checked: WeakSet[Engine] = WeakSet()
@@ -85,64 +83,69 @@ class Recorder:
 
     def record_all(self, target: Target, events: Iterable[Event]) -> list[Event]:
         given = list(events)
-        prepared = [self._prepare(event) for event in given]
-        if not prepared:
+        rows = [self._prepare(event) for event in given]
+        if not rows:
             return []
-        if isinstance(target, scoped_session):
-            target = target()
+        recorded = self._transaction_of(target() if isinstance(target, scoped_session) else target)
+        connection = recorded.connection
+        _refuse_autocommit(connection)
+        _refuse_character_set(connection, given)
+        # The database may refuse one of several events, or an id or a sequence that the caller has given.
+        refusable = len(given) > 1 or given[0].event_id is not None or given[0].sequence is not None
+        # If this process will not publish the events, the poller may have them at once.
+        leased = self._after_commit is not None and not self._after_commit.refusal
+
+        def write() -> None:
+            with _savepoint(connection) if refusable else nullcontext():
+                # Two transactions that lock channels in different orders could deadlock, so lock them in sorted order.
+                # The sort keeps the order of events within a channel.
+                for row in sorted(rows, key=lambda row: row.event.channel):
+                    self._writer.insert(connection, row, leased=leased)
+
+        try:
+            recorded.add(rows, write)
+        except DBAPIError as error:
+            if is_missing_table(error):
+                raise self._database.not_migrated() from error
+            raise
+        completed = [row.event for row in rows]
+        for listener in tuple(self.listeners):
+            listener.recorded(completed)
+        return completed
+
+    def _transaction_of(self, target: Session | Connection) -> RecordedEvents:
         if isinstance(target, Session):
             if target.autoflush and not target._flushing:
                 # Write your rows first, so that the channel is locked only for the rest of the transaction.
                 target.flush()
             connection = self._session_connection(target)
-            recorded: RecordedEvents | SessionEvents = events_of(target, self, self._new_session)
-        elif isinstance(target, Connection):
-            connection = target
-            if connection not in self._connections:
-                raise RecordingError(
-                    "this Connection was not opened by relay.begin(), so the relay would not notice its commit. Use"
-                    " 'with relay.begin(engine) as connection:', or a Session"
-                )
-            recorded = self._connections[connection]
-        else:
+            recorded = events_of(target).setdefault(self, RecordedEvents(connection, self._writer, self._committed))
+            recorded.connection = connection
+            return recorded
+        if not isinstance(target, Connection):
             raise RecordingError(
                 f"cannot record on {type(target).__name__}. Pass a Session, or a Connection of relay.begin(). With an"
                 " AsyncSession, write 'await session.run_sync(relay.record, event)'"
             )
-        _refuse_autocommit(connection)
-        _refuse_character_set(connection, given)
-        # The database may refuse one of several events, or an id or a sequence that the caller has given.
-        refusable = len(given) > 1 or given[0].event_id is not None or given[0].sequence is not None
-
-        def record() -> list[OutgoingEvent]:
-            with _savepoint(connection) if refusable else nullcontext():
-                return self._write(connection, prepared)
-
-        try:
-            completed = [row.event for row in recorded.add(connection, record)]
-        except DBAPIError as error:
-            if is_missing_table(error):
-                raise self._database.not_migrated() from error
-            raise
-        for listener in tuple(self.listeners):
-            listener.recorded(completed)
-        return completed
-
-    def _new_session(self) -> SessionEvents:
-        return SessionEvents(self._writer, self._committed)
+        if target not in self._connections:
+            raise RecordingError(
+                "this Connection was not opened by relay.begin(), so the relay would not notice its commit. Use"
+                " 'with relay.begin(engine) as connection:', or a Session"
+            )
+        return self._connections[target]
 
     @contextmanager
     def begin(self, engine: Engine) -> Iterator[Connection]:
         self._check_database(engine)
         with engine.connect() as connection:
-            recorded = self._connections[connection] = RecordedEvents(self._writer)
+            recorded = self._connections[connection] = RecordedEvents(connection, self._writer, self._committed)
             try:
                 with connection.begin():
                     yield connection
-                    events = recorded.present(connection)
+                    recorded.check(connection)
             finally:
                 del self._connections[connection]
-        self._committed(events)
+        self._committed(recorded.events)
 
     def _committed(self, events: list[OutgoingEvent], outer: bool = False) -> None:
         """Have committed events published. Only listeners can raise, because the commit has already succeeded."""
@@ -159,44 +162,16 @@ class Recorder:
             self.hook_errors += 1
             _log.exception("could not publish after the commit; the poller will", extra={"rows": len(events)})
 
-    def _prepare(self, event: Event) -> tuple[Event, bytes, str]:
+    def _prepare(self, event: Event) -> OutgoingEvent:
         validate(event)
         stream = self._streams.get(event.stream)
         if stream is None:
             raise UnknownStreamError(event.stream, tuple(self._streams))
         data = encode_data(event.data, self._settings.max_payload_bytes)
         event = self._complete(event)
-        shard = shard_of(event.partition, stream.shards)
-        return event, data, stream_key(self._settings.key_prefix, stream.name, shard)
-
-    def _write(self, connection: Connection, prepared: list[tuple[Event, bytes, str]]) -> list[OutgoingEvent]:
-        # Two transactions that lock channels in different orders could deadlock, so lock them in sorted order. The sort
-        # keeps the order of events within a channel.
-        order = sorted(range(len(prepared)), key=lambda i: prepared[i][0].channel)
-        recorded: dict[int, OutgoingEvent] = {}
-        # If this process will not publish the events, the poller may have them at once.
-        leased = self._after_commit is not None and not self._after_commit.refusal
-        for i in order:
-            event, data, key = prepared[i]
-            previous: int | None = None
-            if event.ordered:
-                sequence, previous = self._writer.allocate(connection, event)
-                event = dataclasses.replace(event, sequence=sequence)
-            row_id = self._writer.insert(connection, event, data, key, previous, leased=leased)
-            recorded[i] = OutgoingEvent(
-                id=row_id,
-                event=event,
-                data=data,
-                stream_key=key,
-                prev_sequence=previous,
-                retry_count=0,
-                replays=0,
-                size=len(data),
-                age=0.0,
-                mode=Mode.NEXT if event.ordered else Mode.UNORDERED,
-                epoch=self._epoch(key) or "",
-            )
-        return [recorded[i] for i in range(len(prepared))]
+        key = stream_key(self._settings.key_prefix, stream.name, shard_of(event.partition, stream.shards))
+        mode = Mode.NEXT if event.ordered else Mode.UNORDERED
+        return OutgoingEvent(0, event, data, key, size=len(data), mode=mode, epoch=self._epoch(key) or "")
 
     def _session_connection(self, session: Session) -> Connection:
         """The connection that the Session uses for the outbox. Begins the transaction if there is none."""
