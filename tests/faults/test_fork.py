@@ -30,7 +30,7 @@ HEAD = """
     def sessions(relay):
         # Every connection of the relay's pools: MySQL's session ids, Redis's clients by their ports.
         entries = [entry for entry in relay._database._pool_entries if entry.dbapi_connection is not None]
-        pool = relay._publisher._servers.single.connection_pool
+        pool = relay._publisher.servers.single.connection_pool
         clients = [*pool._available_connections, *pool._in_use_connections]
         ports = [client._sock.getsockname()[1] for client in clients if client._sock is not None]
         return {entry.dbapi_connection.thread_id() for entry in entries}, set(ports)

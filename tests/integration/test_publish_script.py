@@ -1,9 +1,9 @@
 """``publish.lua`` and ``detect_data_loss.lua`` on a real Redis: modes, deduplication, order and epochs."""
 
-import dataclasses
 import threading
 import uuid
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
@@ -11,11 +11,11 @@ import redis
 
 from tests.support.redis_kinds import ON_EACH
 from tests.support.streams import entries, values
-from zzol_relay import Settings, Stream
-from zzol_relay.core.ordering import Mode
+from zzol_relay import Event, Settings, Stream
+from zzol_relay.core.ordering import Mode, OutgoingEvent
 from zzol_relay.core.telemetry import DataLossDetected
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
-from zzol_relay.streams.outcome import Command, Outcome, OutcomeKind
+from zzol_relay.streams.outcome import Outcome, OutcomeKind
 
 pytestmark = ON_EACH
 
@@ -43,14 +43,11 @@ class Sender:
         self.publisher = publisher
         self.ids: dict[int, str] = {}
 
-    def command(self, sequence: int, mode: Mode, **changes: Any) -> Command:
-        event_id = self.ids.setdefault(sequence, str(uuid.uuid4()))
-        fields = ["id", event_id, "type", "t", "data", str(sequence)]
-        options: dict[str, Any] = {
-            "epoch": self.publisher.epoch(KEY), "channel": "room:A", "sequence": sequence,
-            "prev_sequence": sequence - 1,
-        }  # fmt: skip
-        return Command(KEY, event_id, mode, fields, **options | changes)
+    def command(self, sequence: int, mode: Mode, channel: str = "room:A", **changes: Any) -> OutgoingEvent:
+        event_id = uuid.UUID(self.ids.setdefault(sequence, str(uuid.uuid4())))
+        event = Event(channel, "t", sequence=sequence or None, event_id=event_id, occurred_at=datetime.now(UTC))
+        options: dict[str, Any] = {"mode": mode, "epoch": self.publisher.epoch(KEY), "prev_sequence": sequence - 1}
+        return OutgoingEvent(0, event, b"%d" % sequence, KEY, **options | changes)
 
     def __call__(self, sequence: int, mode: Mode, **changes: Any) -> Outcome:
         return self.publisher.publish([self.command(sequence, mode, **changes)])[0]
@@ -116,17 +113,17 @@ def test_a_command_proven_under_another_epoch_is_refused(send, redis_client):
 def test_each_replay_publishes_once_whatever_the_order(send, redis_client):
     for n in (1, 2, 3):
         send(n, Mode.NEXT)
-    replayed = send(1, Mode.REPLAY, replay=1)
+    replayed = send(1, Mode.REPLAY, replays=1)
     assert replayed.kind is OutcomeKind.PUBLISHED
-    assert send(1, Mode.REPLAY, replay=1) == Outcome(OutcomeKind.DUPLICATE, replayed.detail)
-    assert send(1, Mode.REPLAY, replay=2).kind is OutcomeKind.PUBLISHED
+    assert send(1, Mode.REPLAY, replays=1) == Outcome(OutcomeKind.DUPLICATE, replayed.detail)
+    assert send(1, Mode.REPLAY, replays=2).kind is OutcomeKind.PUBLISHED
     assert redis_client.get(f"{KEY}:last:room:A") == "3"
     assert send(4, Mode.NEXT).kind is OutcomeKind.PUBLISHED
 
 
 def test_a_replay_also_counts_as_the_first_publication(send):
     """If the first publication is sent late, it must not add a second entry."""
-    replayed = send(1, Mode.REPLAY, replay=1)
+    replayed = send(1, Mode.REPLAY, replays=1)
     assert send(1, Mode.HEAD) == Outcome(OutcomeKind.DUPLICATE, replayed.detail)
 
 
@@ -139,15 +136,14 @@ def test_restore_adds_only_forgotten_events_and_keeps_the_last_sequence(send, re
 
 def test_an_event_without_channel_is_only_deduplicated(send, redis_client):
     for _ in range(2):
-        command = dataclasses.replace(send.command(7, Mode.UNORDERED), channel="room", sequence=0, prev_sequence=0)
-        send.publisher.publish([command])
+        send(0, Mode.UNORDERED, channel="room", prev_sequence=None)
     assert len(entries(redis_client)) == 1
     assert redis_client.keys(f"{KEY}:last:*") == []
 
 
 def test_all_keys_expire_except_stream_and_epoch(send, redis_client):
     send(1, Mode.NEXT)
-    send(1, Mode.REPLAY, replay=1)
+    send(1, Mode.REPLAY, replays=1)
     ttls = {key: redis_client.pttl(key) for key in redis_client.keys("*")}
     assert {key for key, ttl in ttls.items() if ttl == -1} == {KEY, f"{KEY}:shard"}
     seen = f"{KEY}:seen:{send.ids[1]}"

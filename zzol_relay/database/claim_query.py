@@ -24,7 +24,7 @@ from zzol_relay.core.retry_policy import rest_after
 from zzol_relay.database.dialect import seconds_since, utc_after, utc_now
 from zzol_relay.database.tables import Tables
 
-__all__ = ["DueRows"]
+__all__ = ["DueRows", "select_outgoing", "to_outgoing"]
 
 _OVERLAP = 2.0
 """Seconds by which searches overlap, to find rows of transactions that commit late."""
@@ -41,7 +41,7 @@ class DueRows:
         """Larger payloads than ``inline_bytes`` are not read together with their rows."""
         t = tables.outbox
         due = (t.c.status == Status.PENDING.value, t.c.due_at <= utc_now(), t.c.due_at >= utc_after(bindparam("from")))
-        rows = _select_rows(t, inline_bytes).where(*due).limit(batch)
+        rows = select_outgoing(t, inline_bytes).where(*due).limit(batch)
         self._any = tables.by_due(select(t.c.id).where(*due).limit(1))
         self._lock = tables.by_due(rows.with_for_update(skip_locked=True))
         self._none_due_before = 0.0
@@ -60,7 +60,7 @@ class DueRows:
         self._search_all = False
         reach = {"from": -round(1e6 * (_FOREVER if full else started - self._none_due_before + _OVERLAP))}
         found = connection.execute(any_row, reach).first() is not None
-        rows = [_to_outgoing_event(*row) for row in connection.execute(lock, reach).all()] if found else []
+        rows = [to_outgoing(*row) for row in connection.execute(lock, reach).all()] if found else []
         # No row is due before it was created.
         self._none_due_before = started - (rows[0].age if rows else 0.0)
         if full:
@@ -70,7 +70,8 @@ class DueRows:
         return rows
 
 
-def _select_rows(t: Any, inline_bytes: int) -> Any:
+def select_outgoing(t: Any, inline_bytes: int) -> Any:
+    """Selects the arguments of ``to_outgoing`` from the outbox."""
     size = func.length(t.c.payload)
     # PyMySQL decodes each column in Python. One column of JSON is much faster than sixteen.
     fields = func.json_array(
@@ -81,7 +82,7 @@ def _select_rows(t: Any, inline_bytes: int) -> Any:
     return select(fields, case((size <= inline_bytes, t.c.payload), else_=null()))
 
 
-def _to_outgoing_event(fields: str, data: bytes | None) -> OutgoingEvent:
+def to_outgoing(fields: str, data: bytes | None) -> OutgoingEvent:
     (
         id_, event_id, stream_key, channel, sequence, prev_sequence, event_type,
         size, schema_version, retry_count, replays, occurred_at, correlation_id, causation_id, traceparent, age,

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import dataclasses
+import sys
 import uuid
 from collections.abc import Iterator, Sequence
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any
 
 from sqlalchemy import ColumnElement, bindparam, func, select, update
 
-from zzol_relay.core.events import Event
 from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.ordering import OutgoingEvent
+from zzol_relay.database.claim_query import select_outgoing, to_outgoing
 from zzol_relay.database.connection import Database
 from zzol_relay.database.outbox import in_stream
 from zzol_relay.settings import Settings
 
-__all__ = ["PAGE", "PublishedRow", "RepublishStore", "RestorableRow"]
+__all__ = ["PAGE", "PublishedRow", "RepublishStore"]
 
 PAGE = 1000
 """Rows read per query."""
@@ -30,18 +32,6 @@ class PublishedRow:
     event_id: uuid.UUID
     stream_key: str
     entry_id: str
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class RestorableRow:
-    """A published row with everything that sending it again needs."""
-
-    id: int
-    event: Event
-    data: bytes
-    stream_key: str
-    entry_id: str
-    replays: int
 
 
 class RepublishStore:
@@ -85,11 +75,13 @@ class RepublishStore:
         chosen = chosen.order_by(c.id)
         return self._db.run("republish", lambda connection: {row[0]: row[1] for row in connection.execute(chosen)})
 
-    def rows(self, ids: Sequence[int]) -> list[RestorableRow]:
-        """These rows in id order, which is the order of each channel. Rows no longer PUBLISHED are left out."""
-        t = self._t
-        chosen = select(t).where(t.c.id.in_(ids), t.c.status == Status.PUBLISHED.value).order_by(t.c.id)
-        return self._db.run("republish", lambda connection: [_restorable(row) for row in connection.execute(chosen)])
+    def rows(self, ids: Sequence[int]) -> list[tuple[OutgoingEvent, str]]:
+        """Those rows that are still PUBLISHED, with their entry ids. In id order, which is that of each channel."""
+        c = self._t.c
+        chosen = select_outgoing(self._t, inline_bytes=sys.maxsize).add_columns(c.stream_entry_id)
+        chosen = chosen.where(c.id.in_(ids), c.status == Status.PUBLISHED.value).order_by(c.id)
+        rows = self._db.run("republish", lambda connection: connection.execute(chosen).all())
+        return [(to_outgoing(fields, data), entry_id) for fields, data, entry_id in rows]
 
     def moved(self, entries: Sequence[tuple[int, str, str]]) -> int:
         """Write the new entry ids of rows, given as (row id, old entry id, new entry id); returns how many changed.
@@ -106,18 +98,3 @@ class RepublishStore:
         return self._db.run(
             "republish", lambda connection: sum(connection.execute(statement, each).rowcount for each in parameters)
         )
-
-
-def _restorable(row: Any) -> RestorableRow:
-    event = Event(
-        row.channel,
-        row.event_type,
-        sequence=row.sequence,
-        schema_version=row.schema_version,
-        event_id=uuid.UUID(bytes=bytes(row.event_id)),
-        occurred_at=row.occurred_at.replace(tzinfo=UTC),
-        correlation_id=row.correlation_id,
-        causation_id=row.causation_id,
-        traceparent=row.traceparent,
-    )
-    return RestorableRow(row.id, event, bytes(row.payload), row.stream_key, row.stream_entry_id, row.replays)

@@ -14,18 +14,17 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 
 from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError
-from zzol_relay.core.events import entry_fields
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.ordering import Mode
+from zzol_relay.core.ordering import Mode, OutgoingEvent
 from zzol_relay.core.telemetry import Observer, Restored
 from zzol_relay.database.audit import AuditStore
 from zzol_relay.database.losses import DataLoss, LossStore
 from zzol_relay.database.outbox import newest_per_key
-from zzol_relay.database.republish import PublishedRow, RepublishStore, RestorableRow
+from zzol_relay.database.republish import PublishedRow, RepublishStore
 from zzol_relay.operations.dead_letters import process_user
 from zzol_relay.settings import Settings
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
-from zzol_relay.streams.outcome import Command, OutcomeKind, Presence
+from zzol_relay.streams.outcome import OutcomeKind, Presence
 
 __all__ = ["LossDetector", "Republished", "Republisher", "slices"]
 
@@ -230,26 +229,26 @@ class Republisher:
                 if unavailable:
                     raise BrokerUnavailableError(f"Redis went away after {done.restored} events: {unavailable}")
 
-    def _send(self, rows: Sequence[RestorableRow], done: Republished) -> tuple[Republished, str]:
+    def _send(self, rows: Sequence[tuple[OutgoingEvent, str]], done: Republished) -> tuple[Republished, str]:
         """Returns the new counts, and why Redis is unavailable if it is."""
         moved: list[tuple[int, str, str]] = []
         restored: list[uuid.UUID] = []
         failed = 0
         unavailable = ""
-        for row, outcome in zip(rows, self._publisher.publish(map(self._command, rows)), strict=True):
+        outcomes = self._publisher.publish([dataclasses.replace(row, mode=Mode.RESTORE) for row, _ in rows])
+        for (row, old_entry), outcome in zip(rows, outcomes, strict=True):
             if outcome.kind in (OutcomeKind.PUBLISHED, OutcomeKind.DUPLICATE):
                 # A duplicate was sent by a run that stopped before it could update the row.
-                moved.append((row.id, row.entry_id, outcome.detail))
+                moved.append((row.id, old_entry, outcome.detail))
                 if outcome.kind is OutcomeKind.PUBLISHED:
-                    assert row.event.event_id is not None
-                    restored.append(row.event.event_id)
+                    restored.append(row.event_id)
             elif outcome.kind is OutcomeKind.UNAVAILABLE:
                 unavailable = outcome.detail
             else:
                 failed += 1
                 _log.error(
                     "an event could not be sent again",
-                    extra={"event_id": str(row.event.event_id), "error": outcome.detail},
+                    extra={"event_id": str(row.event_id), "error": outcome.detail},
                 )
         self._store.moved(moved)
         if restored:
@@ -261,22 +260,6 @@ class Republisher:
             failed=done.failed + failed,
         )
         return so_far, unavailable
-
-    def _command(self, row: RestorableRow) -> Command:
-        fields = entry_fields(row.event, row.data, self._settings.source)
-        marks = ["restored", "true"]
-        if row.replays and self._settings.on_dead_letter == "skip":
-            marks += ["replay", str(row.replays)]
-        # Before the last field, the data.
-        fields[-2:-2] = marks
-        return Command(
-            stream_key=row.stream_key,
-            event_id=str(row.event.event_id),
-            mode=Mode.RESTORE,
-            fields=fields,
-            channel=row.event.channel,
-            sequence=row.event.sequence or 0,
-        )
 
 
 def slices(sizes: Mapping[int, int], max_bytes: int) -> Iterator[list[int]]:

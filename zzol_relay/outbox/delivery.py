@@ -11,14 +11,13 @@ from collections.abc import Sequence
 from typing import Literal
 
 from zzol_relay.core.errors import BrokerUnavailableError
-from zzol_relay.core.events import entry_fields
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.ordering import Mode, OutgoingEvent
+from zzol_relay.core.ordering import OutgoingEvent
 from zzol_relay.core.telemetry import DuplicatesSuppressed, Observer, Published, PublishPath, ShardUnusable
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.settings import Settings
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
-from zzol_relay.streams.outcome import Command, Outcome, OutcomeKind
+from zzol_relay.streams.outcome import Outcome, OutcomeKind
 
 __all__ = ["DeferReason", "Delivery", "DeliveryResult"]
 
@@ -67,11 +66,7 @@ class Delivery:
         ``within`` limits the time, in seconds. What cannot be decided by then is deferred with the reason ``later``.
         """
         started = time.monotonic()
-        commands = map(self._command, events)
-        if within is None:
-            outcomes = self._publisher.publish(commands)
-        else:
-            outcomes = self._publisher.publish_within(commands, within)
+        outcomes = self._publisher.publish(events) if within is None else self._publisher.publish_within(events, within)
         took = time.monotonic() - started
         new: list[OutgoingEvent] = []
         duplicates: list[OutgoingEvent] = []
@@ -97,26 +92,6 @@ class Delivery:
         if result.deferred:
             self._handle_problems(events, outcomes)
         return result
-
-    def _command(self, row: OutgoingEvent) -> Command:
-        event = row.event
-        assert row.data is not None
-        fields = entry_fields(event, row.data, self._settings.source)
-        replay = row.replays if row.mode is Mode.REPLAY else 0
-        if row.mode is Mode.REPLAY:
-            # Before "data", which comes last.
-            fields[-2:-2] = ("replay", str(replay))
-        return Command(
-            stream_key=row.stream_key,
-            event_id=str(event.event_id),
-            mode=row.mode,
-            fields=fields,
-            epoch=row.epoch,
-            channel=event.channel,
-            sequence=event.sequence or 0,
-            prev_sequence=row.prev_sequence or 0,
-            replay=replay,
-        )
 
     def _handle_problems(self, events: Sequence[OutgoingEvent], outcomes: Sequence[Outcome]) -> None:
         outdated: set[str] = set()

@@ -1,15 +1,16 @@
 """Publishes the outbox's events, through the script ``publish.lua``. Direct events have ``direct_publisher``.
 
-This module is synchronous and knows no rows. It reports what Redis did with each event, finds out whether an error
+This module is synchronous. It reports what Redis did with each event, finds out whether an error
 concerns one event, its shard or all of Redis, and watches the epoch of each shard.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import functools
 import itertools
 import threading
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import redis
@@ -17,15 +18,17 @@ from redis.exceptions import RedisError, ResponseError
 
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError
+from zzol_relay.core.event_defaults import complete
+from zzol_relay.core.events import Event, entry_fields
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.ordering import Mode
+from zzol_relay.core.ordering import Mode, OutgoingEvent
 from zzol_relay.core.telemetry import DataLossDetected, Observer
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams import scripts
 from zzol_relay.streams.cluster import Servers
 from zzol_relay.streams.epochs import LOSS_REASONS, epoch_command
 from zzol_relay.streams.keys import ShardKeys, stream_keys
-from zzol_relay.streams.outcome import Command, Outcome, OutcomeKind, Presence
+from zzol_relay.streams.outcome import Outcome, OutcomeKind, Presence
 from zzol_relay.streams.redis_client import OpenConnections, exchange
 from zzol_relay.streams.redis_errors import describe, error_code, is_outage
 
@@ -62,8 +65,9 @@ class OutboxPublisher:
         streams: Iterable[Stream] = (),
         observe: Observer = lambda event: None,
     ) -> None:
-        self._servers = Servers(settings.redis_url, timeout=settings.redis_timeout, on_connect=self._check_epochs)
-        self._open = None if self._servers.single is None else OpenConnections(self._servers.single)
+        self.servers = Servers(settings.redis_url, timeout=settings.redis_timeout, on_connect=self._check_epochs)
+        """Its connections, also for the searches of operators."""
+        self._open = None if self.servers.single is None else OpenConnections(self.servers.single)
         self._dedup_ms = str(round(settings.dedup_window * 1000))
         self._sequence_ms = str(round(settings.sequence_ttl * 1000))
         self._retentions = {
@@ -71,14 +75,10 @@ class OutboxPublisher:
             for stream in streams
             for key in stream_keys(settings.key_prefix, stream.name, stream.shards)
         }
+        self._settings = settings
         self._observe = observe
         self._lock = threading.Lock()
         self._shards: dict[str, _Shard] = {key: _Shard() for key in self._retentions}
-
-    @property
-    def servers(self) -> Servers:
-        """Its connections, for the searches of operators."""
-        return self._servers
 
     def epoch(self, stream_key: str) -> str | None:
         """The last known epoch of a shard; None before the first ``learn``."""
@@ -108,14 +108,14 @@ class OutboxPublisher:
                 shard.newest = max(shard.newest, entry, key=entry_order)
         keys = list(self._shards)
         try:
-            for client, indexes in self._servers.split(keys):
+            for client, indexes in self.servers.split(keys):
                 connection = client.connection_pool.get_connection()
                 try:
                     self._read_epochs(connection, [keys[index] for index in indexes])
                 finally:
                     client.connection_pool.release(connection)
         except RedisError as error:
-            self._servers.refresh()
+            self.servers.refresh()
             raise BrokerUnavailableError(f"cannot read the epochs from Redis: {describe(error)}") from error
 
     def probe(self) -> None:
@@ -123,57 +123,48 @@ class OutboxPublisher:
         try:
             keys = list(self._shards)
             if not keys:
-                for client in self._servers.all():
+                for client in self.servers.all():
                     client.ping()
                 return
-            for client, indexes in self._servers.split(keys):
-                if refusal := self._try_to_publish(client, keys[indexes[0]]):
-                    raise refusal
+            for client, indexes in self.servers.split(keys):
+                self._try_to_publish(client, keys[indexes[0]])
         except (RedisError, OSError) as error:
-            self._servers.refresh()
+            self.servers.refresh()
             raise BrokerUnavailableError(f"Redis does not accept events: {describe(error)}") from error
 
-    def publish(self, commands: Iterable[Command]) -> list[Outcome]:
-        """Send the commands in order as one pipeline, and return one outcome for each. Never raises.
+    def publish(self, events: Sequence[OutgoingEvent]) -> list[Outcome]:
+        """Send the events in order as one pipeline, and return one outcome for each. Never raises.
 
-        ``commands`` may be a generator: Redis works on the first ones while the next are made. When a command fails,
-        the ones after it are sent all the same. The script keeps the order (mode ``next``).
+        When an event fails, the ones after it are sent all the same. The script keeps the order (mode ``next``).
         """
-        taken: list[Command] = []
-        if self._servers.single is not None:
-
-            def packed() -> Iterator[tuple[Any, ...]]:
-                for command in commands:
-                    taken.append(command)
-                    yield self._pack(command)
-
-            replies = exchange(self._servers.single, packed())
-        else:
-            taken += commands
-            replies = self._send(taken)
+        replies = self._send(events)
         unsent = [i for i, reply in enumerate(replies) if error_code(reply) in ("NOSCRIPT", "MOVED", "ASK")]
         if unsent:
             # Nothing was written: Redis has forgotten the script, or a cluster has moved the slot. Send these again in
             # the same order, this time with the script itself.
-            self._servers.refresh()
-            again = self._send([taken[i] for i in unsent], with_script=True)
+            self.servers.refresh()
+            again = self._send([events[i] for i in unsent], with_script=True)
             for i, reply in zip(unsent, again, strict=True):
                 replies[i] = reply
         outcomes = [_outcome(reply) for reply in replies]
         if any(outcome.kind is OutcomeKind.UNAVAILABLE for outcome in outcomes):
-            self._servers.refresh()
-        self._remember_newest(taken, outcomes)
-        return self._blame_shard_or_event(taken, outcomes)
+            self.servers.refresh()
+        self._remember_newest(events, outcomes)
+        # An error is the event's own fault only if its shard accepts other writes right afterwards.
+        shard_problem = functools.cache(self._shard_problem)
+        for i, outcome in enumerate(outcomes):
+            if outcome.kind is OutcomeKind.EVENT:
+                outcomes[i] = shard_problem(events[i].stream_key) or outcome
+        return outcomes
 
-    def publish_within(self, commands: Iterable[Command], seconds: float) -> list[Outcome]:
+    def publish_within(self, events: Sequence[OutgoingEvent], seconds: float) -> list[Outcome]:
         """Like ``publish``, but for at most ``seconds``, in one round trip over a connection that is open already.
 
         What needs more than that gets the outcome LATER, and so does everything on a cluster.
         """
-        commands = list(commands)
-        replies = None if self._open is None else self._open.exchange([*map(self._pack, commands)], seconds)
-        outcomes = [Outcome(OutcomeKind.LATER)] * len(commands) if replies is None else [*map(_outcome, replies)]
-        self._remember_newest(commands, outcomes)
+        replies = None if self._open is None else self._open.exchange([*map(self._pack, events)], seconds)
+        outcomes = [Outcome(OutcomeKind.LATER)] * len(events) if replies is None else [*map(_outcome, replies)]
+        self._remember_newest(events, outcomes)
         return [outcome if outcome.kind in _DECIDED else Outcome(OutcomeKind.LATER) for outcome in outcomes]
 
     def open_connection(self) -> None:
@@ -193,17 +184,11 @@ class OutboxPublisher:
         memories: dict[str, list[str]] = {}
         for key, event_id in events:
             memories.setdefault(key, []).append(event_id)
-        shards = list(memories)
-        try:
-            parts = self._servers.split(shards)
-        except RedisError:
-            return
-        for client, indexes in parts:
-            exchange(client, [
-                ("EVAL", scripts.FORGET, str(len(memories[key])), *map(ShardKeys(key).seen, memories[key]),
-                 self._dedup_ms)
-                for key in (shards[index] for index in indexes)
-            ])  # fmt: skip
+        forget = [
+            ("EVAL", scripts.FORGET, str(len(ids)), *map(ShardKeys(key).seen, ids), self._dedup_ms)
+            for key, ids in memories.items()
+        ]
+        self._exchange(list(memories), lambda index: forget[index])
 
     def look_for(self, stream_key: str, entries: Sequence[tuple[str, str]]) -> list[Presence]:
         """Find out which entries are still in a shard. ``entries`` are (entry id, event id).
@@ -213,51 +198,61 @@ class OutboxPublisher:
         shard = ShardKeys(stream_key).shard
         found: list[Presence] = []
         try:
-            client = self._servers.of(stream_key)
+            client = self.servers.of(stream_key)
             for start in range(0, len(entries), _SOUGHT):
                 pairs = itertools.chain.from_iterable(entries[start : start + _SOUGHT])
                 reply: Any = client.eval(scripts.FIND_ENTRIES, 2, stream_key, shard, *pairs)
                 found += map(Presence, reply)
             return found
         except RedisError as error:
-            self._servers.refresh()
+            self.servers.refresh()
             raise BrokerUnavailableError(f"cannot look for entries of {stream_key}: {describe(error)}") from error
 
     def close(self) -> None:
         """Close every connection."""
-        self._servers.close()
+        self.servers.close()
 
-    def _send(self, commands: Sequence[Command], *, with_script: bool = False) -> list[Any]:
-        """Send one pipeline to each server and return a reply for each command. A channel is on one server."""
+    def _send(self, events: Sequence[OutgoingEvent], *, with_script: bool = False) -> list[Any]:
+        keys = [row.stream_key for row in events]
+        return self._exchange(keys, lambda index: self._pack(events[index], with_script=with_script))
+
+    def _exchange(self, keys: Sequence[str], command: Callable[[int], tuple[Any, ...]]) -> list[Any]:
+        """Send ``command(index)`` for each key, in one pipeline per server. Returns a reply or an error for each."""
         try:
-            parts = self._servers.split([command.stream_key for command in commands])
+            parts = self.servers.split(keys)
         except RedisError as error:
-            return [error] * len(commands)
+            return [error] * len(keys)
         replies: dict[int, Any] = {}
         for client, indexes in parts:
-            packed = [self._pack(commands[index], with_script=with_script) for index in indexes]
-            replies |= dict(zip(indexes, exchange(client, packed), strict=True))
-        return [replies[index] for index in range(len(commands))]
+            # Redis works on the first ones while the next are made.
+            replies.update(zip(indexes, exchange(client, map(command, indexes)), strict=True))
+        return [replies[index] for index in range(len(keys))]
 
-    def _pack(self, command: Command, *, with_script: bool = False) -> tuple[Any, ...]:
-        key = command.stream_key
-        keys = ShardKeys(key)
+    def _pack(self, row: OutgoingEvent, *, with_script: bool = False) -> tuple[Any, ...]:
+        assert row.data is not None
+        event, keys = row.event, ShardKeys(row.stream_key)
+        fields = entry_fields(event, row.data, self._settings.source)
+        # These marks stand before "data", which comes last.
+        if row.mode is Mode.RESTORE:
+            fields[-2:-2] = ("restored", "true")
+        if row.replays and self._settings.on_dead_letter == "skip":
+            fields[-2:-2] = ("replay", str(row.replays))
         # The row of a restored event is marked as published already.
-        remember = self._dedup_ms if command.mode is Mode.RESTORE else self._sequence_ms
-        seen = keys.seen(command.event_id)
-        replay_seen = keys.seen(command.event_id, command.replay) if command.replay else seen
+        remember = self._dedup_ms if row.mode is Mode.RESTORE else self._sequence_ms
+        seen = keys.seen(str(event.event_id))
+        replay_seen = keys.seen(str(event.event_id), row.replays) if row.mode is Mode.REPLAY else seen
         return (
             *(("EVAL", scripts.PUBLISH) if with_script else ("EVALSHA", scripts.PUBLISH_SHA)),
-            "5", key, keys.shard, seen, keys.last_sequence(command.channel),
-            replay_seen, command.mode.value, command.epoch, str(command.sequence),
-            str(command.prev_sequence), remember, self._sequence_ms, *command.fields,
+            "5", row.stream_key, keys.shard, seen, keys.last_sequence(event.channel),
+            replay_seen, row.mode.value, row.epoch, str(event.sequence or 0),
+            str(row.prev_sequence or 0), remember, self._sequence_ms, *fields,
         )  # fmt: skip
 
-    def _remember_newest(self, commands: Sequence[Command], outcomes: Sequence[Outcome]) -> None:
+    def _remember_newest(self, events: Sequence[OutgoingEvent], outcomes: Sequence[Outcome]) -> None:
         # The ids of a shard rise, so its last one is the highest.
         newest = {
-            command.stream_key: outcome.detail
-            for command, outcome in zip(commands, outcomes, strict=True)
+            row.stream_key: outcome.detail
+            for row, outcome in zip(events, outcomes, strict=True)
             if outcome.kind is OutcomeKind.PUBLISHED
         }
         for key, entry in newest.items():
@@ -265,25 +260,13 @@ class OutboxPublisher:
             if shard is not None and entry_order(entry) > entry_order(shard.newest):
                 shard.newest = entry
 
-    def _blame_shard_or_event(self, commands: Sequence[Command], outcomes: list[Outcome]) -> list[Outcome]:
-        """An error is the event's own fault only if its shard accepts other writes right afterwards."""
-        suspects = {c.stream_key for c, o in zip(commands, outcomes, strict=True) if o.kind is OutcomeKind.EVENT}
-        if not suspects:
-            return outcomes
-        problems = {key: self._shard_problem(key) for key in suspects}
-        return [
-            outcome if outcome.kind is not OutcomeKind.EVENT else problems[command.stream_key] or outcome
-            for command, outcome in zip(commands, outcomes, strict=True)
-        ]
-
     def _shard_problem(self, key: str) -> Outcome | None:
         """What keeps events out of this shard; None if it accepts them."""
         try:
-            client = self._servers.of(key)
-        except RedisError as error:
+            client = self.servers.of(key)
+            self._try_to_publish(client, key)
+        except (RedisError, OSError) as error:
             return Outcome(OutcomeKind.UNAVAILABLE, describe(error))
-        if refusal := self._try_to_publish(client, key):
-            return Outcome(OutcomeKind.UNAVAILABLE, describe(refusal))
         replies = exchange(client, [
             # Trims nothing, but fails if the key is not a stream.
             ("XTRIM", key, "MINID", "~", "0"),
@@ -296,24 +279,25 @@ class OutboxPublisher:
                 return Outcome(OutcomeKind.UNAVAILABLE, describe(reply))
         return None
 
-    def _try_to_publish(self, client: redis.Redis, key: str) -> Exception | None:
-        """Run the publish script on the shard's server and return its refusal; None if it accepts events.
+    def _try_to_publish(self, client: redis.Redis, key: str) -> None:
+        """Run the publish script on the shard's server. Raises its refusal if it does not accept events.
 
         The script gets a key that is not a stream. So it fails when it adds the entry, and nothing is written.
         """
         probe = ShardKeys(key).probe
-        command = Command(probe, "probe", Mode.RESTORE, ("probe", "1"))
-        replies = exchange(client, [("SET", probe, "1", "PX", "1000"), self._pack(command)])
+        row = OutgoingEvent(0, complete(Event("probe", "probe")), b"1", probe, mode=Mode.RESTORE)
+        replies = exchange(client, [("SET", probe, "1", "PX", "1000"), self._pack(row)])
         if error_code(replies[-1]) == "NOSCRIPT":
-            replies = exchange(client, [("SET", probe, "1", "PX", "1000"), self._pack(command, with_script=True)])
-        errors = [reply for reply in replies if isinstance(reply, Exception)]
-        return next((error for error in errors if error_code(error) != "WRONGTYPE"), None)
+            replies = exchange(client, [("SET", probe, "1", "PX", "1000"), self._pack(row, with_script=True)])
+        for reply in replies:
+            if isinstance(reply, Exception) and error_code(reply) != "WRONGTYPE":
+                raise reply
 
     def _check_epochs(self, connection: Any) -> None:
         # A new connection may lead to a Redis that came back empty or older. It must get a new epoch before a command
         # that was proven under the old one can reach it.
         known = [key for key, shard in list(self._shards.items()) if shard.epoch is not None]
-        self._read_epochs(connection, [key for key in known if self._servers.holds(connection, key)])
+        self._read_epochs(connection, [key for key in known if self.servers.holds(connection, key)])
 
     def _read_epochs(self, connection: Any, keys: Sequence[str]) -> None:
         for key in keys:

@@ -1,18 +1,15 @@
-"""The commands for the publish script, and their outcomes."""
+"""What Redis answers when the outbox publishes an event or looks for it."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
 from enum import StrEnum
 
-from zzol_relay.core.ordering import Mode
-
-__all__ = ["Command", "Outcome", "OutcomeKind", "Presence"]
+__all__ = ["Outcome", "OutcomeKind", "Presence"]
 
 
 class OutcomeKind(StrEnum):
-    """What happened to a command. ``Outcome.detail`` says more."""
+    """What happened to an event. ``Outcome.detail`` says more."""
 
     PUBLISHED = "PUBLISHED"
     """The entry was added. ``detail`` is its id."""
@@ -45,26 +42,8 @@ class Presence(StrEnum):
 
 
 @dataclasses.dataclass(slots=True)
-class Command:
-    """One event for the script.
-
-    ``fields`` are names and values in turn. ``epoch`` is that of the shard when the event's order was proven.
-    """
-
-    stream_key: str
-    event_id: str
-    mode: Mode
-    fields: Sequence[str | bytes]
-    epoch: str = ""
-    channel: str = ""
-    sequence: int = 0
-    prev_sequence: int = 0
-    replay: int = 0
-
-
-@dataclasses.dataclass(slots=True)
 class Outcome:
-    """What happened to one command. ``OutcomeKind`` describes ``detail``."""
+    """What happened to one event. ``OutcomeKind`` describes ``detail``."""
 
     kind: OutcomeKind
     detail: str = ""
