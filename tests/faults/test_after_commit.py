@@ -22,7 +22,7 @@ from tests.support.waiting import until
 from zzol_relay import Event, Relay
 from zzol_relay.core.telemetry import Deferred, LoopSucceeded, Published, Recorded
 from zzol_relay.database.claims import ClaimStore
-from zzol_relay.outbox import after_commit, settler
+from zzol_relay.outbox import after_commit
 from zzol_relay.outbox.after_commit import AfterCommit
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
@@ -305,12 +305,12 @@ async def test_an_async_session_waits_without_blocking_the_loop(
 
 
 def test_new_events_do_not_shorten_the_settlers_pause_after_an_error(engine, make_relay, facts, monkeypatch):
-    monkeypatch.setattr(settler, "BATCH", 1)
-    monkeypatch.setattr(settler, "GATHER_FOR", 0.0)
+    monkeypatch.setattr(after_commit, "BATCH", 1)
+    monkeypatch.setattr(after_commit, "GATHER_FOR", 0.0)
     relay: Relay = make_relay(engine, STREAMS, worker=False)
     away = OperationalError("UPDATE", {}, Exception(2013, "Lost connection"))
     # Longer than the test, so a second try would come too early.
-    monkeypatch.setattr("zzol_relay.outbox.settler.backoff", lambda *args, **options: 60.0)
+    monkeypatch.setattr("zzol_relay.outbox.after_commit.backoff", lambda *args, **options: 60.0)
     with mock.patch.object(ClaimStore, "settle", side_effect=away) as settle:
         for number in range(10):
             commit(relay, engine, "A", number)

@@ -167,7 +167,7 @@ def test_locks_of_other_threads_do_not_block_the_child(fork, engine):
     held = threading.Event()
 
     def hold():
-        with relay._after_commit._settler._wake, relay._counters._lock, relay._state_lock, relay._publisher._lock:
+        with relay._after_commit._all_sent._cond, relay._counters._lock, relay._state_lock, relay._publisher._lock:
             held.set()
             threading.Event().wait()
 

@@ -80,7 +80,7 @@ def test_taking_over_does_not_cost_an_event_its_last_attempt(producer, engine, d
     first.claim()
     assert statuses(engine) == {"IN_PROGRESS": 2}
     assert second.recover(b"somebody else") == second.recover(new)
-    assert len(second.recover(old).recovered) == 1
+    assert len(second.recover(old)) == 1
     rows = outbox_rows(engine, "channel, status, retry_count")
     assert {tuple(row) for row in rows} == {("room:A", "IN_PROGRESS", 9), ("room:B", "PENDING", 1)}
 

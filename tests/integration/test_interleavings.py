@@ -43,7 +43,7 @@ class Interleavings(RuleBasedStateMachine):
         self.relay: Any = make_relay(engine, STREAMS, worker=False, **options, start=False)
         self.relay._publisher.learn()
         self.relay._after_commit.publish = self.inflight.extend
-        self.relay._after_commit._settler.put = lambda marks: self.marks.extend(marks)
+        self.relay._after_commit._unmarked = mock.Mock(qsize=lambda: 0, put=lambda row: self.marks.append(row))
         self.session = Session(engine)
         self.savepoints: list[Any] = []
         self.uncommitted: list[list[str]] = [[]]
@@ -111,7 +111,7 @@ class Interleavings(RuleBasedStateMachine):
     @rule()
     def settle_marks(self) -> None:
         if self.marks:
-            self.relay._after_commit._settler._settle(self.marks)
+            self.relay._after_commit._delivery.settle(self.relay._id, self.marks, "after_commit")
             self.marks = []
 
     @rule()
@@ -127,8 +127,8 @@ class Interleavings(RuleBasedStateMachine):
 
     @rule()
     def claim(self) -> None:
-        rows, claim = self.relay._poller._claim(())
-        if rows:
+        claim = self.relay._poller._claim(())
+        if claim.rows:
             self.claims.append(claim)
 
     @rule(index=indexes)
@@ -141,8 +141,6 @@ class Interleavings(RuleBasedStateMachine):
     def settle_claim(self, index: int) -> None:
         if self.sent:
             token, sent = self.sent.pop(index % len(self.sent))
-            self.relay._poller._return_deferred(token, sent)
-            self.relay._poller._fail(token, sent)
             self.relay._poller._settle(token, sent)
 
     @rule(lost=st.sets(st.integers(1, 4)))
@@ -152,7 +150,7 @@ class Interleavings(RuleBasedStateMachine):
 
         def lose_some(delivery: Delivery, rows: Any, path: Any) -> DeliveryResult:
             result = send(delivery, rows, path)
-            return DeliveryResult([], [(row, "outage") for row in rows], [], []) if next(sends) in lost else result
+            return DeliveryResult([], {"outage": rows}, [], []) if next(sends) in lost else result
 
         with mock.patch.object(Delivery, "send", lose_some):
             self.relay.run_once()

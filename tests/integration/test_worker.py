@@ -181,7 +181,7 @@ def test_events_behind_one_whose_answer_was_lost_are_not_sent(producer, engine, 
 
     def lose_the_first_answer(delivery: Delivery, events: Any, path: Any) -> DeliveryResult:
         result = send(delivery, events, path)
-        return result if next(sends) > 1 else DeliveryResult([], [(row, "order") for row in events], [], [])
+        return result if next(sends) > 1 else DeliveryResult([], {"order": events}, [], [])
 
     monkeypatch.setattr(Delivery, "send", lose_the_first_answer)
     assert worker.run_once() == 0

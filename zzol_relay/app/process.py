@@ -45,7 +45,6 @@ from zzol_relay.outbox.poller import Poller
 from zzol_relay.outbox.poller_lease import PollerLease
 from zzol_relay.outbox.recorder import Recorder
 from zzol_relay.outbox.scheduler import DailyJob, Job, Scheduler
-from zzol_relay.outbox.settler import Settler
 from zzol_relay.settings import Settings, Stream, by_name
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
 from zzol_relay.tracing import traced
@@ -132,10 +131,9 @@ class RelayProcess:
             observe=observe,
             on_close=self.wake,
         )
-        delivery = Delivery(self._publisher, self._circuit, settings, observe)
-        settler = Settler(self._claims, self._publisher, self._id, settings, observe)
+        delivery = Delivery(self._publisher, self._circuit, self._claims, observe)
         self._after_commit = AfterCommit(
-            delivery, settler, self._claims, self._publisher, self._circuit, self._pauses, settings, observe, self.wake
+            delivery, self._id, self._claims, self._publisher, self._circuit, self._pauses, settings, observe, self.wake
         )
         self._poller = Poller(self._claims, delivery, self._publisher, self._circuit, self._pauses, settings, observe)
         self._poller_lease = PollerLease(

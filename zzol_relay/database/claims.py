@@ -7,7 +7,6 @@ row count. A poller whose claim has expired therefore changes nothing.
 from __future__ import annotations
 
 import dataclasses
-import functools
 import os
 import uuid
 from collections.abc import Callable, Collection, Sequence
@@ -17,7 +16,7 @@ from sqlalchemy import BindParameter, Connection, bindparam, case, func, select,
 
 from zzol_relay.core.error_report import MAX_ERROR, ErrorReport
 from zzol_relay.core.lifecycle import Status
-from zzol_relay.core.ordering import DeadLetterPolicy, OutgoingEvent, Place, plan_batch
+from zzol_relay.core.ordering import OutgoingEvent, Place, plan_batch
 from zzol_relay.core.retry_policy import batch_limit, is_last_attempt
 from zzol_relay.database.claim_query import DueRows
 from zzol_relay.database.connection import Database
@@ -33,7 +32,7 @@ from zzol_relay.database.predecessor_query import (
 from zzol_relay.database.tables import UNCLAIMED
 from zzol_relay.settings import Settings
 
-__all__ = ["Claim", "ClaimStore", "Failure", "Recovery"]
+__all__ = ["Claim", "ClaimStore", "Failure"]
 
 _POLLER_DIED = "its poller died or hung"
 _PREFIX = 8
@@ -49,28 +48,18 @@ class Claim:
     """
 
     token: bytes
-    rows: tuple[OutgoingEvent, ...]
+    rows: Sequence[OutgoingEvent]
     waiting: tuple[uuid.UUID, ...]
     more: bool
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Failure:
-    """A failed attempt that counts against the row. ``retry_count`` includes it."""
+    """A failed attempt that counts against the row. Without ``retry_in``, the row becomes a dead letter."""
 
-    id: int
+    row: OutgoingEvent
     error: str
-    retry_count: int
-    delay: float
-    dead: bool
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Recovery:
-    """The events of expired claims that are pending again, and those that are now dead letters."""
-
-    recovered: tuple[uuid.UUID, ...]
-    dead: tuple[uuid.UUID, ...]
+    retry_in: float | None
 
 
 class _SomeLostError(Exception):
@@ -88,10 +77,6 @@ class ClaimStore:
         self._db = database
         self._settings = settings
         self._process = process
-        self._policy: DeadLetterPolicy = settings.on_dead_letter
-        self._batch_limit = functools.partial(
-            batch_limit, batch_rows=settings.batch_rows, max_attempts=settings.max_attempts
-        )
         # Small payloads are read with the claim. Large ones are read later: 500 rows of 256 KiB would take 128 MB.
         inline_bytes = max(1024, settings.batch_bytes // settings.batch_rows)
         self._due_rows = DueRows(database.tables, settings.batch_rows, inline_bytes)
@@ -128,9 +113,9 @@ class ClaimStore:
         plan = plan_batch(
             rows,
             {id_: each.status for id_, each in before.items()},
-            self._policy,
+            self._settings.on_dead_letter,
             max_bytes=self._settings.batch_bytes,
-            limit=self._batch_limit,
+            limit=lambda attempts: batch_limit(attempts, self._settings.batch_rows, self._settings.max_attempts),
             in_delivery=in_delivery,
         )
         for row, mode in plan.send:
@@ -168,6 +153,7 @@ class ClaimStore:
 
         ``source`` is IN_PROGRESS for claimed rows, and PENDING for rows that this process published after the commit.
         """
+        # In id order, like every other writer of these rows, to avoid deadlocks.
         by_id = dict(sorted(entries))
         path = "after_commit" if source is Status.PENDING else "poller"
 
@@ -221,24 +207,20 @@ class ClaimStore:
         """Count an attempt against each row. It waits for its next attempt, or becomes a dead letter."""
 
         def write(connection: Connection) -> frozenset[int]:
-            kept = set()
-            for failure in failures:
-                row = self._owned(token, [failure.id]).where(self._t.c.retry_count == failure.retry_count - 1)
-                changed = row.values(
-                    status=Status.DEAD_LETTER.value if failure.dead else Status.PENDING.value,
-                    retry_count=failure.retry_count,
-                    last_error=failure.error[:MAX_ERROR],
-                    claim_token=UNCLAIMED,
-                    due_at=from_now(0.0 if failure.dead else failure.delay),
-                )
-                if connection.execute(changed).rowcount == 1:
-                    kept.add(failure.id)
-            self._note(connection, [failure for failure in failures if failure.id in kept])
-            return frozenset(kept)
+            attempts = {}
+            for failure in sorted(failures, key=lambda failure: failure.row.id):
+                row, delay = failure.row, failure.retry_in
+                ours = self._owned(token, [row.id]).where(self._t.c.retry_count == row.retry_count)
+                values = _failed(row.retry_count + 1, failure.error, None if delay is None else from_now(delay))
+                if connection.execute(ours.values(values)).rowcount == 1:
+                    event = (row.event_id.bytes, row.stream_key, *row.place, row.event.type)
+                    attempts[row.id] = FailedAttempt(*event, ErrorReport(failure.error), delay)
+            note_attempts(connection, self._db.tables, "", list(attempts.values()))
+            return frozenset(attempts)
 
         return self._db.run("fail", write) if failures else frozenset()
 
-    def recover(self, process: bytes | None = None) -> Recovery:
+    def recover(self, process: bytes | None = None) -> list[FailedAttempt]:
         """Return up to a batch of expired claims to PENDING, at the front of the queue.
 
         With ``process``, return the claims of this process instead, whether they have expired or not. Those on their
@@ -253,52 +235,31 @@ class ClaimStore:
         else:
             which.append(func.substr(t.c.claim_token, 1, _PREFIX) == process[:_PREFIX])
             which.append(t.c.retry_count < self._settings.max_attempts - 1)
-        chosen: Any = self._db.tables.by_due(select(t.c.id, t.c.event_id, t.c.retry_count).where(*which))
+        chosen: Any = self._db.tables.by_due(select(t.c.id, t.c.retry_count).where(*which))
 
-        def work(connection: Connection) -> Recovery:
-            recovered: list[uuid.UUID] = []
-            dead: list[uuid.UUID] = []
-            failures = []
+        def work(connection: Connection) -> list[FailedAttempt]:
             if connection.execute(chosen.limit(1)).first() is None:
                 # A locking read that finds nothing is expensive; see ``claim_query``.
-                return Recovery((), ())
+                return []
             locked = chosen.limit(self._settings.batch_rows).with_for_update(skip_locked=True)
             rows = connection.execute(locked).all()
+            failed = []
             for attempts in {row.retry_count + 1 for row in rows}:
-                events = {row.id: row.event_id for row in rows if row.retry_count + 1 == attempts}
+                these = t.c.id.in_([row.id for row in rows if row.retry_count + 1 == attempts])
                 is_dead = is_last_attempt(attempts, self._settings.max_attempts)
+                values = _failed(attempts, _POLLER_DIED, None if is_dead else self._front_of_queue())
                 # The conditions again: the poller may have renewed its claim meanwhile.
-                changed = update(t).where(t.c.id.in_(list(events)), *which)
-                changed = changed.values(
-                    status=Status.DEAD_LETTER.value if is_dead else Status.PENDING.value,
-                    retry_count=attempts,
-                    last_error=_POLLER_DIED,
-                    claim_token=UNCLAIMED,
-                    due_at=utc_now() if is_dead else self._front_of_queue(),
-                )
-                if connection.execute(changed).rowcount < len(events):
-                    counted = select(t.c.id).where(t.c.id.in_(list(events)), t.c.retry_count == attempts)
-                    events = {id_: events[id_] for id_ in connection.scalars(counted)}
-                (dead if is_dead else recovered).extend(uuid.UUID(bytes=bytes(each)) for each in events.values())
-                failures += [Failure(id_, _POLLER_DIED, attempts, 0.0, is_dead) for id_ in events]
-            self._note(connection, failures)
-            return Recovery(tuple(recovered), tuple(dead))
+                connection.execute(update(t).where(these, *which).values(values))
+                events = select(t.c.event_id, t.c.stream_key, t.c.channel, t.c.sequence, t.c.event_type)
+                for event in connection.execute(events.where(these, t.c.retry_count == attempts)):
+                    failed.append(FailedAttempt(*event, ErrorReport(_POLLER_DIED), None if is_dead else 0.0))
+            note_attempts(connection, self._db.tables, "", failed)
+            return failed
 
-        recovery = self._db.run("recover", work)
-        if recovery.recovered:
+        failed = self._db.run("recover", work)
+        if failed:
             self.search_from_start()
-        return recovery
-
-    def _note(self, connection: Connection, failures: Sequence[Failure]) -> None:
-        c = self._t.c
-        by_id = {failure.id: failure for failure in failures}
-        rows = select(c.id, c.event_id, c.stream_key, c.channel, c.sequence, c.event_type).where(c.id.in_(by_id))
-        attempts = []
-        for id_, event_id, key, channel, sequence, type_ in connection.execute(rows):
-            failure = by_id[id_]
-            error, retry_in = ErrorReport(failure.error), None if failure.dead else failure.delay
-            attempts.append(FailedAttempt(bytes(event_id), key, channel, sequence, type_, error, retry_in))
-        note_attempts(connection, self._db.tables, "", attempts)
+        return failed
 
     def _owned(self, token: bytes, ids: Sequence[int], source: Status = Status.IN_PROGRESS) -> Any:
         t = self._t
@@ -335,3 +296,14 @@ class ClaimStore:
             return self._db.run(
                 operation, lambda connection: frozenset(id_ for id_ in ids if change(connection, [id_]))
             )
+
+
+def _failed(attempts: int, error: str, due: Any | None) -> dict[str, Any]:
+    """The columns of a row after a failed attempt. It is tried again at ``due``, or else is a dead letter."""
+    return {
+        "status": Status.DEAD_LETTER.value if due is None else Status.PENDING.value,
+        "retry_count": attempts,
+        "last_error": error[:MAX_ERROR],
+        "claim_token": UNCLAIMED,
+        "due_at": utc_now() if due is None else due,
+    }

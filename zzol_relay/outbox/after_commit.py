@@ -2,32 +2,36 @@
 
 The thread that has committed sends its own events, over a connection to Redis that is open already. What it cannot do
 in one round trip is done by the dispatcher: a thread that waits for earlier events of a channel, opens connections, and
-serves event loops. Whatever cannot be published here is left to the poller at once.
+serves event loops. Whatever cannot be published here is left to the poller at once. Another thread, the settler, marks
+the rows of many commits as published in one UPDATE.
 """
 
 from __future__ import annotations
 
 import asyncio
 import dataclasses
+import itertools
 import queue
 import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
+from typing import TypeVar
 
 from sqlalchemy.util.concurrency import await_, in_greenlet
 
 from zzol_relay.core.errors import BrokerUnavailableError
+from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.ordering import Mode, OutgoingEvent, channel_order, predecessor_done
 from zzol_relay.core.pauses import KnownPauses
+from zzol_relay.core.retry_policy import backoff
 from zzol_relay.core.telemetry import Deferred, LoopFailed, LoopSucceeded, Observer
 from zzol_relay.database.claims import ClaimStore
 from zzol_relay.database.errors import log_failure
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
-from zzol_relay.outbox.delivery import Delivery, DeliveryResult
-from zzol_relay.outbox.settler import Settler
+from zzol_relay.outbox.delivery import Delivery, DeliveryResult, PublishedRow
 from zzol_relay.settings import Settings
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
 
@@ -35,9 +39,15 @@ __all__ = ["AfterCommit"]
 
 _log = get_logger("zzol_relay.after_commit")
 
+T = TypeVar("T")
+
 QUEUE_LIMIT = 10_000
 """How many events may wait for the dispatcher. The others are left to the poller."""
+_UNMARKED_LIMIT = 20_000
+"""How many rows may wait for the settler. The poller sends the others again, and Redis answers "duplicate"."""
 BATCH = 500
+GATHER_FOR = 0.05
+"""Seconds to wait for more rows before an UPDATE."""
 _FIRST_PAUSE = 0.002
 _LONGEST_PAUSE = 0.032
 _SLOW = 0.05
@@ -71,12 +81,12 @@ class _Job:
 
 
 class AfterCommit:
-    """``publish`` is for the threads that commit. ``start`` and ``stop`` are for the dispatcher and the settler."""
+    """``publish`` is for the threads that commit. ``token`` identifies this process as the owner of its rows."""
 
     def __init__(
         self,
         delivery: Delivery,
-        settler: Settler,
+        token: bytes,
         claims: ClaimStore,
         publisher: OutboxPublisher,
         circuit: CircuitBreaker,
@@ -86,7 +96,7 @@ class AfterCommit:
         wake_poller: Callable[[], None],
     ) -> None:
         self._delivery = delivery
-        self._settler = settler
+        self._token = token
         self._claims = claims
         self._publisher = publisher
         self._circuit = circuit
@@ -95,25 +105,30 @@ class AfterCommit:
         self._observe = observe
         self._wake_poller = wake_poller
         self._queue: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
+        self._unmarked: queue.SimpleQueue[PublishedRow | None] = queue.SimpleQueue()
         self._repeats: list[_Job] = []
         self._sending_since: dict[int, float] = {}
         self._needs_connection = True
         self._stopping = False
-        self._thread = threading.Thread(target=self._run, name="zzol-relay-dispatcher", daemon=True)
+        self._all_sent = threading.Event()
+        self._dispatcher = threading.Thread(target=self._run_dispatcher, name="zzol-relay-dispatcher", daemon=True)
+        self._settler = threading.Thread(target=self._run_settler, name="zzol-relay-settler", daemon=True)
 
     def start(self) -> None:
-        """Open the first connection, and start this thread and the settler's."""
         self._open_connection()
         self._settler.start()
-        self._thread.start()
+        self._dispatcher.start()
 
     def stop(self, deadline: float) -> None:
         """Publish and settle what is queued, until ``deadline`` (``time.monotonic()``)."""
         self._stopping = True
         self._queue.put(None)
-        if self._thread.ident is not None:
-            self._thread.join(max(0.0, deadline - time.monotonic()))
-        self._settler.stop(deadline)
+        if self._dispatcher.is_alive():
+            self._dispatcher.join(max(0.0, deadline - time.monotonic()))
+        self._all_sent.set()
+        self._unmarked.put(None)
+        if self._settler.is_alive():
+            self._settler.join(max(0.0, deadline - time.monotonic()))
 
     @property
     def refusal(self) -> str:
@@ -121,7 +136,7 @@ class AfterCommit:
         if self._circuit.is_open:
             return "circuit"
         # The thread is not alive if the relay was never started, or in a forked child.
-        return "stopping" if self._stopping or not self._thread.is_alive() else ""
+        return "stopping" if self._stopping or not self._dispatcher.is_alive() else ""
 
     def publish(self, events: Sequence[OutgoingEvent]) -> None:
         """Publish the events of a commit.
@@ -137,7 +152,10 @@ class AfterCommit:
         deadline = time.monotonic() + self._settings.commit_wait
         may_wait = self._settings.commit_wait > 0 and not self._redis_is_slow()
         if may_wait and not in_greenlet() and sum(row.size + _ENVELOPE for row in events) <= _LARGE:
-            events = self._send_here(events)
+            result = self._send(events, within=self._settings.commit_wait)
+            if "later" in result.deferred:
+                self._needs_connection = True
+            events = [row for rows in result.deferred.values() for row in rows]
             if not events:
                 return
         commit = _Commit(len(events), deadline)
@@ -157,13 +175,6 @@ class AfterCommit:
             self._report_deferred(list(paused.values()), "paused")
         return [row for row in events if row.id not in paused]
 
-    def _send_here(self, events: Sequence[OutgoingEvent]) -> list[OutgoingEvent]:
-        """Publish on this thread. Returns the events for the dispatcher."""
-        result = self._send(events, within=self._settings.commit_wait)
-        if any(reason == "later" for _, reason in result.deferred):
-            self._needs_connection = True
-        return [row for row, _ in result.deferred]
-
     def _send(self, events: Sequence[OutgoingEvent], *, within: float | None = None) -> DeliveryResult:
         thread = threading.get_ident()
         self._sending_since[thread] = time.monotonic()
@@ -171,8 +182,11 @@ class AfterCommit:
             result = self._delivery.send(events, "after_commit", within=within)
         finally:
             del self._sending_since[thread]
-        if result.published:
-            self._settler.put([(row.id, entry, row.event_id, row.stream_key) for row, entry in result.published])
+        room = max(0, _UNMARKED_LIMIT - self._unmarked.qsize())
+        for row in result.published[:room]:
+            self._unmarked.put(row)
+        if overflow := result.published[room:]:
+            self._observe(Deferred("after_commit", tuple(event_id for _, _, event_id, _ in overflow), "overflow"))
         return result
 
     def _redis_is_slow(self) -> bool:
@@ -184,8 +198,9 @@ class AfterCommit:
 
     # The dispatcher
 
-    def _run(self) -> None:
-        while (jobs := self._take()) is not None:
+    def _run_dispatcher(self) -> None:
+        while not self._stopping or self._repeats or not self._queue.empty():
+            jobs = self._next_jobs()
             started = time.monotonic()
             try:
                 if jobs:
@@ -198,21 +213,15 @@ class AfterCommit:
             self._open_connection()
             self._observe(LoopSucceeded("dispatcher", time.monotonic() - started))
 
-    def _take(self) -> list[_Job] | None:
-        """The next batch. Empty if there was nothing to do for a while; None when the thread should end."""
+    def _next_jobs(self) -> list[_Job]:
+        """Empty if there was nothing to do for a while."""
         now = time.monotonic()
         next_repeat = min((job.not_before for job in self._repeats), default=now + self._settings.heartbeat_interval)
-        jobs: list[_Job] = []
-        if not self._stopping or self._repeats:
-            with suppress(queue.Empty):
-                jobs += filter(None, [self._queue.get(timeout=max(0.0, next_repeat - now))])
-        with suppress(queue.Empty):
-            while len(jobs) < BATCH:
-                jobs += filter(None, [self._queue.get_nowait()])
+        jobs = _take(self._queue, BATCH, next_repeat - now)
         now = time.monotonic()
         jobs += [job for job in self._repeats if job.not_before <= now]
         self._repeats = [job for job in self._repeats if job.not_before > now]
-        return None if self._stopping and not jobs and not self._repeats else jobs
+        return jobs
 
     def _open_connection(self) -> None:
         """Open a connection for a thread that found none."""
@@ -232,10 +241,8 @@ class AfterCommit:
         jobs = sorted(jobs, key=lambda job: channel_order(job.event))
         by_id = {job.event.id: job for job in jobs}
         result = self._send([job.event for job in jobs])
-        self._finish([by_id[row.id] for row, _ in result.published])
-        by_reason: dict[str, list[_Job]] = {}
-        for row, reason in result.deferred:
-            by_reason.setdefault(reason, []).append(by_id[row.id])
+        self._finish([by_id[id_] for id_, *_ in result.published])
+        by_reason = {reason: [by_id[row.id] for row in rows] for reason, rows in result.deferred.items()}
         # The poller will try these again and count that attempt. This one costs nothing.
         by_reason["error"] = [by_id[row.id] for row, _ in (*result.failed, *result.hopeless)]
         behind_another = by_reason.pop("order", [])
@@ -270,7 +277,7 @@ class AfterCommit:
         if jobs:
             self._finish(jobs, reason)
             # So that the poller need not wait for poller_delay.
-            self._settler.give_back([job.event.id for job in jobs])
+            self._claims.give_back(self._token, sorted(job.event.id for job in jobs), 0.0, source=Status.PENDING)
             self._wake_poller()
 
     def _finish(self, jobs: Sequence[_Job], reason: str = "") -> None:
@@ -283,6 +290,38 @@ class AfterCommit:
             job.commit.left -= 1
             if not job.commit.left:
                 job.commit.published.set_result(None)
+
+    # The settler
+
+    def _run_settler(self) -> None:
+        while not self._all_sent.is_set() or not self._unmarked.empty():
+            rows = _take(self._unmarked, BATCH, self._settings.heartbeat_interval)
+            if 0 < len(rows) < BATCH:
+                # New rows do not end this wait: each wake-up takes the interpreter from the threads that commit.
+                self._all_sent.wait(GATHER_FOR)
+                rows += _take(self._unmarked, BATCH - len(rows), 0.0)
+            started = time.monotonic()
+            for attempt in itertools.count(1):
+                try:
+                    self._delivery.settle(self._token, rows, "after_commit")
+                    break
+                except Exception as error:
+                    pause = backoff(attempt, 0.5, base=0.1, cap=5.0)
+                    self._observe(LoopFailed("settler", repr(error), pause))
+                    log_failure(_log, "could not mark published rows; trying again", error, rows=len(rows))
+                    if self._all_sent.wait(pause):
+                        return
+            self._observe(LoopSucceeded("settler", time.monotonic() - started))
+
+
+def _take(source: queue.SimpleQueue[T | None], most: int, timeout: float) -> list[T]:
+    """Wait for an item, and take those behind it too. A None in the queue only ends the wait."""
+    items = []
+    with suppress(queue.Empty):
+        items.append(source.get(timeout=max(0.0, timeout)))
+        while len(items) < most:
+            items.append(source.get_nowait())
+    return [item for item in items if item is not None]
 
 
 async def _wait(future: Future[None], timeout: float) -> None:

@@ -1,30 +1,40 @@
-"""Sends events to Redis. The dispatcher after a commit, the poller and replays all use this one path.
+"""Sends events to Redis and marks their rows. Commits, the poller and replays all use this one path.
 
-No transaction and no database connection is held meanwhile.
+No transaction and no database connection is held while Redis is asked.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Sequence
-from typing import Literal
+import uuid
+from collections.abc import Iterable, Mapping, Sequence
 
 from zzol_relay.core.errors import BrokerUnavailableError
+from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.ordering import OutgoingEvent
-from zzol_relay.core.telemetry import DuplicatesSuppressed, Observer, Published, PublishPath, ShardUnusable
+from zzol_relay.core.telemetry import (
+    ClaimLost,
+    DuplicatesSuppressed,
+    Observer,
+    Published,
+    PublishPath,
+    Settled,
+    ShardUnusable,
+)
+from zzol_relay.database.claims import ClaimStore
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
-from zzol_relay.settings import Settings
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
 from zzol_relay.streams.outcome import Outcome, OutcomeKind
 
-__all__ = ["DeferReason", "Delivery", "DeliveryResult"]
+__all__ = ["Delivery", "DeliveryResult", "PublishedRow"]
 
 _log = get_logger("zzol_relay.delivery")
 
-DeferReason = Literal["outage", "order", "epoch", "shard", "later"]
-_DEFER_REASONS: dict[OutcomeKind, DeferReason] = {
+PublishedRow = tuple[int, str, uuid.UUID, str]
+"""Row id, entry id, event id, stream key."""
+_DEFER_REASONS = {
     OutcomeKind.UNAVAILABLE: "outage",
     OutcomeKind.DEFERRED: "order",
     OutcomeKind.EPOCH: "epoch",
@@ -37,12 +47,12 @@ _DEFER_REASONS: dict[OutcomeKind, DeferReason] = {
 class DeliveryResult:
     """What happened to each event.
 
-    ``published``: in its stream, with its entry id. ``deferred``: try again, without counting an attempt. ``failed``:
+    ``published``: in its stream. ``deferred``, by reason: try again, without counting an attempt. ``failed``:
     refused, with the error; count an attempt. ``hopeless``: refused for good; make it a dead letter.
     """
 
-    published: list[tuple[OutgoingEvent, str]]
-    deferred: list[tuple[OutgoingEvent, DeferReason]]
+    published: list[PublishedRow]
+    deferred: dict[str, list[OutgoingEvent]]
     failed: list[tuple[OutgoingEvent, str]]
     hopeless: list[tuple[OutgoingEvent, str]]
 
@@ -51,11 +61,11 @@ class Delivery:
     """Publishes events. If Redis is unavailable, it opens the circuit breaker."""
 
     def __init__(
-        self, publisher: OutboxPublisher, circuit: CircuitBreaker, settings: Settings, observe: Observer
+        self, publisher: OutboxPublisher, circuit: CircuitBreaker, claims: ClaimStore, observe: Observer
     ) -> None:
         self._publisher = publisher
         self._circuit = circuit
-        self._settings = settings
+        self._claims = claims
         self._observe = observe
 
     def send(
@@ -70,47 +80,51 @@ class Delivery:
         took = time.monotonic() - started
         new: list[OutgoingEvent] = []
         duplicates: list[OutgoingEvent] = []
-        result = DeliveryResult([], [], [], [])
+        unusable: dict[str, str] = {}
+        result = DeliveryResult([], {}, [], [])
         for row, outcome in zip(events, outcomes, strict=True):
             kind = outcome.kind
-            if kind is OutcomeKind.PUBLISHED:
-                new.append(row)
-                result.published.append((row, outcome.detail))
-            elif kind is OutcomeKind.DUPLICATE:
-                duplicates.append(row)
-                result.published.append((row, outcome.detail))
+            if kind is OutcomeKind.PUBLISHED or kind is OutcomeKind.DUPLICATE:
+                (new if kind is OutcomeKind.PUBLISHED else duplicates).append(row)
+                result.published.append((row.id, outcome.detail, row.event_id, row.stream_key))
             elif kind is OutcomeKind.PAST:
                 result.hopeless.append((row, _past(row, outcome)))
             elif kind is OutcomeKind.EVENT:
                 result.failed.append((row, outcome.detail))
             else:
-                result.deferred.append((row, _DEFER_REASONS[kind]))
+                result.deferred.setdefault(_DEFER_REASONS[kind], []).append(row)
+                if kind is OutcomeKind.UNAVAILABLE:
+                    self._circuit.open(outcome.detail)
+                elif kind is OutcomeKind.SHARD:
+                    unusable[row.stream_key] = outcome.detail
         if new:
             self._observe(Published(path, tuple(row.event_id for row in new), tuple(row.age + took for row in new)))
         if duplicates:
             self._observe(DuplicatesSuppressed(path, tuple(row.event_id for row in duplicates)))
-        if result.deferred:
-            self._handle_problems(events, outcomes)
+        if "epoch" in result.deferred:
+            self.learn_epochs(result.deferred["epoch"])
+        for key, error in unusable.items():
+            _log.error("Redis refuses writes to this shard", extra={"stream_key": key, "error": error})
+            self._observe(ShardUnusable(key, error))
         return result
 
-    def _handle_problems(self, events: Sequence[OutgoingEvent], outcomes: Sequence[Outcome]) -> None:
-        outdated: set[str] = set()
-        unusable: dict[str, str] = {}
-        for row, outcome in zip(events, outcomes, strict=True):
-            if outcome.kind is OutcomeKind.UNAVAILABLE:
-                self._circuit.open(outcome.detail)
-            elif outcome.kind is OutcomeKind.EPOCH:
-                outdated.add(row.stream_key)
-            elif outcome.kind is OutcomeKind.SHARD:
-                unusable[row.stream_key] = outcome.detail
-        if outdated:
-            try:
-                self._publisher.learn(outdated)
-            except BrokerUnavailableError as error:
-                self._circuit.open(str(error))
-        for key, error_text in unusable.items():
-            _log.error("Redis refuses writes to this shard", extra={"stream_key": key, "error": error_text})
-            self._observe(ShardUnusable(key, error_text))
+    def learn_epochs(self, events: Iterable[OutgoingEvent], newest: Mapping[str, str] | None = None) -> None:
+        """Read the epochs of the shards of these events. See ``OutboxPublisher.learn``."""
+        try:
+            self._publisher.learn({row.stream_key for row in events}, newest)
+        except BrokerUnavailableError as error:
+            self._circuit.open(str(error))
+
+    def settle(self, token: bytes, rows: Sequence[PublishedRow], path: PublishPath) -> frozenset[int]:
+        """Mark rows as published, in one UPDATE. Returns the ids of those that still belonged to ``token``."""
+        source = Status.IN_PROGRESS if path == "poller" else Status.PENDING
+        marked = self._claims.settle(token, source, [(id_, entry) for id_, entry, _, _ in rows])
+        if ours := [(key, event_id) for id_, _, event_id, key in rows if id_ in marked]:
+            self._observe(Settled(path, tuple(event_id for _, event_id in ours)))
+            self._publisher.marked((key, str(event_id)) for key, event_id in ours)
+        if len(marked) < len(rows):
+            self._observe(ClaimLost(path, len(rows) - len(marked)))
+        return marked
 
 
 def _past(row: OutgoingEvent, outcome: Outcome) -> str:

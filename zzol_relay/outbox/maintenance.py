@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+import uuid
 from collections.abc import Callable
 
 from zzol_relay.core.log import get_logger
@@ -28,16 +29,16 @@ def recover_claims(claims: ClaimStore, settings: Settings, observe: Observer, pr
     """
     total = 0
     while True:
-        result = claims.recover(process)
-        if result.recovered:
-            _log.warning("took events back from a poller that died or hung", extra={"rows": len(result.recovered)})
-            observe(Recovered(len(result.recovered)))
-        for event_id in result.dead:
+        attempts = claims.recover(process)
+        dead = [uuid.UUID(bytes=each.event_id) for each in attempts if each.retry_in is None]
+        if recovered := len(attempts) - len(dead):
+            _log.warning("took events back from a poller that died or hung", extra={"rows": recovered})
+            observe(Recovered(recovered))
+        for event_id in dead:
             _log.error("event is a dead letter: its pollers died or hung", extra={"event_id": str(event_id)})
             observe(DeadLettered(event_id, "the claim expired", settings.max_attempts))
-        count = len(result.recovered) + len(result.dead)
-        total += count
-        if count < settings.batch_rows:
+        total += len(attempts)
+        if len(attempts) < settings.batch_rows:
             return total
 
 

@@ -14,16 +14,14 @@ import uuid
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 
-from zzol_relay.core.errors import BrokerUnavailableError
-from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.ordering import Mode, OutgoingEvent
 from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.retry_policy import backoff, is_last_attempt
-from zzol_relay.core.telemetry import Claimed, ClaimLost, DeadLettered, Deferred, Observer, PublishFailed, Settled
+from zzol_relay.core.telemetry import Claimed, ClaimLost, DeadLettered, Deferred, Observer, PublishFailed
 from zzol_relay.database.claims import Claim, ClaimStore, Failure
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
-from zzol_relay.outbox.delivery import DeferReason, Delivery, DeliveryResult
+from zzol_relay.outbox.delivery import Delivery, DeliveryResult
 from zzol_relay.settings import Settings
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
 
@@ -31,7 +29,6 @@ __all__ = ["Poller"]
 
 _log = get_logger("zzol_relay.worker")
 
-_PIPELINE = 500
 SHARD_RETRY = 5.0
 """Seconds until events are tried again whose shard refuses writes."""
 
@@ -56,7 +53,6 @@ class Poller:
         self._pauses = pauses
         self._settings = settings
         self._observe = observe
-        self._random = random.Random()
         self._stopping = threading.Event()
         self._turn = threading.Lock()
 
@@ -79,8 +75,8 @@ class Poller:
         with self._turn, ThreadPoolExecutor(1, "zzol-relay-delivery") as sender:
             while more and may_continue() and self._may_claim():
                 started = time.monotonic()
-                rows, claim = self._claim(sent)
-                more = claim.more
+                claim = self._claim(sent)
+                rows, more = claim.rows, claim.more
                 if sending is not None:
                     marked = sending.result()
                     total += len(marked)
@@ -104,34 +100,25 @@ class Poller:
         """Events that have failed before may crash the process. And a claim that only waits must not be the last."""
         return self._settings.max_attempts > 1 and not any(row.retry_count or row.replays for row in rows)
 
-    def _claim(self, in_delivery: Sequence[OutgoingEvent]) -> tuple[Sequence[OutgoingEvent], Claim]:
-        """Claim a batch. The rows are those of the claim whose shards are known."""
+    def _claim(self, in_delivery: Sequence[OutgoingEvent]) -> Claim:
+        """Claim a batch. Rows whose shards are not known yet go back, for the next claim."""
         # Read before the claim: if Redis loses data in between, it refuses what was proven under the old epoch.
         epochs = self._publisher.epochs()
         claim = self._claims.claim({row.place for row in in_delivery}, self._pauses.streams)
         if claim.waiting:
             self._observe(Deferred("poller", claim.waiting, "order"))
         if not claim.rows:
-            return (), claim
+            return claim
         self._observe(
             Claimed(tuple(row.event_id for row in claim.rows), sum(1 for row in claim.rows if row.retry_count))
         )
-        unknown = []
         for row in claim.rows:
             row.epoch = epochs.get(row.stream_key, "")
-            if not row.epoch:
-                unknown.append(row)
-        if not unknown:
-            return claim.rows, claim
-        self._learn_shards({row.stream_key for row in unknown})
-        self._give_back(claim.token, unknown, 0.0, "epoch")
-        return [row for row in claim.rows if row.epoch], dataclasses.replace(claim, more=True)
-
-    def _learn_shards(self, keys: Iterable[str]) -> None:
-        try:
-            self._publisher.learn(keys, self._claims.newest_entries())
-        except BrokerUnavailableError as error:
-            self._circuit.open(str(error))
+        if unknown := [row for row in claim.rows if not row.epoch]:
+            self._delivery.learn_epochs(unknown, self._claims.newest_entries())
+            self._give_back(claim.token, unknown, "epoch")
+            return dataclasses.replace(claim, rows=tuple(row for row in claim.rows if row.epoch), more=True)
+        return claim
 
     def _without_stranded(
         self, token: bytes, rows: Sequence[OutgoingEvent], unmarked: Iterable[OutgoingEvent]
@@ -141,16 +128,15 @@ class Poller:
         The event may be in its stream all the same. But its row is open, so the rows behind it must not be closed.
         """
         open_places = {row.place for row in unmarked}
-        stranded = []
+        stranded, others = [], []
         for row in rows:
             if row.mode is Mode.NEXT and row.place_before in open_places:
                 open_places.add(row.place)
                 stranded.append(row)
-        if not stranded:
-            return rows
-        self._give_back(token, stranded, self._settings.predecessor_wait, "order")
-        given_back = {row.id for row in stranded}
-        return [row for row in rows if row.id not in given_back]
+            else:
+                others.append(row)
+        self._give_back(token, stranded, "order")
+        return others
 
     def _deliver(self, token: bytes, rows: Sequence[OutgoingEvent], claimed_at: float) -> frozenset[int]:
         """Publish claimed rows. Returns the ids of those that are marked as published."""
@@ -159,81 +145,50 @@ class Poller:
             row.data = payloads.get(row.id, row.data)
         # A row without payload has been deleted meanwhile.
         rows = [row for row in rows if row.data is not None]
-        marked: frozenset[int] = frozenset()
-        held_since = claimed_at
-        for start in range(0, len(rows), _PIPELINE):
-            chunk = rows[start : start + _PIPELINE]
-            if self._stopping.is_set() or self._circuit.is_open:
-                self._give_back(token, rows[start:], 0.0, "stopping" if self._stopping.is_set() else "circuit")
-                break
-            if time.monotonic() - held_since > self._settings.claim_lease / 3:
-                # Our claim may have expired meanwhile. Do not send events that now belong to another poller.
-                held_since = time.monotonic()
-                ours = self._claims.renew(token, [row.id for row in rows[start:]])
-                self._report_lost(sum(1 for row in chunk if row.id not in ours))
-                chunk = [row for row in chunk if row.id in ours]
-            if chunk:
-                result = self._delivery.send(chunk, "poller")
-                self._return_deferred(token, result)
-                self._fail(token, result)
-                marked |= self._settle(token, result)
-        return marked
+        if self._stopping.is_set() or self._circuit.is_open:
+            self._give_back(token, rows, "stopping" if self._stopping.is_set() else "circuit")
+            return frozenset()
+        if time.monotonic() - claimed_at > self._settings.claim_lease / 3:
+            # Our claim may have expired meanwhile. Do not send events that now belong to another poller.
+            rows = self._still_ours(rows, self._claims.renew(token, [row.id for row in rows]))
+        return self._settle(token, self._delivery.send(rows, "poller"))
 
     def _settle(self, token: bytes, result: DeliveryResult) -> frozenset[int]:
-        if not result.published:
-            return frozenset()
-        kept = self._claims.settle(token, Status.IN_PROGRESS, [(row.id, entry) for row, entry in result.published])
-        self._report_lost(len(result.published) - len(kept))
-        if kept:
-            ours = [row for row, _ in result.published if row.id in kept]
-            self._observe(Settled("poller", tuple(row.event_id for row in ours)))
-            self._publisher.marked((row.stream_key, str(row.event_id)) for row in ours)
-        return kept
+        for reason, rows in result.deferred.items():
+            self._give_back(token, rows, reason)
+        failures = [Failure(row, error, self._retry_in(row.retry_count + 1)) for row, error in result.failed]
+        self._fail(token, failures + [Failure(row, error, None) for row, error in result.hopeless])
+        return self._delivery.settle(token, result.published, "poller")
 
-    def _return_deferred(self, token: bytes, result: DeliveryResult) -> None:
-        by_reason: dict[DeferReason, list[OutgoingEvent]] = {}
-        for row, reason in result.deferred:
-            by_reason.setdefault(reason, []).append(row)
-        delays: dict[DeferReason, float] = {"order": self._settings.predecessor_wait, "shard": SHARD_RETRY}
-        for reason, rows in by_reason.items():
-            self._give_back(token, rows, delays.get(reason, 0.0), reason)
-
-    def _give_back(self, token: bytes, rows: Sequence[OutgoingEvent], delay: float, reason: str) -> None:
+    def _give_back(self, token: bytes, rows: Sequence[OutgoingEvent], reason: str) -> None:
         if not rows:
             return
+        delay = {"order": self._settings.predecessor_wait, "shard": SHARD_RETRY}.get(reason, 0.0)
         # Nothing is wrong with these, so they can go next. After an outage they go to the end of the queue instead: a
         # shard that still does not answer must not delay all others.
         in_front = reason in ("epoch", "stopping")
         kept = self._claims.give_back(token, sorted(row.id for row in rows), delay, in_front=in_front)
-        self._report_lost(len(rows) - len(kept))
-        if kept:
-            given = tuple(row.event_id for row in rows if row.id in kept)
+        if given := tuple(row.event_id for row in self._still_ours(rows, kept)):
             self._observe(Deferred("poller", given, reason))  # type: ignore[arg-type]
 
-    def _fail(self, token: bytes, result: DeliveryResult) -> None:
-        settings = self._settings
-        failures: dict[int, tuple[uuid.UUID, Failure]] = {}
-        for row, error in result.failed:
-            attempts = row.retry_count + 1
-            delay = backoff(attempts, self._random.random(), base=settings.retry_delay, cap=settings.retry_delay_max)
-            dead = is_last_attempt(attempts, settings.max_attempts)
-            failures[row.id] = row.event_id, Failure(row.id, error, attempts, delay, dead)
-        for row, error in result.hopeless:
-            failures[row.id] = row.event_id, Failure(row.id, error, row.retry_count + 1, 0.0, True)
-        if not failures:
-            return
-        kept = self._claims.fail(token, [failures[id_][1] for id_ in sorted(failures)])
-        self._report_lost(len(failures) - len(kept))
-        for id_ in sorted(kept):
-            event_id, failure = failures[id_]
-            extra = {"event_id": str(event_id), "error": failure.error, "retry_count": failure.retry_count}
-            if failure.dead:
+    def _retry_in(self, attempts: int) -> float | None:
+        if is_last_attempt(attempts, self._settings.max_attempts):
+            return None
+        return backoff(attempts, random.random(), base=self._settings.retry_delay, cap=self._settings.retry_delay_max)
+
+    def _fail(self, token: bytes, failures: Sequence[Failure]) -> None:
+        by_id = {failure.row.id: failure for failure in failures}
+        for row in self._still_ours([failure.row for failure in failures], self._claims.fail(token, failures)):
+            error, attempts = by_id[row.id].error, row.retry_count + 1
+            extra = {"event_id": str(row.event_id), "error": error, "retry_count": attempts}
+            if by_id[row.id].retry_in is None:
                 _log.error("event is a dead letter; replay or discard it", extra=extra)
-                self._observe(DeadLettered(event_id, failure.error, failure.retry_count))
+                self._observe(DeadLettered(row.event_id, error, attempts))
             else:
                 _log.warning("Redis refused an event; trying again later", extra=extra)
-                self._observe(PublishFailed(event_id, failure.error, failure.retry_count))
+                self._observe(PublishFailed(row.event_id, error, attempts))
 
-    def _report_lost(self, count: int) -> None:
-        if count:
-            self._observe(ClaimLost("poller", count))
+    def _still_ours(self, rows: Sequence[OutgoingEvent], kept: frozenset[int]) -> list[OutgoingEvent]:
+        if len(kept) < len(rows):
+            self._observe(ClaimLost("poller", len(rows) - len(kept)))
+        return [row for row in rows if row.id in kept]
