@@ -8,9 +8,12 @@ from typing import Any
 import pytest
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import ResponseError
+from sqlalchemy import create_engine
 
+from tests.support.databases import change_user, create_user
 from tests.support.redis_kinds import ON_VALKEY_TOO
 from tests.support.waiting import until
+from zzol_relay.database.errors import is_outage
 from zzol_relay.streams.connection import AsyncClient, Connection, Connector
 
 KEY = "room"
@@ -71,3 +74,15 @@ async def test_a_cancelled_command_leaves_its_reply_to_nobody(redis_server):
     assert await client.execute(("PING",), ("GET", "missing")) == [b"PONG", None]
     assert waiting.cancelled()
     client.close()
+
+
+def test_a_connection_that_breaks_while_its_isolation_level_is_set_is_an_outage(engine):
+    """Consumers begin each transaction in this way. It must not cost their event an attempt."""
+    url = create_user(engine)
+    pooled = create_engine(url)
+    pooled.connect().close()
+    change_user(engine, url, "ACCOUNT UNLOCK")
+    with pytest.raises(Exception, match=r"Lost connection|gone away|killed") as raised:
+        pooled.execution_options(isolation_level="READ COMMITTED").connect()
+    pooled.dispose()
+    assert is_outage(raised.value)

@@ -21,6 +21,7 @@ __all__ = [
     "outage_text",
 ]
 
+_DRIVERS = frozenset({"pymysql", "MySQLdb", "asyncmy"})
 _DEADLOCK = 1213
 _LOCK_WAIT_TIMEOUT = 1205
 _NO_TABLE = 1146
@@ -28,6 +29,7 @@ _NO_COLUMN = 1054
 _READ_ONLY = frozenset({1290, 1792, 1836})
 _CONNECTION_FAILED = frozenset({
     1040, 1053, 1077,  # too many connections, server shuts down
+    1927, 3169,  # session was killed
     2002, 2003, 2006, 2013, 4031,  # cannot connect, connection lost or closed
     1044, 1045, 1049, 1129, 1130, 1203, 1226, 1524, 1862, 3118, 4151,  # login refused
 })  # fmt: skip
@@ -55,10 +57,12 @@ def is_outage(error: BaseException) -> bool:
     """Whether the database cannot be used at all now, whatever the statement was."""
     if isinstance(error, PoolTimeoutError):
         return True
-    if not isinstance(error, DBAPIError):
+    if isinstance(error, DBAPIError):
+        if error.connection_invalidated or isinstance(error, InterfaceError):
+            return True
+    # SQLAlchemy passes the driver's own error on if the connection breaks while it sets the isolation level.
+    elif type(error).__module__.partition(".")[0] not in _DRIVERS:
         return False
-    if error.connection_invalidated or isinstance(error, InterfaceError):
-        return True
     return error_code(error) in _CONNECTION_FAILED | _READ_ONLY
 
 
