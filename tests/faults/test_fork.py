@@ -38,7 +38,10 @@ HEAD = """
     def open_sessions():
         # What the servers say is open.
         with engine.begin() as connection:
+            # Statements of other sessions may hold bytes that PyMySQL cannot decode.
+            connection.execute(text("SET character_set_results = binary"))
             sql = {row.Id for row in connection.execute(text("SHOW PROCESSLIST"))}
+            connection.execute(text("SET character_set_results = utf8mb4"))
         clients = redis.Redis.from_url(options["redis_url"]).client_list()
         return sql, {int(client["addr"].rpartition(":")[2]) for client in clients}
 

@@ -42,12 +42,12 @@ def relay(engine: Engine, make_relay: Callable[..., Relay]) -> Relay:
 
 
 def class_listeners() -> dict[str, int]:
-    """How many listeners each event of SQLAlchemy's classes has."""
+    """How many listeners each event of SQLAlchemy's classes has. Subclasses of other tests come and go."""
     found = {}
     for owner in (Session, Engine, Pool):
         dispatch: Any = owner.dispatch
         for name in dispatch._event_names:
-            found[f"{owner.__name__}.{name}"] = sum(map(len, getattr(dispatch, name)._clslevel.values()))
+            found[f"{owner.__name__}.{name}"] = len(getattr(dispatch, name)._clslevel.get(owner, ()))
     return found
 
 
