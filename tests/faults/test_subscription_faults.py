@@ -288,7 +288,7 @@ async def test_missed_entries_are_counted(
         await heard.wait(5)
         await asyncio.to_thread(facts.wait_for_beats, f"subscription {KEY}", 3)
         assert len(facts.of(EntriesMissed)) == 1
-        (state,) = (reader.state() for reader in reading.feed.readers)
+        (state,) = reading.feed.readers.states()
         assert (state.lag_entries, state.lag_ms) == (0, 0)
 
 
@@ -296,20 +296,11 @@ async def test_a_reader_without_answers_counts_as_deaf(own_redis, subscription, 
     """It does not matter whether it is connected."""
     reading = subscription(own_redis.url, subscription_timeout=0.3)
     async with reading:
-        (reader,) = reading.feed.readers
-        assert not reader.state().deaf
+        states = reading.feed.readers.states
+        assert not states()[0].deaf
         await asyncio.to_thread(own_redis.kill)
         await facts.until(LoopFailed)
-        await until(lambda: reader.state().deaf)
-        assert reader.state().silent_for > 0.3
+        await until(lambda: states()[0].deaf)
+        assert states()[0].silent_for > 0.3
         await asyncio.to_thread(own_redis.start)
-        await until(lambda: not reader.state().deaf)
-
-
-async def test_after_an_outage_readers_reconnect_one_after_another(redis_client, subscription, facts):
-    async with subscription(shards=32):
-        redis_client.client_kill_filter(_type="normal", skipme=True)
-        failures = await facts.until(LoopFailed, count=32)
-    pauses = [failure.retry_in for failure in failures]
-    assert max(pauses) - min(pauses) > 0.1
-    assert max(pauses) < 1
+        await until(lambda: not states()[0].deaf)

@@ -120,9 +120,9 @@ async def test_a_subscription(sqlite_engine, make_relay, facts):
         assert value("subscription_lag_entries", stream_key=KEY) == 0
         assert value("subscription_lag_seconds", stream_key=KEY) == 0
         # As if it had found two entries that it has not read yet.
-        (reader,) = relay._realtime._feeds["room"].readers
+        shard = relay._realtime._feeds["room"].shards[KEY]
         ahead = f"{int(last.partition('-')[0]) + 3000}-0"
-        reader._shard = dataclasses.replace(reader._shard, last=ahead, added=5)
+        shard._check = dataclasses.replace(shard._check, last=ahead, added=5)
         assert value("subscription_lag_entries", stream_key=KEY) == 2
         assert value("subscription_lag_seconds", stream_key=KEY) == 3
 

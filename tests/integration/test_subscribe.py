@@ -13,7 +13,7 @@ from tests.support.waiting import until
 from zzol_relay import Entry, Stream
 from zzol_relay.core.telemetry import ListenerFailed, LoopFailed, LoopSucceeded
 from zzol_relay.streams.keys import stream_key
-from zzol_relay.streams.live_reader import LiveReader
+from zzol_relay.streams.live_reader import LiveReaders
 
 
 @ON_VALKEY_TOO
@@ -144,7 +144,7 @@ def connections(client: Any) -> int:
 
 
 async def test_subscriptions_of_a_stream_share_its_readers(sqlite_engine, make_relay, redis_client):
-    """Twenty subscriptions need two connections, one for each shard. The last one to stop closes them."""
+    """Twenty subscriptions need one connection. The last one to stop closes it."""
     relay = make_relay(sqlite_engine, [Stream(name="room", shards=2)], start=False)
     other = stream_key("zzol", "room", 1)
     async with relay:
@@ -155,7 +155,7 @@ async def test_subscriptions_of_a_stream_share_its_readers(sqlite_engine, make_r
         for heard in heards:
             assert sorted(await heard.wait(2)) == [1, 2]
         await asyncio.to_thread(relay.facts.wait_for_beats, f"subscription {KEY}", 0)
-        await until(lambda: connections(redis_client) == 2)
+        await until(lambda: connections(redis_client) == 1)
         assert {state.stream_key for state in relay.subscriptions()} == {KEY, other}
         for each in subscriptions[1:]:
             await each.stop()
@@ -181,14 +181,14 @@ async def test_a_new_subscription_gets_nothing_from_before_its_start(
         first, second = Heard(), Heard()
         await relay.subscribe("room", first).start()
 
-        async def late(reader: LiveReader) -> str:
+        async def late(readers: LiveReaders, shards: Any) -> dict[str, str]:
             # The reader has not run yet, so it is behind when the second subscription joins.
             add(redis_client, *range(600))
             end: str = redis_client.xinfo_stream(KEY)["last-generated-id"]
-            assert reader.position != end
-            return end
+            assert shards[0].position != end
+            return {KEY: end}
 
-        monkeypatch.setattr(LiveReader, "end", late)
+        monkeypatch.setattr(LiveReaders, "ends", late)
         async with relay.subscribe("room", second) as two:
             assert two.positions == {KEY: redis_client.xinfo_stream(KEY)["last-generated-id"]}
             add(redis_client, 1000)
@@ -206,6 +206,6 @@ async def test_a_cancelled_start_leaves_nothing_running(redis_proxy, proxied_url
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(reader.start(), 0.1)
     assert len(asyncio.all_tasks()) == 1
-    assert reader.feed.readers == []
+    assert reader.feed.shards == {}
     redis_proxy.heal()
     await asyncio.to_thread(redis_proxy.wait_for, lambda proxy: proxy.connections == 1 and proxy.open == 0)

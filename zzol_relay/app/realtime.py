@@ -18,6 +18,7 @@ from zzol_relay.hub.source import StreamSource
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams.direct_publisher import DirectPublisher, SyncDirectPublisher
 from zzol_relay.streams.guard import Guards
+from zzol_relay.streams.live_reader import LiveReaders
 from zzol_relay.streams.requests import Requests
 from zzol_relay.streams.subscription import Feed, Listener, Loss, Subscription, SubscriptionState
 
@@ -48,20 +49,21 @@ class RealTime:
         self.requests = Requests(
             settings, functools.partial(self.direct.publish, once=True), self.subscribe, complete, observe
         )
-        self._feeds = {name: Feed(settings, stream, observe) for name, stream in streams.items()}
+        self._readers = LiveReaders(settings)
+        self._feeds = {name: Feed(settings, stream, observe, self._readers) for name, stream in streams.items()}
         self._subscriptions: weakref.WeakSet[Subscription] = weakref.WeakSet()
         self._hubs: weakref.WeakSet[Hub] = weakref.WeakSet()
 
     def subscribe(
         self, stream: str, listeners: Sequence[Listener], on_loss: Callable[[Loss], None] = lambda loss: None
     ) -> Subscription:
-        """See ``Relay.subscribe``. All subscriptions of a stream share one connection per shard."""
+        """See ``Relay.subscribe``. All subscriptions share one connection, or one for each shard in a cluster."""
         subscription = Subscription(self._feed(stream), listeners, on_loss)
         self._subscriptions.add(subscription)
         return subscription
 
     def subscription_states(self) -> tuple[SubscriptionState, ...]:
-        return tuple(reader.state() for feed in self._feeds.values() for reader in tuple(feed.readers))
+        return self._readers.states()
 
     def of_event_loop(self) -> tuple[object, ...]:
         """All objects that may have connections on an event loop."""

@@ -88,6 +88,7 @@ class Connection(asyncio.Protocol):
         self._on_reply: Callable[[Any], None] | None = None
         self._done: asyncio.Future[None] | None = None
         self._failure: BaseException | None = None
+        self._expected = 0
 
     @property
     def failed(self) -> bool:
@@ -136,18 +137,19 @@ class Connection(asyncio.Protocol):
     ) -> None:
         """Send ``commands`` and call ``on_replies`` with their replies, again and again.
 
-        ``on_replies`` calls ``send`` with as many commands and returns True to go on, or returns False to end. Raises
+        ``on_replies`` calls ``send`` with the next commands and returns True to go on, or returns False to end. Raises
         what it raises, ``TimeoutError`` if nothing arrives for ``silence`` seconds, and otherwise as ``exchange``.
         """
         loop = asyncio.get_running_loop()
         last_reply = loop.time()
+        self._expected = len(commands)
         timer: asyncio.TimerHandle
         replies: list[Any] = []
 
         def on_reply(reply: Any) -> None:
             nonlocal last_reply, replies
             replies.append(reply)
-            if len(replies) < len(commands):
+            if len(replies) < self._expected:
                 return
             last_reply = loop.time()
             complete, replies = replies, []
@@ -171,6 +173,7 @@ class Connection(asyncio.Protocol):
 
     def send(self, commands: Sequence[Command]) -> None:
         """Send the next commands. Call this only in ``on_replies`` of ``follow``."""
+        self._expected = len(commands)
         self._transport.write(pack(commands))
 
     def close(self) -> None:

@@ -1,370 +1,338 @@
-"""Reads new entries of one shard as they arrive, each once and in order, whatever happens to Redis.
+"""Reads the new entries of many shards over one connection, with one blocking XREAD for all of them.
 
-The reader knows its position, so it goes on there after a reconnect. If Redis comes back empty or older than it was,
-that position means nothing. Then the reader reads the shard again from its beginning and leaves out what it has
-delivered before.
+XREAD cannot span the slots of a cluster, so there each shard has a connection of its own. ``live_shard`` decides what
+the replies mean. This module keeps two rules for it:
 
-Each such loss begins a new epoch of the shard (``detect_data_loss.lua``), even if another process notices it first.
-The reader asks for the epoch with every read. So it reports a loss before it delivers anything that came after it.
+- Each shard is checked on each new connection before it is read, and every few seconds after that.
+- Entries are delivered only if their shard's epoch, asked after the read on the same connection, has not changed.
 """
 
 from __future__ import annotations
 
 import asyncio
-import dataclasses
+import contextlib
+import itertools
 import random
+import secrets
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from redis.exceptions import RedisError
 
-from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.retry_policy import backoff
-from zzol_relay.core.telemetry import (
-    DataLossDetected,
-    EntriesMissed,
-    LoopFailed,
-    LoopSucceeded,
-    Observer,
-    SubscriptionRead,
-)
 from zzol_relay.settings import Settings
+from zzol_relay.streams.cluster import cluster_url
 from zzol_relay.streams.connection import Command, Connection, Connector, checked
-from zzol_relay.streams.entry import Entry
-from zzol_relay.streams.epochs import LOSS_REASONS, epoch_command
-from zzol_relay.streams.keys import ShardKeys
-from zzol_relay.streams.redis_errors import describe
+from zzol_relay.streams.live_shard import LiveShard, SubscriptionState, stream_info
+from zzol_relay.streams.redis_errors import describe, error_code
+from zzol_relay.streams.tasks import end_tasks
 
-__all__ = ["DeliveredEntries", "LiveReader", "SubscriptionState"]
+__all__ = ["LiveReaders"]
 
 _log = get_logger("zzol_relay.subscription")
 
-_BATCH = 500
 _BLOCK = 2.0
+_BATCH = 500
+_SMALL_BATCH = 100
+"""Entries of each shard in one read, if there are more than a few shards."""
+_FEW = 16
+"""Up to this many shards, a read asks for all their epochs at once. With more, a second round trip costs less: it asks
+only for the shards that had entries."""
 _CHECK_INTERVAL = 5.0
-"""Seconds between two checks of the shard while entries keep coming. An idle reader checks after each read."""
+"""Seconds between two checks of a shard while entries keep coming. An idle reader checks after each read."""
+_CHECKS_AT_ONCE = 16
+"""Nothing is delivered during a check. So the reader checks this many shards, and then reads again."""
 _MAX_RECONNECT_DELAY = 0.5
 """Players watch, so waiting longer would cost more than another attempt does."""
 _RECONNECT_SPREAD = 0.01
-"""Average seconds between the readers of a stream when they all reconnect."""
-_REMEMBERED = 4096
-"""Entries remembered per shard, some 150 bytes each."""
+"""Average seconds between the readers of a process when they all reconnect."""
+_ERRORS_OF_ONE_SHARD = ("WRONGTYPE", "NOPERM")
+_WAKE = "redis.call('XADD', KEYS[1], '*', 'wake', '') redis.call('PEXPIRE', KEYS[1], 10000)"
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class SubscriptionState:
-    """How the reader of one shard is doing.
+class LiveReaders:
+    """The reading connections of a relay. Each lives while it has a shard to read."""
 
-    ``position``: the id of the last entry read, '' if Redis was never reached. ``lag_entries`` and ``lag_ms``: how far
-    the end of the stream was ahead at the last check, at most 5 s ago (``lag_entries`` is None if unknown).
-    ``silent_for``: seconds since Redis last answered. ``deaf``: this is more than ``subscription_timeout``.
-    """
+    def __init__(self, settings: Settings) -> None:
+        self.settings = settings
+        self._cluster = cluster_url(settings.redis_url) is not None
+        self._readers: dict[LiveShard, _Reader] = {}
+        self._shared: dict[asyncio.AbstractEventLoop, _Reader] = {}
+        self._ending: set[asyncio.Task[None]] = set()
 
-    stream_key: str
-    position: str
-    lag_entries: int | None
-    lag_ms: int
-    silent_for: float
-    deaf: bool
+    @property
+    def spread(self) -> float:
+        """Over how many seconds the readers spread their reconnects."""
+        return _RECONNECT_SPREAD * (len(self._readers) if self._cluster else 1)
 
+    def add(self, shard: LiveShard) -> None:
+        """Read ``shard`` on the running event loop."""
+        loop = asyncio.get_running_loop()
+        if self._cluster:
+            reader = _Reader(self, shard.key)
+        else:
+            reader = self._shared[loop] = self._shared.get(loop) or _Reader(self, "")
+        self._readers[shard] = reader
+        reader.add(shard)
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class _Shard:
-    """A check of a shard. ``verdict`` is that of ``detect_data_loss.lua``. ``birth`` is the shard's first epoch.
+    def remove(self, shard: LiveShard) -> None:
+        """Deliver nothing more of ``shard``."""
+        reader = self._readers.pop(shard)
+        reader.remove(shard)
+        if not reader.shards:
+            self._shared.pop(asyncio.get_running_loop(), None)
+            for task in reader.stop():
+                self._ending.add(task)
+                task.add_done_callback(self._ending.discard)
 
-    ``last`` is the id at the end of the stream. ``added`` counts all entries that the stream ever had (None if
-    unknown), ``length`` those it has now.
-    """
+    def separate(self, shards: Sequence[LiveShard]) -> None:
+        """Give each shard its own connection from now on. Some clusters hide behind one ``redis://`` address."""
+        self._cluster = True
+        for shard in shards:
+            self.remove(shard)
+            self.add(shard)
 
-    epoch: bytes = b""
-    verdict: str = "same"
-    birth: bytes = b""
-    last: str = "0-0"
-    added: int | None = 0
-    length: int = 0
+    async def wait_closed(self) -> None:
+        """Wait until the readers that have no shard any more have ended."""
+        await end_tasks([task for task in tuple(self._ending) if task.get_loop() is asyncio.get_running_loop()])
 
+    async def ends(self, shards: Sequence[LiveShard]) -> dict[str, str]:
+        """The id at the end of each shard now, by key. Leaves out those for which Redis cannot be asked."""
+        groups = itertools.groupby(shards, self._readers.__getitem__)
+        found = await asyncio.gather(*(reader.ends([shard.key for shard in group]) for reader, group in groups))
+        return {key: end for ends in found for key, end in ends.items()}
 
-class DeliveredEntries:
-    """Remembers which entries were delivered, for when a shard must be read again. No I/O.
-
-    Every entry up to ``floor`` was delivered or was there before the start. Above it, the entries remembered here were
-    delivered. They are remembered by id and event, because a Redis that lost its newest entries may give an id again.
-    """
-
-    def __init__(self, limit: int = _REMEMBERED) -> None:
-        self.floor = ""
-        self._limit = limit
-        self._marks: dict[str, object] = {}
-        self._read_again_until = ""
-        self._skip_until = ""
-
-    def start(self, position: str) -> None:
-        """Begin behind ``position``; nothing was delivered yet."""
-        self.floor, self._read_again_until, self._skip_until = position, "", ""
-        self._marks.clear()
-
-    def read_again(self, position: str, *, restored: bool) -> None:
-        """The shard is now read again from its beginning. The reader had come to ``position``.
-
-        ``restored``: the stream is an older copy of itself, so everything up to the floor is known. Otherwise it began
-        empty, and whatever is not remembered is new.
-        """
-        self._read_again_until = max(position, self._read_again_until, key=entry_order)
-        self._skip_until = self.floor if restored else ""
-
-    def new(self, entries: Sequence[Entry]) -> Sequence[Entry]:
-        """The entries that were not delivered yet, in order. From now on they count as delivered."""
-        if self._read_again_until:
-            until = entry_order(self._read_again_until)
-            if entry_order(entries[0].id) > until:
-                self._read_again_until = ""
-            else:
-                entries = [entry for entry in entries if not self._was_delivered(entry, until)]
-        marks = self._marks
-        for entry in entries:
-            marks[entry.id] = entry.mark
-        while len(marks) > self._limit:
-            oldest = next(iter(marks))
-            del marks[oldest]
-            self.floor = max(self.floor, oldest, key=entry_order)
-        return entries
-
-    def _was_delivered(self, entry: Entry, until: tuple[int, int]) -> bool:
-        order = entry_order(entry.id)
-        if order > until:
-            return False
-        if self._marks.get(entry.id) == entry.mark:
-            return True
-        return bool(self._skip_until) and order <= entry_order(self._skip_until)
+    def states(self) -> tuple[SubscriptionState, ...]:
+        """How each shard is doing. Any thread may ask."""
+        return tuple(
+            shard.state(0.0 if shard in reader.refused else reader.read_at, self.settings.subscription_timeout)
+            for shard, reader in self._readers.copy().items()
+        )
 
 
-class LiveReader:
-    """Reads one shard and passes the entries of each read to ``deliver``, which must not raise.
+class _Reader:
+    """One connection, and the task that checks and reads its shards. ``key`` is its only shard in a cluster, or ''."""
 
-    ``readers`` is how many readers lose their connections together with this one.
-    """
-
-    def __init__(
-        self,
-        settings: Settings,
-        key: str,
-        deliver: Callable[[Sequence[Entry]], None],
-        observe: Observer,
-        readers: int = 1,
-    ) -> None:
-        self.key = key
-        self.position = ""
-        self._timeout = settings.redis_timeout
-        self._delay = settings.reconnect_delay
-        self._delay_max = min(settings.reconnect_delay_max, _MAX_RECONNECT_DELAY)
-        self._spread = readers * _RECONNECT_SPREAD
-        self._deaf_after = settings.subscription_timeout
-        self._deliver = deliver
-        self._observe = observe
-        self._connector = Connector(settings.redis_url, timeout=settings.redis_timeout, key=key)
+    def __init__(self, readers: LiveReaders, key: str) -> None:
+        self.shards: dict[LiveShard, None] = {}
+        self.refused: set[LiveShard] = set()
+        """Redis answers these with an error. They are checked but not read, because they would fail the whole read."""
+        self.read_at = 0.0
+        self._readers = readers
+        self._key = key
+        self._timeout = readers.settings.redis_timeout
+        self._connector = Connector(readers.settings.redis_url, timeout=self._timeout, key=key)
         self._connection: Connection | None = None
-        self._loop_name = f"subscription {key}"
         self._failures = 0
-        self._random = random.Random()
-        self._wanted_since = self._answered = time.monotonic()
-        self._checked = 0.0
-        self._shard = _Shard()
-        # The last entry that Redis is known to have had.
-        self._acknowledged = ""
-        # The epoch and birth of the shard whose entries are delivered now.
-        self._epoch = self._birth = b""
-        self._delivered = DeliveredEntries()
-        # Of all entries ever added, how many were read or were there before the start. None if unknown.
-        self._counted: int | None = None
+        # Shards that must be checked before the next read, and those whose regular check is due.
+        self._unchecked: list[LiveShard] = []
+        self._due: list[LiveShard] = []
+        self._next_checks = 0.0
+        self._reads: _Reads | None = None
+        self._waking: asyncio.Task[None] | None = None
+        self._task = asyncio.create_task(self._run(), name=f"zzol-relay-subscription-{key or 'all'}")
 
-    @property
-    def epoch(self) -> str:
-        """The epoch of the entries delivered last; '' if Redis was never reached."""
-        return self._epoch.decode()
+    def add(self, shard: LiveShard) -> None:
+        self.shards[shard] = None
+        self._unchecked.append(shard)
+        if self._reads is not None:
+            self._reads.until = 0.0
+            if self._waking is None or self._waking.done():
+                self._waking = asyncio.create_task(self._wake(), name="zzol-relay-subscription-wake")
 
-    @property
-    def last(self) -> str:
-        """The id at the end of the stream at the last check. After a loss, some entries before it may be left out."""
-        return self._shard.last
+    def remove(self, shard: LiveShard) -> None:
+        del self.shards[shard]
+        self.refused.discard(shard)
+        if self._reads is not None:
+            self._reads.drop(shard)
 
-    def state(self) -> SubscriptionState:
-        """How the reader is doing. Any thread may ask."""
-        shard, position, silent = self._shard, self.position, time.monotonic() - self._answered
-        lag = None if shard.added is None or self._counted is None else max(0, shard.added - self._counted)
-        behind = max(0, entry_order(shard.last)[0] - entry_order(position)[0]) if entry_order(position)[0] else 0
-        return SubscriptionState(self.key, position, lag, behind, silent, silent > self._deaf_after)
+    def stop(self) -> list[asyncio.Task[None]]:
+        """Close the connection. Returns the tasks, which are cancelled."""
+        tasks = [task for task in (self._task, self._waking) if task is not None and task.cancel()]
+        self._disconnect()
+        return tasks
 
-    async def resolve(self) -> None:
-        """Find the end of the stream and begin there. If Redis cannot be reached, ``run`` does this later."""
-        self._wanted_since = time.monotonic()
+    async def ends(self, keys: Sequence[str]) -> dict[str, str]:
         try:
-            self._connection = await self._connector.open()
-            self._begin_at(await self._check())
-        except Exception as error:
-            _log.warning("cannot read the stream yet", extra={"key": self.key, "error": describe(error)})
-            self.close()
+            infos = await self._ask_aside([("XINFO", "STREAM", key) for key in keys])
+        except (RedisError, OSError) as error:
+            _log.warning("cannot ask for the stream's end", extra={"key": keys[0], "error": describe(error)})
+            return {}
+        return {key: stream_info(info)[0] for key, info in zip(keys, infos, strict=True)}
 
-    async def end(self) -> str:
-        """The id at the end of the stream now. Uses a connection of its own. Raises ``OSError`` or ``RedisError``."""
-        connection = await self._connector.open()
-        try:
-            (info,) = checked(await connection.ask([("XINFO", "STREAM", self.key)], self._timeout))
-            return _stream_info(info)[0]
-        finally:
-            connection.close()
-
-    async def run(self) -> None:
-        """Read and deliver until cancelled."""
-        while True:
+    async def _run(self) -> None:
+        await asyncio.sleep(0)  # An eager task begins before the first shard is added.
+        while self.shards:
             try:
-                if self._connection is None:
-                    self._connection = await self._connector.open()
-                    await self._check_position()
-                    if self._failures:
-                        _log.warning("reading the stream again", extra={"key": self.key, "behind": self.position})
-                # A server that hangs, or a half-open connection, is given up soon after the block ends.
-                await self._connection.follow(self._next_read(), self._on_replies, _BLOCK + self._timeout)
-                await self._check_position()
+                self._unchecked, self._due = list(self.shards), []
+                self._next_checks = time.monotonic() + _CHECK_INTERVAL
+                connection = self._connection = await self._connector.open()
+                while self.shards:
+                    await self._check(connection, self._due)
+                    while self._unchecked:
+                        await self._check(connection, self._unchecked)
+                    await self._read(connection)
             except Exception as error:
-                self._failures += 1
-                pause = backoff(self._failures, self._random.random(), base=self._delay, cap=self._delay_max)
-                pause += self._random.random() * self._spread
-                text = describe(error)
-                if self._failures == 1:
-                    _log.warning("reading the stream failed", extra={"key": self.key, "error": text})
-                self._observe(LoopFailed(self._loop_name, text, pause))
-                self.close()
-                await asyncio.sleep(pause)
+                self._disconnect()
+                if error_code(error) == "CROSSSLOT" and not self._key:
+                    self._readers.separate(tuple(self.shards))
+                else:
+                    await asyncio.sleep(self._failed(describe(error)))
 
-    def close(self) -> None:
-        """Close the connection."""
+    async def _check(self, connection: Connection, waiting: list[LiveShard]) -> None:
+        """Take the first shards out of ``waiting`` and check them."""
+
+        async def ask(command: Command) -> list[Any]:
+            return checked(await connection.ask([command], self._timeout))
+
+        checks = {shard: shard.check_commands() for shard in waiting[:_CHECKS_AT_ONCE] if shard in self.shards}
+        del waiting[:_CHECKS_AT_ONCE]
+        replies = iter(await connection.ask(list(itertools.chain(*checks.values())), self._timeout))
+        for shard, commands in checks.items():
+            own = list(itertools.islice(replies, len(commands)))
+            error = next((reply for reply in own if error_code(reply) in _ERRORS_OF_ONE_SHARD), None)
+            if error is None:
+                await shard.checked(checked(own), ask)
+                self.refused.discard(shard)
+            elif shard in self.shards:
+                if shard not in self.refused:
+                    _log.error("Redis refuses to read a shard", extra={"key": shard.key, "error": describe(error)})
+                self.refused.add(shard)
+                shard.failed(describe(error), _CHECK_INTERVAL)
+
+    async def _read(self, connection: Connection) -> None:
+        """Read and deliver until there is something to check, or the shards have changed."""
+        shards = [shard for shard in self.shards if shard not in self.refused]
+        if not shards:
+            raise RedisError(next((shard.error for shard in self.shards), "no shard is left"))
+        until = 0.0 if self._due else self._next_checks
+        reads = self._reads = _Reads(connection, shards, until, self._answered, wakeable=not self._key)
+        try:
+            # A server that hangs, or a half-open connection, is given up soon after the block ends.
+            await connection.follow(reads.commands(), reads.on_replies, _BLOCK + self._timeout)
+        finally:
+            self._reads = None
+        self._unchecked += reads.in_new_epoch
+        if not self._due and (reads.idle or self.read_at >= self._next_checks):
+            # If a stream was emptied, its new entries may be below our position. Only a check finds that.
+            self._due, self._next_checks = list(self.shards), self.read_at + _CHECK_INTERVAL
+            for shard in shards:
+                shard.succeeded()
+
+    async def _wake(self) -> None:
+        """End the blocking read, so that a new shard need not wait for it. If this fails, the shard does wait."""
+        woken = None
+        while self._unchecked and (reads := self._reads) is not None and reads is not woken:
+            woken = reads
+            try:
+                await self._ask_aside([("EVAL", _WAKE, 1, reads.wake_key)])
+            except (RedisError, OSError) as error:
+                _log.warning("cannot wake the reader; a new shard waits for it", extra={"error": describe(error)})
+
+    async def _ask_aside(self, commands: Sequence[Command]) -> list[Any]:
+        """Use a connection of a moment, because the read occupies ours."""
+        with contextlib.closing(await self._connector.open()) as connection:
+            return checked(await connection.ask(commands, self._timeout))
+
+    def _answered(self) -> None:
+        self.read_at = time.monotonic()
+        if self._failures:
+            self._failures = 0
+            _log.warning("reading the stream again", extra=self._log_fields())
+
+    def _failed(self, error: str) -> float:
+        """Report a failure. Returns the seconds until the next attempt."""
+        self._failures += 1
+        settings = self._readers.settings
+        cap = min(settings.reconnect_delay_max, _MAX_RECONNECT_DELAY)
+        pause = backoff(self._failures, random.random(), base=settings.reconnect_delay, cap=cap)
+        pause += random.random() * self._readers.spread
+        if self._failures == 1 and self.shards:
+            _log.warning("reading the stream failed", extra={**self._log_fields(), "error": error})
+        for shard in tuple(self.shards):
+            shard.failed(error, pause)
+        return pause
+
+    def _log_fields(self) -> dict[str, object]:
+        return {"key": next((shard.key for shard in self.shards), ""), "shards": len(self.shards)}
+
+    def _disconnect(self) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.close()
 
-    def _next_read(self) -> tuple[Command, ...]:
-        # Redis answers the second command right after the first, so this is the epoch of the entries just read.
-        return (
-            ("XREAD", "COUNT", _BATCH, "BLOCK", round(_BLOCK * 1000), "STREAMS", self.key, self.position),
-            ("HGET", ShardKeys(self.key).shard, "epoch"),
-        )
 
-    def _on_replies(self, replies: Sequence[Any]) -> bool:
-        """Deliver what one read brought. Returns whether the next read was sent."""
-        started = self._answered = time.monotonic()
-        for error in replies:
-            if isinstance(error, RedisError):
-                raise error
-        self._failures = 0
-        reply, epoch = replies
-        if epoch != self._epoch:
-            # Redis has lost entries. Report that first; these entries are read again afterwards.
+class _Reads:
+    """One read after another of the same shards, up to the time ``until``. If that is 0: one read that does not block.
+
+    If ``wakeable``, the reads include ``wake_key``, a stream that does not exist. An entry there ends the block.
+    (CLIENT UNBLOCK would need an administrator's rights.)
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        shards: Sequence[LiveShard],
+        until: float,
+        answered: Callable[[], None],
+        *,
+        wakeable: bool,
+    ) -> None:
+        self.until = until
+        self.wake_key = f"{shards[0].key}:wake:{secrets.token_hex(8)}"
+        self.idle = False
+        self.in_new_epoch: list[LiveShard] = []
+        self._connection = connection
+        self._answered = answered
+        self._shards = {shard.key.encode(): shard for shard in shards}
+        self._positions = {key: shard.position.encode() for key, shard in self._shards.items()}
+        if wakeable:
+            self._positions[self.wake_key.encode()] = b"0-0"
+        few = len(shards) <= _FEW
+        block = ("BLOCK", round(_BLOCK * 1000)) if until else ()
+        self._xread = ("XREAD", "COUNT", _BATCH if few else _SMALL_BATCH, *block, "STREAMS", *self._positions)
+        self._ask_epochs = {key: shard.ask_epoch for key, shard in self._shards.items()} if few else {}
+        # What was read and waits for its epochs, by key.
+        self._rows: dict[bytes, Any] = {}
+
+    def commands(self) -> tuple[Command, ...]:
+        # Redis runs the other commands right after the read, so they return the epochs of the entries just read.
+        return ((*self._xread, *self._positions.values()), *self._ask_epochs.values())
+
+    def drop(self, shard: LiveShard) -> None:
+        self._shards.pop(shard.key.encode(), None)
+        self.until = 0.0
+
+    def on_replies(self, replies: list[Any]) -> bool:
+        """Take the replies to a read, or to the question for its epochs. Returns whether more commands were sent."""
+        checked(replies)
+        self._answered()
+        if self._rows:
+            return self._deliver(dict(zip(self._rows, replies, strict=True)))
+        self.idle = not replies[0]
+        self._rows = {key: rows for key, rows in replies[0] or () if rows and key in self._shards}
+        if not self._rows:
             return False
-        if not reply:
-            # Check the shard now and then: if the stream was emptied, its new entries may be below our position.
-            self._observe(LoopSucceeded(self._loop_name, 0.0))
-            return False
-        entries = [Entry(id_.decode(), raw or ()) for id_, raw in reply[0][1]]
-        self.position = self._acknowledged = entries[-1].id
-        go_on = started - self._checked < _CHECK_INTERVAL
+        if self._ask_epochs:
+            return self._deliver(dict(zip(self._ask_epochs, replies[1:], strict=True)))
+        self._connection.send([self._shards[key].ask_epoch for key in self._rows])
+        return True
+
+    def _deliver(self, epochs: dict[bytes, Any]) -> bool:
+        read, self._rows = self._rows, {}
+        for key, rows in read.items():
+            self._positions[key] = rows[-1][0]
+            if (shard := self._shards.get(key)) and not shard.is_in(epochs[key]):
+                # Redis has lost entries. The check reports that; these entries are read again afterwards.
+                self.in_new_epoch.append(shard)
+                self.drop(shard)
+        go_on = time.monotonic() < self.until
         if go_on:
-            assert self._connection is not None
             # Sent before the entries are delivered, so that Redis works meanwhile.
-            self._connection.send(self._next_read())
-        if self._counted is not None:
-            self._counted += len(entries)
-        new = self._delivered.new(entries)
-        if new:
-            self._deliver(new)
-        self._observe(SubscriptionRead(self.key, len(new), self.position))
-        self._observe(LoopSucceeded(self._loop_name, time.monotonic() - started))
+            self._connection.send(self.commands())
+        for key, rows in read.items():
+            if shard := self._shards.get(key):
+                shard.deliver(rows)
         return go_on
-
-    async def _check_position(self) -> None:
-        """Check the shard, and whether our position is still valid in it."""
-        shard = await self._check()
-        if not self.position:
-            await self._begin_in_the_past(shard)
-        elif shard.epoch != self._epoch:
-            await self._read_again(shard)
-        else:
-            self._report_missed(shard)
-
-    def _report_missed(self, shard: _Shard) -> None:
-        if shard.added is None or self._counted is None:
-            missed = 0
-        elif self.position == shard.last:
-            missed = shard.added - self._counted
-        else:
-            # The oldest entries are trimmed first. Those that we had not read yet are missed.
-            missed = shard.added - shard.length - self._counted
-        if missed > 0:
-            _log.error("entries were trimmed before they were read", extra={"key": self.key, "entries": missed})
-            self._observe(EntriesMissed(self.key, missed))
-        if self.position == shard.last:
-            self._counted = shard.added
-        elif missed > 0 and self._counted is not None:
-            self._counted += missed
-
-    async def _begin_in_the_past(self, shard: _Shard) -> None:
-        # Redis could not be reached when the subscription started. Begin at that moment, by Redis's clock.
-        ((seconds, microseconds),) = await self._ask(("TIME",))
-        waited = time.monotonic() - self._wanted_since
-        began = int(seconds) * 1000 + int(microseconds) // 1000 - round(waited * 1000)
-        self._begin_at(shard)
-        self.position = min(shard.last, f"{max(0, began)}-0", key=entry_order)
-        self._delivered.start(self.position)
-        if self.position != shard.last:
-            # No entry has this id.
-            self._acknowledged, self._counted = "", None
-
-    async def _read_again(self, shard: _Shard) -> None:
-        # Is the stream an older copy of itself, or did it begin empty? In an older copy, everything up to the floor is
-        # known. In a new stream, nothing is.
-        restored = shard.birth == self._birth
-        floor = self._delivered.floor
-        if not restored and floor not in ("", "0-0"):
-            (found,) = await self._ask(("XRANGE", self.key, floor, floor))
-            restored = bool(found)
-        reason = LOSS_REASONS.get(shard.verdict, "another process noticed it")
-        _log.error("Redis lost entries; reading the shard again", extra={"key": self.key, "reason": reason})
-        self._delivered.read_again(self.position, restored=restored)
-        self.position, self._acknowledged = "0-0", ""
-        self._epoch, self._birth = shard.epoch, shard.birth
-        self._counted = None if shard.added is None else shard.added - shard.length
-        self._observe(DataLossDetected(self.key, reason))
-
-    def _begin_at(self, shard: _Shard) -> None:
-        self.position = self._acknowledged = shard.last
-        self._counted = shard.added
-        self._epoch, self._birth = shard.epoch, shard.birth
-        self._delivered.start(self.position)
-
-    async def _check(self) -> _Shard:
-        # The script writes. So it fails on a former primary, which still answers but gets no new entries.
-        (epoch, _, verdict, _), birth, info = await self._ask(
-            epoch_command(self.key, self._acknowledged, seen_in=self.epoch),
-            ("HGET", ShardKeys(self.key).shard, "birth"),
-            ("XINFO", "STREAM", self.key),
-        )
-        self._checked = time.monotonic()
-        self._shard = _Shard(epoch, verdict.decode(), birth, *_stream_info(info))
-        return self._shard
-
-    async def _ask(self, *commands: Command) -> list[Any]:
-        assert self._connection is not None
-        replies = checked(await self._connection.ask(commands, self._timeout))
-        self._answered = time.monotonic()
-        return replies
-
-
-def _stream_info(info: Any) -> tuple[str, int | None, int]:
-    """The last id of a stream, how many entries it ever had (unknown before Redis 7.0), and how many it has."""
-    stream = {} if info is None else dict(zip(info[::2], info[1::2], strict=True))
-    return (
-        stream.get(b"last-generated-id", b"0-0").decode(),
-        stream.get(b"entries-added", 0 if info is None else None),
-        stream.get(b"length", 0),
-    )

@@ -1,26 +1,25 @@
 """Subscriptions: every process that subscribes to a stream gets each of its new entries.
 
-asyncio. Each shard has one reader with its own connection, because a blocking read occupies it. All subscriptions of a
-stream share these readers.
+asyncio. A shard is read once for all its subscriptions, and only while one of them wants it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Self
 
 from zzol_relay.core.entry_ids import entry_order
-from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed, ListenerFailed, Observer, TelemetryEvent
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.keys import stream_keys
-from zzol_relay.streams.live_reader import LiveReader, SubscriptionState
-from zzol_relay.streams.redis_errors import describe
-from zzol_relay.streams.tasks import end_tasks
+from zzol_relay.streams.live_reader import LiveReaders
+from zzol_relay.streams.live_shard import LiveShard, SubscriptionState
 
 __all__ = ["Entry", "Feed", "Listener", "Loss", "Subscription", "SubscriptionState"]
 
@@ -37,76 +36,45 @@ Loss = DataLossDetected | EntriesMissed
 
 
 class Feed:
-    """The readers of one stream, one for each shard. They run while any subscription of the stream is started."""
+    """The shards of one stream that are being read, and its subscriptions. Streams may share their ``readers``."""
 
-    def __init__(self, settings: Settings, stream: Stream, observe: Observer) -> None:
+    def __init__(
+        self, settings: Settings, stream: Stream, observe: Observer, readers: LiveReaders | None = None
+    ) -> None:
         self.settings = settings
         self.stream = stream.name
         self.keys = stream_keys(settings.key_prefix, stream.name, stream.shards)
         self.observe = observe
-        self._lock = asyncio.Lock()
-        self._subscriptions: tuple[Subscription, ...] = ()
-        self._tasks: list[asyncio.Task[None]] = []
-        self.readers: list[LiveReader] = []
+        self.readers = readers or LiveReaders(settings)
+        self.shards: dict[str, LiveShard] = {}
+        self.subscriptions: tuple[Subscription, ...] = ()
+        """They get each batch in this order: the order of their starts."""
+        self._holds: Counter[str] = Counter()
 
-    async def join(self, subscription: Subscription) -> dict[str, str]:
-        """Deliver entries to ``subscription`` from now on. Returns where it begins in the shards that are behind.
+    def hold(self, key: str) -> LiveShard:
+        """Read a shard until ``release`` was called as often as this."""
+        if key not in self.shards:
+            shard = LiveShard(key, self._distribute, self._report)
+            self.readers.add(shard)
+            self.shards[key] = shard
+        self._holds[key] += 1
+        return self.shards[key]
 
-        A running reader may be behind the end of its shard. What it has yet to read is older than the new subscription,
-        which must not get it. If Redis cannot be asked for the end, the subscription begins where the reader is.
-        """
-        async with self._lock:
-            if not self._subscriptions:
-                self.readers = [
-                    LiveReader(self.settings, key, self._distributor(key), self._report, len(self.keys))
-                    for key in self.keys
-                ]
-                await asyncio.gather(*(reader.resolve() for reader in self.readers))
-                self._subscriptions = (subscription,)
-                self._tasks = [
-                    asyncio.create_task(reader.run(), name=f"zzol-relay-subscription-{reader.key}")
-                    for reader in self.readers
-                ]
-                return {}
-            ends = await asyncio.gather(*(self._end(reader) for reader in self.readers))
-            self._subscriptions = (*self._subscriptions, subscription)
-            return {
-                reader.key: end
-                for reader, end in zip(self.readers, ends, strict=True)
-                if entry_order(end) > entry_order(reader.position)
-            }
-
-    async def leave(self, subscription: Subscription) -> None:
-        """Deliver nothing more to ``subscription``. When the last one leaves, the readers stop."""
-        self._subscriptions = tuple(kept for kept in self._subscriptions if kept is not subscription)
-        async with self._lock:
-            if self._subscriptions:
-                return
-            tasks, self._tasks = self._tasks, []
-            readers, self.readers = self.readers, []
-            await end_tasks(tasks)
-            for reader in readers:
-                reader.close()
-
-    async def _end(self, reader: LiveReader) -> str:
-        try:
-            return await reader.end()
-        except Exception as error:
-            _log.warning("cannot ask for the stream's end", extra={"key": reader.key, "error": describe(error)})
-            return ""
+    def release(self, key: str) -> None:
+        """Undo one ``hold``."""
+        self._holds[key] -= 1
+        if not self._holds[key]:
+            self.readers.remove(self.shards.pop(key))
 
     def _report(self, event: TelemetryEvent) -> None:
         self.observe(event)
         if isinstance(event, DataLossDetected | EntriesMissed):
-            for subscription in self._subscriptions:
+            for subscription in self.subscriptions:
                 subscription.lost(event)
 
-    def _distributor(self, key: str) -> Callable[[Sequence[Entry]], None]:
-        def distribute(entries: Sequence[Entry]) -> None:
-            for subscription in self._subscriptions:
-                subscription.deliver(key, entries)
-
-        return distribute
+    def _distribute(self, key: str, entries: Sequence[Entry]) -> None:
+        for subscription in self.subscriptions:
+            subscription.deliver(key, entries)
 
 
 class Subscription:
@@ -121,7 +89,8 @@ class Subscription:
     delivered. If a listener raises, it misses that batch. The error is logged and counted in ``listener_errors``, and
     other listeners are not affected. At most one read (500 entries) for each shard is in memory.
 
-    With ``by_shard``, listeners get the key of the shard in place of the stream's name.
+    With ``by_shard``, listeners get the key of the shard in place of the stream's name. With ``on_demand``, the
+    subscription reads only the shards that you ``open``.
     """
 
     def __init__(
@@ -131,6 +100,7 @@ class Subscription:
         on_loss: Callable[[Loss], None] = lambda loss: None,
         *,
         by_shard: bool = False,
+        on_demand: bool = False,
     ) -> None:
         self.stream = feed.stream
         self.listener_errors = 0
@@ -138,6 +108,9 @@ class Subscription:
         self._on_loss = on_loss
         self._by_shard = by_shard
         self._feed = feed
+        self._on_demand = on_demand
+        self._open: dict[str, LiveShard] = {}
+        # Where we begin in shards whose reader was behind at our start. After the stop: where we ended.
         self._begins: dict[str, str] = {}
         self._started = False
 
@@ -152,23 +125,55 @@ class Subscription:
     @property
     def positions(self) -> dict[str, str]:
         """The id of the last entry read, by shard key; '' if Redis was never reached."""
-        read = {reader.key: reader.position for reader in self._feed.readers}
-        begins = self._begins
-        # '' (never reached) comes before 0-0 (an empty stream).
-        return {
-            key: max(read.get(key, ""), begins.get(key, ""), key=lambda e: (entry_order(e), e))
-            for key in self._feed.keys
-        }
+        return {key: self.position(key) for key in self._feed.keys}
 
     @property
     def epochs(self) -> dict[str, str]:
         """The epoch of each shard that was reached, by shard key. If it changes, entries were lost."""
-        return {reader.key: reader.epoch for reader in self._feed.readers if reader.epoch}
+        return {key: shard.epoch for key, shard in self._open.items() if shard.epoch}
 
     @property
     def ends(self) -> dict[str, str]:
         """The id at the end of each shard when its reader last checked, by shard key."""
-        return {reader.key: reader.last for reader in self._feed.readers}
+        return {key: shard.last for key, shard in self._open.items()}
+
+    def position(self, key: str) -> str:
+        """The id of the last entry read of one shard; '' if it is not open, or Redis was never reached."""
+        read = self._open[key].position if key in self._open else ""
+        return max(self._begins[key], read, key=entry_order) if key in self._begins else read
+
+    def epoch(self, key: str) -> str:
+        """The epoch of one shard; '' if it is not open, or Redis was never reached."""
+        return self._open[key].epoch if key in self._open else ""
+
+    def end(self, key: str) -> str:
+        """The id at the end of one shard when it was last checked; '' if it is not open."""
+        return self._open[key].last if key in self._open else ""
+
+    async def open(self, key: str) -> None:
+        """Deliver every entry of this shard behind ``position(key)``, from the moment this returns.
+
+        If the shard is being read already, this begins where its reader is, otherwise at its end. You may call it
+        twice, also concurrently, and you may cancel it. Raises ``BrokerUnavailableError``.
+        """
+        if self._started and key not in self._open:
+            shard = self._feed.hold(key)
+            try:
+                if not shard.position:
+                    await shard.next_attempt()
+                if not shard.position:
+                    raise BrokerUnavailableError(f"{key} cannot be read: {shard.error}")
+                self._attach(key)
+            finally:
+                self._feed.release(key)
+        if not self._started:
+            raise BrokerUnavailableError(f"{key} cannot be read: the subscription is not running")
+
+    def close(self, key: str) -> None:
+        """Deliver nothing more of this shard. An ``open`` that is still waiting opens it all the same."""
+        self._begins.pop(key, None)
+        if self._open.pop(key, None):
+            self._feed.release(key)
 
     async def start(self) -> Self:
         """Begin at the end of the stream, and read in background tasks of this event loop.
@@ -179,8 +184,11 @@ class Subscription:
         if not self._started:
             self._started = True
             _running.add(self)
+            self._begins = {}
+            self._feed.subscriptions += (self,)
             try:
-                self._begins = await self._feed.join(self)
+                if not self._on_demand:
+                    await self._open_all()
             except BaseException:
                 await self.stop()
                 raise
@@ -191,8 +199,12 @@ class Subscription:
         _running.discard(self)
         if self._started:
             self._started = False
-            self._begins = self.positions
-            await self._feed.leave(self)
+            self._feed.subscriptions = tuple(kept for kept in self._feed.subscriptions if kept is not self)
+            ended = {} if self._on_demand else self.positions
+            for key in tuple(self._open):
+                self.close(key)
+            self._begins = ended
+            await self._feed.readers.wait_closed()
 
     async def __aenter__(self) -> Self:
         return await self.start()
@@ -202,6 +214,8 @@ class Subscription:
 
     def deliver(self, key: str, entries: Sequence[Entry]) -> None:
         """Call the listeners with the entries of one read. ``Feed`` calls this."""
+        if key not in self._open:
+            return
         begin = self._begins.get(key)
         if begin is not None:
             if entry_order(entries[0].id) <= entry_order(begin):
@@ -224,11 +238,39 @@ class Subscription:
 
     def lost(self, loss: Loss) -> None:
         """Call ``on_loss``. ``Feed`` calls this."""
+        if loss.stream_key not in self._open:
+            return
         try:
             self._on_loss(loss)
         except (Exception, asyncio.CancelledError) as error:
             self._count(error)
             _log.exception("on_loss raised", extra={"stream": self.stream})
+
+    async def _open_all(self) -> None:
+        """Open every shard at its end.
+
+        A running reader may be behind the end of its shard. What it has yet to read is older than this subscription,
+        which must not get it. If Redis cannot be asked for the end, the subscription begins where the reader is.
+        """
+        feed = self._feed
+        running = list(feed.shards.values())
+        shards = [feed.hold(key) for key in feed.keys]
+        try:
+            ends = await feed.readers.ends(running) if running else {}
+            for shard in shards:
+                if not shard.position and not shard.error:
+                    await shard.next_attempt()
+            for shard in shards:
+                if entry_order(ends.get(shard.key, "")) > entry_order(shard.position):
+                    self._begins[shard.key] = ends[shard.key]
+                self._attach(shard.key)
+        finally:
+            for key in feed.keys:
+                feed.release(key)
+
+    def _attach(self, key: str) -> None:
+        if self._started and key not in self._open:
+            self._open[key] = self._feed.hold(key)
 
     def _count(self, error: BaseException) -> None:
         self.listener_errors += 1
