@@ -147,7 +147,7 @@ groups:
           summary: One commit in a hundred waits over 100 ms for its event.
           runbook: docs/operations.md#commitswait
       - alert: ClientsDropped
-        expr: sum(rate(zzol_hub_detached_total{reason=~"slow|stalled"}[5m])) > 1
+        expr: sum(rate(zzol_hub_closed_total{reason="slow"}[5m])) > 1
         for: 5m
         labels: {severity: ticket}
         annotations:

@@ -26,7 +26,6 @@ from tests.support.consumers import effects, start_consumer  # noqa: F401 - fixt
 from tests.support.databases import TABLES, Databases
 from tests.support.direct import publisher  # noqa: F401 - a fixture
 from tests.support.facts import Facts
-from tests.support.hub import hub, source  # noqa: F401 - fixtures
 from tests.support.mysql9 import DEFAULT_ROOT
 from tests.support.outbox import STREAMS
 from tests.support.processes import Child

@@ -3,7 +3,6 @@
 from zzol_relay.app import Relay
 from zzol_relay.consumers.state_machine import StateMachine
 from zzol_relay.core.errors import (
-    AttachRefusedError,
     BrokerError,
     BrokerUnavailableError,
     ConfigurationError,
@@ -49,7 +48,6 @@ from zzol_relay.streams.subscription import Entry, Listener, Subscription, Subsc
 from zzol_relay.version import __version__
 
 __all__ = [
-    "AttachRefusedError",
     "AuditEntry",
     "Backlog",
     "BrokerError",

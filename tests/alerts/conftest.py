@@ -8,21 +8,16 @@ To add the alert ``Name``, write its rule in docs/alerts.yml, its section in doc
 4. ``prometheus.expect(after=5)``: nothing fires any more.
 """
 
-import contextlib
 import os
 import shutil
-import socket
 
 import pytest
-from websockets.asyncio.server import serve
 
-from tests.integration.test_websockets import TOKENS, Served
 from tests.support.outbox import STREAMS
 from tests.support.prometheus import Prometheus
 from tests.support.runbooks import Runbook
 from tests.support.waiting import wait_until
 from zzol_relay import migrate
-from zzol_relay.hub import Limits
 
 
 @pytest.fixture(scope="session")
@@ -72,27 +67,6 @@ def stop(prometheus):
         relay.stop()
 
     return stop
-
-
-@pytest.fixture
-def serve_hub():
-    """``async with serve_hub(relay, **limits) as server`` serves WebSocket clients, with small network buffers."""
-
-    async def play(session):
-        async for _ in session:
-            pass
-
-    @contextlib.asynccontextmanager
-    async def serve_hub(relay, **limits):
-        listener = socket.create_server(("127.0.0.1", 0))
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
-        async with (
-            relay.hub("room", tokens=TOKENS, limits=Limits(**limits)) as hub,
-            serve(hub.websocket_handler(play), sock=listener, **hub.websocket_options),
-        ):
-            yield Served(hub, listener.getsockname()[1], relay.facts, [])
-
-    return serve_hub
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 from grafana_foundation_sdk.cog.plugins import register_default_plugins
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
-from tests.integration.test_websockets import attach
+from tests.support.hub import serving
 from tests.support.outbox import record
 from tests.support.processes import ROOT
 from tests.support.waiting import until
@@ -53,7 +53,7 @@ def test_the_dashboard_fits_the_schema_of_grafana():
     assert all(panel["gridPos"]["x"] + panel["gridPos"]["w"] <= 24 for panel in panels)
 
 
-async def test_each_query_finds_data_with_the_labels_of_its_legend(start, prometheus, engine, redis_server, serve_hub):
+async def test_each_query_finds_data_with_the_labels_of_its_legend(start, prometheus, engine, redis_server):
     failures = [ValueError("only once")]
 
     def handle(session, event):
@@ -65,16 +65,17 @@ async def test_each_query_finds_data_with_the_labels_of_its_legend(start, promet
 
     app = start("app", [Stream(name="room", groups=True)], handle)
     prometheus.hold(1)
-    async with serve_hub(app) as server:
-        async with server.client(), server.client(None) as stranger:
-            await stranger.send(attach("A", token="forged"))
-            record(app, engine)
-            await happened(t.HubDelivered, t.HubRefused, t.ConsumerHandled, t.ConsumerBehind)
+    async with serving(app) as server:
+        peer = await server.peer("A")
+        await peer.subscribe("B", token="forged")
+        record(app, engine)
+        await happened(t.HubDelivered, t.HubRefused, t.ConsumerHandled, t.ConsumerBehind)
+        await peer.cut()
         redis_server.kill()
         record(app, engine)
         with pytest.raises(BrokerError):
             await app.publish("room:A", "t")
-        await happened(t.HubDetached, t.Deferred, t.LoopFailed)
+        await happened(t.HubClosed, t.Deferred, t.LoopFailed)
         # The only thing that does not really happen.
         app._observers(t.DeadlockRetried("claim"))
         prometheus.repeat(5)

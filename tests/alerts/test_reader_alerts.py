@@ -1,12 +1,9 @@
 """The alerts about consumers, subscriptions and WebSocket clients."""
 
-import contextlib
 import threading
 import time
 
-import pytest
-
-from tests.support.hub import add
+from tests.support.hub import add, serving
 from tests.support.outbox import KEY, column, let_time_pass, record
 from tests.support.streams import statuses
 from tests.support.waiting import until, wait_until
@@ -17,7 +14,6 @@ from zzol_relay.core.telemetry import (
     ConsumerFailed,
     EntriesMissed,
     HubDelivered,
-    HubDetached,
 )
 from zzol_relay.streams.keys import stream_key
 
@@ -158,18 +154,17 @@ async def test_SubscriptionMissedEntries(start, prometheus, runbook, redis_clien
     prometheus.expect_silence(15)
 
 
-@pytest.mark.parametrize("limits", [{"max_buffered": 1000}, {"stall_timeout": 0.2}], ids=["slow", "stalled"])
-async def test_ClientsDropped(start, prometheus, runbook, redis_client, serve_hub, limits):
+async def test_ClientsDropped(start, prometheus, runbook, redis_client):
     """Eighty clients a minute stop reading."""
     app = start()
     prometheus.hold(1)
-    async with serve_hub(app, subject_connections=80, **limits) as server, contextlib.AsyncExitStack() as clients:
+    async with serving(app, user_connections=80, max_buffered=1000) as server:
         for _ in range(80):
-            await clients.enter_async_context(server.deaf_client())
-        add(redis_client, "A", "x" * 100_000)
+            await server.deaf_peer()
+        add(redis_client, "A", "x" * 1_000_000)
         await until(lambda: app.facts.of(HubDelivered))
         add(redis_client, "A", "more")
-        await until(lambda: len(app.facts.of(HubDetached)) == 80)
+        await until(lambda: server.closed() == ["slow"] * 80)
     prometheus.repeat(11)
     prometheus.expect("ClientsDropped")
     prometheus.expect(after=6)

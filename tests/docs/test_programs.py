@@ -2,20 +2,16 @@
 
 import asyncio
 import functools
-import json
 import re
 import signal
 import uuid
 from pathlib import Path
-from typing import Any
 
 import pytest
 import redis
 from sqlalchemy import text
-from websockets.asyncio.client import connect
-from websockets.exceptions import ConnectionClosed
 
-from tests.support.hub import FakeConnection
+from tests.support.hub import Peer
 from tests.support.outbox import execute
 from tests.support.streams import check_order, entries, outbox_rows, statuses
 from tests.support.waiting import wait_until
@@ -200,9 +196,8 @@ def test_consumer(page, run_program, engine, redis_server, redis_client, relay_t
 
 
 async def join(port, path, token):
-    client = await connect(f"ws://127.0.0.1:{port}{path}", proxy=None)
-    await client.send(json.dumps({"op": "attach", "room": "ABCD", "token": token}))
-    assert json.loads(await client.recv())["op"] == "attached"
+    client = await Peer.open(f"ws://127.0.0.1:{port}{path}")
+    await client.ask("connect", token=token)
     return client
 
 
@@ -213,75 +208,33 @@ async def test_websockets_server(page, run_program, relay_tables):
     websockets.programs["server.py"] = websockets.programs["server.py"].replace("8000", str(port))
     server = run_program(websockets, "server.py", JOIN_KEY=KEY)
     await asyncio.to_thread(answers, server, port)
-    client = await join(port, "/", Tokens({"2026-01": KEY}).issue("ann", "ABCD"))
-    await client.send('{"op":"say","text":"hello"}')
-    said = json.loads(await client.recv())
-    assert (said["type"], said["room"], said["data"]) == ("said", "ABCD", {"player": "ann", "text": "hello"})
-    await client.send('{"op":"shout"}')
-    assert json.loads(await client.recv())["code"] == "invalid"
+    client = await join(port, "/", Tokens({"2026-01": KEY}).issue("ann", allow=["room:ABCD"]))
+    await client.subscribe_patiently("ABCD")
+    await client.ask("publish", channel="room:ABCD", data="hello")
+    await client.has({"player": "ann", "text": "hello"})
+    assert (await client.ask("publish", channel="room:ABCD", data=1))["message"] == "send a text"
     server.kill(signal.SIGTERM)
-    with pytest.raises(ConnectionClosed):
-        await client.recv()
-    assert client.close_code == 1012
+    assert await client.closed() == 3001
     assert server.wait() == 0, server.errors
 
 
-async def test_fastapi_server(page, run_program, make_relay, engine, relay_tables):
+async def test_fastapi_server(page, run_program, engine, relay_tables):
     """A client that joins gets the room's state, and then every later event."""
     port = free_port()
     server = run_program(
-        page("websockets.md"), UVICORN, "app:app", "--port", str(port), "--ws-max-size", "16384", JOIN_KEY=KEY
+        page("websockets.md"), UVICORN, "app:app", "--port", str(port), "--ws-max-size", "131072", JOIN_KEY=KEY
     )
     await asyncio.to_thread(answers, server, port)
-
-    async def join_with_token():
-        status, token = await asyncio.to_thread(request, port, "/rooms/ABCD/token")
-        assert status == 200
-        return await join(port, "/ws", token)
-
-    first = await join_with_token()
-    await first.send('["anything"]')
-    assert json.loads(await first.recv()) == {"op": "echo", "message": ["anything"]}
-
-    relay = make_relay(engine, [Stream(name="room", shards=4)], start=False)
-    for number in (1, 2):
-        relay.publish_sync("room:ABCD", "said", number)
-    assert [json.loads(await first.recv())["data"] for _ in range(2)] == [1, 2]
-    second = await join_with_token()
-    assert json.loads(await second.recv()) == {"op": "snapshot", "latest": 2}
-    relay.publish_sync("room:ABCD", "said", 3)
-    assert json.loads(await second.recv())["data"] == 3
+    execute(engine, "CREATE TABLE goal (room VARCHAR(8))")
+    request(port, "/rooms/ABCD/goals")
+    client = await join(port, "/ws", request(port, "/rooms/ABCD/token")[1])
+    assert (await client.subscribe_patiently("ABCD"))["data"] == {"goals": 1}
+    request(port, "/rooms/ABCD/goals")
+    await client.has({"goals": 1})
     server.kill(signal.SIGTERM)
-    with pytest.raises(ConnectionClosed):
-        await second.recv()
-    assert (second.close_code, second.close_reason) == (1012, "the server restarts")
+    assert await client.closed() == 3001
     assert server.wait() in (0, -signal.SIGTERM), server.errors
     assert "Traceback" not in server.errors
-
-
-async def test_snapshot_of_a_consumer(page, engine, relay_tables):
-    """Clients get the stored score, and then the events that are not in it."""
-    execute(engine, "CREATE TABLE score (room VARCHAR(8) PRIMARY KEY, score INT, entry VARCHAR(42))")
-    names: dict[str, Any] = {}
-    exec(page("websockets.md").programs["scores.py"], names)
-    relay = names["relay"]
-
-    def score_is(expected):
-        with engine.connect() as connection:
-            return connection.execute(text("SELECT score FROM score")).scalars().all() == [expected]
-
-    async with relay, relay.hub("room", tokens=None) as hub:
-        early, late = FakeConnection(), FakeConnection()
-        await hub.attach(early, "ABCD", None, names["snapshot"])
-        await relay.publish("room:ABCD", "scored", {"score": 1})
-        await relay.publish("room:ABCD", "scored", {"score": 2})
-        await asyncio.to_thread(wait_until, lambda: score_is(2))
-        await hub.attach(late, "ABCD", None, names["snapshot"])
-        await relay.publish("room:ABCD", "scored", {"score": 3})
-        attached, snapshot, event = await late.wait_for(3)
-        assert (attached["op"], snapshot["score"], event["data"]) == ("attached", 2, {"score": 3})
-        assert [message["data"]["score"] for message in (await early.wait_for(4))[1:]] == [1, 2, 3]
-    names["engine"].dispose()
 
 
 def test_every_program_is_tested(page):

@@ -1,6 +1,7 @@
 """The asyncio connection: error replies, replies that nobody expects, timeouts and failing callbacks."""
 
 import asyncio
+import gc
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -86,3 +87,6 @@ def test_a_connection_that_breaks_while_its_isolation_level_is_set_is_an_outage(
         pooled.execution_options(isolation_level="READ COMMITTED").connect()
     pooled.dispose()
     assert is_outage(raised.value)
+    # The pool logs an error when it gets this connection back. That must not happen during another test.
+    del raised
+    gc.collect()

@@ -22,9 +22,10 @@ from tests.support.consumers import KEY as ORDERS_KEY
 from tests.support.consumers import ORDERS, add_entry
 from tests.support.dashboard import PASSWORD, Visitor, served
 from tests.support.facts import Facts
-from tests.support.hub import FakeConnection
+from tests.support.hub import serving
 from tests.support.outbox import KEY, STREAMS, execute, record
 from tests.support.processes import ROOT
+from tests.support.waiting import until
 from zzol_relay import DeadLetterFilter, Relay, migrate
 from zzol_relay.core.privileges import NEEDS, Role
 from zzol_relay.core.telemetry import ConsumerDeadLettered, DataLossDetected, DeadLettered
@@ -228,11 +229,12 @@ async def test_an_application(make_user, engine, producer, make_relay, redis_cli
             raise ValueError("refused")
 
     async with relay:
-        before = await relay.publish("room:A", "tap", 1)
+        await relay.publish("room:A", "tap", 1)
         await relay.publish("room:A", "tap", 2)
-        async with relay.hub("room", tokens=None) as hub:
-            hello = await hub.attach(FakeConnection(), "A")
-            await hub.attach(FakeConnection(), "A", f"{hello.epoch}:{before}")
+        async with serving(relay, presence=True) as server:
+            peer = await server.peer("A")
+            assert (await peer.ask("history", channel="room:A", limit=1))["publications"]
+            await until(lambda: relay.clients.members("room:A"))
         record(relay, user.engine)
         await asyncio.to_thread(lose_data, engine, producer, redis_client, facts)
         await asyncio.to_thread(facts.wait_for, ConsumerDeadLettered)
@@ -273,6 +275,7 @@ def test_an_operator(make_user, engine, producer, make_relay, redis_client):
         visitor.log_in()
         for page in ("/", "/dead-letters", "/consumer-dead-letters", "/audit", f"/events/{events[3].event_id}"):
             assert visitor.get(page).status == 200, page
+        assert visitor.get("/websockets").status == 200
     user.check()
 
 

@@ -12,12 +12,12 @@ from sqlalchemy.orm import Session
 
 from tests.integration.test_plans import rows_read
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.hub import FakeConnection
+from tests.support.hub import add, serving
 from tests.support.outbox import KEY, STREAMS, execute, record
+from tests.support.waiting import until
 from zzol_relay import Event, InboundEvent, RejectedError, Relay, Stream
 from zzol_relay.core.telemetry import EntriesTakenOver, SubscriptionRead
 from zzol_relay.database.statistics import StatisticsStore
-from zzol_relay.hub import Limits
 from zzol_relay.metrics import METRICS, Metrics
 
 KINDS = {metric.name: metric.kind for metric in METRICS}
@@ -163,17 +163,12 @@ def test_a_consumer(engine, relay_tables, make_relay, facts, redis_client):
 async def test_a_hub(sqlite_engine, make_relay, redis_client):
     relay: Relay = make_relay(sqlite_engine, STREAMS, start=False)
     value = Watch(relay)
-    async with relay.hub("room", tokens=None, limits=Limits(max_buffered=1000)) as hub:
-        steady, slow = FakeConnection(), FakeConnection()
-        for connection in (steady, slow):
-            await hub.attach(connection, "A")
-        assert value("hub_connections", stream="room") == value("hub_attached", stream="room", how="fresh") == 2
-        slow.buffered = 2000
-        for _ in range(2):
-            redis_client.xadd(KEY, {"type": "t", "subject": "room:A", "data": "{}"})
-        await steady.wait_for(3)
-        assert value("hub_entries", stream="room") == value("hub_deliveries", stream="room") == 2
-        assert value("hub_detached", stream="room", reason="slow") == value("hub_connections", stream="room") == 1
-        hub.detach(steady)
-        hub.detach(steady)
-        assert value("hub_detached", stream="room", reason="left") == 1
+    async with serving(relay) as server:
+        ann, _ = await server.peer("A"), await server.peer("A")
+        assert value("hub_connections") == value("hub_subscribed", stream="room", how="fresh") == 2
+        add(redis_client, "A", 1, 2)
+        await ann.has(1, 2)
+        assert (value("hub_entries", stream="room"), value("hub_deliveries", stream="room")) == (2, 4)
+        await ann.cut()
+        await until(server.closed)
+        assert value("hub_closed", reason="left") == value("hub_subscriptions", stream="room") == 1

@@ -12,7 +12,7 @@ import pytest
 import zzol_relay
 
 PUBLIC = [
-    "AttachRefusedError", "AuditEntry", "Backlog", "BrokerError", "BrokerUnavailableError", "ConfigurationError",
+    "AuditEntry", "Backlog", "BrokerError", "BrokerUnavailableError", "ConfigurationError",
     "ConsumerDeadLetter", "DeadLetterError", "DeadLetterFilter", "DirectEvent", "EmbeddedServiceError", "Entry",
     "ErrorGroup", "Event", "EventError", "EventHistory", "Finding", "ForbiddenTransitionError", "GuardBusyError",
     "Health", "InboundEvent", "InvalidEventError", "Listener", "Observer", "OutboxRecord", "Pause", "PausedError",

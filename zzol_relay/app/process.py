@@ -115,7 +115,7 @@ class RelayProcess:
         tools = OperatorTools(self._database, self._publisher, settings, self.wake, observe)
         self.dead_letters, self.consumer_dead_letters = tools.dead_letters, tools.consumer_dead_letters
         self.events, self.republish = tools.events, tools.republish
-        self.retries, self.pauses = tools.retries, tools.pauses
+        self.retries, self.pauses, self.clients = tools.retries, tools.pauses, tools.clients
         self._consumers = Consumers(
             self._engine, self._database, settings, observe, self._health.liveness, self._pauses
         )

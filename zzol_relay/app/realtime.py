@@ -12,9 +12,9 @@ from zzol_relay.core.errors import PausedError, UnknownStreamError
 from zzol_relay.core.events import Event
 from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.telemetry import Observer
+from zzol_relay.hub.callbacks import Callbacks
 from zzol_relay.hub.hub import Hub
-from zzol_relay.hub.limits import Limits
-from zzol_relay.hub.source import StreamSource
+from zzol_relay.hub.tokens import ClientAuthenticator
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams.direct_publisher import DirectPublisher, SyncDirectPublisher
 from zzol_relay.streams.guard import Guards
@@ -69,8 +69,9 @@ class RealTime:
         """All objects that may have connections on an event loop."""
         return (self.direct, self.requests, self.guards, *self._feeds.values(), *self._subscriptions, *self._hubs)
 
-    def hub(self, stream: str, limits: Limits, **options: Any) -> Hub:
-        hub = Hub(StreamSource(self._feed(stream), limits), limits=limits, observe=self._observe, **options)
+    def hub(self, authenticator: ClientAuthenticator, callbacks: Callbacks, **options: Any) -> Hub:
+        feeds = [self._feed(stream) for stream in dict.fromkeys(authenticator.streams)]
+        hub = Hub(feeds, authenticator, callbacks, observe=self._observe, **options)
         self._hubs.add(hub)
         return hub
 

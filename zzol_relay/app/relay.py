@@ -8,8 +8,10 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from sqlalchemy import Connection, Engine
+from sqlalchemy.orm import Session
 
 from zzol_relay.app.process import RelayProcess
+from zzol_relay.app.snapshots import take_snapshot
 from zzol_relay.consumers.consumer import Consumer, Handler, UnknownPolicy, known_types
 from zzol_relay.consumers.sequence_check import GapPolicy, ReplayPolicy
 from zzol_relay.core.errors import ConfigurationError, UnknownStreamError
@@ -19,12 +21,12 @@ from zzol_relay.core.pauses import Pause
 from zzol_relay.core.telemetry import Observer
 from zzol_relay.database.instances import Failing
 from zzol_relay.database.statistics import Backlog, StatisticsStore
+from zzol_relay.hub.callbacks import Callbacks, OnPublish, OnRpc, OnSnapshot, OnSubscribe, OnUnsubscribe
 from zzol_relay.hub.hub import Hub
 from zzol_relay.hub.limits import Limits
-from zzol_relay.hub.protocol import render_event
-from zzol_relay.hub.recovery import SnapshotSource
-from zzol_relay.hub.rendering import Render
-from zzol_relay.hub.tokens import Tokens
+from zzol_relay.hub.publication import Render
+from zzol_relay.hub.recovery import Snapshot
+from zzol_relay.hub.tokens import ClientAuthenticator, Tokens
 from zzol_relay.operations.deployment_state import Sampler
 from zzol_relay.operations.diagnosis import Finding, diagnose
 from zzol_relay.operations.process_health import RelayStatus
@@ -107,7 +109,9 @@ class Relay(RelayProcess):
 
     # Publishing events without a transaction
 
-    async def publish(self, channel: str | Event, type: str = "", data: Any = None, *, once: bool = False) -> str:
+    async def publish(
+        self, channel: str | Event, type: str = "", data: Any = None, *, once: bool = False, latest: str | None = None
+    ) -> str:
         """Publish an event that belongs to no database change. Returns its entry id in the stream.
 
         ::
@@ -118,20 +122,27 @@ class Relay(RelayProcess):
         ``BrokerUnavailableError`` means that it was not published, ``PublishUncertainError`` that it may have been. To
         try again safely, pass an ``Event`` with an ``event_id``, and ``once=True``: Redis then adds it only once.
 
+        ``latest="cursor of bob"`` marks it as "latest only": a WebSocket client that lags gets only the newest event of
+        the channel with this mark. Use it for positions and cursors.
+
         Use a relay's async methods on one event loop only.
         """
-        return await self._realtime.direct.publish(event_of(channel, type, data), once=once)
+        return await self._realtime.direct.publish(event_of(channel, type, data, latest), once=once)
 
-    def publish_soon(self, channel: str | Event, type: str = "", data: Any = None, *, once: bool = False) -> Event:
+    def publish_soon(
+        self, channel: str | Event, type: str = "", data: Any = None, *, once: bool = False, latest: str | None = None
+    ) -> Event:
         """Like ``publish``, without waiting for Redis. If publishing fails later, this is only logged and counted.
 
         Raises ``BrokerUnavailableError`` if Redis is unavailable, or if ``direct_queue`` events are already waiting.
         """
-        return self._realtime.direct.publish_soon(event_of(channel, type, data), once=once)
+        return self._realtime.direct.publish_soon(event_of(channel, type, data, latest), once=once)
 
-    def publish_sync(self, channel: str | Event, type: str = "", data: Any = None, *, once: bool = False) -> str:
+    def publish_sync(
+        self, channel: str | Event, type: str = "", data: Any = None, *, once: bool = False, latest: str | None = None
+    ) -> str:
         """Like ``publish``, for code without asyncio. You can call it from any thread, and before ``start()``."""
-        return self._realtime.direct_sync.publish(event_of(channel, type, data), once=once)
+        return self._realtime.direct_sync.publish(event_of(channel, type, data, latest), once=once)
 
     async def request(
         self, event: Event, *, timeout: float = 5.0, reply_stream: str | None = None, types: Collection[str] = ()
@@ -166,29 +177,53 @@ class Relay(RelayProcess):
 
     def hub(
         self,
-        stream: str,
-        *,
+        *streams: str,
         tokens: Tokens | None,
+        anonymous: bool = False,
         origins: Collection[str] = (),
-        render: Render = render_event,
-        messages: Any = Any,
-        snapshot: SnapshotSource | None = None,
+        subscribe: OnSubscribe | None = None,
+        snapshot: OnSnapshot | None = None,
+        unsubscribe: OnUnsubscribe | None = None,
+        publish: OnPublish | None = None,
+        rpc: OnRpc | None = None,
+        render: Render | None = None,
+        presence: bool = False,
         limits: Limits | None = None,
     ) -> Hub:
-        """Send the events of a stream to WebSocket clients: ``async with relay.hub("room", tokens=tokens) as hub:``.
+        """Send the events of streams to WebSocket clients: ``async with relay.hub("room", tokens=tokens) as hub:``.
 
-        A client enters rooms, which are the keys of the stream's channels. ``render(entry)`` makes the message that a
-        room gets; it returns None to send nothing. ``Hub`` explains the other arguments.
+        ``tokens`` checks who connects; None lets everybody into every channel, for development. With ``anonymous``,
+        clients may connect without a token. ``origins`` are the web pages that may connect. With ``presence``, clients
+        see who else is in their channels.
+
+        The callbacks run on the event loop. Raise ``RefusedError`` in them to refuse a command.
+
+        - ``subscribe(member)`` returns whether it may enter. The default is ``member.granted``: a token allows it.
+        - ``snapshot(member)`` returns the ``Snapshot`` of the room for a client that cannot recover.
+        - ``publish(member, data)`` gets what a member publishes. Check it, and pass it to ``relay.publish()``.
+        - ``rpc(client, method, data)`` returns the answer to a call.
+        - ``unsubscribe(member)`` is called when a member that was allowed in has gone. It cannot be async.
+        - ``render(entry)`` returns the JSON that clients get instead of the event's data, or None. It cannot be async.
         """
         return self._realtime.hub(
-            stream,
-            limits or Limits(),
-            tokens=tokens,
-            origins=origins,
-            render=render,
-            messages=messages,
-            snapshot=snapshot,
-        )
+            ClientAuthenticator(tokens, anonymous, streams),
+            Callbacks(subscribe, snapshot, unsubscribe, publish, rpc, render),
+            origins=origins, presence=presence, limits=limits or Limits(), name=self.name,
+        )  # fmt: skip
+
+    async def snapshot(self, channel: str, read: Callable[[Session], Any], *, consumer: str | None = None) -> Snapshot:
+        """Read the state of a channel from your tables. Call it in the ``snapshot`` callback of a hub.
+
+        ``read(session)`` returns the state. The same transaction reads which recorded events are in it, so the client
+        gets exactly the others. Name the ``consumer`` if it writes these tables. If it handles direct events too, let
+        it store ``event.entry_id`` with the state, and return ``Snapshot(state, entry_id)`` from ``read``.
+        """
+        name = channel.partition(":")[0]
+        if name not in self._streams:
+            raise UnknownStreamError(name, tuple(self._streams))
+        engine = self._database.engine if isinstance(self._engine, str) else self._engine
+        tables = self._database.tables
+        return await take_snapshot(engine, tables, self.settings, self._streams[name], channel, read, consumer)
 
     def consumer(
         self,

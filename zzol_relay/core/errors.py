@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 __all__ = [
-    "AttachRefusedError",
     "BrokerError",
     "BrokerUnavailableError",
     "ConfigurationError",
@@ -123,7 +122,7 @@ class PublishUncertainError(BrokerError):
     """
 
 
-# Requests, guards and hubs
+# Requests and guards
 
 
 class RequestError(RelayError):
@@ -153,15 +152,6 @@ class TooManyRequestsError(RequestError):
 
 class GuardBusyError(RelayError):
     """Another process is still running this effect. It may succeed or fail. Try again later."""
-
-
-class AttachRefusedError(RelayError):
-    """A client may not enter a room. ``code`` is the WebSocket close code, which tells it whether to come back."""
-
-    def __init__(self, code: int, reason: str) -> None:
-        super().__init__(f"{reason} ({code})")
-        self.code = code
-        self.reason = reason
 
 
 # Consumers and dead letters

@@ -62,6 +62,7 @@ class Event:
 
     ``record()`` and ``publish()`` return the event with the fields that you left out: ``event_id``, ``occurred_at``
     (now), and for ``record()`` the next ``sequence`` of the channel. Set ``event_id`` if you may send the event twice.
+    ``Relay.publish`` explains ``latest``.
     """
 
     channel: str
@@ -75,6 +76,7 @@ class Event:
     correlation_id: str | None = None
     causation_id: str | None = None
     traceparent: str | None = None
+    latest: str | None = None
 
     @property
     def stream(self) -> str:
@@ -114,11 +116,11 @@ class Event:
         return Event(type=type, data=data, **(fields | changes))
 
 
-def event_of(channel: Event | str, type: str, data: Any) -> Event:
+def event_of(channel: Event | str, type: str, data: Any, latest: str | None = None) -> Event:
     """Make an event of a channel, a type and data, or return the ``Event`` that was passed instead of them."""
     if isinstance(channel, str):
-        return Event(channel, type, data)
-    if type or data is not None:
+        return Event(channel, type, data, latest=latest)
+    if type or data is not None or latest is not None:
         raise InvalidEventError("event", "give an Event, or channel, type and data, but not both")
     return channel
 
@@ -180,6 +182,8 @@ def validate(event: Event) -> None:
         validate_text("correlation_id", event.correlation_id, MAX_TYPE)
     if event.causation_id is not None:
         validate_text("causation_id", event.causation_id, MAX_TYPE)
+    if event.latest is not None:
+        validate_text("latest", event.latest, MAX_TYPE)
     if event.traceparent is not None and not (
         isinstance(event.traceparent, str) and _TRACEPARENT.match(event.traceparent)
     ):
@@ -257,5 +261,7 @@ def entry_fields(event: Event, data: bytes, source: str) -> list[str | bytes]:
         fields += ("causationid", event.causation_id)
     if event.traceparent is not None:
         fields += ("traceparent", event.traceparent)
+    if event.latest is not None:
+        fields += ("latest", event.latest)
     fields += ("data", data)
     return fields

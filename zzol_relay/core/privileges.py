@@ -59,6 +59,7 @@ _GROUPS = frozenset({
     "xreadgroup", "xack", "xautoclaim", "xclaim", "xpending", "xgroup|create", "xgroup|delconsumer", "xinfo|groups",
     "xinfo|consumers", "del", "zadd", "zrange", "zrem", "zremrangebyscore",
 })  # fmt: skip
+_HUB = frozenset({"hdel", "hgetall", "hlen", "hrandfield", "zadd", "zrange", "zrem"})
 # For the publish script, the epochs, and the test write after an error.
 _PUBLISH = frozenset({
     "eval", "evalsha", "get", "set", "hget", "hmget", "hset", "hsetnx", "time", "type", "info",
@@ -74,7 +75,7 @@ NEEDS: dict[Role, Needs] = {
             **_CONSUMED,
             **_MAINTENANCE,
         },
-        _PUBLISH | _GROUPS | {"pexpire", "xread", "xrevrange"},
+        _PUBLISH | _GROUPS | _HUB | {"pexpire", "xread", "xrevrange"},
     ),
     "worker": Needs(
         {
@@ -100,6 +101,6 @@ NEEDS: dict[Role, Needs] = {
             "relay_secret": {"SELECT": (), "INSERT": ()},
             "relay_shard": {"SELECT": (), "INSERT": (), "UPDATE": ()},
         },
-        _PUBLISH | {"ping", "xinfo|groups", "xpending", "xrevrange"},
+        _PUBLISH | {"ping", "xinfo|groups", "xpending", "xrevrange", "hgetall", "zcard", "zrange"},
     ),
 }

@@ -12,8 +12,9 @@ __all__ = [
     "CircuitChanged", "ClaimLost", "Claimed", "CleanedUp", "ConsumerBehind", "ConsumerDeadLettered",
     "ConsumerFailed", "ConsumerHandled", "DataLossDetected", "DeadLettered", "DeadlockRetried", "Deferred",
     "DirectCircuitChanged", "DirectFailed", "DirectPublished", "DuplicatesSuppressed", "EntriesMissed",
-    "EntriesTakenOver", "GroupRestored", "GuardFinished", "HubAttached", "HubDelivered", "HubDetached",
-    "HubRefused", "HubRenderFailed", "LateAnswer", "ListenerFailed", "LoopFailed", "LoopSucceeded", "Observer",
+    "EntriesTakenOver", "GroupRestored", "GuardFinished", "HubClosed", "HubConnected", "HubDelivered",
+    "HubRefused", "HubRenderFailed", "HubSubscribed", "HubUnsubscribed",
+    "LateAnswer", "ListenerFailed", "LoopFailed", "LoopSucceeded", "Observer",
     "PublishFailed", "PublishPath", "Published", "Recorded", "Recovered", "RequestAnswered", "RequestFailed",
     "Restored", "Settled", "ShardUnusable", "SubscriptionRead", "TelemetryEvent",
 ]  # fmt: skip
@@ -203,18 +204,27 @@ class ListenerFailed(TelemetryEvent):
     error: str
 
 
-class HubAttached(TelemetryEvent):
-    """A client entered its first room of a hub. ``how`` says how it caught up, or why it could not."""
+class HubConnected(TelemetryEvent):
+    """A client opened a connection to a hub."""
+
+
+class HubClosed(TelemetryEvent):
+    """A connection to a hub ended. ``reason`` is ``left``, ``application``, or a ``CloseCode`` in lower case."""
+
+    reason: str
+
+
+class HubSubscribed(TelemetryEvent):
+    """A client entered a channel. ``how`` says how it recovered, or why it could not."""
 
     stream: str
     how: str
 
 
-class HubDetached(TelemetryEvent):
-    """A client left its last room of a hub. ``reason``: left, slow, stalled, failed, lost, stopped or replaced."""
+class HubUnsubscribed(TelemetryEvent):
+    """A client left a channel."""
 
     stream: str
-    reason: str
 
 
 class HubDelivered(TelemetryEvent):
@@ -226,9 +236,8 @@ class HubDelivered(TelemetryEvent):
 
 
 class HubRefused(TelemetryEvent):
-    """A hub refused a handshake, a subscription or a message of a client."""
+    """A hub refused a handshake or a command of a client."""
 
-    stream: str
     reason: str
 
 

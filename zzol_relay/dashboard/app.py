@@ -14,9 +14,10 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import Scope
 
-from zzol_relay.core.errors import ConfigurationError, InvalidEventError, SchemaError
+from zzol_relay.core.errors import BrokerError, ConfigurationError, InvalidEventError, PausedError, SchemaError
 from zzol_relay.core.log import get_logger
 from zzol_relay.dashboard.auth import Access, Sessions
+from zzol_relay.dashboard.clients import client_routes
 from zzol_relay.dashboard.events import EventPages
 from zzol_relay.dashboard.failure_lists import failure_routes
 from zzol_relay.dashboard.headers import HostCheck, LastResort, SecurityHeaders
@@ -91,12 +92,13 @@ def make_dashboard(
         Route("/pauses", site.page(pauses.list)),
         Route("/pauses/pause", site.action(pauses.pause), methods=["POST"]),
         Route("/pauses/resume", site.action(pauses.resume), methods=["POST"]),
+        *client_routes(site),
         Route("/events/{id}", site.page(events.event)),
         Route("/find", site.page(events.find)),
         Route("/audit", site.page(events.audit)),
         Mount("/static", _Static(packages=[("zzol_relay.dashboard", "static")])),
     ]
-    errors = (HTTPException, SQLAlchemyError, SchemaError, ConfigurationError, InvalidEventError)
+    errors = (HTTPException, SQLAlchemyError, SchemaError, ConfigurationError, InvalidEventError, BrokerError)
     app = Starlette(
         routes=routes,
         middleware=[
@@ -120,6 +122,10 @@ def _explain(error: Exception) -> tuple[int, str]:
             return 503, f"The relay's tables do not fit this release: {error}."
         case ConfigurationError() | InvalidEventError():
             return 400, f"This input is not valid: {error}."
+        case PausedError():
+            return 409, f"{error}."
+        case BrokerError():
+            return 503, f"This page needs Redis. {error}"
         case SQLAlchemyError() if not is_outage(error):
             _log.error("the database refused a query of the dashboard", exc_info=error)
             return 500, f"The database refused this ({type(error).__name__}). The dashboard's log has the details."

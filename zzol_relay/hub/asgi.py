@@ -12,7 +12,7 @@ from collections.abc import Mapping, MutableMapping
 from typing import Any, Protocol
 
 from zzol_relay.core.log import get_logger
-from zzol_relay.hub.close_codes import CLOSE_INTERNAL
+from zzol_relay.hub.codes import CloseCode
 from zzol_relay.hub.connection import DisconnectedError, Frames
 
 __all__ = ["AsgiConnection", "AsgiSocket", "header", "refuse"]
@@ -41,7 +41,7 @@ class AsgiConnection:
         self._socket = socket
         self._queue: deque[bytes] = deque()
         self._bytes = 0
-        self._sent = 0
+        self._binary = False
         self._ending: tuple[int, str] | None = None
         self._closed_with: int | None = None
         self._news = asyncio.Event()
@@ -53,23 +53,22 @@ class AsgiConnection:
         return self._bytes
 
     @property
-    def sent(self) -> int:
-        return self._sent
-
-    @property
     def closed(self) -> bool:
         return self._ending is not None or self._closed_with is not None
 
     def write(self, frames: Frames) -> None:
         if self.closed:
             return
-        self._queue.extend(frames.messages)
-        self._bytes += sum(map(len, frames.messages))
+        self._binary = frames.binary
+        self._queue.extend(frames.payloads)
+        self._bytes += sum(map(len, frames.payloads))
         self._news.set()
 
     def close(self, code: int, reason: str) -> None:
         if not self.closed:
             self._ending = (code, reason)
+            # The close waits behind everything that the client does not read.
+            asyncio.get_running_loop().call_later(_CLOSE_TIMEOUT, self.abort, code, reason)
             self._news.set()
 
     def abort(self, code: int, reason: str) -> None:
@@ -80,8 +79,7 @@ class AsgiConnection:
         if not self._sender.done():
             self._sender.cancel()
 
-    async def receive(self) -> str | bytes:
-        """As ``Client.receive``."""
+    async def receive(self) -> bytes:
         if self._closed_with is not None:
             raise DisconnectedError(self._closed_with)
         incoming = asyncio.ensure_future(self._socket.receive())
@@ -98,10 +96,10 @@ class AsgiConnection:
             self._end(int(message.get("code") or 1005))
             raise DisconnectedError(int(message.get("code") or 1005))
         text = message.get("text")
-        data: str | bytes = text if text is not None else message.get("bytes") or b""
+        data: bytes = text.encode(errors="replace") if text is not None else message.get("bytes") or b""
         return data
 
-    async def finish(self, code: int = CLOSE_INTERNAL, reason: str = "") -> None:
+    async def finish(self, code: int = CloseCode.SERVER_ERROR.value, reason: str = "") -> None:
         """Close the connection, send what is queued, and end the task. Takes a few seconds at most."""
         self.close(code, reason)
         if self._closed_with is None:
@@ -116,9 +114,9 @@ class AsgiConnection:
             while True:
                 while self._queue:
                     message = self._queue.popleft()
-                    await self._socket.send({"type": "websocket.send", "text": message.decode()})
+                    content = {"bytes": message} if self._binary else {"text": message.decode()}
+                    await self._socket.send({"type": "websocket.send", **content})
                     self._bytes -= len(message)
-                    self._sent += len(message)
                 if self._ending is not None:
                     code, reason = self._ending
                     await self._socket.send({"type": "websocket.close", "code": code, "reason": reason})

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from typing import Protocol
 
-from zzol_relay.core.log import get_logger
+__all__ = ["PROTOBUF_SUBPROTOCOL", "Connection", "DisconnectedError", "Frames", "select_subprotocol"]
 
-__all__ = ["Client", "Connection", "DisconnectedError", "Frames", "as_text", "end", "text_frame"]
+PROTOBUF_SUBPROTOCOL = "centrifuge-protobuf"
+_MAX_PAYLOAD = 64 * 1024
+"""Messages are joined up to this size. Some clients refuse very large WebSocket messages."""
 
-_log = get_logger("zzol_relay.hub")
+
+def select_subprotocol(offered: Sequence[str]) -> str | None:
+    """Most JSON clients offer none."""
+    return next((each for each in offered if each in (PROTOBUF_SUBPROTOCOL, "centrifuge-json")), None)
 
 
 class DisconnectedError(Exception):
@@ -21,63 +26,47 @@ class DisconnectedError(Exception):
 
 
 class Frames:
-    """Messages (UTF-8 text), in order. They are encoded once, however many connections get them."""
+    """Encoded messages, in order. They are prepared once, however many connections get them.
 
-    def __init__(self, messages: Sequence[bytes]) -> None:
-        self.messages = tuple(messages)
-        self._wire: bytes | None = None
-
-    @property
-    def wire(self) -> bytes:
-        """All messages as WebSocket text frames, ready for the network. Only for connections without extensions."""
-        if self._wire is None:
-            self._wire = b"".join(map(text_frame, self.messages))
-        return self._wire
-
-
-def text_frame(message: bytes) -> bytes:
-    """The message as one unmasked text frame, as a server sends it (RFC 6455, section 5.2)."""
-    size = len(message)
-    if size < 126:
-        return b"\x81" + size.to_bytes(1, "big") + message
-    if size < 65536:
-        return b"\x81\x7e" + size.to_bytes(2, "big") + message
-    return b"\x81\x7f" + size.to_bytes(8, "big") + message
-
-
-def as_text(message: bytes) -> bytes:
-    """The message, if it is valid UTF-8. Raises ``UnicodeDecodeError`` or ``TypeError``.
-
-    A client closes the connection at a text frame that is not UTF-8, and would do so again after each reconnect.
+    Send each of the ``payloads`` as one WebSocket message, ``binary`` or text. ``wire`` has them as frames, for
+    connections without extensions. ``kinds`` marks the "latest only" messages by their index.
     """
-    if not isinstance(message, bytes):
-        raise TypeError(f"a message for clients must be bytes, not {type(message).__name__}")
-    message.decode()
-    return message
+
+    __slots__ = ("binary", "kinds", "messages", "payloads", "wire")
+
+    def __init__(self, messages: Sequence[bytes], binary: bool, kinds: Mapping[int, Hashable] = {}) -> None:
+        self.messages = messages
+        self.binary = binary
+        self.kinds = kinds
+        self.payloads = _joined(messages, b"" if binary else b"\n")
+        self.wire = b"".join([_frame(payload, binary) for payload in self.payloads])
 
 
-def end(ending: Callable[[int, str], None], code: int, reason: str) -> None:
-    """Call ``close`` or ``abort`` of a connection. If it raises, log that: a broken connection must not stop others."""
-    try:
-        ending(code, reason)
-    except Exception:
-        _log.warning("ending a connection failed", exc_info=True)
+def _joined(messages: Sequence[bytes], separator: bytes) -> Sequence[bytes]:
+    if len(messages) <= 1:
+        return messages
+    if sum(map(len, messages)) <= _MAX_PAYLOAD:
+        return (separator.join(messages),)
+    half = len(messages) // 2
+    return (*_joined(messages[:half], separator), *_joined(messages[half:], separator))
+
+
+def _frame(payload: bytes, binary: bool) -> bytes:
+    """One unmasked frame, as a server sends it (RFC 6455, section 5.2)."""
+    kind, size = b"\x82" if binary else b"\x81", len(payload)
+    if size < 126:
+        return kind + size.to_bytes(1, "big") + payload
+    if size < 65536:
+        return kind + b"\x7e" + size.to_bytes(2, "big") + payload
+    return kind + b"\x7f" + size.to_bytes(8, "big") + payload
 
 
 class Connection(Protocol):
-    """A connection that the hub writes to. It must be hashable by identity.
-
-    No method waits, and none raises if the connection is closed.
-    """
+    """A WebSocket for ``Hub.serve``. Only ``receive`` waits, and only it raises if the connection is closed."""
 
     @property
     def buffered(self) -> int:
         """Bytes that were written and that the network has not taken yet."""
-        ...
-
-    @property
-    def sent(self) -> int:
-        """Bytes that the network has taken, roughly. It shows whether a slow connection still moves."""
         ...
 
     @property
@@ -97,10 +86,6 @@ class Connection(Protocol):
         """Close at once and drop what is not sent."""
         ...
 
-
-class Client(Connection, Protocol):
-    """A connection that the hub can also read."""
-
-    async def receive(self) -> str | bytes:
-        """The next message: text, or bytes if it is binary. Raises ``DisconnectedError``."""
+    async def receive(self) -> bytes:
+        """The next message; text as UTF-8. Raises ``DisconnectedError``."""
         ...

@@ -5,48 +5,37 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
 from types import FrameType
 from typing import Any
 
 from zzol_relay.core.log import get_logger
-from zzol_relay.hub.close_codes import CLOSE_RESTART
-from zzol_relay.hub.connection import Connection, end
+from zzol_relay.hub.client import Client
+from zzol_relay.hub.codes import CloseCode
 
-__all__ = ["DrainSignal", "close_all", "close_in_batches"]
+__all__ = ["DrainSignal", "close_all"]
 
 _log = get_logger("zzol_relay.hub")
 
 _CHECK_INTERVAL = 0.02
 
 
-async def close_in_batches(
-    connections: Iterable[Connection], code: int, reason: str, *, batch: int = 100, pause: float = 0.05
-) -> None:
-    """Close the connections, ``batch`` at a time, with ``pause`` seconds between the batches."""
-    for number, connection in enumerate(tuple(connections), start=1):
-        end(connection.close, code, reason)
-        if number % batch == 0:
-            await asyncio.sleep(pause)
-
-
-async def close_all(
-    connections: Callable[[], Sequence[Connection]], *, deadline: float, batch: int, pause: float
-) -> int:
-    """Close all connections with 1012. After ``deadline`` seconds abort those that are left, and return their number.
-
-    ``connections`` returns the connections that are there now.
-    """
-    try:
+async def close_all(clients: Collection[Client], *, deadline: float, batch: int, pause: float) -> int:
+    """See ``Hub.drain``. ``clients`` shrinks as they leave."""
+    with suppress(TimeoutError):
         async with asyncio.timeout(deadline):
-            await close_in_batches(connections(), CLOSE_RESTART, "the server restarts", batch=batch, pause=pause)
-            while connections():
+            for number, client in enumerate(tuple(clients), start=1):
+                client.close(CloseCode.SHUTDOWN, "the server restarts")
+                if number % batch == 0:
+                    await asyncio.sleep(pause)
+            while clients:
                 await asyncio.sleep(_CHECK_INTERVAL)
-    except TimeoutError:
-        pass
-    left = connections()
-    for connection in left:
-        end(connection.abort, CLOSE_RESTART, "the server restarts")
+    left = tuple(clients)
+    for client in left:
+        client.close(CloseCode.SHUTDOWN, "the server restarts", abort=True)
+    # Let their handlers end.
+    await asyncio.sleep(0)
     return len(left)
 
 

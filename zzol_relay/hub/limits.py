@@ -3,46 +3,55 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Literal
 
 from zzol_relay.core.errors import ConfigurationError
 
-__all__ = ["Limits", "MessageLimiter", "TokenBucket"]
+__all__ = ["CommandLimiter", "Limits", "TokenBucket"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
     """Limits of a hub. Times are in seconds, sizes in bytes. Raises ``ConfigurationError`` if one is not positive."""
 
-    max_message: int = 16 * 1024
-    """Size of a client's message. The client is closed with 1009 if it sends a larger one."""
+    max_message: int = 128 * 1024
+    """Size of a client's WebSocket message; a larger one closes it with 1009. After a reconnect, all subscriptions of a
+    client may come in one message, with their tokens."""
+    max_data: int = 16 * 1024
+    """Size of the data that a client publishes, or sends with a call or a subscription."""
     messages_per_second: float = 20.0
-    """Messages of a client, with a burst of the same number. Further messages are refused with an error."""
+    """Publications and calls of a client, with a burst of the same number. Further ones are refused with error 111.
+    Other commands have the same rate, with a burst of four for each of ``subscriptions``."""
     strikes: int = 40
-    """Refused messages within about 20 s, after which the client is closed."""
+    """Commands above the rate within about 20 s, after which the client is closed with 3509."""
     frames_per_second: float = 200.0
-    """WebSocket frames of a client, including pings and fragments. The client is closed with 4302 if it sends more and
+    """WebSocket frames of a client, including pings and fragments. The client is closed with 3509 if it sends more and
     ``frames_burst`` is used up. Works with the websockets library only."""
     frames_burst: int = 1000
     """Frames that a client may send at once."""
     connections: int = 10_000
-    """Connections of this hub. Further ones are refused with 503 or 1013."""
+    """Connections of this hub. Further ones are refused with 503."""
+    subscriptions: int = 128
+    """Channels of one connection. Further ones are refused with error 106."""
+    rooms: int = 50_000
+    """Channels with members on this hub. Clients of further ones get error 106, and try again."""
     room_connections: int = 2_000
-    """Connections of a room. Further ones are closed with 1013."""
-    subject_connections: int = 20
-    """Connections with tokens of the same subject in a room. A further one closes the oldest with 4304."""
-    handshake_timeout: float = 5.0
-    """Time for the opening handshake, and again for the attach message."""
-    ping_interval: float = 20.0
-    """Time between pings. Works with the websockets library only."""
-    ping_timeout: float = 20.0
+    """Members of a channel on this hub. Further ones get error 106, and try again."""
+    user_connections: int = 20
+    """Connections of one user in one channel. A further one closes the oldest with 3504."""
+    handshake_timeout: float = 10.0
+    """Time for the opening handshake, and again for the command ``connect``."""
+    command_timeout: float = 10.0
+    """Time for a command, with your callback. After it, the callback is cancelled and the client gets error 100."""
+    ping_interval: float = 25.0
+    """Time between pings."""
+    ping_timeout: float = 10.0
     """Time to wait for the answer to a ping."""
-    idle_timeout: float = 0.0
-    """Close clients that send no message for this time. 0 turns it off, for clients that only listen."""
+    refresh_grace: float = 25.0
+    """Time that a client has to bring a new token after the old one has expired."""
+    lag_bytes: int = 16 * 1024
+    """A client with more unsent bytes lags. It gets only the newest of each kind of "latest only" events."""
     max_buffered: int = 1024 * 1024
-    """Unsent bytes of a connection. The client is closed with 4100 if there are more, and can resume."""
-    stall_timeout: float = 20.0
-    """Close a connection if it has unsent bytes and sends nothing for this time."""
+    """Unsent bytes of a connection. The client is closed with 3008 if there are more. It can recover half as much."""
     replay_entries: int = 256
     """Entries of a room that are kept in memory for clients that come back."""
     replay_bytes: int = 256 * 1024
@@ -56,16 +65,14 @@ class Limits:
     are further behind start afresh."""
     history_bytes: int = 16 * 1024 * 1024
     """Size of these entries."""
-    attach_timeout: float = 5.0
-    """How long a client may wait for Redis and for the snapshot when it enters a room."""
-    position_interval: float = 60.0
-    """How often clients of a quiet room get a new position, so that they can still resume when entries are trimmed."""
+    position_interval: float = 10.0
+    """How often the hub notes in Redis which rooms are quiet. Keep it well below the retention of the streams."""
 
     def __post_init__(self) -> None:
         for field in dataclasses.fields(self):
             value = getattr(self, field.name)
             # "not value > 0" refuses NaN too.
-            if not value > 0 and not (field.name == "idle_timeout" and value == 0):
+            if not value > 0:
                 raise ConfigurationError(f"Limits.{field.name} must be above 0, not {value!r}")
 
 
@@ -87,16 +94,20 @@ class TokenBucket:
         return True
 
 
-class MessageLimiter:
-    """Decides what to do with the messages of a client: refuse those above the rate, and close it after too many."""
+class CommandLimiter:
+    """Decides which commands of a client to refuse, and when to close it."""
 
     def __init__(self, limits: Limits, now: float) -> None:
         rate = limits.messages_per_second
-        self._messages = TokenBucket(rate, max(1.0, rate), now)
+        # A client that comes back subscribes to all its channels at once, and may ask for their presence and history.
+        self._burst = 4 * limits.subscriptions + rate
+        self._inputs = TokenBucket(rate, max(1.0, rate), now)
+        self._others = TokenBucket(rate, self._burst, now)
         self._strikes = TokenBucket(limits.strikes / 20.0, limits.strikes, now)
 
-    def on_message(self, now: float) -> Literal["take", "refuse", "close"]:
-        return "take" if self._messages.take(now) else self.on_refusal(now)
+    def allows(self, is_input: bool, unanswered: int, now: float) -> bool:
+        return unanswered < self._burst and (self._inputs if is_input else self._others).take(now)
 
-    def on_refusal(self, now: float) -> Literal["refuse", "close"]:
-        return "refuse" if self._strikes.take(now) else "close"
+    def forgives(self, now: float) -> bool:
+        """Whether the client may stay after one more refusal."""
+        return self._strikes.take(now)

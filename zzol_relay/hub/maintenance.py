@@ -1,108 +1,95 @@
-"""What a hub does every second or two: close stuck connections, remove unused buffers, update quiet rooms."""
+"""What a hub does from time to time: ping clients, end what has expired, and note which rooms are quiet."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping
 
+from zzol_relay.core.errors import BrokerError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import LoopFailed, LoopSucceeded, Observer
-from zzol_relay.hub import protocol
-from zzol_relay.hub.close_codes import CLOSE_SLOW
-from zzol_relay.hub.connection import Connection
+from zzol_relay.hub.client import Client
+from zzol_relay.hub.codes import CloseCode, UnsubscribeCode
 from zzol_relay.hub.limits import Limits
-from zzol_relay.hub.replay_buffer import ReplayBuffers
 from zzol_relay.hub.rooms import Rooms
-from zzol_relay.hub.source import StreamSource
+from zzol_relay.hub.shard import Shard
 
-__all__ = ["Maintenance"]
+__all__ = ["Maintenance", "repeat"]
 
 _log = get_logger("zzol_relay.hub")
 
-_MAX_INTERVAL = 2.0
+_PAUSE_AFTER_FAILURE = 0.5
+_CLIENTS_AT_ONCE = 200
+"""After checking so many, let the event loop deliver messages."""
+
+
+async def repeat(name: str, step: Callable[[], Awaitable[None]], interval: float, observe: Observer) -> None:
+    """Run ``step`` again and again, ``interval`` seconds apart, also after it has failed."""
+    failing = False
+    while True:
+        await asyncio.sleep(interval)
+        try:
+            await step()
+            failing = False
+            observe(LoopSucceeded(name, 0.0))
+        except Exception as error:
+            if not failing:
+                about = {"loop": name, "error": str(error)}
+                _log.warning("a loop of the hub failed", extra=about, exc_info=not isinstance(error, BrokerError))
+            failing = True
+            observe(LoopFailed(name, repr(error), _PAUSE_AFTER_FAILURE))
+            await asyncio.sleep(_PAUSE_AFTER_FAILURE)
 
 
 class Maintenance:
-    """Runs the two checks in a task. ``detach(connection, reason)`` removes a connection from its rooms."""
-
-    def __init__(
-        self,
-        source: StreamSource,
-        rooms: Rooms,
-        buffers: ReplayBuffers,
-        limits: Limits,
-        detach: Callable[[Connection, str], None],
-        observe: Observer,
-    ) -> None:
-        self._source = source
+    def __init__(self, clients: Mapping[str, Client], rooms: Rooms, limits: Limits) -> None:
+        self.interval = min(1.0, limits.ping_interval / 4, limits.ping_timeout / 4, limits.handshake_timeout / 4)
+        self._clients = clients
         self._rooms = rooms
-        self._buffers = buffers
         self._limits = limits
-        self._detach = detach
-        self._observe = observe
-        self._loop_name = f"hub {source.stream}"
-        self._interval = min(_MAX_INTERVAL, limits.stall_timeout / 4, limits.position_interval / 2)
-        self._unsent: dict[Connection, tuple[int, float]] = {}
-        """Connections with unsent bytes: how much they had sent when that last changed, and when."""
-        self._task: asyncio.Task[None] | None = None
 
-    def start(self) -> None:
-        if self._task is None:
-            self._task = asyncio.create_task(self._run(), name=f"zzol-relay-{self._loop_name}")
+    async def check(self) -> None:
+        self._rooms.remove_unused(time.monotonic())
+        clients = tuple(self._clients.values())
+        for first in range(0, len(clients), _CLIENTS_AT_ONCE):
+            now, expired = time.monotonic(), time.time() - self._limits.refresh_grace
+            for client in clients[first : first + _CLIENTS_AT_ONCE]:
+                self._check_pings(client, now)
+                _check_tokens(client, expired)
+            await asyncio.sleep(0)
 
-    async def stop(self) -> None:
-        task, self._task = self._task, None
-        if task is not None:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
-        self._unsent.clear()
+    async def note_quiet_rooms(self) -> None:
+        """Note in Redis up to where each room got nothing new. Its clients can then recover at any server, even if the
+        last entry that they got was trimmed long ago."""
+        spans: dict[Shard, dict[str, str]] = {}
+        for room in self._rooms:
+            if room.shard.position != room.quiet_since:
+                spans.setdefault(room.shard, {})[room.key] = room.quiet_since
+        # Take all positions before the first await, because the rooms may get entries then.
+        for shard, epoch, position in [(shard, shard.epoch, shard.position) for shard in spans]:
+            await shard.note_quiet(epoch, spans[shard], position)
 
-    def check_connections(self, now: float) -> None:
-        """Forget closed connections, and abort those that have sent nothing for too long.
+    def _check_pings(self, client: Client, now: float) -> None:
+        limits = self._limits
+        if not client.connected:
+            if now - client.pinged_at > limits.handshake_timeout:
+                client.close(CloseCode.STALE, "no valid connect came")
+        elif client.owes_pong_since is not None and now - client.owes_pong_since > limits.ping_timeout:
+            if client.unsent:
+                # The ping waits behind what the client does not read.
+                client.close(CloseCode.SLOW, "too slow", abort=True)
+            else:
+                client.close(CloseCode.NO_PONG, "no pong")
+        elif now - client.pinged_at >= limits.ping_interval - self.interval:
+            client.pinged_at = now
+            client.owes_pong_since = client.owes_pong_since or now
+            client.reply({})
 
-        Pings cannot find these: a ping waits behind the unsent bytes.
-        """
-        unsent: dict[Connection, tuple[int, float]] = {}
-        for connection in self._rooms.connections():
-            try:
-                if connection.closed:
-                    self._detach(connection, "left")
-                elif connection.buffered:
-                    sent, since = self._unsent.get(connection, (-1, now))
-                    if connection.sent > sent:
-                        sent, since = connection.sent, now
-                    if now - since < self._limits.stall_timeout:
-                        unsent[connection] = sent, since
-                    else:
-                        self._detach(connection, "stalled")
-                        connection.abort(CLOSE_SLOW, "nothing was read")
-            except Exception:
-                # A broken connection must not stop the check of the others.
-                _log.warning("a connection cannot be checked", exc_info=True)
-                self._detach(connection, "failed")
-        self._unsent = unsent
 
-    def check_rooms(self, now: float) -> None:
-        """Remove buffers of rooms that are empty, and tell clients of quiet rooms from where they can resume."""
-        for buffer in self._buffers:
-            if not self._rooms.size(buffer.room):
-                if buffer.empty_since is None and not buffer.attaching:
-                    buffer.empty_since = now
-            elif now - buffer.position_at >= self._limits.position_interval:
-                buffer.position_at = now
-                position = protocol.position(buffer.room, self._source.position(buffer.shard))
-                self._rooms.publish(buffer.room, (position,))
-        self._buffers.remove_unused(now)
-
-    async def _run(self) -> None:
-        while True:
-            await asyncio.sleep(self._interval)
-            started = time.monotonic()
-            try:
-                self.check_connections(started)
-                self.check_rooms(started)
-                self._observe(LoopSucceeded(self._loop_name, time.monotonic() - started))
-            except Exception as error:
-                _log.exception("the maintenance of a hub failed")
-                self._observe(LoopFailed(self._loop_name, repr(error), self._interval))
+def _check_tokens(client: Client, expired: float) -> None:
+    if client.grant.expires < expired:
+        client.close(CloseCode.EXPIRED, "the token has expired")
+    for member in tuple(client.members.values()):
+        if member.grant is not None and member.grant.expires < expired:
+            member.unsubscribe("the token has expired", code=UnsubscribeCode.EXPIRED)

@@ -1,99 +1,118 @@
-"""The hub's WebSocket protocol: JSON objects in text frames. ``docs/websockets.md`` describes it."""
+"""The commands that clients send, and their JSON form. This is the Centrifuge client protocol, version 2."""
 
 from __future__ import annotations
 
 from typing import Annotated, Any, Protocol
 
 import msgspec
-from msgspec import Meta
+from msgspec import Meta, Raw, Struct
 
-from zzol_relay.streams.entry import Entry
+__all__ = ["JSON", "Codec", "Command", "Reply", "Request", "as_json"]
 
-__all__ = ["AttachMessage", "Decoder", "attached", "decode", "decode_attach", "error", "position", "render_event"]
+Reply = dict[str, Any]
+"""A message to a client, with the protocol's field names. Data of the application is in it as ``Raw`` JSON."""
 
-_encoder = msgspec.json.Encoder()
-
-
-class AttachMessage(msgspec.Struct, frozen=True, tag_field="op", tag="attach", forbid_unknown_fields=True):
-    """The first message of a client. ``resume`` is the ``<epoch>:<id>`` of the last message that it has."""
-
-    room: Annotated[str, Meta(min_length=1, max_length=128)]
-    token: Annotated[str, Meta(max_length=2048)] | None = None
-    resume: Annotated[str, Meta(max_length=256)] | None = None
+_Offset = Annotated[int, Meta(ge=0, lt=1 << 53)]
+_encode = msgspec.json.Encoder().encode
 
 
-class _Event(msgspec.Struct, frozen=True, tag_field="op", tag="event"):
-    id: str
-    event_id: str
-    room: str | None
-    type: str
-    data: msgspec.Raw
-    sequence: int | None = None
+class _Position(Struct):
+    offset: _Offset = 0
+    epoch: str = ""
 
 
-class _Attached(msgspec.Struct, frozen=True, tag_field="op", tag="attached"):
-    room: str
-    epoch: str
-    id: str
-    recovered: bool
+class Request(Struct):
+    """The fields of all commands. Each command uses a few of them."""
+
+    channel: str = ""
+    token: str | None = None
+    data: Raw = Raw()
+    method: str = ""
+    recover: bool = False
+    offset: _Offset = 0
+    epoch: str = ""
+    join_leave: bool = False
+    flag: int = 0
+    type: int = 0
+    tf: Any = None
+    limit: int = 0
+    since: _Position | None = None
+    reverse: bool = False
 
 
-class _Position(msgspec.Struct, frozen=True, tag_field="op", tag="position"):
-    room: str
-    id: str
+class Command(Struct):
+    """Has one request. The answer to a ping has no request and no ``id``."""
+
+    id: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
+    rpc: Request | None = None
+    publish: Request | None = None
+    connect: Request | None = None
+    refresh: Request | None = None
+    subscribe: Request | None = None
+    sub_refresh: Request | None = None
+    unsubscribe: Request | None = None
+    presence: Request | None = None
+    presence_stats: Request | None = None
+    history: Request | None = None
+    send: Request | None = None
+
+    def request(self) -> tuple[str, Request]:
+        """The request and its name. The name is '' if the command has none that we know."""
+        for name in self.__struct_fields__[1:]:
+            if (request := getattr(self, name)) is not None:
+                return name, request
+        return "", Request()
 
 
-class _Error(msgspec.Struct, frozen=True, tag_field="op", tag="error", omit_defaults=True):
-    code: str
-    message: str
-    ref: int | str | None = None
+class Codec(Protocol):
+    """An encoding of the protocol."""
+
+    binary: bool
+
+    def decode(self, message: bytes) -> list[Command]:
+        """The commands of one WebSocket message. Raises ``ValueError`` if it is malformed."""
+        ...
+
+    def encode(self, reply: Reply) -> bytes: ...
+
+    def push(self, channel: str, data: bytes, offset: int, tags: dict[str, str]) -> bytes:
+        """Like ``encode``, for a publication. Nearly all messages are such."""
+        ...
 
 
-class Decoder(Protocol):
-    """``msgspec.json.Decoder`` for the messages of the application."""
+class _JsonCodec:
+    """One object on each line."""
 
-    def decode(self, message: str, /) -> Any: ...
+    binary = False
+    _decoder = msgspec.json.Decoder(Command)
 
+    def decode(self, message: bytes) -> list[Command]:
+        try:
+            return self._decoder.decode_lines(message)
+        except (msgspec.DecodeError, RecursionError) as error:
+            raise ValueError(str(error)) from None
 
-def decode(message: str | bytes, decoder: Decoder) -> tuple[Any, str]:
-    """The decoded message and '', or None and what is wrong with it."""
-    if isinstance(message, bytes):
-        return None, "send text, not binary"
-    try:
-        return decoder.decode(message), ""
-    except (msgspec.DecodeError, UnicodeEncodeError, RecursionError) as error:
-        return None, str(error)[:200] or type(error).__name__
+    def encode(self, reply: Reply) -> bytes:
+        return _encode(reply)
 
-
-_attach_decoder = msgspec.json.Decoder(AttachMessage)
-
-
-def decode_attach(message: str | bytes) -> tuple[AttachMessage, str]:
-    """The client's first message and '', or None and what is wrong with it."""
-    return decode(message, _attach_decoder)
+    def push(self, channel: str, data: bytes, offset: int, tags: dict[str, str]) -> bytes:
+        return _encode({"push": {"channel": channel, "pub": {"data": Raw(data), "offset": offset, "tags": tags}}})
 
 
-def render_event(entry: Entry) -> bytes | None:
-    """An entry as ``{"op": "event", "id", "event_id", "room", "type", "data", "sequence"}``, where ``id`` is the id of
-    the entry. A hub uses this function unless you pass ``render``.
+JSON: Codec = _JsonCodec()
 
-    Raises ``ValueError`` if the data is not JSON. The hub then leaves the entry out and counts it.
+_check_json = msgspec.json.Decoder(Raw).decode
+
+
+def as_json(data: Any) -> bytes:
+    """``data`` as JSON on one line. Bytes must be JSON already.
+
+    They are checked, because a client that cannot parse a message would fail on it again after each reconnect.
     """
-    data = entry.data
-    msgspec.json.decode(data, type=msgspec.Raw)
-    return _encoder.encode(_Event(entry.id, entry.event_id, entry.key, entry.type, msgspec.Raw(data), entry.sequence))
-
-
-def attached(room: str, epoch: str, id: str, recovered: bool) -> bytes:
-    """``{"op": "attached", "room", "epoch", "id", "recovered"}``: the client is in; entries after ``id`` follow."""
-    return _encoder.encode(_Attached(room, epoch, id, recovered))
-
-
-def position(room: str, id: str) -> bytes:
-    """``{"op": "position", "room", "id"}``: the room got nothing new up to ``id``; resume from there."""
-    return _encoder.encode(_Position(room, id))
-
-
-def error(code: str, message: str, ref: int | str | None = None) -> bytes:
-    """``{"op": "error", "code", "message", "ref"}``: a message of the client was refused; the session goes on."""
-    return _encoder.encode(_Error(code, message, ref))
+    if isinstance(data, bytes):
+        data.decode()
+        _check_json(data)
+    else:
+        data = _encode(data)
+    # A line break ends a message. In valid JSON it can only stand between values.
+    return bytes(data.replace(b"\n", b" "))

@@ -1,189 +1,151 @@
-"""What a client gets when it enters a room: the messages that it missed, or a snapshot and what came after it."""
+"""The past of a room: what a client has missed, what came after a snapshot, and the history that clients ask for.
+
+Each answer is complete until the caller's next ``await``. All functions raise ``BrokerUnavailableError``.
+"""
 
 from __future__ import annotations
 
 import dataclasses
-import inspect
 import re
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Literal, NamedTuple, Self
+from collections.abc import Sequence
+from typing import Any, Literal, NamedTuple
 
 from zzol_relay.core.entry_ids import entry_order
-from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.log import get_logger
-from zzol_relay.hub.connection import as_text
-from zzol_relay.hub.read_progress import ReadProgress
-from zzol_relay.hub.replay_buffer import ReplayBuffer, ReplayBuffers
-from zzol_relay.hub.source import StreamSource
+from zzol_relay.hub.codes import ErrorCode, RefusedError, try_again
+from zzol_relay.hub.positions import entry_id_of, offset_of, parse_epoch
+from zzol_relay.hub.protocol import Reply
+from zzol_relay.hub.publication import Publication, after_sequence, latest_only
+from zzol_relay.hub.rooms import Room
 
-__all__ = ["How", "Recovery", "Snapshot", "SnapshotSource", "Start", "parse_position"]
+__all__ = ["Missed", "Snapshot", "after_snapshot", "check_not_lost", "history", "missed_since"]
 
 _log = get_logger("zzol_relay.hub")
 
-How = Literal["fresh", "memory", "stream", "invalid", "epoch", "trimmed", "future", "far", "unavailable"]
-
-_ID = re.compile(r"([0-9]{1,20})-([0-9]{1,20})")
-_EPOCH = re.compile(r"[0-9A-Za-z_.-]{1,64}")
-_MAX_NUMBER = (1 << 64) - 1
-_COMMITTED = "committed"
-
-
-def parse_position(text: str) -> tuple[str, str] | None:
-    """The epoch and the entry id of a client's ``<epoch>:<entry id>``. None if it is anything else."""
-    epoch, _, entry_id = text.partition(":")
-    match = _ID.fullmatch(entry_id)
-    if match is None or not _EPOCH.fullmatch(epoch) or any(int(part) > _MAX_NUMBER for part in match.groups()):
-        return None
-    return epoch, f"{int(match[1])}-{int(match[2])}"
+_ENTRY_ID = re.compile(r"[0-9]{1,20}-[0-9]{1,20}")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The state of a room as messages, and the id of the last entry that is in this state ("0-0" if none is). The
-    client gets the messages, then every later entry of the room.
+    """The state of a room, for a client that cannot recover. The client gets ``data``, and then every later event.
 
-    Store the entry's id with the state when you apply the entry, and read the two together. If you take the id from
-    elsewhere, such as the newest one of the stream, clients miss what your state does not contain yet. For state that
-    you change in the transactions that record the events, use ``committed``.
+    ``Snapshot(data)`` is right for state in memory that a subscription or a projection of this process keeps.
+    ``Relay.snapshot()`` makes one from the database.
+
+    ``id``: the state has every entry of the shard up to this one, and no later one. By default that is the last entry
+    that this process had read when the hub called you. ``sequence``: it also has all recorded events up to this one.
     """
 
-    messages: Sequence[bytes]
-    id: str
+    data: Any
+    id: str | None = None
+    sequence: int = 0
 
     def __post_init__(self) -> None:
-        for message in self.messages:
-            as_text(message)
-        if self.id != _COMMITTED and (not isinstance(self.id, str) or not _ID.fullmatch(self.id)):
-            raise ValueError(
-                f"Snapshot.id must be the id of the last entry in the snapshot, such as 1700000000000-0, not"
-                f" {self.id!r}; use '0-0' if no entry is in it"
-            )
-
-    @classmethod
-    def committed(cls, messages: Sequence[bytes]) -> Self:
-        """A snapshot of tables that you change in the same transactions in which you record the room's events.
-
-        Read the tables from the primary database after the hub has called you: then they contain every event of the
-        stream. Clients may get some events again that are in the snapshot. Compare the ``sequence`` of the events if
-        that matters.
-        """
-        return cls(messages, _COMMITTED)
+        if self.id is not None and not _ENTRY_ID.fullmatch(str(self.id)):
+            raise ValueError(f"Snapshot.id must be the id of an entry, such as 1800000000000-0, not {self.id!r}")
 
 
-SnapshotSource = Callable[[str], Snapshot | Awaitable[Snapshot]]
-"""Called with the name of the room. Clients also get everything that the room gets while you prepare the snapshot."""
+class Missed(NamedTuple):
+    """The publications after the entry ``after``, without the recorded events up to ``sequence``.
 
+    ``how``: they come from ``memory`` or from the ``stream``, or why there are none. ``fresh``: the client did not ask.
+    ``invalid``: its offset names no single entry. ``epoch``: Redis has lost entries since. ``trimmed``: the stream no
+    longer has them. ``future``: it has no such entry yet. ``far``: they are more than the limits allow.
+    """
 
-class Start(NamedTuple):
-    """How a client begins: with ``messages``, and then with every entry after them. ``id`` is where it could resume."""
-
-    how: How
-    id: str
-    messages: Sequence[bytes]
+    how: Literal["memory", "stream", "fresh", "invalid", "epoch", "trimmed", "future", "far"]
+    after: str = ""
+    publications: Sequence[Publication] = ()
+    sequence: int = 0
 
     @property
-    def recovered(self) -> bool:
-        """Whether the client has missed nothing."""
+    def complete(self) -> bool:
         return self.how in ("memory", "stream")
 
 
-class Recovery:
-    """Finds what a client must get first. An answer is valid until the next ``await``: then there may be new entries.
+async def missed_since(room: Room, offset: int, epoch: str, max_bytes: int) -> Missed:
+    """All that a client has missed since its position, or nothing."""
+    epoch, sequence = parse_epoch(epoch)
+    after = entry_id_of(offset)
+    if epoch != room.shard.epoch:
+        return Missed("epoch")
+    if after is None:
+        return Missed("invalid")
+    return _shorten(await _read_after(room, after), sequence, max_bytes)
 
-    ``max_bytes`` limits the missed messages of a client.
-    """
 
-    def __init__(self, source: StreamSource, progress: ReadProgress, buffers: ReplayBuffers, max_bytes: int) -> None:
-        self._source = source
-        self._progress = progress
-        self._buffers = buffers
-        self._max_bytes = max_bytes
+async def after_snapshot(room: Room, after: str, sequence: int, max_bytes: int) -> Missed:
+    """What is not in a snapshot. Raises a temporary ``RefusedError`` if that is too much: a newer snapshot will do."""
+    # Entries are trimmed only after consumers have handled them, so those are in the snapshot.
+    missed = await _read_after(room, after, ignore_trimmed=True)
+    if missed.how == "future":
+        # Redis has lost the end of the stream. The state has all that is left.
+        return Missed("stream", sequence=sequence)
+    missed = _shorten(missed, sequence, max_bytes)
+    if not missed.complete:
+        _log.warning("a snapshot is too far behind its stream", extra={"stream": room.shard.stream, "id": after})
+        raise try_again("the state of the room is behind; try again")
+    return missed
 
-    async def start(
-        self, buffer: ReplayBuffer, epoch: str, resume: str | None, snapshot: SnapshotSource | None
-    ) -> Start:
-        """What a client gets that says it was at ``resume``. Raises ``BrokerUnavailableError``."""
-        start = await self._missed(buffer, epoch, resume)
-        if start.recovered:
-            return start
-        position = self._source.position(buffer.shard)
-        if snapshot is None:
-            return start._replace(id=position)
-        given = snapshot(buffer.room)
-        taken = await given if inspect.isawaitable(given) else given
-        id_, later = await self._after_snapshot(buffer, epoch, position if taken.id == _COMMITTED else taken.id)
-        return Start(start.how, id_, [*taken.messages, *later])
 
-    async def _missed(self, buffer: ReplayBuffer, epoch: str, resume: str | None) -> Start:
-        if resume is None:
-            return Start("fresh", "", ())
-        position = parse_position(resume)
-        if position is None:
-            return Start("invalid", "", ())
-        known_epoch, last = position
-        if known_epoch != epoch:
-            return Start("epoch", "", ())
-        try:
-            how, messages = await self._messages_after(buffer, epoch, last)
-        except BrokerUnavailableError as error:
-            _log.warning("could not read what a client has missed", extra={"error": str(error)})
-            return Start("unavailable", "", ())
-        if how not in ("memory", "stream"):
-            return Start(how, "", ())
-        if sum(map(len, messages)) > self._max_bytes:
-            return Start("far", "", ())
-        return Start(how, last, messages)
+async def history(room: Room, limit: int, since: tuple[int, str] | None, reverse: bool) -> Reply:
+    """See ``Hub.history``. It has what the replay buffer holds, so that clients cannot keep Redis busy with it."""
+    shard, buffer = room.shard, room.buffer
+    if limit and not room.history_loaded:
+        until = buffer.start
+        past = await shard.history(room.key, "0-0", until, partial=True)
+        check_not_lost(room, past.epoch)
+        buffer.prepend(past.since, past.items, until)
+        room.history_loaded = True
+    found = list(buffer.publications)
+    if since is not None and limit:
+        offset, epoch = since
+        after = entry_id_of(offset)
+        if after is None or parse_epoch(epoch)[0] not in ("", shard.epoch):
+            raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
+        if reverse:
+            found = [each for each in found if entry_order(each.id) < entry_order(after)]
+        elif (newer := buffer.after(after)) is not None:
+            found = newer
+        elif offset:
+            raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
+    if reverse:
+        found.reverse()
+    publications = [each.as_reply() for each in (found if limit < 0 else found[:limit])]
+    return {"publications": publications, "epoch": shard.epoch, "offset": offset_of(shard.position)}
 
-    async def _after_snapshot(self, buffer: ReplayBuffer, epoch: str, snapshot: str) -> tuple[str, list[bytes]]:
-        """The messages after a snapshot that contains everything up to the entry ``snapshot``, and the id where the
-        client could resume.
 
-        The id of a snapshot may be old because nothing has happened in the room since. So if the hub cannot read back
-        to it, it assumes that the older entries are in the snapshot.
-        """
-        how, messages = await self._messages_after(buffer, epoch, snapshot, partial=True)
-        about = {"stream": self._source.stream, "id": snapshot}
-        size = sum(map(len, messages))
-        if size > self._max_bytes:
-            _log.warning(
-                "too much happened since the snapshot of a room; the oldest messages are left out", extra=about
-            )
-        elif how == "far":
-            _log.info("could not read back to the snapshot of a room; nothing is missing if it was quiet", extra=about)
-        first = 0
-        while size > self._max_bytes:
-            size -= len(messages[first])
-            first += 1
-        messages = messages[first:]
-        # The id may belong to an epoch that Redis has lost, or may be trimmed soon. The client must not resume there.
-        return (snapshot if messages and how != "future" else self._source.position(buffer.shard)), messages
+def check_not_lost(room: Room, epoch: str) -> None:
+    """Raises a temporary ``RefusedError`` if entries were lost during a visit. Redis has just answered in ``epoch``."""
+    if room.removed or epoch != room.shard.epoch:
+        raise try_again("entries were lost just now; try again")
 
-    async def _messages_after(
-        self, buffer: ReplayBuffer, epoch: str, after: str, *, partial: bool = False
-    ) -> tuple[How, list[bytes]]:
-        how: How = "memory"
-        older: list[bytes] = []
-        while True:
-            if entry_order(after) <= entry_order(self._source.position(buffer.shard)):
-                newer = buffer.after(after)
-                if newer is not None:
-                    return how, older + newer
-            until = buffer.newest
-            history = await self._source.history(buffer.shard, buffer.room, after, until, partial=partial)
-            if not partial:
-                if history.epoch != epoch:
-                    return "epoch", []
-                if history.verdict in ("trimmed", "future"):
-                    return history.verdict, []
-            elif history.verdict == "future":
-                # Redis has lost the entries of the snapshot. The buffer has what came since.
-                return "future", buffer.all()
-            # The client may come from another process that has read further than this one.
-            await self._progress.wait_for(buffer.shard, after)
-            if entry_order(buffer.start) <= entry_order(until):
-                self._buffers.prepend(buffer, history.since, history.items)
-            if history.verdict == "far" and not partial:
-                return "far", []
-            how = "far" if "far" in (how, history.verdict) else "stream"
-            older += [message.text for message in history.items]
-            after = max(after, until, key=entry_order)
+
+async def _read_after(room: Room, after: str, *, ignore_trimmed: bool = False) -> Missed:
+    shard, buffer = room.shard, room.buffer
+    older: list[Publication] = []
+    reached, from_memory = after, True
+    while True:
+        newer = buffer.after(reached)
+        if newer is not None and entry_order(reached) <= entry_order(shard.position):
+            return Missed("memory" if from_memory else "stream", after, older + newer)
+        from_memory = False
+        until = buffer.newest
+        past = await shard.history(room.key, reached, until, partial=ignore_trimmed)
+        check_not_lost(room, past.epoch)
+        if past.verdict != "complete" and not (past.verdict == "trimmed" and ignore_trimmed):
+            return Missed(past.verdict)
+        buffer.prepend(past.since, past.items, until)
+        older += past.items
+        reached = max(reached, until, key=entry_order)
+        # The client may come from another process that has read further than this one.
+        await shard.wait_for(reached)
+
+
+def _shorten(missed: Missed, sequence: int, max_bytes: int) -> Missed:
+    if not missed.complete:
+        return missed
+    publications = latest_only(after_sequence(missed.publications, sequence))
+    if sum(each.size for each in publications) > max_bytes:
+        return Missed("far")
+    return missed._replace(publications=publications, sequence=sequence)

@@ -1,109 +1,223 @@
-"""Rooms: which connections are in which room, and how messages get to them.
+"""A room is a channel with its members on this server. New entries of the streams reach the members from here.
 
-A message is encoded once, and all messages of a call are one write for each connection, because the system call costs
-most. Nothing waits for a slow connection. If a connection cannot keep up, it is closed: leaving out a message would
-break the order, and the client can reconnect and resume.
+A publication is encoded once, and all that one read of the stream brings for a room is one write for each member,
+because the system call costs most.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import Literal
+import time
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager
 
+from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.errors import InvalidEventError
+from zzol_relay.core.events import MAX_SEQUENCE, validate_channel
 from zzol_relay.core.log import get_logger
-from zzol_relay.hub.close_codes import CLOSE_SLOW
-from zzol_relay.hub.connection import Connection, Frames, end
+from zzol_relay.core.telemetry import HubDelivered, Observer
+from zzol_relay.hub.client import Member
+from zzol_relay.hub.codes import ErrorCode, RefusedError, UnsubscribeCode, try_again
+from zzol_relay.hub.connection import Frames
+from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.protocol import Codec
+from zzol_relay.hub.publication import Publication, Renderer, after_sequence, pushes
+from zzol_relay.hub.replay_buffer import ReplayBuffer, Total
+from zzol_relay.hub.shard import Shard
+from zzol_relay.streams.entry import Entry
+from zzol_relay.streams.keys import shard_of
+from zzol_relay.streams.subscription import Feed, Loss, Subscription
 
-__all__ = ["MAX_BUFFERED", "Rooms"]
+__all__ = ["Room", "Rooms"]
 
 _log = get_logger("zzol_relay.hub")
 
-MAX_BUFFERED = 1024 * 1024
-"""The default for the unsent bytes that a connection may have."""
+
+class Room:
+    def __init__(self, channel: str, shard: Shard, buffer: ReplayBuffer) -> None:
+        self.channel = channel
+        self.key = channel.partition(":")[2]
+        self.shard = shard
+        self.buffer = buffer
+        self.members: dict[Member, None] = {}
+        self.visitors = 0
+        """Callers that use the room without being members, such as clients that are about to join."""
+        self.removed = False
+        self.history_loaded = False
+        self.last_hidden = "0-0"
+        """The last entry that ``render`` left out."""
+
+    @property
+    def quiet_since(self) -> str:
+        """The channel got no entry after this one."""
+        return max(self.buffer.newest, self.last_hidden, key=entry_order)
+
+    def publish(self, publications: Sequence[Publication]) -> int:
+        """Write to all members. Returns the number of deliveries."""
+        lowest = min([each.sequence or MAX_SEQUENCE for each in publications])
+        encoded: dict[Codec, Frames] = {}
+        for member in self.members:
+            client = member.client
+            if member.snapshot_sequence >= lowest:
+                frames = pushes(client.codec, self.channel, after_sequence(publications, member.snapshot_sequence))
+            elif client.codec in encoded:
+                frames = encoded[client.codec]
+            else:
+                frames = encoded[client.codec] = pushes(client.codec, self.channel, publications)
+            client.write(frames)
+        return len(self.members) * len(publications)
 
 
 class Rooms:
-    """Rooms and their connections, for one event loop.
+    """The rooms of a hub. An empty room stays for ``Limits.replay_linger``, unless its place is needed."""
 
-    A connection with more than ``max_buffered`` unsent bytes is closed. ``on_drop`` is called with each connection that
-    was closed, and why.
-    """
+    def __init__(self, feeds: Sequence[Feed], renderer: Renderer, limits: Limits, observe: Observer) -> None:
+        self._renderer = renderer
+        self._limits = limits
+        self._observe = observe
+        self._running = False
+        self._rooms: dict[str, Room] = {}
+        self._empty_since: dict[Room, float] = {}
+        self._total = Total()
+        self._keys = {feed.stream: feed.keys for feed in feeds}
+        self._subscriptions = [
+            Subscription(feed, [self._on_entries], self._on_loss, by_shard=True, on_demand=True) for feed in feeds
+        ]
+        self._shards = {
+            key: Shard(feed.settings, limits, subscription, key, self._render)
+            for feed, subscription in zip(feeds, self._subscriptions, strict=True)
+            for key in feed.keys
+        }
 
-    def __init__(
-        self,
-        max_buffered: int = MAX_BUFFERED,
-        on_drop: Callable[[Connection, Literal["slow", "failed"]], None] | None = None,
-    ) -> None:
-        self._max_buffered = max_buffered
-        self._on_drop = on_drop
-        self._members: dict[str, dict[Connection, None]] = {}
-        self._joined: dict[Connection, set[str]] = {}
+    async def start(self) -> None:
+        for subscription in self._subscriptions:
+            await subscription.start()
+        self._running = True
 
-    def __len__(self) -> int:
-        """The number of connections that are in any room."""
-        return len(self._joined)
+    async def stop(self) -> None:
+        self._running = False
+        for room in self:
+            self._remove(room)
+        for subscription in self._subscriptions:
+            await subscription.stop()
+        for shard in self._shards.values():
+            await shard.stop()
 
-    def join(self, room: str, connection: Connection) -> None:
-        """Send everything that is published to ``room`` to ``connection`` too."""
-        self._members.setdefault(room, {})[connection] = None
-        self._joined.setdefault(connection, set()).add(room)
+    def __iter__(self) -> Iterator[Room]:
+        return iter(tuple(self._rooms.values()))
 
-    def leave(self, room: str, connection: Connection) -> None:
-        """Undo ``join``. Does nothing if the connection is not in the room."""
-        members = self._members.get(room)
-        if members is not None:
-            members.pop(connection, None)
-            if not members:
-                del self._members[room]
-        rooms = self._joined.get(connection)
-        if rooms is not None:
-            rooms.discard(room)
-            if not rooms:
-                del self._joined[connection]
+    def get(self, channel: str) -> Room | None:
+        return self._rooms.get(channel)
 
-    def leave_all(self, connection: Connection) -> None:
-        """Remove the connection from all its rooms."""
-        for room in self.rooms(connection):
-            self.leave(room, connection)
+    def members(self, channel: str) -> tuple[Member, ...]:
+        room = self._rooms.get(channel)
+        return () if room is None else tuple(room.members)
 
-    def members(self, room: str) -> tuple[Connection, ...]:
-        """The connections in ``room``, in the order in which they joined."""
-        return tuple(self._members.get(room, ()))
-
-    def size(self, room: str) -> int:
-        """The number of connections in ``room``."""
-        return len(self._members.get(room, ()))
-
-    def rooms(self, connection: Connection) -> frozenset[str]:
-        """The rooms that ``connection`` is in."""
-        return frozenset(self._joined.get(connection, ()))
-
-    def connections(self) -> tuple[Connection, ...]:
-        """All connections that are in any room."""
-        return tuple(self._joined)
-
-    def publish(self, room: str, messages: Iterable[bytes]) -> int:
-        """Write messages to every connection of ``room``. Returns the number of connections that got them.
-
-        Connections that are too slow, or whose write fails, are closed. This method raises nothing for them.
-        """
-        if room not in self._members:
-            return 0
-        frames = Frames(tuple(messages))
-        return sum(self.send(connection, frames) for connection in self.members(room))
-
-    def send(self, connection: Connection, frames: Frames) -> bool:
-        """Write to one connection. False if it was closed instead."""
+    def shard_of(self, channel: str) -> Shard:
+        """Raises ``RefusedError`` if the hub does not serve the channel."""
         try:
-            if connection.buffered <= self._max_buffered:
-                connection.write(frames)
-                return True
-            reason: Literal["slow", "failed"] = "slow"
-        except Exception:
-            _log.warning("writing to a connection failed", exc_info=True)
-            reason = "failed"
-        self.leave_all(connection)
-        end(connection.abort, CLOSE_SLOW, "too slow" if reason == "slow" else "write failed")
-        if self._on_drop is not None:
-            self._on_drop(connection, reason)
-        return False
+            validate_channel(channel)
+        except InvalidEventError:
+            raise RefusedError("unknown channel: this is not a valid name", ErrorCode.UNKNOWN_CHANNEL) from None
+        stream, _, key = channel.partition(":")
+        if not key or stream not in self._keys:
+            raise RefusedError(
+                "unknown channel: write stream:key, with a stream of this hub", ErrorCode.UNKNOWN_CHANNEL
+            )
+        keys = self._keys[stream]
+        return self._shards[keys[shard_of(channel, len(keys))]]
+
+    @asynccontextmanager
+    async def visit(self, channel: str) -> AsyncIterator[Room]:
+        """Open the room if necessary, and keep it during the block. Only a loss of entries removes it meanwhile."""
+        shard = self.shard_of(channel)
+        if not self._running:
+            raise try_again("the hub is not running")
+        shard.users += 1
+        try:
+            await shard.open()
+        finally:
+            shard.users -= 1
+        room = self._rooms.get(channel) or self._add(channel, shard)
+        self._empty_since.pop(room, None)
+        room.visitors += 1
+        try:
+            yield room
+        finally:
+            room.visitors -= 1
+            self._note_if_empty(room)
+
+    def leave(self, member: Member) -> None:
+        room = self._rooms[member.channel]
+        del room.members[member]
+        self._note_if_empty(room)
+
+    def remove_unused(self, now: float) -> None:
+        """Remove the rooms that have been empty for long, and stop reading shards without rooms."""
+        limits = self._limits
+        for room, since in tuple(self._empty_since.items()):
+            if now - since < limits.replay_linger and self._total.bytes < 0.9 * limits.replay_total_bytes:
+                break
+            self._remove(room)
+        for shard in self._shards.values():
+            shard.close_if_unused()
+
+    def _add(self, channel: str, shard: Shard) -> Room:
+        if len(self._rooms) >= self._limits.rooms:
+            if not self._empty_since:
+                raise RefusedError("the server is full", ErrorCode.LIMIT_EXCEEDED, temporary=True)
+            self._remove(next(iter(self._empty_since)))
+        room = self._rooms[channel] = Room(channel, shard, ReplayBuffer(shard.position, self._limits, self._total))
+        shard.users += 1
+        return room
+
+    def _note_if_empty(self, room: Room) -> None:
+        if not room.members and not room.visitors and not room.removed:
+            self._empty_since[room] = time.monotonic()
+
+    def _remove(self, room: Room) -> None:
+        """Its members subscribe again, and learn then whether they have missed something."""
+        room.removed = True
+        for member in tuple(room.members):
+            member.unsubscribe("insufficient state", code=UnsubscribeCode.SUBSCRIBE_AGAIN)
+        room.buffer.clear(room.buffer.newest)
+        room.shard.users -= 1
+        self._empty_since.pop(room, None)
+        del self._rooms[room.channel]
+
+    def _render(self, entry: Entry) -> Publication | None:
+        publication = self._renderer(entry)
+        if publication is None and (room := self._rooms.get(entry.channel)):
+            room.last_hidden = max(room.last_hidden, entry.id, key=entry_order)
+        return publication
+
+    def _on_entries(self, key: str, entries: Sequence[Entry]) -> None:
+        shard = self._shards[key]
+        by_room: dict[Room, list[Publication]] = {}
+        for entry in entries:
+            room = self._rooms.get(entry.channel)
+            if room is None:
+                continue
+            if room.shard is not shard:
+                # Its writer has another number of shards. A client that comes back would not find the entry.
+                _log.warning("an entry is in the wrong shard", extra={"key": key, "id": entry.id})
+            elif (publication := self._render(entry)) is None:
+                continue
+            elif publication.data:
+                by_room.setdefault(room, []).append(publication)
+            else:
+                by_room.pop(room, None)
+                self._remove(room)
+        count = deliveries = 0
+        for room, publications in by_room.items():
+            deliveries += room.publish(publications)
+            room.buffer.extend(publications)
+            count += len(publications)
+        if count:
+            self._observe(HubDelivered(shard.stream, count, deliveries))
+
+    def _on_loss(self, loss: Loss) -> None:
+        shard = self._shards[loss.stream_key]
+        shard.lost()
+        for room in self:
+            if room.shard is shard:
+                self._remove(room)

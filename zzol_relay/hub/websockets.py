@@ -1,43 +1,77 @@
 """Adapter for the ``websockets`` library (its asyncio server).
 
 It uses parts of the library that are not documented, because the public interface would wait for slow clients and would
-encode each message again for every connection. ``test_hub_websockets_library.py`` names these parts, and
+encode each message again for every connection. ``test_websockets_library.py`` names these parts, and
 ``pyproject.toml`` limits the version.
 """
 
 from __future__ import annotations
 
 import asyncio
+import functools
+import socket
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
 from websockets.asyncio.server import Server, ServerConnection
 from websockets.exceptions import ConnectionClosed
+from websockets.http11 import Request, Response
 from websockets.protocol import OPEN, Event
 from websockets.server import ServerProtocol
 
 from zzol_relay.core.log import get_logger
-from zzol_relay.hub.close_codes import CLOSE_FLOOD
-from zzol_relay.hub.connection import DisconnectedError, Frames
+from zzol_relay.hub.codes import CloseCode
+from zzol_relay.hub.connection import DisconnectedError, Frames, select_subprotocol
 from zzol_relay.hub.limits import Limits, TokenBucket
 
 if TYPE_CHECKING:
     from websockets.asyncio.connection import Connection as WebSocket
 
 
-__all__ = ["BoundedServerConnection", "WebSocketConnection"]
+__all__ = ["BoundedServerConnection", "WebSocketConnection", "server_options"]
 
 _log = get_logger("zzol_relay.hub")
 
 _CLOSE_TIMEOUT = 5.0
 _FLOOD_CLOSE_TIMEOUT = 1.0
-_HOLD_INTERVAL = 0.005
+_KERNEL_UNSENT = 128 * 1024
+"""Without this limit the kernel takes megabytes, and the hub does not see that a client lags."""
 _MAX_PIECE = 16 * 1024
 
 
+def server_options(
+    limits: Limits, admission: Callable[[str | None, str], tuple[int, str] | None], refused: Callable[[str], None]
+) -> dict[str, Any]:
+    def process_request(connection: ServerConnection, request: Request) -> Response | None:
+        # Join repeated headers, so that they match nothing. The library's get() would raise.
+        origins, hosts = request.headers.get_all("Origin"), request.headers.get_all("Host")
+        refusal = admission(", ".join(origins) if origins else None, ", ".join(hosts))
+        if refusal is None:
+            return None
+        status, text = refusal
+        response = connection.respond(status, text + "\n")
+        if status == HTTPStatus.SERVICE_UNAVAILABLE:
+            response.headers["Retry-After"] = "1"
+        return response
+
+    return {
+        "create_connection": functools.partial(BoundedServerConnection, limits=limits, refused=refused),
+        "process_request": process_request,
+        "select_subprotocol": lambda connection, offered: select_subprotocol(offered),
+        "max_size": limits.max_message,
+        "open_timeout": limits.handshake_timeout,
+        # The protocol has pings of its own, which browsers can see.
+        "ping_interval": None,
+        "compression": None,
+        "server_header": None,
+    }
+
+
 class BoundedServerConnection(ServerConnection):
-    """A server connection that closes a client with 4302 if it sends too many frames.
+    """A server connection that closes a client with 3509 if it sends too many frames.
 
     The library answers pings and collects fragments before the hub sees a message. Without a limit, one client could
     block the event loop with pings, and fill the memory with answers that it does not read.
@@ -73,7 +107,7 @@ class BoundedServerConnection(ServerConnection):
         self._flooded = True
         self._refused("frames")
         if self.protocol.state is OPEN:
-            self.protocol.send_close(CLOSE_FLOOD, "far too many frames")
+            self.protocol.send_close(CloseCode.FLOOD, "far too many frames")
             self.send_data()
         self.loop.call_later(_FLOOD_CLOSE_TIMEOUT, self.transport.abort)
 
@@ -82,25 +116,21 @@ class WebSocketConnection:
     """A connection of the ``websockets`` library for the hub.
 
     Without extensions, all frames of a call are written to the transport at once. With compression, the library encodes
-    them one by one. While the application sends a fragmented message of its own, the hub holds its frames back until
-    the message has ended, because nothing may come between its parts. These frames count as ``buffered``.
+    them one by one.
     """
 
     def __init__(self, websocket: WebSocket) -> None:
         self.websocket = websocket
         self._raw = not websocket.protocol.extensions
-        self._written = 0
         self._closing: asyncio.TimerHandle | None = None
-        self._held: list[Frames] | None = None
-        self._held_bytes = 0
+        # Unix sockets and some systems have no such option.
+        with suppress(OSError, AttributeError):
+            connected = websocket.transport.get_extra_info("socket")
+            connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _KERNEL_UNSENT)
 
     @property
     def buffered(self) -> int:
-        return self.websocket.transport.get_write_buffer_size() + self._held_bytes
-
-    @property
-    def sent(self) -> int:
-        return self._written - self.buffered
+        return self.websocket.transport.get_write_buffer_size()
 
     @property
     def closed(self) -> bool:
@@ -110,15 +140,11 @@ class WebSocketConnection:
         protocol = self.websocket.protocol
         if protocol.state is not OPEN:
             return
-        wire = frames.wire
-        self._written += len(wire)
-        if self._held is not None or protocol.expect_continuation_frame:
-            self._hold(frames)
-        elif self._raw:
-            self.websocket.transport.write(wire)
+        if self._raw:
+            self.websocket.transport.write(frames.wire)
         else:
-            for message in frames.messages:
-                protocol.send_text(message)
+            for payload in frames.payloads:
+                (protocol.send_binary if frames.binary else protocol.send_text)(payload)
             self.websocket.send_data()
 
     def close(self, code: int, reason: str) -> None:
@@ -135,14 +161,12 @@ class WebSocketConnection:
         if websocket.protocol.state is OPEN:
             websocket.protocol.send_close(code, reason)
             websocket.send_data()
-        self._held, self._held_bytes = None, 0
         # The close frame is usually lost too. The client sees 1006 then, and resumes all the same.
         websocket.transport.abort()
 
-    async def receive(self) -> str | bytes:
-        """As ``Client.receive``."""
+    async def receive(self) -> bytes:
         try:
-            return await self.websocket.recv()
+            return await self.websocket.recv(decode=False)
         except ConnectionClosed:
             code = self.websocket.close_code
             raise DisconnectedError(1006 if code is None else code) from None
@@ -162,21 +186,3 @@ class WebSocketConnection:
         await self.websocket.wait_closed()
         if self._closing is not None:
             self._closing.cancel()
-
-    def _hold(self, frames: Frames) -> None:
-        if self._held is None:
-            self._held = []
-            self.websocket.loop.call_later(_HOLD_INTERVAL, self._release)
-        self._held.append(frames)
-        self._held_bytes += len(frames.wire)
-
-    def _release(self) -> None:
-        if self._held is None:
-            return
-        if self.websocket.protocol.state is OPEN and self.websocket.protocol.expect_continuation_frame:
-            self.websocket.loop.call_later(_HOLD_INTERVAL, self._release)
-            return
-        held, self._held, self._held_bytes = self._held, None, 0
-        for frames in held:
-            self._written -= len(frames.wire)
-            self.write(frames)

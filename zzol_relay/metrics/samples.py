@@ -44,8 +44,8 @@ COUNTED: dict[type, dict[str, str]] = {
     },
     telemetry.DirectFailed: {"zzol_direct_failed": "count", "zzol_direct_dropped": "dropped"},
     telemetry.DirectCircuitChanged: {"zzol_direct_circuit_openings": "open"},
-    telemetry.HubAttached: {"zzol_hub_attached": _ONE},
-    telemetry.HubDetached: {"zzol_hub_detached": _ONE},
+    telemetry.HubSubscribed: {"zzol_hub_subscribed": _ONE},
+    telemetry.HubClosed: {"zzol_hub_closed": _ONE},
     telemetry.HubDelivered: {"zzol_hub_entries": "entries", "zzol_hub_deliveries": "deliveries"},
     telemetry.HubRefused: {"zzol_hub_refused": _ONE},
     telemetry.HubRenderFailed: {"zzol_hub_render_errors": _ONE},
@@ -136,10 +136,14 @@ class Samples:
             elif value is not None:
                 self.values[name, labels] = float(value)
         match event:
-            case telemetry.HubAttached():
-                self.add("zzol_hub_connections", 1, event.stream)
-            case telemetry.HubDetached():
-                self.add("zzol_hub_connections", -1, event.stream)
+            case telemetry.HubConnected():
+                self.add("zzol_hub_connections", 1)
+            case telemetry.HubClosed():
+                self.add("zzol_hub_connections", -1)
+            case telemetry.HubSubscribed():
+                self.add("zzol_hub_subscriptions", 1, event.stream)
+            case telemetry.HubUnsubscribed():
+                self.add("zzol_hub_subscriptions", -1, event.stream)
             case telemetry.DirectCircuitChanged():
                 # On a cluster each shard has a circuit of its own, so this counts the open ones.
                 self.add("zzol_direct_circuit_open", 1 if event.open else -1)

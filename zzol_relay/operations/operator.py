@@ -23,6 +23,7 @@ from zzol_relay.database.republish import RepublishStore
 from zzol_relay.database.retries import RetryStore
 from zzol_relay.database.secret import read_secret
 from zzol_relay.database.statistics import StatisticsStore
+from zzol_relay.operations.clients import Clients
 from zzol_relay.operations.dead_letters import DeadLetters
 from zzol_relay.operations.find import Events
 from zzol_relay.operations.pauses import Pauses
@@ -61,6 +62,7 @@ class OperatorTools:
         retries = RetryStore(database, settings)
         self.retries = Retries(retries, self.audit, wake)
         self.pauses = Pauses(PauseStore(database), InstanceStore(database))
+        self.clients = Clients(settings, publisher.servers, self.pauses, self.audit)
         self.events = Events(self.finder, self.audit, retries, publisher, self.shards)
         self.republish = Republisher(
             RepublishStore(database, settings), LossStore(database, settings), self.audit, publisher, settings, observe

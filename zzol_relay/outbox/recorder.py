@@ -12,7 +12,7 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError, UnboundExecutionError
 from sqlalchemy.orm import Session, scoped_session
 
-from zzol_relay.core.errors import RecordingError, UnknownStreamError
+from zzol_relay.core.errors import InvalidEventError, RecordingError, UnknownStreamError
 from zzol_relay.core.events import Event, encode_data, validate
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.masking import mask_url
@@ -164,6 +164,8 @@ class Recorder:
 
     def _prepare(self, event: Event) -> OutgoingEvent:
         validate(event)
+        if event.latest is not None:
+            raise InvalidEventError("latest", "a recorded event is never left out; use publish() for this one")
         stream = self._streams.get(event.stream)
         if stream is None:
             raise UnknownStreamError(event.stream, tuple(self._streams))

@@ -17,7 +17,7 @@ from hiredis import Reader, pack_command
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import InvalidResponse, RedisError, ResponseError
 
-from zzol_relay.core.errors import BrokerUnavailableError
+from zzol_relay.core.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.streams.cluster import ClusterNodes, cluster_url
 from zzol_relay.streams.redis_client import Address, check_url, sentinel_url
 from zzol_relay.streams.redis_errors import describe, is_moved, is_outage
@@ -260,6 +260,13 @@ class AsyncClient:
                 # A reply may still arrive, and the next command would take it for its own.
                 self.close()
                 raise
+
+    async def run(self, *commands: Command, wait: float = 0.0) -> list[Any]:
+        """Like ``execute``, for callers that expect no error reply: it raises ``BrokerError`` for those too."""
+        try:
+            return await self.execute(*commands, wait=wait)
+        except ResponseError as error:
+            raise BrokerError(f"Redis refused a command: {describe(error)}") from error
 
     def close(self) -> None:
         """Close the connection."""

@@ -87,6 +87,11 @@ class Entry:
         return self._text("causationid") or None
 
     @property
+    def latest(self) -> str | None:
+        """The kind of a "latest only" event. A newer one of the same channel and kind may replace it."""
+        return self._text("latest") or None
+
+    @property
     def replayed(self) -> bool:
         """Whether an operator sent the event again: a dead letter, or an event that Redis had lost."""
         return "replay" in self.fields or "restored" in self.fields
@@ -130,7 +135,8 @@ class Entry:
 
     def _number(self, name: str) -> int | None:
         # Any program may have written the field. An exception here would make a listener miss its whole batch.
+        value = self.fields.get(name)
         try:
-            return int(self.fields.get(name, b""))
+            return None if value is None else int(value)
         except ValueError:
             return None

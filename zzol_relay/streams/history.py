@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Generic, Literal, TypeVar
 
 from zzol_relay.core.entry_ids import entry_order
@@ -17,9 +17,10 @@ from zzol_relay.settings import Settings
 from zzol_relay.streams.connection import AsyncClient
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.keys import ShardKeys
+from zzol_relay.streams.quiet_channels import quiet_until, read_note, write_notes
 from zzol_relay.streams.redis_errors import describe
 
-__all__ = ["History", "HistoryReader", "Verdict"]
+__all__ = ["History", "HistoryReader", "Verdict", "handled_until"]
 
 T = TypeVar("T")
 
@@ -106,10 +107,17 @@ class HistoryReader(Generic[T]):
         if self._task is None:
             self._task = asyncio.create_task(self._run(), name=f"zzol-relay-history-{self.key}")
         try:
-            return await request.answer
+            history = await request.answer
+            return dataclasses.replace(history, since=after) if history.verdict == "complete" else history
         finally:
             if request in self._waiting:
                 self._waiting.remove(request)
+
+    async def note_quiet(self, epoch: str, since: Mapping[str, str], until: str) -> None:
+        """Note that rooms got nothing from ``since`` to ``until``. Reads of all processes then skip this part, even
+        after it was trimmed. Raises ``BrokerError``."""
+        for command in write_notes(self.key, epoch, since, until):
+            await self._client.run(command)
 
     async def close(self) -> None:
         """Close the connection. Waiting callers get ``BrokerUnavailableError``."""
@@ -120,6 +128,10 @@ class HistoryReader(Generic[T]):
         # The task cannot do this: it may be cancelled before its first step.
         for request in (*self._serving, *self._waiting):
             request.fail(f"{self.key}: the reader was closed", None)
+        self._client.close()
+
+    def disconnect(self) -> None:
+        """Close the connection until the next read."""
         self._client.close()
 
     async def _run(self) -> None:
@@ -138,7 +150,9 @@ class HistoryReader(Generic[T]):
     async def _serve(self, batch: Sequence[_Request[T]]) -> None:
         epoch, state = await self._state()
         reading: list[_Request[T]] = []
-        for request in batch:
+        notes = await self._client.execute(*(read_note(self.key, request.room) for request in batch))
+        for request, note in zip(batch, notes, strict=True):
+            request.after = entry_order(quiet_until(note, epoch, _text(request.after)))
             verdict = state.verdict(request.after)
             if verdict == "complete" or (verdict == "trimmed" and request.partial):
                 reading.append(request)
@@ -226,6 +240,23 @@ class _State:
         if after > self.last:
             return "future"
         return "trimmed" if after < self.kept_behind else "complete"
+
+
+async def handled_until(settings: Settings, key: str, consumer: str) -> str:
+    """The id up to which a consumer has acknowledged every entry of a shard. Raises ``BrokerError``."""
+    client = AsyncClient(settings.redis_url, timeout=settings.redis_timeout, key=key)
+    try:
+        (groups,) = await client.run(("XINFO", "GROUPS", key))
+        for fields in groups or ():
+            group = dict(zip(fields[::2], fields[1::2], strict=True))
+            if group[b"name"].decode() == consumer:
+                ((_, oldest_pending, *_),) = await client.run(("XPENDING", key, consumer))
+                if oldest_pending is None:
+                    return str(group[b"last-delivered-id"].decode())
+                return _text(_before(entry_order(oldest_pending.decode())))
+        return "0-0"
+    finally:
+        client.close()
 
 
 def _before(order: _Order) -> _Order:

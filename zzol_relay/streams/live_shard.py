@@ -193,6 +193,9 @@ class LiveShard:
             await self._read_again(shard, ask)
         else:
             self._report_missed(shard)
+        if not shard.length:
+            # All entries were trimmed, so no read would bring us to the end.
+            self.position = max(self.position, shard.last, key=entry_order)
         self._end_attempt("")
 
     def failed(self, error: str, retry_in: float) -> None:

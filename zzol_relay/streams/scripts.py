@@ -10,9 +10,11 @@ __all__ = [
     "FIND_ENTRIES",
     "FORGET",
     "GUARD",
+    "HUB_REGISTRY",
     "MEMBER_LEASE",
     "PUBLISH",
     "PUBLISH_SHA",
+    "QUIET_CHANNELS",
     "SEARCH_ENTRIES",
     "SHARD_LEASE",
     "STREAM_STATE",
@@ -30,8 +32,10 @@ EPOCH = _read("detect_data_loss.lua")
 FIND_ENTRIES = _read("find_entries.lua")
 FORGET = _read("forget.lua")
 GUARD = _read("guard.lua")
+HUB_REGISTRY = _read("hub_registry.lua")
 MEMBER_LEASE = _read("member_lease.lua")
 PUBLISH = _read("publish.lua")
+QUIET_CHANNELS = _read("quiet_channels.lua")
 SEARCH_ENTRIES = _read("search_entries.lua")
 SHARD_LEASE = _read("shard_lease.lua")
 STREAM_STATE = _read("stream_state.lua")

@@ -1,6 +1,7 @@
-"""Join tokens, origins, rate limits and close codes."""
+"""Tokens, origins, rate limits and close codes."""
 
 import base64
+import hmac
 import json
 import time
 from pathlib import Path
@@ -8,31 +9,34 @@ from typing import Any
 
 import jwt
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from zzol_relay import ConfigurationError
-from zzol_relay.hub import Limits, TokenError, TokenExpiredError, Tokens, close_codes, family, origin_allowed, protocol
+from zzol_relay.hub import Grant, Limits, TokenError, TokenExpiredError, Tokens
 from zzol_relay.hub.asgi import header
-from zzol_relay.hub.limits import MessageLimiter, TokenBucket
-from zzol_relay.hub.origins import checked_origins
+from zzol_relay.hub.codes import CloseCode, ErrorCode, UnsubscribeCode
+from zzol_relay.hub.limits import CommandLimiter, TokenBucket
+from zzol_relay.hub.origins import checked_origins, origin_allowed
 
 OLD, NEW, OTHER = b"o" * 32, "n" * 32, b"x" * 32
 
 
 def test_a_token_lets_a_player_into_a_room_for_a_time():
     tokens = Tokens({"a": OLD}, leeway=60)
-    grant = tokens.check(tokens.issue("ann", "ABCD", lifetime=30))
-    assert (grant.subject, grant.room) == ("ann", "ABCD")
+    grant = tokens.check(tokens.issue("ann", allow=["room:A"], lifetime=30))
+    assert (grant.user, grant.allow) == ("ann", ("room:A",))
     assert abs(grant.expires - time.time() - 30) < 20
-    assert tokens.check(tokens.issue("ann", "ABCD", lifetime=-30)).subject == "ann"
+    assert tokens.check(tokens.issue("ann", allow=["room:A"], lifetime=-30)).user == "ann"
     with pytest.raises(TokenExpiredError):
-        tokens.check(tokens.issue("ann", "ABCD", lifetime=-90))
+        tokens.check(tokens.issue("ann", allow=["room:A"], lifetime=-90))
 
 
 def test_keys_can_be_rotated_without_failing_tokens():
     before = Tokens({"a": OLD})
     both = Tokens({"b": NEW, "a": OLD})
     after = Tokens({"b": NEW})
-    old, new = before.issue("ann", "A"), both.issue("ann", "A")
+    old, new = before.issue("ann"), both.issue("ann")
     assert jwt.get_unverified_header(new)["kid"] == "b"
     assert both.check(old) == before.check(old)
     assert after.check(new) == both.check(new)
@@ -41,9 +45,30 @@ def test_keys_can_be_rotated_without_failing_tokens():
             tokens.check(token)
 
 
-def test_tokens_of_other_jwt_libraries_are_accepted():
-    token = jwt.encode({"sub": "ann", "room": "A", "exp": int(time.time()) + 60}, OLD, "HS256", headers={"kid": "a"})
-    assert Tokens({"a": OLD}).check(token).room == "A"
+def test_tokens_of_centrifugo_are_accepted_with_each_kind_of_key():
+    private: Any = {"RS256": rsa.generate_private_key(65537, 2048), "ES256": ec.generate_private_key(ec.SECP256R1())}
+    public = {
+        name: key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
+        for name, key in private.items()
+    }
+    tokens = Tokens({**public, "secret": OLD})
+    for algorithm, key in {**private, "HS256": OLD}.items():
+        assert tokens.check(jwt.encode({"sub": "ann", "channel": "room:A"}, key, algorithm)) == Grant("ann", "room:A")
+    # Everybody knows the public key, so it must not work as a secret.
+    text = f"{_part({'alg': 'HS256'})}.{_part({'sub': 'ann'})}"
+    forged = base64.urlsafe_b64encode(hmac.digest(public["RS256"], text.encode(), "sha256")).rstrip(b"=").decode()
+    with pytest.raises(TokenError):
+        tokens.check(f"{text}.{forged}")
+    with pytest.raises(ConfigurationError, match="cannot sign"):
+        Tokens(public).issue("ann")
+
+
+@pytest.mark.parametrize("wanted", [{"audience": "hub"}, {"issuer": "login"}])
+def test_audience_and_issuer(wanted):
+    tokens = Tokens({"a": OLD}, **wanted)
+    assert tokens.check(tokens.issue("ann")).user == "ann"
+    with pytest.raises(TokenError):
+        tokens.check(Tokens({"a": OLD}).issue("ann"))
 
 
 def _part(value: object) -> str:
@@ -64,19 +89,16 @@ def _bad() -> dict[str, Any]:
         "text": "hello",
         "dots": "..",
         "unicode": "ü.ü.ü",
-        "long": "a" * 5000,
+        "long": "a" * 20_000,
         "other key": signed(good, OTHER),
-        "other kid": signed(good, kid="b"),
-        "no kid": signed(good, kid=None),
         "signature gone": f"{head}.{body}.",
         "signature changed": f"{head}.{body}.{'A' * len(signature)}",
         "body changed": f"{head}.{_part({**good, 'room': 'B'})}.{signature}",
         "algorithm none": f"{_part({'alg': 'none', 'kid': 'a'})}.{body}.",
         "other algorithm": signed(good, OLD * 2, "HS512"),
-        "no room": signed({"sub": "ann", "exp": good["exp"]}),
-        "no sub": signed({"room": "A", "exp": good["exp"]}),
-        "no exp": signed({"sub": "ann", "room": "A"}),
-        "room no text": signed({**good, "room": 5}),
+        "allow no list": signed({**good, "allow": "room:AB"}),
+        "not yet valid": signed({**good, "nbf": time.time() + 600}),
+        "half a character": signed({**good, "info": "\ud800"}),
         "sub no text": signed({**good, "sub": ["ann"]}),
         "for an audience": signed({**good, "aud": "elsewhere"}),
         "list": f"{head}.{_part([1])}.{signature}",
@@ -93,7 +115,7 @@ def test_bad_tokens_are_refused_and_not_repeated_in_the_error(name):
     assert not token or token not in str(error.value)
 
 
-def test_a_token_must_expire():
+def test_an_expiry_must_be_a_time():
     for exp in (float("inf"), float("nan"), 1e400, 10**400):
         token = jwt.encode({"sub": "a", "room": "A", "exp": exp}, OLD, "HS256", headers={"kid": "a"})
         with pytest.raises(TokenError):
@@ -165,50 +187,18 @@ def test_a_token_bucket_allows_its_rate_and_no_more():
     assert not bucket.take(50.0)
 
 
-def test_a_flood_is_refused_and_then_closed_but_a_small_excess_is_not():
-    flood = MessageLimiter(Limits(messages_per_second=20, strikes=40), 0.0)
-    verdicts = [flood.on_message(0.0) for _ in range(100)]
-    assert [verdicts.count(each) for each in ("take", "refuse", "close")] == [20, 40, 40]
-    steady = MessageLimiter(Limits(messages_per_second=20, strikes=40), 0.0)
-    # Ten per cent too many, for a minute: refused, never ended.
-    verdicts = [steady.on_message(n / 22) for n in range(22 * 60)]
-    assert "close" not in verdicts
-    assert verdicts.count("refuse") > 60
+def test_a_small_excess_is_forgiven_and_unanswered_commands_are_limited():
+    limiter = CommandLimiter(Limits(), 0.0)
+    assert all(limiter.allows(True, 0, tick / 21) or limiter.forgives(tick / 21) for tick in range(5000))
+    assert not limiter.allows(False, 1000, 1000.0)
 
 
-@pytest.mark.parametrize(
-    ("name", "value"), [("connections", -1), ("idle_timeout", -1), ("replay_bytes", 0), ("stall_timeout", float("nan"))]
-)
-def test_limits_must_be_positive(name, value):
-    arguments: dict[str, Any] = {name: value}
-    with pytest.raises(ConfigurationError, match=name):
-        Limits(**arguments)
+@pytest.mark.parametrize("value", [0, -1, float("nan")])
+def test_limits_must_be_positive(value):
+    with pytest.raises(ConfigurationError, match="ping_timeout"):
+        Limits(ping_timeout=value)
 
 
-def test_each_close_code_says_whether_to_come_back():
-    ours = {name: getattr(close_codes, name) for name in close_codes.__all__ if name.startswith("CLOSE_")}
-    assert len(set(ours.values())) == len(ours)
-    by_family: dict[str, set[str]] = {"resume": set(), "fresh": set(), "stop": set()}
-    for name, code in ours.items():
-        by_family[family(code)].add(name.removeprefix("CLOSE_"))
-    assert by_family == {
-        "resume": {"RESTART", "TRY_LATER", "INTERNAL", "SLOW", "HANDSHAKE", "IDLE"},
-        "fresh": {"LOST", "EXPIRED"},
-        "stop": {"ENDED", "TOO_BIG", "UNAUTHORIZED", "FORBIDDEN", "FLOOD", "PROTOCOL", "REPLACED"},
-    }
-    assert {code: family(code) for code in (1001, 1002, 1003, 1006, 1007, 1008, 1010, 1015, 4000, 3000)} == {
-        1001: "resume", 1002: "stop", 1003: "stop", 1006: "resume", 1007: "stop", 1008: "stop", 1010: "stop",
-        1015: "resume", 4000: "resume", 3000: "resume",
-    }  # fmt: skip
-
-
-def test_the_docs_name_every_close_code_and_message():
-    page = (Path(__file__).resolve().parents[2] / "docs" / "websockets.md").read_text(encoding="utf-8")
-    for name in close_codes.__all__:
-        if name.startswith("CLOSE_"):
-            assert str(getattr(close_codes, name)) in page, name
-    messages = (protocol.attached("A", "e", "1-0", True), protocol.position("A", "1-0"), protocol.error("c", "m", 1))
-    for message in messages:
-        shape = json.loads(message)
-        wanted = ",".join(f'"{key}"' for key in shape if key != "op")
-        assert f'{{"op":"{shape["op"]}",{wanted}}}' in page, shape
+def test_the_docs_name_every_code():
+    page = (Path(__file__).parents[2] / "docs" / "client-protocol.md").read_text(encoding="utf-8")
+    assert [code for code in (*CloseCode, *ErrorCode, *UnsubscribeCode) if f" {code}" not in page] == []

@@ -1,0 +1,142 @@
+"""Who is in a room, across servers, and what operators see of it."""
+
+import asyncio
+import time
+
+import pytest
+
+from tests.support.dashboard import PASSWORD, READONLY, Visitor, served
+from tests.support.facts import failure_of
+from tests.support.hub import TOKENS, Peer, add
+from tests.support.waiting import until, wait_until
+from tests.support.web import answers
+from zzol_relay import PausedError
+from zzol_relay.embedded.process import free_port
+
+SERVER = """
+    import asyncio, sys
+    from websockets.asyncio.server import serve
+    from zzol_relay import Relay, Stream
+
+    async def main(port, database, redis):
+        hub = Relay(database, [Stream(name="room", shards=2)], redis_url=redis).hub("room", tokens=None, presence=True)
+        async with hub, serve(hub.websocket_handler, "127.0.0.1", int(port), **hub.websocket_options):
+            await asyncio.sleep(120)
+
+    asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+async def sees(server, *users):
+    """Wait until Redis has exactly these users in room A."""
+    await until(lambda: sorted(each.user for each in server.relay.clients.members("room:A")) == list(users), 30)
+
+
+async def test_clients_see_who_comes_and_goes_on_any_server(serve):
+    first, second = await serve(presence=True), await serve(presence=True)
+    heard = []
+    first.hub.watch_presence(lambda channel, joined, info: heard.append((channel, joined, info.user)))
+    ann, bob = await first.peer(), await second.open()
+    await ann.subscribe(join_leave=True)
+    assert (await ann.push())["join"]["info"] == {"client": ann.id, "user": "ann"}
+    bob.id = (await bob.ask("connect", token=TOKENS.issue("bob", info={"name": "Bob"})))["client"]
+    await bob.subscribe(token=TOKENS.issue("bob", channel="room:A", info=7))
+    info = {"client": bob.id, "user": "bob", "conn_info": {"name": "Bob"}, "chan_info": 7}
+    assert (await ann.push())["join"]["info"] == info
+    assert (await ann.ask("presence", channel="room:A"))["presence"][bob.id] == info
+    await second.peer("A", user="bob")
+    assert await bob.ask("presence_stats", channel="room:A") == {"num_clients": 3, "num_users": 2}
+    assert "join" in await ann.push()
+    await bob.cut()
+    assert (await ann.push())["leave"]["info"] == info
+    await second.hub.stop()
+    assert "leave" in await ann.push()
+    assert heard == [("room:A", True, "ann"), *[("room:A", True, "bob")] * 2, *[("room:A", False, "bob")] * 2]
+    assert not bob.pushes, "it has not asked for them"
+
+
+async def test_the_members_of_a_killed_server_leave(serve, run_child, sqlite_url, redis_server, redis_client):
+    child = run_child(SERVER, str(port := free_port()), sqlite_url, redis_server.url)
+    server = await serve(presence=True)
+    await asyncio.to_thread(answers, child, port)
+    ann, doomed = await server.peer(), await Peer.open(f"ws://127.0.0.1:{port}")
+    doomed.id = (await doomed.ask("connect"))["client"]
+    await ann.subscribe(join_leave=True)
+    await doomed.subscribe_patiently()
+    await sees(server, "", "ann")
+    child.kill()
+    await doomed.closed()
+    assert redis_client.zscore("zzol:{hubs}", doomed.id.partition("-")[0]) / 1000 - time.time() < 8
+    await until(lambda: any("leave" in push for push in ann.pushes), 30)
+    assert list((await ann.ask("presence", channel="room:A"))["presence"]) == [ann.id]
+    await server.hub.stop()
+    assert redis_client.keys("zzol:{hubs}*") == ["zzol:{hubs}:news"]
+
+
+async def test_presence_is_right_again_after_redis_was_away_emptied_or_restored(
+    serve, redis_proxy, proxied_url, redis_client
+):
+    server, watcher = await serve(settings={"redis_url": proxied_url}), await serve()
+    ann = await server.peer("A")
+    await sees(watcher, "ann")
+    copy = {name: redis_client.dump(name) for name in redis_client.keys("zzol:{hubs}*")}
+    redis_proxy.refuse()
+    redis_proxy.cut()
+    await ann.leave()
+    await server.peer("A", user="bob")
+    await server.relay.facts.until(failure_of("hub presence"))
+    redis_proxy.refuse(False)
+    await sees(watcher, "bob")
+    for restored in ({}, copy):
+        with redis_client.pipeline() as pipeline:
+            pipeline.delete(*copy)
+            for name, value in restored.items():
+                pipeline.restore(name, 0, value)
+            pipeline.execute()
+        await sees(watcher, "bob")
+
+
+async def test_a_user_is_disconnected_on_all_servers(serve):
+    first, second = await serve(), await serve()
+    here, there, bob = await first.peer(), await second.peer(), await second.peer(user="bob")
+    await first.hub.disconnect("ann", code=4501, reason="banned")
+    assert (await here.closed(), await there.closed(), there.websocket.close_reason) == (4501, 4501, "banned")
+    assert "epoch" in await bob.subscribe()
+    for wrong in ({"user": ""}, {"user": "bob", "code": 1005}, {"user": "bob", "reason": "ü" * 70}):
+        with pytest.raises(ValueError, match=r"name the user|close code|123 bytes"):
+            await first.hub.disconnect(**wrong)
+
+
+async def test_an_operator_sees_rooms_and_slow_clients_and_acts_on_them(serve, redis_client):
+    server = await serve(max_buffered=10_000_000)
+    ann, _ = await server.peer("B", user="<ann>"), await server.deaf_peer("snail")
+    await server.peer("B", *map(str, range(60)), user="bob")
+    add(redis_client, "A", *["x" * 50_000] * 30)
+    clients = server.relay.clients
+    await until(lambda: [(hub.slow, hub.subscriptions) for hub in clients.hubs().values()] == [(1, 63)])
+
+    def operate():
+        with served(server.relay.dashboard(password=PASSWORD, readonly_password=READONLY)) as port:
+            admin, reader = Visitor(port), Visitor(port)
+            admin.log_in()
+            reader.log_in(READONLY)
+            page = reader.get("/websockets").text
+            assert "snail" in page
+            assert page.index(">room:B<") < page.index(">room:A<")
+            assert (page.count(">room:"), reader.get("/websockets?first=25").text.count(">room:")) == (25, 25)
+            assert "&lt;ann&gt;" in reader.get("/websockets/room?channel=room:B").text
+            for form in ({"channel": "room:B", "data": "{"}, {"channel": "other:B", "data": "1"}):
+                assert admin.post("/websockets/publish", form).status == 400
+            for action, form in (("publish", {"data": '"hello"'}), ("disconnect", {"client": ann.id})):
+                assert reader.post(f"/websockets/{action}", {"channel": "room:B", **form}).status == 403
+                assert admin.post(f"/websockets/{action}", {"channel": "room:B", **form}).status == 303
+                wait_until(lambda: ann.data == ["hello"])
+            wait_until(lambda: "Disconnected by" in admin.get("/websockets").text)
+            audit = admin.get("/audit").text
+            assert (ann.id in audit, "test-message" in audit, "hello" in audit) == (True, True, False)
+
+    await asyncio.to_thread(operate)
+    assert await ann.closed() == 3503
+    server.relay.pauses.pause("all", reason="a test")
+    with pytest.raises(PausedError):
+        clients.publish_test("room:B", 1)

@@ -1,0 +1,134 @@
+"""A snapshot and the events after it contain each change once."""
+
+import asyncio
+import threading
+
+import pytest
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.hub import add, key, serving
+from tests.support.outbox import execute
+from tests.support.waiting import until
+from zzol_relay import Stream
+from zzol_relay.hub import Snapshot
+
+
+@pytest.fixture
+def _scores(engine, relay_tables):
+    execute(engine, "CREATE TABLE score (points INT PRIMARY KEY, entry VARCHAR(42))")
+
+
+def score(relay, engine, points):
+    with relay.begin(engine) as connection:
+        connection.execute(text("INSERT INTO score (points) VALUES (:points)"), {"points": points})
+        relay.record(connection, "room:A", "scored", points)
+
+
+def read_scores(session):
+    return session.scalars(text("SELECT points FROM score ORDER BY points")).all()
+
+
+async def test_what_comes_while_the_snapshot_is_made_follows_it(serve, redis_client):
+    async def snapshot(member):
+        if member.user == "ann":
+            return None
+        add(redis_client, "A", 1)
+        await ann.has(1)
+        return Snapshot({"before": 1})
+
+    server = await serve(snapshot=snapshot)
+    ann, bob = await server.peer("A"), await server.peer(user="bob")
+    assert (await bob.subscribe())["data"] == {"before": 1}
+    await bob.has(1)
+    await bob.leave()
+    assert "data" not in await bob.subscribe(), "a client that recovers needs none"
+
+
+async def test_a_snapshot_may_name_its_entry(serve, redis_client):
+    ids = add(redis_client, "A", *range(100))
+    server = await serve(snapshot=lambda member: Snapshot("state", member.data), max_buffered=4000, replay_entries=1)
+
+    async def after(entry_id):
+        peer = await server.peer()
+        result = await peer.subscribe(data=entry_id)
+        await peer.leave()
+        return "try again" if result.get("temporary") else peer.data
+
+    assert await after(ids[97]) == [98, 99]
+    assert await after(ids[0]) == "try again", "nothing may be left out"
+    assert await after("3000000000000-0") == [], "Redis has lost it"
+    redis_client.xtrim(key("A"), maxlen=2, approximate=False)
+    assert await after(ids[0]) == [98, 99]
+
+
+@pytest.mark.usefixtures("_scores")
+@pytest.mark.parametrize("kind", ["engine", "async engine", "url"])
+async def test_tables_and_sequence_are_read_at_one_moment(kind, engine, database_url, producer, make_relay):
+    def read(session):
+        score(producer, engine, 2)
+        return read_scores(session)
+
+    score(producer, engine, 1)
+    asynchronous = create_async_engine(engine.url.set(drivername="mysql+asyncmy"), isolation_level="READ COMMITTED")
+    relay = make_relay({"engine": engine, "async engine": asynchronous, "url": database_url}[kind], start=False)
+    assert await relay.snapshot("room:A", read) == Snapshot([1], sequence=1)
+    await asynchronous.dispose()
+
+
+async def test_an_event_that_is_in_the_snapshot_but_not_yet_in_the_stream_does_not_come_again(
+    serve, sqlite_engine, make_relay
+):
+    """Neither live, nor after the client has moved to another server."""
+    execute(sqlite_engine, "CREATE TABLE score (points INT)")
+    late = make_relay(sqlite_engine, [Stream(name="room", shards=2)], mode="polling", start=False)
+    first, second = await serve(snapshot=lambda member: late.snapshot(member.channel, read_scores)), await serve()
+    early, peer = await first.peer("A"), await first.peer()
+    score(late, sqlite_engine, 1)
+    assert (await peer.subscribe())["data"] == [1]
+    moved, away = await second.peer("A", like=peer), await second.peer(like=peer)
+    score(late, sqlite_engine, 2)
+    late.run_once()
+    await asyncio.gather(early.has(1, 2), peer.has(2), moved.has(2))
+    await away.subscribe()
+    await away.has(2)
+
+
+@ON_ONE_DATABASE
+@pytest.mark.usefixtures("_scores")
+@pytest.mark.parametrize("direct", [False, True], ids=["recorded", "direct"])
+async def test_the_snapshot_of_a_consumer(direct, engine, make_relay, redis_client):
+    relay, go_on = make_relay(engine, [Stream(name="room", groups=True)], start=False), threading.Event()
+
+    @relay.consumer("scores", stream="room", types=["scored"])
+    def keep(session, event):
+        assert event.data == 1 or go_on.wait(30)
+        session.execute(text("INSERT INTO score VALUES (:data, :id)"), {"data": event.data, "id": event.entry_id})
+
+    def read(session):
+        last = session.scalar(text("SELECT entry FROM score ORDER BY points DESC"))
+        return Snapshot(read_scores(session), last) if direct else read_scores(session)
+
+    def send(points):
+        with relay.begin(engine) as connection:
+            event = ("room:A", "scored", points)
+            relay.publish_sync(*event) if direct else relay.record(connection, *event)
+
+    def has_handled(count):
+        return [(each["entries-read"], each["pending"]) for each in redis_client.xinfo_groups(key("A"))] == [(count, 0)]
+
+    def snapshot(member):
+        return relay.snapshot(member.channel, read, consumer="scores")
+
+    async with relay, serving(relay, snapshot=snapshot, history_entries=10) as server:
+        await asyncio.to_thread(send, 1)
+        # The room is quiet for longer than the hub reads back.
+        await asyncio.gather(*(relay.publish("room:B", "other") for _ in range(30)))
+        await until(lambda: has_handled(31))
+        await asyncio.to_thread(send, 2)
+        peer = await server.peer()
+        assert (await peer.subscribe())["data"] == [1]
+        go_on.set()
+        await asyncio.to_thread(send, 3)
+        await peer.has(2, 3)

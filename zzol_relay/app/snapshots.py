@@ -1,0 +1,59 @@
+"""Makes snapshots for the hub from the application's tables. See ``Relay.snapshot``."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+from sqlalchemy import Connection, Engine
+from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy.orm import Session
+
+from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.database.snapshots import Reading, read_at_one_moment
+from zzol_relay.database.tables import Tables
+from zzol_relay.hub.recovery import Snapshot
+from zzol_relay.settings import Settings, Stream
+from zzol_relay.streams.history import handled_until
+from zzol_relay.streams.keys import shard_of, stream_key
+
+__all__ = ["take_snapshot"]
+
+
+async def take_snapshot(
+    engine: Engine | AsyncEngine,
+    tables: Tables,
+    settings: Settings,
+    stream: Stream,
+    channel: str,
+    read: Callable[[Session], Any],
+    consumer: str | None,
+) -> Snapshot:
+    def read_all(connection: Connection) -> Reading:
+        return read_at_one_moment(connection, tables, channel, consumer, read)
+
+    if consumer is None:
+        reading = await _with_connection(engine, read_all)
+        return Snapshot(reading.state, sequence=reading.recorded)
+
+    # Ask Redis first: a consumer commits before it acknowledges, so the tables then have all that it has acknowledged.
+    key = stream_key(settings.key_prefix, stream.name, shard_of(channel, stream.shards))
+    acknowledged = await handled_until(settings, key, consumer)
+    reading = await _with_connection(engine, read_all)
+    if isinstance(reading.state, Snapshot):
+        return Snapshot(reading.state.data, max(acknowledged, reading.state.id or "0-0", key=entry_order))
+    # If it has handled this channel, it does not matter how far behind it is with others.
+    return Snapshot(reading.state, None if reading.handled == reading.recorded else acknowledged, reading.handled)
+
+
+async def _with_connection(engine: Engine | AsyncEngine, work: Callable[[Connection], Reading]) -> Reading:
+    if isinstance(engine, AsyncEngine):
+        async with engine.connect() as connection:
+            return await connection.run_sync(work)
+
+    def on_thread() -> Reading:
+        with engine.connect() as connection:
+            return work(connection)
+
+    return await asyncio.to_thread(on_thread)

@@ -1,0 +1,99 @@
+"""The pages of WebSocket clients: all servers and rooms, and one room."""
+
+from __future__ import annotations
+
+from collections import Counter
+from urllib.parse import urlencode
+
+import orjson
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import RedirectResponse, Response
+from starlette.routing import Route
+
+from zzol_relay.core.events import validate_channel
+from zzol_relay.dashboard.auth import Viewer
+from zzol_relay.dashboard.formatting import parse_number
+from zzol_relay.dashboard.forms import Form
+from zzol_relay.dashboard.pages import Site, root
+
+__all__ = ["client_routes"]
+
+_PAGE = 25
+_SLOWEST = 10
+_REASONS = {
+    "left": "The client left, or its network broke",
+    "application": "Your application closed it",
+    "bad_request": "It sent something invalid",
+    "connection_limit": "Its user had too many connections",
+    "expired": "Its token expired",
+    "flood": "It sent far too much",
+    "force_disconnect": "Disconnected by an operator or your code",
+    "force_reconnect": "Asked to reconnect",
+    "invalid_token": "Its token was invalid",
+    "no_pong": "It did not answer a ping",
+    "server_error": "The server failed",
+    "shutdown": "The server restarted",
+    "slow": "It did not read fast enough",
+    "stale": "It never logged in",
+    "too_big": "Its message was too large",
+    "write_error": "Writing to it failed",
+}
+
+
+def client_routes(site: Site) -> list[Route]:
+    pages = _ClientPages(site)
+    return [
+        Route("/websockets", site.page(pages.overview)),
+        Route("/websockets/room", site.page(pages.room)),
+        Route("/websockets/disconnect", site.action(pages.disconnect), methods=["POST"]),
+        Route("/websockets/publish", site.action(pages.publish), methods=["POST"]),
+    ]
+
+
+class _ClientPages:
+    def __init__(self, site: Site) -> None:
+        self._site = site
+
+    async def overview(self, request: Request, viewer: Viewer) -> Response:
+        site, first = self._site, _first(request)
+        hubs = sorted((await site.ask(site.parts.clients.hubs)).values(), key=lambda hub: hub.name)
+        total, rooms = await site.ask(site.parts.clients.rooms, first, _PAGE)
+        closed = sum((Counter(hub.closed) for hub in hubs), Counter[str]())
+        slowest = sorted(((hub, each) for hub in hubs for each in hub.slowest), key=lambda pair: -pair[1].unsent)
+        return site.render(
+            request, "clients.html", viewer, hubs=hubs, rooms=rooms, total=total, first=first, page=_PAGE,
+            slowest=slowest[:_SLOWEST], closed=[(_REASONS.get(why, why), count) for why, count in closed.most_common()],
+        )  # fmt: skip
+
+    async def room(self, request: Request, viewer: Viewer) -> Response:
+        site, channel, first = self._site, request.query_params.get("channel", "").strip(), _first(request)
+        validate_channel(channel)
+        members, hubs = await site.ask(site.parts.clients.members, channel), await site.ask(site.parts.clients.hubs)
+        return site.render(
+            request, "room.html", viewer, channel=channel, members=members[first : first + _PAGE], hubs=hubs,
+            total=len(members), first=first, page=_PAGE, done=request.query_params.get("done"),
+        )  # fmt: skip
+
+    async def disconnect(self, request: Request, viewer: Viewer, form: Form) -> Response:
+        disconnect, actor = self._site.parts.clients.disconnect, f"{viewer.name} (dashboard)"
+        await self._site.ask(disconnect, form.get("client"), reconnect=bool(form.get("reconnect")), actor=actor)
+        return _back(request, form, "disconnect")
+
+    async def publish(self, request: Request, viewer: Viewer, form: Form) -> Response:
+        try:
+            data = orjson.loads(form.get("data"))
+        except ValueError:
+            raise HTTPException(400, 'The message must be JSON, such as {"text": "hello"}.') from None
+        publish = self._site.parts.clients.publish_test
+        await self._site.ask(publish, form.get("channel"), data, actor=f"{viewer.name} (dashboard)")
+        return _back(request, form, "publish")
+
+
+def _first(request: Request) -> int:
+    return parse_number(request.query_params.get("first", "")) or 0
+
+
+def _back(request: Request, form: Form, done: str) -> Response:
+    room = "/room?" + urlencode({"channel": form.get("channel"), "done": done}) if form.get("channel") else ""
+    return RedirectResponse(f"{root(request)}/websockets{room}", 303)

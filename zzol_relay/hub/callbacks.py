@@ -1,0 +1,42 @@
+"""The functions of the application that a hub calls. ``Relay.hub()`` explains them."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
+
+from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.hub.client import Client, Member
+from zzol_relay.hub.publication import Render
+from zzol_relay.hub.recovery import Snapshot
+
+__all__ = ["Callbacks", "OnPublish", "OnRpc", "OnSnapshot", "OnSubscribe", "OnUnsubscribe", "result_of"]
+
+T = TypeVar("T")
+
+OnSubscribe = Callable[[Member], bool | Awaitable[bool]]
+OnSnapshot = Callable[[Member], Snapshot | Awaitable[Snapshot | None] | None]
+OnUnsubscribe = Callable[[Member], object]
+OnPublish = Callable[[Member, Any], object]
+OnRpc = Callable[[Client, str, Any], object]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Callbacks:
+    subscribe: OnSubscribe | None
+    snapshot: OnSnapshot | None
+    unsubscribe: OnUnsubscribe | None
+    publish: OnPublish | None
+    rpc: OnRpc | None
+    render: Render | None
+
+    def __post_init__(self) -> None:
+        if inspect.iscoroutinefunction(self.unsubscribe):
+            raise ConfigurationError("unsubscribe must be a plain def, not async def: it can use relay.publish_soon()")
+
+
+async def result_of(returned: T | Awaitable[T]) -> T:
+    """The result of a ``def`` or an ``async def``."""
+    return await returned if inspect.isawaitable(returned) else returned

@@ -1,0 +1,190 @@
+"""A connected client, and its membership in a channel. Your callbacks get these."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Hashable
+from typing import Any
+
+from zzol_relay.core.log import get_logger
+from zzol_relay.hub.codes import CloseCode, UnsubscribeCode, check_close_code
+from zzol_relay.hub.connection import Connection, Frames
+from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.protocol import Codec, Reply, as_json
+from zzol_relay.hub.publication import Publication, pushes
+from zzol_relay.hub.tokens import Grant
+
+__all__ = ["Client", "Member"]
+
+_log = get_logger("zzol_relay.hub")
+
+_BACKLOG_INTERVAL = 0.02
+_NOBODY = Grant("")
+
+
+class Client:
+    """One WebSocket connection. ``id`` is unique among all servers. ``members`` has its subscriptions by channel. Keep
+    in ``state`` whatever you like."""
+
+    def __init__(self, id: str, connection: Connection, codec: Codec, limits: Limits) -> None:
+        self.id = id
+        self.state: Any = None
+        self.members: dict[str, Member] = {}
+        self.connection = connection
+        self.codec = codec
+        self.grant = _NOBODY
+        self.connected = False
+        self.closed_with: int | None = None
+        # When the last ping was sent, or else when the connection was opened.
+        self.pinged_at = time.monotonic()
+        self.owes_pong_since: float | None = None
+        self._limits = limits
+        self._backlog: _Backlog | None = None
+
+    @property
+    def user(self) -> str:
+        """The user of the connection's token; '' for an anonymous client."""
+        return self.grant.user
+
+    @property
+    def info(self) -> Any:
+        """The ``info`` of the connection's token."""
+        return self.grant.info
+
+    @property
+    def closed(self) -> bool:
+        """Whether the client gets no further message."""
+        return self.closed_with is not None or self.connection.closed
+
+    @property
+    def unsent(self) -> int:
+        """The bytes that wait for the client to read."""
+        return self.connection.buffered + (0 if self._backlog is None else self._backlog.size)
+
+    def disconnect(self, code: int = CloseCode.FORCE_DISCONNECT, reason: str = "") -> None:
+        """Close the connection. By default the client does not come back; ``CloseCode`` explains the codes."""
+        check_close_code(code, reason)
+        self.close(code, reason)
+
+    def close(self, code: int, reason: str, *, abort: bool = False) -> None:
+        if not self.closed:
+            self.closed_with = code
+        self._backlog = None
+        try:
+            (self.connection.abort if abort else self.connection.close)(int(code), reason)
+        except Exception:
+            # A broken connection must not stop the caller, who serves others too.
+            _log.warning("closing a connection failed", exc_info=True)
+
+    def reply(self, reply: Reply) -> None:
+        self.write(Frames((self.codec.encode(reply),), self.codec.binary))
+
+    def write(self, frames: Frames) -> None:
+        # This never waits. A client that cannot keep up is closed, and recovers: leaving messages out would be a loss.
+        connection = self.connection
+        try:
+            buffered = connection.buffered
+            if self._backlog is not None or (frames.kinds and buffered > self._limits.lag_bytes):
+                self._hold_back(frames)
+            elif buffered > self._limits.max_buffered:
+                self.close(CloseCode.SLOW, "too slow", abort=True)
+            else:
+                connection.write(frames)
+        except Exception:
+            _log.warning("writing to a connection failed", exc_info=True)
+            self.close(CloseCode.WRITE_ERROR, "write failed", abort=True)
+
+    def _hold_back(self, frames: Frames) -> None:
+        if self._backlog is None:
+            self._backlog = _Backlog()
+            asyncio.get_running_loop().call_later(_BACKLOG_INTERVAL, self._send_backlog)
+        self._backlog.add(frames)
+        if self.unsent > self._limits.max_buffered:
+            self.close(CloseCode.SLOW, "too slow", abort=True)
+
+    def _send_backlog(self) -> None:
+        if self._backlog is None or self.closed:
+            return
+        if self.connection.buffered > self._limits.lag_bytes:
+            asyncio.get_running_loop().call_later(_BACKLOG_INTERVAL, self._send_backlog)
+        else:
+            backlog, self._backlog = self._backlog, None
+            self.write(Frames(tuple(backlog.messages.values()), self.codec.binary))
+
+
+class _Backlog:
+    """The messages for a client that lags, in order. A "latest only" message removes the older one of its kind."""
+
+    def __init__(self) -> None:
+        self.messages: dict[Hashable, bytes] = {}
+        self.size = 0
+
+    def add(self, frames: Frames) -> None:
+        for index, message in enumerate(frames.messages):
+            kind = frames.kinds.get(index, object())
+            self.size += len(message) - len(self.messages.pop(kind, b""))
+            self.messages[kind] = message
+
+
+class Member:
+    """A ``client`` in a ``channel``, or one that asks to enter it.
+
+    ``granted`` says whether a token allows the channel. ``data`` is what the client sent with its subscription.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        channel: str,
+        grant: Grant | None,
+        data: Any,
+        wants_join_leave: bool,
+        on_end: Callable[[Member], None],
+    ) -> None:
+        self.client = client
+        self.channel = channel
+        self.data = data
+        self.granted = grant is not None or client.grant.allows(channel)
+        self.grant = grant
+        self.wants_join_leave = wants_join_leave
+        # Recorded events up to this one are in the client's snapshot.
+        self.snapshot_sequence = 0
+        self.ended = False
+        self._on_end = on_end
+
+    @property
+    def key(self) -> str:
+        """``ABCD`` for the channel ``room:ABCD``."""
+        return self.channel.partition(":")[2]
+
+    @property
+    def user(self) -> str:
+        """The client's user. An anonymous client has that of its subscription's token."""
+        return (self.grant or self.client.grant).user
+
+    @property
+    def info(self) -> Any:
+        """The ``info`` of the subscription's token, or else that of the connection's."""
+        return self.client.info if self.grant is None or self.grant.info is None else self.grant.info
+
+    @property
+    def subscribed(self) -> bool:
+        """Whether it gets the channel's publications now."""
+        return self.client.members.get(self.channel) is self
+
+    def send(self, data: Any) -> None:
+        """Send a publication to this member alone. It has no offset, and is never recovered."""
+        if self.subscribed:
+            self.client.write(pushes(self.client.codec, self.channel, (Publication(as_json(data)),)))
+
+    def unsubscribe(self, reason: str = "", *, code: int = UnsubscribeCode.BY_SERVER) -> None:
+        """Remove it from the channel. Its connection stays, and it does not subscribe again by itself."""
+        if self.subscribed:
+            self.client.reply({"push": {"channel": self.channel, "unsubscribe": {"code": int(code), "reason": reason}}})
+        self.end()
+
+    def end(self) -> None:
+        if not self.ended:
+            self.ended = True
+            self._on_end(self)

@@ -1,0 +1,134 @@
+"""What the hub does for each command of a client. Each method has the name of its command."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from zzol_relay.hub import recovery
+from zzol_relay.hub.callbacks import Callbacks, result_of
+from zzol_relay.hub.client import Client, Member
+from zzol_relay.hub.codes import ErrorCode, RefusedError, UnsubscribeCode
+from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.membership import Membership
+from zzol_relay.hub.presence import Presence, info_as_reply
+from zzol_relay.hub.protocol import Reply, Request, as_json
+from zzol_relay.hub.rooms import Rooms
+from zzol_relay.hub.tokens import ClientAuthenticator, Grant
+from zzol_relay.streams.hub_registry import ClientInfo
+
+__all__ = ["Commands"]
+
+Answer = Callable[[Reply], None]
+"""Sends the result of a command."""
+
+_MAX_TTL = 24 * 24 * 3600
+"""Timers of JavaScript cannot wait longer."""
+
+
+class Commands:
+    """The methods raise ``RefusedError``, ``TokenError``, ``BrokerError``, and whatever the callbacks raise."""
+
+    def __init__(
+        self,
+        authenticator: ClientAuthenticator,
+        rooms: Rooms,
+        membership: Membership,
+        presence: Presence,
+        callbacks: Callbacks,
+        limits: Limits,
+    ) -> None:
+        self._authenticator = authenticator
+        self._rooms = rooms
+        self._membership = membership
+        self._presence = presence
+        self._callbacks = callbacks
+        self._limits = limits
+
+    async def connect(self, client: Client, request: Request, answer: Answer) -> None:
+        client.grant = self._authenticator.connection(request.token)
+        client.connected = True
+        ping = math.ceil(self._limits.ping_interval)
+        answer({"client": client.id, "version": "zzol-relay", "ping": ping, "pong": True, **_expiry(client.grant)})
+
+    async def refresh(self, client: Client, request: Request, answer: Answer) -> None:
+        client.grant = self._authenticator.connection(request.token, user=client.user)
+        answer({"client": client.id, "version": "zzol-relay", **_expiry(client.grant)})
+        for member in tuple(client.members.values()):
+            if member.granted and member.grant is None and not client.grant.allows(member.channel):
+                member.unsubscribe("the new token does not allow the channel", code=UnsubscribeCode.SUBSCRIBE_AGAIN)
+
+    async def subscribe(self, client: Client, request: Request, answer: Answer) -> None:
+        channel = request.channel
+        self._rooms.shard_of(channel)
+        if channel in client.members:
+            raise RefusedError("already subscribed", ErrorCode.ALREADY_SUBSCRIBED)
+        if request.tf is not None or request.type:
+            raise RefusedError("filters, maps and shared polls are not supported", ErrorCode.NOT_AVAILABLE)
+        grant = self._authenticator.subscription(request.token, channel, client.user) if request.token else None
+        member = Member(client, channel, grant, self._data(request), request.join_leave, self._membership.leave)
+        await self._membership.enter(member, request, lambda result: answer(result | _expiry(grant)))
+
+    async def sub_refresh(self, client: Client, request: Request, answer: Answer) -> None:
+        member = _member(client, request)
+        member.grant = self._authenticator.subscription(request.token, member.channel, member.user)
+        answer(_expiry(member.grant))
+
+    async def unsubscribe(self, client: Client, request: Request, answer: Answer) -> None:
+        if member := client.members.get(request.channel):
+            member.end()
+        answer({})
+
+    async def publish(self, client: Client, request: Request, answer: Answer) -> None:
+        if self._callbacks.publish is None:
+            raise RefusedError("permission denied: clients may not publish here")
+        await result_of(self._callbacks.publish(_member(client, request), self._data(request)))
+        answer({})
+
+    async def rpc(self, client: Client, request: Request, answer: Answer) -> None:
+        if self._callbacks.rpc is None:
+            raise RefusedError("this server has no methods to call", ErrorCode.NOT_AVAILABLE)
+        result = await result_of(self._callbacks.rpc(client, request.method, self._data(request)))
+        answer({"data": msgspec.Raw(as_json(result))})
+
+    async def presence(self, client: Client, request: Request, answer: Answer) -> None:
+        answer({"presence": {each.client: info_as_reply(each) for each in await self._present(client, request)}})
+
+    async def presence_stats(self, client: Client, request: Request, answer: Answer) -> None:
+        present = await self._present(client, request)
+        answer({"num_clients": len(present), "num_users": len({each.user for each in present})})
+
+    async def history(self, client: Client, request: Request, answer: Answer) -> None:
+        since = None if request.since is None else (request.since.offset, request.since.epoch)
+        async with self._rooms.visit(_member(client, request).channel) as room:
+            answer(await recovery.history(room, request.limit, since, request.reverse))
+
+    async def _present(self, client: Client, request: Request) -> list[ClientInfo]:
+        if not self._presence.public:
+            raise RefusedError("presence is not turned on", ErrorCode.NOT_AVAILABLE)
+        return await self._presence.of(_member(client, request).channel)
+
+    def _data(self, request: Request) -> Any:
+        if len(request.data) > self._limits.max_data:
+            raise RefusedError(f"the data has more than {self._limits.max_data} bytes", ErrorCode.LIMIT_EXCEEDED)
+        try:
+            return msgspec.json.decode(request.data) if request.data else None
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            raise RefusedError("the data must be JSON", ErrorCode.BAD_REQUEST) from None
+
+
+def _member(client: Client, request: Request) -> Member:
+    if request.channel not in client.members:
+        raise RefusedError("permission denied: subscribe to the channel first")
+    return client.members[request.channel]
+
+
+def _expiry(grant: Grant | None) -> Reply:
+    """When the client must bring a new token."""
+    if grant is None or grant.expires == math.inf:
+        return {}
+    return {"expires": True, "ttl": min(_MAX_TTL, max(1, int(grant.expires - time.time())))}

@@ -1,0 +1,132 @@
+"""How a client enters a room, and how it leaves.
+
+What it has missed and new entries meet without a gap, because the last step has no ``await``: it answers the client and
+joins the room before the event loop can read the next entries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from msgspec import Raw
+
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.telemetry import HubRefused, HubSubscribed, HubUnsubscribed, Observer
+from zzol_relay.hub import recovery
+from zzol_relay.hub.callbacks import Callbacks, result_of
+from zzol_relay.hub.client import Member
+from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError
+from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.positions import epoch_for_client, offset_of
+from zzol_relay.hub.presence import Presence
+from zzol_relay.hub.protocol import Reply, Request, as_json
+from zzol_relay.hub.publication import pushes
+from zzol_relay.hub.recovery import Missed
+from zzol_relay.hub.rooms import Room, Rooms
+
+__all__ = ["Membership"]
+
+_log = get_logger("zzol_relay.hub")
+
+_REFUSE_IF_NOT_RECOVERED = 2
+"""A flag of clients that load their state themselves."""
+
+
+class Membership:
+    def __init__(
+        self, rooms: Rooms, presence: Presence, callbacks: Callbacks, limits: Limits, observe: Observer
+    ) -> None:
+        self._rooms = rooms
+        self._presence = presence
+        self._callbacks = callbacks
+        self._limits = limits
+        self._observe = observe
+        # Half of the limit, so that new entries still fit after the missed ones.
+        self._max_missed = limits.max_buffered // 2
+
+    async def enter(self, member: Member, request: Request, answer: Callable[[Reply], None]) -> None:
+        """Raises ``RefusedError`` or ``BrokerError``. A client that may not enter does not even open the room."""
+        subscribe = self._callbacks.subscribe
+        self._check_space(member)
+        if not (member.granted if subscribe is None else await result_of(subscribe(member))):
+            raise RefusedError("permission denied")
+        try:
+            async with self._rooms.visit(member.channel) as room:
+                await self._catch_up_and_join(room, member, request, answer)
+        finally:
+            if not member.subscribed:
+                member.end()
+
+    def leave(self, member: Member) -> None:
+        if member.subscribed:
+            del member.client.members[member.channel]
+            self._rooms.leave(member)
+            self._presence.changed(member)
+            self._observe(HubUnsubscribed(member.channel.partition(":")[0]))
+        if self._callbacks.unsubscribe is not None:
+            try:
+                self._callbacks.unsubscribe(member)
+            except Exception:
+                _log.exception("the callback unsubscribe failed")
+                self._observe(HubRefused("internal"))
+
+    async def _catch_up_and_join(
+        self, room: Room, member: Member, request: Request, answer: Callable[[Reply], None]
+    ) -> None:
+        shard, client, epoch = room.shard, member.client, room.shard.epoch
+        missed = Missed("fresh")
+        if request.recover:
+            missed = await recovery.missed_since(room, request.offset, request.epoch, self._max_missed)
+            if not missed.complete and request.flag & _REFUSE_IF_NOT_RECOVERED:
+                raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
+        if missed.complete:
+            start, following = {"publications": [each.as_reply() for each in missed.publications]}, missed
+        else:
+            start, following = await self._snapshot(room, member)
+
+        recovery.check_not_lost(room, epoch)
+        if member.ended or client.closed:
+            raise RefusedError("permission denied")
+        self._check_space(member)
+        answer({
+            "recoverable": True,
+            "positioned": True,
+            "was_recovering": request.recover,
+            "recovered": missed.complete,
+            "epoch": epoch_for_client(epoch, following.sequence),
+            # If nothing follows, the newest position is best: it is the last to be trimmed.
+            "offset": offset_of(following.after if following.publications else shard.position),
+            **start,
+        })  # fmt: skip
+        if following.publications and not missed.complete:
+            client.write(pushes(client.codec, room.channel, following.publications))
+        member.snapshot_sequence = following.sequence
+        room.members[member] = None
+        client.members[room.channel] = member
+        self._presence.changed(member)
+        self._observe(HubSubscribed(shard.stream, missed.how))
+        self._limit_connections_of_user(room, member.user)
+
+    async def _snapshot(self, room: Room, member: Member) -> tuple[Reply, Missed]:
+        position = room.shard.position
+        snapshot = None if self._callbacks.snapshot is None else await result_of(self._callbacks.snapshot(member))
+        if snapshot is None:
+            return {}, Missed("fresh")
+        # Encode it at once, because the application's state may change while we wait.
+        start = {"data": Raw(as_json(snapshot.data))}
+        return start, await recovery.after_snapshot(room, snapshot.id or position, snapshot.sequence, self._max_missed)
+
+    def _check_space(self, member: Member) -> None:
+        limits, room = self._limits, self._rooms.get(member.channel)
+        if len(member.client.members) >= limits.subscriptions:
+            raise RefusedError(f"more than {limits.subscriptions} subscriptions", ErrorCode.LIMIT_EXCEEDED)
+        if room is not None and len(room.members) >= limits.room_connections:
+            raise RefusedError("the room is full", ErrorCode.LIMIT_EXCEEDED, temporary=True)
+
+    def _limit_connections_of_user(self, room: Room, user: str) -> None:
+        """Close the oldest: if a client reconnects again and again, its older connections are most likely dead."""
+        limit = self._limits.user_connections
+        if user and len(room.members) > limit:
+            for member in [each for each in room.members if each.user == user][:-limit]:
+                member.client.close(CloseCode.CONNECTION_LIMIT, "the same user has too many newer connections")
+                member.end()

@@ -1,0 +1,108 @@
+"""A publication is what clients get for an entry of a stream."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from zzol_relay.core.errors import ConfigurationError, RelayError
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.telemetry import HubRenderFailed, Observer
+from zzol_relay.hub.connection import Frames
+from zzol_relay.hub.positions import offset_of
+from zzol_relay.hub.protocol import Codec, Reply, as_json
+from zzol_relay.streams.entry import Entry
+
+__all__ = ["NotRecoverableError", "Publication", "Render", "Renderer", "after_sequence", "latest_only", "pushes"]
+
+_log = get_logger("zzol_relay.hub")
+
+Render = Callable[[Entry], bytes | None]
+"""Makes the JSON that the room of an entry gets, or returns None if clients should not get the entry."""
+
+_MAX_REPORTED = 1000
+_ENVELOPE = 160
+"""About so many bytes of a publication are not its data."""
+
+
+class NotRecoverableError(RelayError):
+    """Raise this in ``render`` if you cannot say any more what clients should get for an entry. Those who lack it get
+    ``recovered: false`` and a snapshot."""
+
+
+class Publication(msgspec.Struct, gc=False):
+    """``id`` is that of the entry, and "0-0" if there is none. ``data`` is JSON, or empty if it is not recoverable. A
+    newer publication with the same ``latest`` may replace this one."""
+
+    data: bytes
+    id: str = "0-0"
+    tags: dict[str, str] = {}
+    sequence: int | None = None
+    latest: str | None = None
+
+    @property
+    def size(self) -> int:
+        return len(self.data) + _ENVELOPE
+
+    def as_reply(self) -> Reply:
+        return {"data": msgspec.Raw(self.data), "offset": offset_of(self.id), "tags": self.tags}
+
+
+def pushes(codec: Codec, channel: str, publications: Sequence[Publication]) -> Frames:
+    messages = [codec.push(channel, each.data, offset_of(each.id), each.tags) for each in publications]
+    kinds = {index: (channel, each.latest) for index, each in enumerate(publications) if each.latest}
+    return Frames(messages, codec.binary, kinds)
+
+
+def after_sequence(publications: Sequence[Publication], sequence: int) -> list[Publication]:
+    """Leave out what is in a snapshot that has all recorded events up to ``sequence``."""
+    return [each for each in publications if not each.sequence or each.sequence > sequence]
+
+
+def latest_only(publications: Sequence[Publication]) -> list[Publication]:
+    """Leave out what a newer publication of the same kind replaces."""
+    newest = {each.latest: each for each in publications if each.latest}
+    return [each for each in publications if not each.latest or newest[each.latest] is each]
+
+
+class Renderer:
+    """Calls ``render``. An entry on which it fails is left out, and reported once however often it is read."""
+
+    def __init__(self, render: Render | None, observe: Observer) -> None:
+        if inspect.iscoroutinefunction(render):
+            raise ConfigurationError("render must be a plain def, not async def: it returns the message at once")
+        self._render = render
+        self._observe = observe
+        self._reported: dict[tuple[str, str], None] = {}
+
+    def __call__(self, entry: Entry) -> Publication | None:
+        try:
+            data = entry.data if self._render is None else self._render(entry)
+            if data is None:
+                return None
+            data = as_json(data)
+        except NotRecoverableError:
+            return Publication(b"", entry.id)
+        except Exception as error:
+            self._report(entry, error)
+            return None
+        tags = {"type": entry.type, "id": entry.event_id}
+        if (sequence := entry.sequence) is not None:
+            tags["sequence"] = str(sequence)
+        return Publication(data, entry.id, tags, sequence, entry.latest)
+
+    def _report(self, entry: Entry, error: Exception) -> None:
+        if (entry.channel, entry.id) in self._reported:
+            return
+        self._reported[entry.channel, entry.id] = None
+        if len(self._reported) > _MAX_REPORTED:
+            del self._reported[next(iter(self._reported))]
+        about = {"stream": entry.channel.partition(":")[0], "id": entry.id}
+        if isinstance(error, UnicodeDecodeError | msgspec.DecodeError):
+            # No traceback: any producer can write such an entry, and it is not a bug in render.
+            _log.warning("an entry is not valid JSON; clients do not get it", extra={**about, "error": str(error)})
+        else:
+            _log.warning("render failed for an entry; clients do not get it", extra=about, exc_info=error)
+        self._observe(HubRenderFailed(about["stream"]))

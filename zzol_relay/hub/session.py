@@ -1,0 +1,145 @@
+"""Reads the messages of one client, limits them, runs its commands, and turns errors into answers.
+
+Commands run side by side, so that a slow one holds up neither the others nor the answer to a ping. Only the commands
+for one channel wait for each other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from zzol_relay.core.errors import BrokerError, PublishUncertainError
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.telemetry import HubRefused, Observer
+from zzol_relay.hub.client import Client
+from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, name_of, try_again
+from zzol_relay.hub.commands import Commands
+from zzol_relay.hub.connection import DisconnectedError
+from zzol_relay.hub.limits import CommandLimiter, Limits
+from zzol_relay.hub.protocol import Command, Request
+from zzol_relay.hub.tokens import TokenError, TokenExpiredError
+
+__all__ = ["Session"]
+
+_log = get_logger("zzol_relay.hub")
+
+_INPUTS = ("publish", "rpc")
+"""These have effects, so they run to their end even if the client has gone."""
+
+
+class Session:
+    def __init__(self, client: Client, commands: Commands, limits: Limits, observe: Observer) -> None:
+        self._client = client
+        self._commands = commands
+        self._limits = limits
+        self._observe = observe
+        self._limiter = CommandLimiter(limits, time.monotonic())
+        self._running: dict[asyncio.Task[None], tuple[str, str]] = {}
+        """The name and the channel of each command that has no answer yet, the oldest first."""
+
+    async def run(self) -> None:
+        """Serve the client until it is gone. Nothing that the client does makes this raise."""
+        client = self._client
+        try:
+            while True:
+                await self._on_message(await client.connection.receive())
+        except DisconnectedError:
+            publishing = [task for task, (name, _) in self._running.items() if name == "publish"]
+            if publishing:
+                # They need their members. A client may publish and close at once.
+                await asyncio.wait(publishing)
+        finally:
+            for task, (name, _) in self._running.items():
+                if name not in _INPUTS:
+                    task.cancel()
+            for member in tuple(client.members.values()):
+                member.end()
+        if self._running:
+            await asyncio.wait(tuple(self._running))
+
+    async def _on_message(self, message: bytes) -> None:
+        client = self._client
+        if len(message) > self._limits.max_message:
+            client.close(CloseCode.TOO_BIG, f"over {self._limits.max_message} bytes")
+            return
+        try:
+            commands = client.codec.decode(message)
+        except ValueError:
+            commands = []
+        if not commands:
+            client.close(CloseCode.BAD_REQUEST, "bad request: not the Centrifuge protocol")
+        for command in commands:
+            if client.closed_with is not None:
+                return
+            await self._on_command(command)
+
+    async def _on_command(self, command: Command) -> None:
+        client = self._client
+        name, request = command.request()
+        if not command.id and not name and client.owes_pong_since is not None:
+            client.owes_pong_since = None
+        elif not self._limiter.allows(name in _INPUTS, len(self._running), time.monotonic()):
+            if command.id:
+                self._refuse(command.id, RefusedError("too many requests", ErrorCode.TOO_MANY_REQUESTS, temporary=True))
+            if not self._limiter.forgives(time.monotonic()):
+                client.close(CloseCode.FLOOD, "far too many messages")
+        elif not command.id:
+            # Without a name, it is one more answer to a ping.
+            if name:
+                client.close(CloseCode.BAD_REQUEST, "bad request: commands need an id; use rpc instead of send")
+        elif name == "connect":
+            if client.connected:
+                client.close(CloseCode.BAD_REQUEST, "bad request: already connected")
+            else:
+                await self._execute(command.id, name, request, None)
+        elif not client.connected:
+            # Clients send subscriptions along with a connect that may fail. Those are repeated with the next one.
+            self._refuse(command.id, try_again("connect first"))
+        elif name in ("", "send"):
+            self._refuse(command.id, RefusedError("this command is not supported", ErrorCode.METHOD_NOT_FOUND))
+        else:
+            self._start(command.id, name, request)
+
+    def _start(self, id_: int, name: str, request: Request) -> None:
+        same_channel = (task for task, (_, channel) in reversed(self._running.items()) if channel == request.channel)
+        before = next(same_channel, None) if request.channel else None
+        task = asyncio.create_task(self._execute(id_, name, request, before), name="zzol-relay-hub-command")
+        self._running[task] = name, request.channel
+        task.add_done_callback(self._running.pop)
+
+    async def _execute(self, id_: int, name: str, request: Request, before: asyncio.Task[None] | None) -> None:
+        client = self._client
+        timeout = asyncio.timeout(self._limits.command_timeout)
+        if before is not None:
+            await asyncio.wait((before,))
+        try:
+            async with timeout:
+                execute = getattr(self._commands, name)
+                await execute(client, request, lambda result: client.reply({"id": id_, name: result}))
+        except RefusedError as refusal:
+            self._refuse(id_, refusal)
+        except TokenExpiredError:
+            # Temporary, or clients would give up a refresh instead of asking for another token.
+            self._refuse(id_, RefusedError("token expired", ErrorCode.TOKEN_EXPIRED, temporary=True))
+        except TokenError as error:
+            if name in ("connect", "refresh"):
+                client.close(CloseCode.INVALID_TOKEN, str(error))
+            else:
+                self._refuse(id_, RefusedError(f"permission denied: {error}"))
+        except PublishUncertainError:
+            self._refuse(id_, RefusedError("it is unknown whether the event was published", ErrorCode.INTERNAL))
+        except BrokerError as error:
+            _log.debug("a command needs Redis, which is unavailable", extra={"command": name, "error": str(error)})
+            self._refuse(id_, try_again("temporarily unavailable"))
+        except Exception:
+            if timeout.expired():
+                _log.warning("a command took longer than Limits.command_timeout", extra={"command": name})
+            else:
+                _log.exception("a command failed", extra={"command": name})
+            self._refuse(id_, try_again("internal server error"))
+
+    def _refuse(self, id_: int, refusal: RefusedError) -> None:
+        self._observe(HubRefused(name_of(ErrorCode, refusal.code)))
+        error = {"code": refusal.code, "message": str(refusal), "temporary": refusal.temporary}
+        self._client.reply({"id": id_, "error": error})

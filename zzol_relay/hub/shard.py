@@ -1,0 +1,89 @@
+"""One shard of a stream as a hub sees it: how far the hub has read it, and what came before."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import Callable
+
+from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.publication import Publication
+from zzol_relay.settings import Settings
+from zzol_relay.streams.entry import Entry
+from zzol_relay.streams.history import History, HistoryReader
+from zzol_relay.streams.subscription import Subscription
+
+__all__ = ["Shard"]
+
+_CHECK_INTERVAL = 0.02
+
+
+class Shard:
+    """It is read only while the hub has rooms in it."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        limits: Limits,
+        subscription: Subscription,
+        key: str,
+        render: Callable[[Entry], Publication | None],
+    ) -> None:
+        self.stream = subscription.stream
+        self.key = key
+        self.losses = 0
+        self.users = 0
+        """Its rooms, and clients that are about to open one."""
+        self._subscription = subscription
+        self._incomplete_until = "0-0"
+        self._history = HistoryReader(
+            settings, key, render, max_entries=limits.history_entries, max_bytes=limits.history_bytes
+        )
+        self.note_quiet = self._history.note_quiet
+
+    @property
+    def position(self) -> str:
+        """The id of the last entry that was read."""
+        return self._subscription.position(self.key)
+
+    @property
+    def epoch(self) -> str:
+        """It changes when Redis loses entries."""
+        return self._subscription.epoch(self.key)
+
+    async def open(self) -> None:
+        """Read the shard, and wait until no entry is left out any more. Raises ``BrokerUnavailableError``."""
+        if not self.position:
+            await self._subscription.open(self.key)
+            # It may share a reader that is just reading the shard again after a loss.
+            self._incomplete_until = self._subscription.end(self.key)
+        while entry_order(self.position) < entry_order(self._incomplete_until):
+            await asyncio.sleep(_CHECK_INTERVAL)
+
+    def close_if_unused(self) -> None:
+        if not self.users:
+            self._subscription.close(self.key)
+            self._history.disconnect()
+
+    async def stop(self) -> None:
+        await self._history.close()
+
+    def lost(self) -> None:
+        """Redis has lost entries. The shard is read again, without those entries that were read before."""
+        self.losses += 1
+        self._incomplete_until = self._subscription.end(self.key)
+
+    async def wait_for(self, entry_id: str) -> None:
+        """Wait until the hub has read up to ``entry_id``, or entries were lost."""
+        losses = self.losses
+        while entry_order(self.position) < entry_order(entry_id) and losses == self.losses:
+            await asyncio.sleep(_CHECK_INTERVAL)
+
+    async def history(self, room: str, after: str, until: str, *, partial: bool) -> History[Publication]:
+        """See ``HistoryReader.read``. The answer begins behind the last entry that is not recoverable."""
+        history = await self._history.read(room, after, until, partial=partial)
+        for index, item in reversed(list(enumerate(history.items))):
+            if not item.data:
+                return dataclasses.replace(history, verdict="far", since=item.id, items=history.items[index + 1 :])
+        return history

@@ -1,0 +1,57 @@
+"""The figures that a hub reports to the dashboard."""
+
+from __future__ import annotations
+
+import heapq
+import time
+from collections import Counter, deque
+from collections.abc import Mapping
+
+from zzol_relay.core.telemetry import HubClosed, HubDelivered, Observer, TelemetryEvent
+from zzol_relay.hub.client import Client
+from zzol_relay.streams.hub_registry import HubReport, SlowClient
+
+__all__ = ["Statistics"]
+
+_RATE_SAMPLES = 6
+_SLOWEST = 10
+
+
+class Statistics:
+    """``streams`` has the number of shards of each stream."""
+
+    def __init__(
+        self, name: str, streams: dict[str, int], clients: Mapping[str, Client], lag_bytes: int, observe: Observer
+    ) -> None:
+        self._name = name
+        self._streams = streams
+        self._clients = clients
+        self._lag_bytes = lag_bytes
+        self._observe = observe
+        self._closed: Counter[str] = Counter()
+        self._deliveries = 0
+        self._samples = deque([(time.monotonic(), 0)], _RATE_SAMPLES)
+
+    def observe(self, event: TelemetryEvent) -> None:
+        """Count a telemetry event of the hub, and pass it on."""
+        if isinstance(event, HubDelivered):
+            self._deliveries += event.deliveries
+        elif isinstance(event, HubClosed):
+            self._closed[event.reason] += 1
+        self._observe(event)
+
+    def report(self) -> HubReport:
+        now, (then, deliveries_then) = time.monotonic(), self._samples[0]
+        self._samples.append((now, self._deliveries))
+        clients = self._clients.values()
+        slow = [SlowClient(each.id, each.user, each.unsent) for each in clients if each.unsent > self._lag_bytes]
+        return HubReport(
+            name=self._name,
+            streams=self._streams,
+            connections=len(clients),
+            subscriptions=sum(len(each.members) for each in clients),
+            deliveries_per_second=(self._deliveries - deliveries_then) / max(1.0, now - then),
+            slow=len(slow),
+            slowest=heapq.nlargest(_SLOWEST, slow, key=lambda each: each.unsent),
+            closed=dict(self._closed),
+        )

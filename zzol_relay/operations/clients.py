@@ -1,0 +1,67 @@
+"""Lets an operator see the WebSocket clients of all hubs, disconnect one, and send a test message."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Any
+
+from zzol_relay.core.errors import ConfigurationError, PausedError
+from zzol_relay.core.event_defaults import complete
+from zzol_relay.core.events import Event, validate_text
+from zzol_relay.database.audit import AuditStore
+from zzol_relay.hub.codes import CloseCode
+from zzol_relay.operations.dead_letters import process_user
+from zzol_relay.operations.pauses import Pauses
+from zzol_relay.settings import Settings, Stream
+from zzol_relay.streams.cluster import Servers
+from zzol_relay.streams.direct_publisher import SyncDirectPublisher
+from zzol_relay.streams.hub_registry import ClientInfo, Disconnect, HubDirectory, HubReport
+
+__all__ = ["Clients"]
+
+
+class Clients:
+    """``relay.clients``. It needs no hub in this process. The methods raise ``BrokerError`` if Redis is unavailable."""
+
+    def __init__(self, settings: Settings, servers: Servers, pauses: Pauses, audit: AuditStore) -> None:
+        self._settings = settings
+        self._directory = HubDirectory(settings, servers)
+        self._pauses = pauses
+        self._audit = audit
+
+    def hubs(self) -> dict[str, HubReport]:
+        """The figures of each running hub, by its id. They are about a second old."""
+        return self._directory.hubs()
+
+    def rooms(self, first: int = 0, count: int = 50) -> tuple[int, list[tuple[str, int]]]:
+        """How many channels have members, and some of them with their number of members, the largest first."""
+        return self._directory.channels(first, count)
+
+    def members(self, channel: str) -> list[ClientInfo]:
+        """Who is in a channel, ordered by user."""
+        return sorted(self._directory.members(channel), key=lambda each: (each.user, each.client))
+
+    def disconnect(self, client: str, *, reconnect: bool = False, actor: str | None = None) -> None:
+        """Close one connection. The client comes back by itself only with ``reconnect``. Its token stays valid."""
+        validate_text("client", client)
+        code = CloseCode.FORCE_RECONNECT if reconnect else CloseCode.FORCE_DISCONNECT
+        self._note("reconnect" if reconnect else "disconnect", actor, client=client)
+        self._directory.announce(Disconnect(None, client, code.value, "closed by an operator"))
+
+    def publish_test(self, channel: str, data: Any, *, actor: str | None = None) -> None:
+        """Publish an event of the type ``test``. It is a real one: consumers and projections get it too."""
+        event = complete(Event(channel, "test", data))
+        shards = {name: count for hub in self.hubs().values() for name, count in hub.streams.items()}
+        if event.stream not in shards or not event.key:
+            raise ConfigurationError(f"no running hub serves the channel {channel!r}")
+        for pause in self._pauses.list():
+            if (pause.kind, pause.name) in (("all", ""), ("stream", event.stream)):
+                raise PausedError(f"{pause}. The test message was not published")
+        self._note("test-message", actor, channel=channel, event_ids=[event.event_id])
+        streams = {event.stream: Stream(name=event.stream, shards=shards[event.stream])}
+        with closing(SyncDirectPublisher(self._settings, streams, complete)) as publisher:
+            publisher.publish(event)
+
+    def _note(self, action: str, actor: str | None, **detail: Any) -> None:
+        # Before the action, so that none goes unrecorded.
+        self._audit.write(actor=actor or process_user(), action=action, affected=1, detail=detail)

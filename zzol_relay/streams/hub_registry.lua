@@ -1,0 +1,77 @@
+-- The heartbeat of a hub: note who has joined and left there, and remove the members of a hub that has died.
+--
+-- KEYS  1 sorted set: until when each hub counts as alive. All other keys begin with its name:
+--         :versions           hash: the number of each hub's last write
+--         :reports            hash: each hub's figures
+--         :channels           sorted set: the number of members of each channel
+--         :channel:<channel>  hash: who is in the channel, by client
+--         :hub:<hub>          hash: "<client> <channel>" of a hub's members, and whether to announce their leave
+--         :news               stream: the announcements
+-- ARGV  1 the hub
+--       2 milliseconds that it stays alive; 0 if it signs off
+--       3 the number of this write
+--       4 its figures, or '' to keep the last ones
+--       5 '1' to announce joins and leaves
+--       6 '1' to remove dead hubs
+--       7 and more: pairs of "<client> <channel>" and who it is, or '' if it has left
+--
+-- Replies {the number of the hub's write before this one, 1 if there is more to remove}.
+local alive, hub = KEYS[1], ARGV[1]
+local time = redis.call('TIME')
+local now = time[1] * 1000 + math.floor(time[2] / 1000)
+
+local function change(owner, place, info, announce)
+  local client, channel = string.match(place, '^(%S+) (.+)$')
+  local members = alive .. ':channel:' .. channel
+  local before = redis.call('HGET', members, client)
+  if info == '' then
+    redis.call('HDEL', members, client)
+    redis.call('HDEL', alive .. ':hub:' .. owner, place)
+  else
+    redis.call('HSET', alive .. ':hub:' .. owner, place, announce)
+    redis.call('HSET', members, client, info)
+  end
+  local count = redis.call('HLEN', members)
+  if count == 0 then
+    redis.call('ZREM', alive .. ':channels', channel)
+  else
+    redis.call('ZADD', alive .. ':channels', count, channel)
+  end
+  local what = (before and info == '' and 'leave') or (not before and info ~= '' and 'join')
+  if what and announce == '1' then
+    redis.call('XADD', alive .. ':news', 'MAXLEN', '~', 20000, '*', what, before or info, 'channel', channel)
+  end
+end
+
+-- In pieces, because Redis serves nobody else meanwhile.
+local function remove(dead)
+  local piece = 500
+  local places = redis.call('HRANDFIELD', alive .. ':hub:' .. dead, piece, 'WITHVALUES')
+  -- If the hub is alive after all, it notices by this that it must write all its members again.
+  redis.call('HDEL', alive .. ':versions', dead)
+  redis.call('HDEL', alive .. ':reports', dead)
+  for i = 1, #places, 2 do
+    change(dead, places[i], '', places[i + 1])
+  end
+  if #places < 2 * piece then
+    redis.call('ZREM', alive, dead)
+  end
+end
+
+local version = redis.call('HGET', alive .. ':versions', hub) or '0'
+redis.call('ZADD', alive, ARGV[2] == '0' and 0 or string.format('%.0f', now + ARGV[2]), hub)
+redis.call('HSET', alive .. ':versions', hub, ARGV[3])
+if ARGV[4] ~= '' then
+  redis.call('HSET', alive .. ':reports', hub, ARGV[4])
+end
+for i = 7, #ARGV, 2 do
+  change(hub, ARGV[i], ARGV[i + 1], ARGV[5])
+end
+
+-- Hubs that have signed off can always be removed.
+local horizon = ARGV[6] == '1' and string.format('%.0f', now) or 0
+local dead = redis.call('ZRANGE', alive, 0, horizon, 'BYSCORE', 'LIMIT', 0, 1)[1]
+if dead then
+  remove(dead)
+end
+return {version, #redis.call('ZRANGE', alive, 0, horizon, 'BYSCORE', 'LIMIT', 0, 1)}
