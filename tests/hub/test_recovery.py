@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from typing import Any
 
 import pytest
 
@@ -46,7 +47,7 @@ async def test_a_client_that_cannot_recover_gets_no_part_of_what_it_missed(why, 
     if why == "trimmed":
         redis_client.xtrim(key("A"), maxlen=49, approximate=False)
     limits = {"far in entries": {"history_entries": 10}, "far in bytes": {"max_buffered": 4000}}.get(why, {})
-    claims = {"epoch": {"epoch": "old"}, "invalid": {"offset": 4095}, "future": {"offset": 1 << 52}}.get(why, {})
+    claims: Any = {"epoch": {"epoch": "old"}, "invalid": {"offset": 4095}, "future": {"offset": 1 << 52}}.get(why, {})
     server = await serve(**limits)
     peer = await server.peer(like=away)
     assert (await peer.subscribe(flag=2, **claims))["code"] == 112
@@ -157,7 +158,7 @@ async def test_each_entry_comes_once_while_clients_move_between_a_fast_and_a_lag
     chance, sent = random.Random(1), list(range(200))
 
     async def wander(peer):
-        got = []
+        got: list[int] = []
         while len(got) < len(sent):
             await asyncio.sleep(chance.uniform(0, 0.02))
             await peer.cut()
