@@ -123,7 +123,7 @@ async def test_an_operator_sees_rooms_and_slow_clients_and_acts_on_them(serve, r
             page = reader.get("/websockets").text
             assert "snail" in page
             assert page.index(">room:B<") < page.index(">room:A<")
-            assert (page.count(">room:"), reader.get("/websockets?first=25").text.count(">room:")) == (25, 25)
+            assert (page.count(">room:"), reader.get("/websockets?first=60").text.count(">room:")) == (30, 2)
             assert "&lt;ann&gt;" in reader.get("/websockets/room?channel=room:B").text
             for form in ({"channel": "room:B", "data": "{"}, {"channel": "other:B", "data": "1"}):
                 assert admin.post("/websockets/publish", form).status == 400

@@ -19,7 +19,7 @@ from zzol_relay.dashboard.pages import Site, root
 
 __all__ = ["client_routes"]
 
-_PAGE = 25
+_PAGE = 30
 _SLOWEST = 10
 _REASONS = {
     "left": "The client left, or its network broke",
