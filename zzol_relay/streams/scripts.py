@@ -12,6 +12,8 @@ __all__ = [
     "GUARD",
     "HUB_REGISTRY",
     "MEMBER_LEASE",
+    "PROJECTION_LEASE",
+    "PROJECTION_SAVE",
     "PUBLISH",
     "PUBLISH_SHA",
     "QUIET_CHANNELS",
@@ -34,6 +36,8 @@ FORGET = _read("forget.lua")
 GUARD = _read("guard.lua")
 HUB_REGISTRY = _read("hub_registry.lua")
 MEMBER_LEASE = _read("member_lease.lua")
+PROJECTION_LEASE = _read("projection_lease.lua")
+PROJECTION_SAVE = _read("projection_save.lua")
 PUBLISH = _read("publish.lua")
 QUIET_CHANNELS = _read("quiet_channels.lua")
 SEARCH_ENTRIES = _read("search_entries.lua")
