@@ -1,24 +1,21 @@
 """The reference backend of zzol_relay: a game for friends at a table. It uses the public API only.
 
-A room is the sum of its events. Every server process reads all events from Redis and applies them with the same pure
-functions, so all processes hold equal rooms, and a player may sit at any of them. Read the files in this order:
+A room is the sum of its events. Every server process reads them from Redis and applies them with the same pure
+functions, so a player may sit at any process. Read the files in this order:
 
 1. ``streams.py``: Which Redis streams are there, and what is an event's channel?
 2. ``storage.py``: How do a database change and its event share one transaction? (``relay.record``, ``relay.consumer``)
-3. ``rules/reducer.py``: How does an event change a room? The rest of ``rules/`` is the game itself, without any I/O.
-4. ``replica.py``: How does a process know all rooms? (``relay.subscribe``)
-5. ``message_handler.py``: What happens when a player clicks? (``relay.publish``)
-6. ``broadcast.py``: What do players get to see, and when do they get an answer? (``zzol_relay.hub``)
-7. ``timers.py``: Who ends a phase when its time is up?
-8. ``presence.py``: How do the others learn that a player's connection, or a whole process, is gone?
-9. ``shared_state.py``: What do the processes keep in Redis besides the streams?
-10. ``server.py``: How do these parts work together?
+3. ``rooms.py``: How does a process know a room, and who ends a phase in time? (``relay.projection``)
+4. ``actions.py``: What happens when a player clicks? (``Projection.publish``)
+5. ``server.py``: Who may see a room, and what do they get? (``relay.hub``)
+6. ``presence.py``: How do the others learn that a player is away? (``Hub.presence``)
 
 Around them:
 
+- ``rules/``: the game itself, without any I/O. It begins in ``reducer.py``.
+- ``messages.py``: calls, answers and errors (docs/protocol.md). ``tables.py``: the game's tables.
+- ``web.py`` and ``static/``: the page.
 - ``__main__.py``: the command line. ``workers.py``: several processes on one port. ``runtime.py``: speed.
-- ``web.py``: the page, and who may connect. ``monitoring.py``: probes and metrics.
-- ``messages.py``: the WebSocket messages (docs/protocol.md). ``session.py``: one connection and its limits.
-- ``tables.py``: the game's tables.
+  ``monitoring.py``: probes and metrics.
 - ``demo/``: what ``make demo`` runs.
 """

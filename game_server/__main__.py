@@ -145,16 +145,15 @@ async def _serve(
         origins=arguments.origin,
         max_connections=arguments.max_connections,
     )
-    host, port = await server.start(arguments.host, arguments.port, reuse_port=arguments.reuse_port)
-    # Programs that start this one read this line.
-    print(f"game_server: {workers.url(host, port)}", flush=True)
-    try:
-        async with scheduled_gc(lambda: server.races == 0):
-            with game_metrics(server):
-                await stopping.wait()
-    finally:
+    async with (
+        server.serve(arguments.host, arguments.port, reuse_port=arguments.reuse_port) as address,
+        scheduled_gc(lambda: not server.races),
+    ):
+        with game_metrics(server):
+            # Programs that start this one read this line.
+            print(f"game_server: {workers.url(*address)}", flush=True)
+            await stopping.wait()
         workers.exit_if_late(_STOP_TIMEOUT)
-        await server.stop()
 
 
 @contextlib.asynccontextmanager

@@ -43,9 +43,9 @@ class _GameCollector:
 
         server = self._server
         for name, help, value in (
-            ("game_connections", "Clients of this process, in rooms or not.", server.connections),
-            ("game_rooms", "Rooms that this process knows. All processes know the same rooms.", server.rooms),
-            ("game_races", "Rooms to which this process sends live frames.", server.races),
+            ("game_connections", "Clients of this process, in rooms or not.", len(server.hub)),
+            ("game_rooms", "Rooms in the shards that this process holds.", len(server.rooms)),
+            ("game_races", "Rooms to which this process sends live frames.", len(server.races)),
             ("game_loop_failures", "Failures of background tasks. Alert when it rises.", server.task_failures),
         ):
             yield GaugeMetricFamily(name, help, value=value)

@@ -6,7 +6,6 @@ server calls it in threads.
 
 from __future__ import annotations
 
-import uuid
 from datetime import UTC, datetime, timedelta
 from typing import Any, cast
 
@@ -26,7 +25,7 @@ OUTBOX_EVENTS = frozenset({"room.created", "minigame.recorded", "roulette.record
 """The events that are recorded here. All others belong to no database change, and are published directly."""
 
 
-def create_room(engine: Engine, relay: Relay, created: Created, event_id: uuid.UUID) -> bool:
+def create_room(engine: Engine, relay: Relay, created: Created) -> bool:
     """Save a room and record ``room.created``. Returns False if another room has the join code.
 
     When this returns and Redis is healthy, the event is already in the stream.
@@ -37,7 +36,7 @@ def create_room(engine: Engine, relay: Relay, created: Created, event_id: uuid.U
         if not _reserve_code(session, created, now, expires):
             return False
         session.add(RoomRow(id=created.room, code=created.code, host=created.name, created_at=now))
-        relay.record(session, room_event("room.created", created.code, created, event_id=event_id))
+        relay.record(session, room_event("room.created", created.code, created))
     return True
 
 

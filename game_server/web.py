@@ -1,12 +1,12 @@
-"""Plain HTTP on the game's port: the page, QR codes, probes, and who may open a WebSocket."""
+"""Plain HTTP on the game's port: the page, QR codes and probes."""
 
 from __future__ import annotations
 
 import io
 import re
-from collections.abc import Collection
 from http import HTTPStatus
 from importlib.resources import files
+from typing import Any
 
 import msgspec
 import segno
@@ -15,9 +15,9 @@ from websockets.http11 import Request, Response
 
 from game_server.rules.join_codes import parse_code
 from zzol_relay import Relay
-from zzol_relay.hub import origin_allowed
+from zzol_relay.hub import Hub
 
-__all__ = ["answer_request", "qr_code", "static_file"]
+__all__ = ["qr_code", "static_file", "with_pages"]
 
 _SOCKET_PATH = "/ws"
 _HOST = re.compile(r"[A-Za-z0-9.\-\[\]:]{1,255}")
@@ -41,28 +41,20 @@ _FILES = {
 _FILES["/"] = _FILES["/index.html"]
 
 
-def answer_request(
-    request: Request, relay: Relay, origins: Collection[str], *, draining: bool, full: bool
-) -> Response | None:
-    """The answer to an HTTP request, or None if it may become a WebSocket.
+def with_pages(hub: Hub, relay: Relay) -> dict[str, Any]:
+    """The hub's options for ``websockets.serve``. Requests that do not ask for its WebSocket are answered here."""
+    options = hub.websocket_options
+    ask_hub = options["process_request"]
 
-    ``origins`` may connect in addition to the page of this server. ``draining``: the server is about to stop.
-    ``full``: it has as many connections as it may have.
-    """
-    path = request.path.partition("?")[0]
-    if request.headers.get("Upgrade", "").lower() != "websocket":
+    def answer(connection: Any, request: Request) -> Any:
+        path = request.path.partition("?")[0]
+        if path == _SOCKET_PATH and "Upgrade" in request.headers:
+            return ask_hub(connection, request)
         if path in ("/live", "/ready"):
-            return _probe(path[1:], relay, draining)
+            return _probe(path[1:], relay, hub.draining)
         return static_file(path) or qr_code(path, request.headers) or _text(HTTPStatus.NOT_FOUND, "no such page")
-    if path != _SOCKET_PATH:
-        return _text(HTTPStatus.NOT_FOUND, f"the WebSocket is at {_SOCKET_PATH}")
-    if not origin_allowed(request.headers.get("Origin"), request.headers.get("Host", ""), origins):
-        return _text(HTTPStatus.FORBIDDEN, "pages of this origin may not connect; see --origin")
-    if draining or full:
-        response = _text(HTTPStatus.SERVICE_UNAVAILABLE, "try again later")
-        response.headers["Retry-After"] = "1"
-        return response
-    return None
+
+    return options | {"process_request": answer}
 
 
 def _probe(name: str, relay: Relay, draining: bool) -> Response:

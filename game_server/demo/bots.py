@@ -12,10 +12,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 from websockets.asyncio.client import ClientConnection, connect
+from websockets.asyncio.connection import broadcast
 from websockets.exceptions import ConnectionClosed, InvalidHandshake
 
 from game_server.messages import VERSION
-from zzol_relay.hub import family
+from game_server.streams import channel_of
 
 __all__ = ["UNKNOWN", "Bot", "Received", "RefusedError", "Request"]
 
@@ -24,15 +25,17 @@ UNKNOWN = "unknown"
 _ANSWER_TIMEOUT = 15.0
 _FIRST_PAUSE = 0.05
 _MAX_PAUSE = 8.0
+_DECODER = msgspec.json.Decoder()
+_HUB_ERRORS = {100: "uncertain", 103: "token", 109: "token", 111: "rate"}
 
 
 class RefusedError(Exception):
     """The server refused a request. ``code`` says why."""
 
-    def __init__(self, refusal: dict[str, Any]) -> None:
-        super().__init__(refusal["message"])
-        self.code: str = refusal["code"]
-        self.retryable: bool = refusal["retryable"]
+    def __init__(self, error: dict[str, Any]) -> None:
+        super().__init__(error["message"])
+        self.code: str = _HUB_ERRORS.get(error["code"]) or error["message"].partition(":")[0]
+        self.retryable: bool = error.get("temporary", False) and self.code != "token"
 
 
 class Received(NamedTuple):
@@ -60,8 +63,8 @@ class Request:
 class Bot:
     """One player. It connects to the first of ``urls``. When a connection ends, it goes on at the next one.
 
-    - ``log`` has all messages, ``events`` the (id, type) of each event, ``room`` the newest view of the room.
-    - ``requests`` has what the bot sent, ``errors`` what was refused.
+    - ``log`` has the room's messages, ``events`` the (id, type) of each event, ``room`` the newest view of the room.
+    - ``requests`` has what the bot sent, ``errors`` the codes of what was refused.
     - ``byes`` says why the bot is out of its room: the server's reason, the error code when it could not come back, or
       ``stopped`` if the server closed the connection with a code that means "do not come back".
     - Set ``reconnects`` to False to let the bot stay away when its connection ends.
@@ -76,13 +79,12 @@ class Bot:
         self.player = ""
         self.code = ""
         self.token = ""
-        self.epoch = ""
-        self.last = ""
+        self.told_to_wait = False
         self.room: dict[str, Any] = {}
         self.log: list[Received] = []
         self.events: list[tuple[str, str]] = []
         self.requests: list[Request] = []
-        self.errors: list[dict[str, Any]] = []
+        self.errors: list[str] = []
         self.welcomes: list[dict[str, Any]] = []
         self.closes: list[int] = []
         self.byes: list[str] = []
@@ -90,7 +92,9 @@ class Bot:
         self._reader: asyncio.Task[None] | None = None
         self._answers: dict[int, asyncio.Future[dict[str, Any]]] = {}
         self._ref = 0
-        self._resume_ref = 0
+        self._subscribe_ref = 0
+        self._subscribed = False
+        self._position: dict[str, Any] = {}
         self._news = asyncio.Event()
         self._attempts = 0
         self._connected_at = 0.0
@@ -112,7 +116,9 @@ class Bot:
             # The server is stopping, or was killed at this moment.
             self._next_server()
             raise ConnectionError(f"no handshake: {error}") from error
+        self._command("connect", {})
         self.connected = True
+        self.subscribe()
         self._connected_at = time.monotonic()
         if self._reader is None:
             self._reader = asyncio.create_task(self._read(), name=f"bot {self.name}")
@@ -126,78 +132,82 @@ class Bot:
             self._reader.cancel()
             await asyncio.gather(self._reader, return_exceptions=True)
             self._reader = None
+        self.connected, self._subscribed, self._subscribe_ref = False, False, 0
 
     async def cut(self) -> None:
         """Lose the connection, as in a tunnel. The bot comes back by itself."""
         assert self._socket is not None
         self._socket.transport.abort()
 
-    async def resume(self) -> None:
-        """Go back to the room of ``token``, and ask for the events since ``last``."""
-        load_again = bool(self.closes) and family(self.closes[-1]) == "fresh"
-        self._ref += 1
-        self._resume_ref = self._ref
-        message: dict[str, Any] = {"op": "resume", "v": VERSION, "token": self.token, "ref": self._ref}
-        if self.last and not load_again:
-            message |= {"last": self.last, "epoch": self.epoch}
-        await self.send(**message)
+    def subscribe(self) -> None:
+        """Follow the room of ``code`` and ``token``, from where the bot has left it."""
+        if self.token and self.connected and not self._subscribed and not self._subscribe_ref:
+            request = {"channel": channel_of(self.code), "token": self.token, **self._position}
+            self._subscribe_ref = self._command("subscribe", request)
 
     # Messages to the server
 
-    async def create(self) -> dict[str, Any]:
-        """Create a room. Raises ``RefusedError``."""
-        return await self.ask(op="create", v=VERSION, name=self.name)
+    async def create(self) -> None:
+        """Create a room, and wait until the bot sees it, unless Redis is away. Raises ``RefusedError``."""
+        await self._sit(await self.ask(op="create", v=VERSION, name=self.name))
 
-    async def join(self, code: str) -> dict[str, Any]:
-        """Join a room. Raises ``RefusedError``."""
-        return await self.ask(op="join", v=VERSION, code=code, name=self.name)
+    async def join(self, code: str) -> None:
+        """Join a room, and wait until the bot sees it. Raises ``RefusedError``."""
+        await self._sit(await self.ask(op="join", v=VERSION, code=code, name=self.name))
 
-    async def ask(self, **message: Any) -> dict[str, Any]:
-        """Send a message and wait for its answer.
+    async def _sit(self, seat: dict[str, Any]) -> None:
+        self.code, self.player, self.token = seat["code"], seat["player"], seat["token"]
+        self.told_to_wait, self._position = seat["waiting"], {}
+        self.subscribe()
+        if not self.told_to_wait:
+            await self.until(lambda room: self._subscribed, 60.0)
+
+    async def ask(self, op: str, **data: Any) -> dict[str, Any]:
+        """Call the server and wait for its answer.
 
         Raises ``RefusedError``, or ``ConnectionError`` if the connection ends before the answer.
         """
-        self._ref += 1
-        ref = self._ref
-        future: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
-        self._answers[ref] = future
-        request = Request(message["op"], _now())
+        ref = self._call(op, data)
+        future = self._answers[ref] = asyncio.get_running_loop().create_future()
+        request = Request(op, _now())
+        self.requests.append(request)
         try:
-            await self.send(**message, ref=ref)
-            self.requests.append(request)
             async with asyncio.timeout(_ANSWER_TIMEOUT):
-                answer = await future
+                reply = await future
         except (ConnectionError, asyncio.CancelledError):
             request.outcome = UNKNOWN
             raise
         finally:
             self._answers.pop(ref, None)
         request.answered = _now()
-        if answer["op"] == "error":
-            request.outcome = answer["code"]
-            raise RefusedError(answer)
-        request.outcome = "done"
-        if answer["op"] == "done":
-            request.entry = answer["id"]
+        if "error" in reply:
+            error = RefusedError(reply["error"])
+            request.outcome = error.code
+            raise error
+        answer: dict[str, Any] = reply["rpc"]["data"]
+        request.outcome, request.entry = "done", answer.get("id", "")
         return answer
 
-    async def post(self, **message: Any) -> None:
-        """Send a message without asking for an answer. Raises ``ConnectionError``."""
-        self.requests.append(Request(message["op"], _now(), UNKNOWN))
-        await self.send(**message)
+    def post(self, op: str, **data: Any) -> None:
+        """Call the server without waiting for an answer. Raises ``ConnectionError``."""
+        self._call(op, data)
+        self.requests.append(Request(op, _now(), UNKNOWN))
 
-    async def send(self, **message: Any) -> None:
-        """Send a message that is not kept in ``requests``. Raises ``ConnectionError``."""
-        await self.send_raw(msgspec.json.encode(message).decode())
+    def _call(self, op: str, data: Any) -> int:
+        if not self.connected or (self.token and not self._subscribed and op != "time"):
+            raise ConnectionError("not back in the room yet")
+        return self._command("rpc", {"method": op, "data": data})
 
-    async def send_raw(self, text: str | bytes) -> None:
-        """Send any frame. Raises ``ConnectionError``."""
-        if self._socket is None:
-            raise ConnectionError("not connected")
-        try:
-            await self._socket.send(text)
-        except ConnectionClosed as error:
-            raise ConnectionError("the connection has ended") from error
+    def _command(self, name: str, request: dict[str, Any]) -> int:
+        self._ref += 1
+        self._send({"id": self._ref, name: request})
+        return self._ref
+
+    def _send(self, message: dict[str, Any]) -> None:
+        assert self._socket is not None
+        # This does not wait. If the connection has ended, _read() notices.
+        if not self._socket.transport.is_closing():
+            broadcast((self._socket,), msgspec.json.encode(message).decode())
 
     # Playing
 
@@ -226,9 +236,6 @@ class Bot:
                 pause = 0.05
             except RefusedError as refused:
                 moved_in.discard(phase)
-                # The refusal itself is news, but must not end the pause: the server disconnects clients that repeat
-                # refused messages at once.
-                self._news.clear()
                 pause = 0.25 if refused.retryable else 0.02
             # asyncio.timeout() would cost several times as much.
             timer = None if pause is None else loop.call_later(pause, self._news.set)
@@ -274,15 +281,16 @@ class Bot:
             assert self._socket is not None
             with contextlib.suppress(ConnectionClosed):
                 async for frame in self._socket:
-                    self._receive(msgspec.json.decode(frame))
-            self.connected = False
+                    for reply in _DECODER.decode_lines(frame):
+                        self._receive(reply)
+            self.connected, self._subscribed, self._subscribe_ref = False, False, 0
             self.closes.append(self._socket.close_code or 1006)
             for answer in self._answers.values():
                 if not answer.done():
                     answer.set_exception(ConnectionError("the connection ended"))
                     # If ask() was cancelled, nobody reads the exception, and asyncio would log it.
                     answer.exception()
-            if family(self.closes[-1]) == "stop" and self.reconnects:
+            if 3500 <= self.closes[-1] < 4000 and self.reconnects:
                 self.byes.append("stopped")
             self._news.set()
             if not self.reconnects or "stopped" in self.byes:
@@ -303,56 +311,68 @@ class Bot:
             with contextlib.suppress(OSError, TimeoutError):
                 await self.connect()
                 break
-        if self.token:
-            # If the connection has ended again, _read() notices.
-            with contextlib.suppress(ConnectionError):
-                await self.resume()
 
     def record(self, message: dict[str, Any]) -> None:
         """Keep a message that has just come."""
         self.log.append(Received(_now(), message))
 
-    def _receive(self, message: dict[str, Any]) -> None:
+    def _receive(self, reply: dict[str, Any]) -> None:
+        push = reply.get("push")
+        if push is not None:
+            if "pub" in push:
+                self._publication(push["pub"])
+            elif "unsubscribe" in push:
+                self._subscribed = False
+                if push["unsubscribe"]["code"] < 2500:
+                    self._bye(push["unsubscribe"]["reason"])
+                self.subscribe()
+        elif not reply:
+            self._send({})
+        elif reply["id"] == self._subscribe_ref:
+            self._subscribe_answered(reply)
+        else:
+            if "error" in reply:
+                self.errors.append(RefusedError(reply["error"]).code)
+            answer = self._answers.get(reply["id"])
+            if answer is not None and not answer.done():
+                answer.set_result(reply)
+
+    def _subscribe_answered(self, reply: dict[str, Any]) -> None:
+        self._subscribe_ref = 0
+        if "error" in reply:
+            error = RefusedError(reply["error"])
+            self.record({"op": "refused", "code": error.code})
+            if error.retryable:
+                asyncio.get_running_loop().call_later(0.2, self.subscribe)
+            else:
+                self._bye(error.code)
+            return
+        result = reply["subscribe"]
+        self._subscribed = True
+        self._position = {"recover": True, "offset": result.get("offset", 0), "epoch": result["epoch"]}
+        if result.get("recovered"):
+            welcome = self.welcomes[-1] | {"recovered": True}
+        else:
+            welcome = result["data"] | {"recovered": False}
+            self.room = welcome["room"]
+        self.welcomes.append(welcome)
+        self.record(welcome)
+        for publication in result.get("publications", ()):
+            self._publication(publication)
+        self._news.set()
+
+    def _publication(self, publication: dict[str, Any]) -> None:
+        message = publication["data"]
         self.record(message)
-        is_news = True
-        match message["op"]:
-            case "welcome":
-                self.welcomes.append(message)
-                self.player, self.token, self.epoch = message["player"], message["token"], message["epoch"]
-                if not message["recovered"]:
-                    self.last = message["id"]
-                self.room, self.code = message["room"], message["room"]["code"]
-            case "waiting":
-                self.token, self.code = message["token"], message["code"]
-            case "live" | "done":
-                # Too frequent to wake up for, and there is nothing to do.
-                is_news = False
-            case "event":
-                self.last, self.room = message["id"], message["room"]
-                self.events.append((message["id"], message["type"]))
-            case "error":
-                self.errors.append(message)
-                if message["ref"] is not None and message["ref"] == self._resume_ref:
-                    self._resume_refused(message["code"])
-            case "bye":
-                self.byes.append(message["why"])
-                self.token = ""
-            case _:
-                pass
-        answer = self._answers.get(message.get("ref") or 0)
-        if answer is not None and not answer.done():
-            answer.set_result(message)
-        if is_news:
+        if message["op"] == "event":
+            self._position["offset"], self.room = publication["offset"], message["room"]
+            self.events.append((message["id"], message["type"]))
             self._news.set()
 
-    def _resume_refused(self, code: str) -> None:
-        # static/connection.js does the same.
-        if code in ("token", "not_in_room", "no_room", "version"):
-            self.byes.append(code)
-            self.token = ""
-        elif self._socket is not None:
-            # This server does not know the room yet. Reconnect, and so ask another one.
-            asyncio.get_running_loop().call_later(0.1, self._socket.transport.abort)
+    def _bye(self, why: str) -> None:
+        self.byes.append(why)
+        self.token = ""
+        self._news.set()
 
 
 def _now() -> float:

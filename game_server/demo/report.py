@@ -160,7 +160,7 @@ def _welcomed_at(bot: Bot) -> float | None:
 
 
 def _was_told_to_wait(bot: Bot) -> bool:
-    return any(received.message["op"] == "waiting" for received in bot.log)
+    return bot.told_to_wait
 
 
 def _create_delays(bot: Bot, since: float) -> list[float]:

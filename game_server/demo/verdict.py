@@ -17,8 +17,9 @@ from game_server.demo.bots import UNKNOWN, Request
 from game_server.demo.evidence import Row, Rows, StreamEntry
 from game_server.rules.effects import Announced
 from game_server.rules.entry import entry_order
+from game_server.rules.reducer import apply_entry
 from game_server.rules.refusals import Refusal
-from game_server.rules.rooms import Rooms
+from game_server.rules.state import Room
 from game_server.rules.view import public_view
 from game_server.storage import OUTBOX_EVENTS
 
@@ -184,12 +185,14 @@ def _turned_away(clients: Sequence[ClientLog], problems: list[str]) -> int:
     return len(found)
 
 
-def _replay(entries: Iterable[StreamEntry]) -> tuple[dict[str, list[_Event]], Rooms]:
+def _replay(entries: Iterable[StreamEntry]) -> tuple[dict[str, list[_Event]], Mapping[str, Room]]:
     """The events that the clients of each room should get, and the rooms after all entries."""
-    rooms = Rooms()
+    rooms: dict[str, Room] = {}
     announced: dict[str, list[_Event]] = {}
     for entry in entries:
-        _, effects = rooms.apply(entry.room, entry)
+        room, effects = apply_entry(rooms.get(entry.room), entry)
+        if room is not None:
+            rooms[entry.room] = room
         announced.setdefault(entry.room, []).extend(
             (entry.id, effect.type) for effect in effects if isinstance(effect, Announced)
         )
@@ -341,17 +344,17 @@ def _judge_client(
         problems.append(f"{client.name} in room {client.code} got events out of order")
 
 
-def _compare_results(rows: Rows, rooms: Rooms, clients: Sequence[ClientLog], problems: list[str]) -> int:
+def _compare_results(rows: Rows, rooms: Mapping[str, Room], clients: Sequence[ClientLog], problems: list[str]) -> int:
     """The database, the stream and the clients must have the same results. Returns the number of differences."""
     differing = 0
     results: dict[tuple[str, int], Mapping[str, tuple[int, int, int]]] = {
         (room.code, result.number): {
             line.player: (line.score, line.place, line.probability) for line in result.standings
         }
-        for room in rooms
+        for room in rooms.values()
         for result in room.results
     }
-    payers = {room.code: room.payer for room in rooms if room.payer is not None}
+    payers = {room.code: room.payer for room in rooms.values() if room.payer is not None}
     for what, in_stream, in_database in (("minigame", results, rows.results), ("payer", payers, rows.payers)):
         for key in sorted({*in_stream, *in_database}, key=str):
             if in_stream.get(key) != in_database.get(key):

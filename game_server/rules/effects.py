@@ -35,12 +35,8 @@ class Removed(msgspec.Struct, frozen=True, gc=False):
 
 
 class Finished(msgspec.Struct, frozen=True, gc=False):
-    """Publish this result to ``results``, so that it is written to the database.
+    """Publish this result to ``results``, so that it is written to the database."""
 
-    Any process may do it, several times too, because all of them use the same event id.
-    """
-
-    event_id: str
     type: Literal["minigame.finished", "roulette.finished"]
     data: MinigameFinished | RouletteFinished
 

@@ -1,7 +1,7 @@
 """The data of each event in a room's stream, and the ids of events that several processes may publish.
 
-A player's event has a ``source``, which names the connection that it came from, and a ``number``, which counts the
-events of this connection. So an event that comes twice counts once. Some events also name their ``phase``: a second
+A player's event has a ``source``, which names the connection that it came from, and a ``number``, which rises with
+each of its events. So an event that comes twice counts once. Some events also name their ``phase``: a second
 click on "next" names a phase that is over, and does nothing.
 """
 
@@ -16,6 +16,7 @@ from msgspec import Meta
 from game_server.rules.settings import Rules
 
 __all__ = [
+    "Closed",
     "Connected",
     "Created",
     "Disconnected",
@@ -78,11 +79,11 @@ class Joined(PlayerEvent, frozen=True, kw_only=True):
 
 
 class Connected(PlayerEvent, frozen=True, kw_only=True):
-    """A player has a new connection. Presence depends on the newest one, but older tabs can go on playing."""
+    """A player who was away is back. ``source`` names this stay."""
 
 
 class Disconnected(PlayerEvent, frozen=True, kw_only=True):
-    """A connection is gone. If its server died, another one reports it, with the highest possible ``number``."""
+    """A player has no connection any more. ``source`` names the stay that has ended."""
 
 
 class Readied(PlayerEvent, frozen=True, kw_only=True):
@@ -141,7 +142,7 @@ class GameInput(PlayerEvent, frozen=True, kw_only=True):
 
 
 class PhaseElapsed(msgspec.Struct, frozen=True, gc=False, kw_only=True):
-    """The time of a phase is up. Several servers may publish this; the first that is not too early counts."""
+    """The time of a phase is up."""
 
     room: str
     phase: Count
@@ -157,6 +158,12 @@ class GraceElapsed(msgspec.Struct, frozen=True, gc=False, kw_only=True):
 
 class Expired(msgspec.Struct, frozen=True, gc=False, kw_only=True):
     """The room's hour is over."""
+
+    room: str
+
+
+class Closed(msgspec.Struct, frozen=True, gc=False, kw_only=True):
+    """The servers forget the room, a minute after its hour."""
 
     room: str
 
@@ -201,6 +208,6 @@ class RouletteFinished(msgspec.Struct, frozen=True, gc=False, kw_only=True):
     probabilities: dict[str, int]
 
 
-def deterministic_id(room: str, *parts: str | int) -> str:
+def deterministic_id(room: str, *parts: str | int) -> uuid.UUID:
     """An event id that is the same in every process."""
-    return str(uuid.uuid5(uuid.UUID(room), "/".join(map(str, parts))))
+    return uuid.uuid5(uuid.UUID(room), "/".join(map(str, parts)))

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from game_server.rules import roulette
 from game_server.rules.effects import Effect, Finished
 from game_server.rules.entry import Entry
-from game_server.rules.events import MinigameFinished, RouletteFinished, Standing, deterministic_id
+from game_server.rules.events import MinigameFinished, RouletteFinished, Standing
 from game_server.rules.games.base import Move, Now
 from game_server.rules.games.registry import GAMES, game_settings
 from game_server.rules.randomness import Randomness
@@ -79,7 +79,7 @@ def unrecorded_results(room: Room) -> tuple[Finished, ...]:
 
     The process that saw a minigame end may have died before it published the result. So every process can do it.
     """
-    missing = [_minigame_result(room, result) for result in room.results if result.number not in room.recorded]
+    missing = [Finished("minigame.finished", result) for result in room.results if result.number not in room.recorded]
     if room.payer is not None and 0 not in room.recorded:
         missing.append(_payer_result(room))
     return tuple(missing)
@@ -137,11 +137,7 @@ def _finish_game(room: Room, state: Any, entry: Entry) -> Step:
         probabilities=probabilities,
         results=(*room.results, result),
     )
-    return room, (_minigame_result(room, result),)
-
-
-def _minigame_result(room: Room, result: MinigameFinished) -> Finished:
-    return Finished(deterministic_id(room.id, "minigame", result.number), "minigame.finished", result)
+    return room, (Finished("minigame.finished", result),)
 
 
 def _payer_result(room: Room) -> Finished:
@@ -155,7 +151,7 @@ def _payer_result(room: Room) -> Finished:
         name=payer.name,
         probabilities={player.id: value for player, value in zip(room.players, room.probabilities, strict=True)},
     )
-    return Finished(deterministic_id(room.id, "roulette"), "roulette.finished", result)
+    return Finished("roulette.finished", result)
 
 
 def _enter(room: Room, status: Status, entry: Entry, ends: int | None, **changes: Any) -> Room:

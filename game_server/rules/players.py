@@ -63,14 +63,14 @@ def joined(room: Room, event: events.Joined, entry: Entry) -> Outcome:
 
 
 def connected(room: Room, event: events.Connected, entry: Entry) -> Outcome:
-    """The newest connection counts, whatever happens to the others."""
+    """A new stay of the player begins."""
     player = _player(room, event)
     room = change_player(room, player, connection=event.source, away_since=None)
     return (room, ()) if player.connection is not None else _announce(room, entry, player=event.player)
 
 
 def disconnected(room: Room, event: events.Disconnected, entry: Entry) -> Outcome:
-    """Only the end of the newest connection makes a player away."""
+    """Only the end of the present stay makes a player away."""
     player = _player(room, event)
     if player.connection != event.source:
         return room, ()
@@ -182,7 +182,7 @@ def moved(room: Room, event: events.GameInput, entry: Entry) -> Outcome:
     after, effects = step
     if name in game.unannounced and after.phase == room.phase:
         return step
-    fields = {key: value for key, value in msgspec.to_builtins(move).items() if key not in ("op", "phase", "ref")}
+    fields = {key: value for key, value in msgspec.to_builtins(move).items() if key not in ("op", "phase")}
     return after, (*effects, Announced(entry.type, {"player": event.player, **fields}))
 
 

@@ -51,6 +51,7 @@ EVENT_TYPES: dict[str, type[msgspec.Struct]] = {
     "phase.elapsed": events.PhaseElapsed,
     "grace.elapsed": events.GraceElapsed,
     "room.expired": events.Expired,
+    "room.closed": events.Closed,
     "minigame.recorded": events.Recorded,
     "roulette.recorded": events.Recorded,
 }
@@ -71,6 +72,8 @@ def apply_entry(room: Room | None, entry: Entry) -> tuple[Room | None, tuple[Eff
         if isinstance(data, events.Created):
             return _create(room, data, entry)
         assert room is not None
+        if isinstance(data, events.Closed) and entry.milliseconds >= room.closes:
+            return None, ()
         return _change(room, data, entry)
     except (msgspec.DecodeError, UnicodeError, RecursionError):
         # A broken entry must not stop the room.
@@ -80,7 +83,7 @@ def apply_entry(room: Room | None, entry: Entry) -> tuple[Room | None, tuple[Eff
 def _create(room: Room | None, data: events.Created, entry: Entry) -> tuple[Room | None, tuple[Effect, ...]]:
     now = entry.milliseconds
     if now >= data.at + data.rules.lifetime:
-        # The event came again long after. Some processes have forgotten the room, but all must agree that it is over.
+        # The event came again long after. It must not open a room that is over.
         return (None if room is None else _seen(room, entry)), ()
     if room is not None:
         if data.room == room.id:

@@ -14,7 +14,10 @@ import msgspec
 from game_server.rules.events import MinigameFinished
 from game_server.rules.settings import RoomSettings, Rules
 
-__all__ = ["TRANSITIONS", "Player", "Room", "Status"]
+__all__ = ["KEPT", "TRANSITIONS", "Player", "Room", "Status"]
+
+KEPT = 60_000
+"""Milliseconds for which players can still see a room after its lifetime."""
 
 
 class Status(StrEnum):
@@ -42,7 +45,7 @@ TRANSITIONS: dict[Status, frozenset[Status]] = {
 
 
 class Player(msgspec.Struct, frozen=True, gc=False, kw_only=True):
-    """A seat. ``connection`` is the source of the newest connection, or None while the player is away.
+    """A seat. ``connection`` names the present stay of the player, and is None while the player is away.
 
     ``seen`` has the number of the last event by source, so that an event that comes twice counts once.
     """
@@ -102,6 +105,11 @@ class Room(msgspec.Struct, frozen=True, gc=False, kw_only=True):
     def expires(self) -> int:
         """When the room is over, whatever happens in it."""
         return self.created + self.rules.lifetime
+
+    @property
+    def closes(self) -> int:
+        """When the room is forgotten."""
+        return self.expires + KEPT
 
     @property
     def next_game(self) -> str | None:

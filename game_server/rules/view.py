@@ -45,7 +45,7 @@ class ResultView(msgspec.Struct, frozen=True, gc=False):
 
 
 class RoomView(msgspec.Struct, frozen=True, gc=False):
-    """A room. Times are Unix milliseconds by the server's clock; use `time` messages to compare it with yours.
+    """A room. Times are Unix milliseconds by the server's clock; call `time` to compare it with yours.
 
     - `phase`: name it in moves, `start` and `next`. `ends`: when it is over, or null if there is no time limit.
     - `game`: what the running minigame shows. `playable`: all minigames.

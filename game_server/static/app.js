@@ -1,6 +1,5 @@
 // The page: what the room is decides which screen is shown; the server's view of the room is the only state.
 
-import { Connection } from "/connection.js";
 import { asked, cup, h, nameOf, toast } from "/dom.js";
 import { home, saucer } from "/home.js";
 import { lobby } from "/lobby.js";
@@ -8,6 +7,7 @@ import { cards } from "/cards.js";
 import { race } from "/race.js";
 import { scoreboard } from "/scoreboard.js";
 import { roulette } from "/roulette.js";
+import { GameConnection } from "/seat.js";
 import { say, sayError } from "/words.js";
 
 const root = document.getElementById("screen");
@@ -17,7 +17,7 @@ const code = document.getElementById("room-code");
 const foot = document.getElementById("foot");
 const flying = document.getElementById("stickers");
 
-const connection = new Connection();
+const connection = new GameConnection();
 const game = {
   connection,
   room: null,
@@ -101,9 +101,9 @@ function fly(player, text) {
 }
 
 connection.addEventListener("state", showState);
-connection.addEventListener("waiting", () => toast(say("waiting")));
+connection.addEventListener("waiting", () => { toast(say("waiting")); render(); });
 connection.addEventListener("welcome", ({ detail }) => {
-  game.me = detail.player;
+  game.me = detail.room.you;
   game.room = detail.room;
   history.replaceState(null, "", `/${detail.room.code}`);
   render();
@@ -119,7 +119,6 @@ connection.addEventListener("event", ({ detail }) => {
   render();
 });
 connection.addEventListener("live", ({ detail }) => shown?.live?.(detail));
-connection.addEventListener("refused", ({ detail }) => { if (detail.code !== "unavailable") toast(sayError(detail.code), "bad"); });
 connection.addEventListener("gone", ({ detail }) => {
   const words = { kicked: "kicked", away: "awayTooLong", left: "leftRoom", over: "over" };
   // The last screen of a room that was played to its end stays: it says who pays.

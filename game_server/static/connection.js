@@ -1,191 +1,146 @@
-// The socket: comes back by itself, resumes where it was, and knows the server's clock.
+// A small client of the Centrifuge protocol (version 2, JSON) for plain pages. It needs no build step and no other file.
+// It connects again by itself, and gets what its channels have missed. See docs/plain-pages.md.
 
-const VERSION = 1;
-const SILENT = 25000;
 const FIRST_WAIT = 400;
 const LONGEST_WAIT = 8000;
-const STALLED = 1000;
-const KEY = "zzol.seat";
+const TIMEOUT = 15000;
+const TOKEN_EXPIRED = 109;
+const LOST = { code: 0, message: "lost: the connection has ended", temporary: true };
 
-/** Whether a close code says that this client must not come back: it would only be closed again. */
-const isFinal = (code) => [1000, 1002, 1003, 1007, 1008, 1009, 1010].includes(code) || (code >= 4300 && code < 4400);
+/** After these close codes the server does not want the client back. */
+const isFinal = (code) => code === 1009 || (code >= 3500 && code < 4000) || (code >= 4500 && code < 5000);
+/** Random from the first try on, or all clients of a restarted server would come back at the same moment. */
+const backoff = (tries) => Math.min(LONGEST_WAIT, FIRST_WAIT * 2 ** tries) * (0.5 + Math.random() / 2);
+const valueOf = (option) => (typeof option === "function" ? option() : option);
+/** An expired token is no reason to give up if a function can get a new one. */
+const mayRetry = (error, token) => (error.code === TOKEN_EXPIRED ? typeof token === "function" : error.temporary || error instanceof Error);
 
-/**
- * `state`: "connecting", "open", "closed", "stalled": connected, but the server waits for its own (Redis), and so does
- * the game; or "stopped": only a page that is loaded again can go on.
- */
-export class Connection extends EventTarget {
-  constructor() {
-    super();
-    this.state = "connecting";
-    this.offset = 0;
-    this.seat = load();
-    this.last = null;
-    this.epoch = null;
-    this.joined = false;
-    this.tries = 0;
-    this.ref = 0;
-    this.asked = new Map();
-    this.heard = 0;
-    this.open();
-    setInterval(() => this.watch(), 5000);
-    // A phone that was locked has slept through its timers: look at once.
-    document.addEventListener("visibilitychange", () => { if (!document.hidden) this.wake(); });
-    addEventListener("online", () => this.wake());
+export class Connection {
+  /** "connecting", "open", "closed" (it will try again) or "stopped" (it will not). */
+  state = "connecting";
+  #url; #token; #onState; #socket; #timer; #deadline; #silence; #opened;
+  #tries = 0; #id = 0; #calls = new Map(); #channels = new Map();
+
+  /** `url` is a string or a function. `token` is a string, or a function that may be async. */
+  constructor(url, { token, onState } = {}) {
+    this.#url = url; this.#token = token; this.#onState = onState;
+    this.#open();
+    // A phone that was locked has slept through its timers.
+    globalThis.addEventListener?.("visibilitychange", () => this.#wake());
+    globalThis.addEventListener?.("online", () => this.#wake());
   }
 
-  /** The server's time, Unix milliseconds. */
-  now() { return Date.now() + this.offset; }
-
-  open() {
-    clearTimeout(this.timer);
-    this.opened = Infinity;
-    const scheme = location.protocol === "https:" ? "wss" : "ws";
-    const socket = this.socket = new WebSocket(`${scheme}://${location.host}/ws`);
-    socket.onopen = () => {
-      if (socket !== this.socket) return;
-      this.opened = this.heard = performance.now();
-      this.change("open");
-      this.tick();
-      if (this.seat) this.resume();
-    };
-    socket.onmessage = (frame) => { if (socket === this.socket) this.receive(JSON.parse(frame.data)); };
-    socket.onclose = (event) => { if (socket === this.socket) this.closed(event.code); };
+  /** `options`: token, data, onSubscribed({ recovered, data }), onPublication(data, tags), onUnsubscribed({ code, reason }). */
+  subscribe(channel, options) {
+    this.unsubscribe(channel);
+    const subscription = { ...options, channel, tries: 0 };
+    this.#channels.set(channel, subscription);
+    this.#subscribe(subscription);
   }
 
-  closed(code) {
-    this.joined = false;
-    for (const { reject } of this.asked.values()) reject({ code: "lost", retryable: true });
-    this.asked.clear();
-    if (isFinal(code)) { this.change("stopped"); return; }
-    this.change("closed");
+  unsubscribe(channel) { if (this.#channels.delete(channel) && this.state === "open") this.#send("unsubscribe", { channel }); }
+  publish(channel, data) { return this.call("publish", { channel, data }); }
+  async rpc(method, data) { return (await this.call("rpc", { method, data })).data; }
+
+  /** Send any command, such as "presence" or "history". Rejects with { code, message, temporary }. */
+  call(command, request) {
+    return new Promise((resolve, reject) => (this.state === "open" ? this.#send(command, request, resolve, reject) : reject(LOST)));
+  }
+
+  /** Connect again now, for example because `url` has changed. */
+  reconnect() { this.#end("connecting"); this.#open(); }
+  close() { this.#end("stopped"); }
+
+  #open() {
+    const socket = this.#socket = new WebSocket(valueOf(this.#url));
+    const current = (handler) => (value) => { if (socket === this.#socket) handler(value); };
+    const failed = current((error) => this.#closed(!mayRetry(error, this.#token)));
+    const connect = current((token) => this.#send("connect", { token }, (reply) => this.#connected(reply), failed));
+    const receive = current((line) => { if (line) this.#receive(JSON.parse(line)); });
+    socket.onopen = () => Promise.resolve(this.#token).then(valueOf).then(connect, failed);
+    socket.onmessage = ({ data }) => data.split("\n").forEach(receive);
+    socket.onclose = current(({ code }) => this.#closed(isFinal(code)));
+    this.#opened = Infinity;
+    this.#expect(TIMEOUT);
+  }
+
+  #connected({ ping }) {
+    this.#opened = Date.now();
+    this.#expect(ping ? ping * 1000 + TIMEOUT : 2 ** 30);
+    this.state = "open";
+    for (const subscription of this.#channels.values()) this.#subscribe(subscription);
+    this.#onState?.(this.state);
+  }
+
+  async #subscribe(subscription) {
+    if (this.state !== "open") return;
+    const { channel, data, position } = subscription, socket = this.#socket;
+    const current = (handler) => (value) => { if (socket === this.#socket && subscription === this.#channels.get(channel)) handler(value); };
+    const failed = current((error) => {
+      if (mayRetry(error, subscription.token)) setTimeout(current(() => this.#subscribe(subscription)), backoff(subscription.tries++));
+      else this.#unsubscribed(subscription, { code: error.code, reason: error.message });
+    });
+    const subscribed = current((reply) => {
+      Object.assign(subscription, { active: true, tries: 0, position: { recover: true, offset: reply.offset ?? 0, epoch: reply.epoch } });
+      subscription.onSubscribed?.({ recovered: Boolean(reply.recovered), data: reply.data });
+      for (const publication of reply.publications ?? []) this.#deliver(subscription, publication);
+    });
+    subscription.active = false;
+    const send = current((token) => this.#send("subscribe", { channel, token, data, ...position }, subscribed, failed));
+    await Promise.resolve(subscription.token).then(valueOf).then(send, failed);
+  }
+
+  #unsubscribed(subscription, why) { this.#channels.delete(subscription.channel); subscription.onUnsubscribed?.(why); }
+
+  #deliver(subscription, { offset, data, tags }) {
+    if (offset) subscription.position.offset = offset;
+    // If the page's code throws, the publications that follow must still arrive.
+    try { subscription.onPublication?.(data, tags ?? {}); } catch (error) { reportError(error); }
+  }
+
+  /** With callbacks and not a promise: a reply must be handled before the next line of the same message. */
+  #send(command, request, resolve, reject) {
+    this.#calls.set(++this.#id, { command, resolve, reject });
+    this.#socket.send(JSON.stringify({ id: this.#id, [command]: request }));
+  }
+
+  #receive(message) {
+    this.#expect(this.#silence);
+    const { id, error, push } = message, call = this.#calls.get(id), subscription = this.#channels.get(push?.channel);
+    this.#calls.delete(id);
+    if (call) return error ? call.reject?.(error) : call.resolve?.(message[call.command] ?? {});
+    if (!id && !push) return this.#socket.send("{}");
+    if (push?.disconnect) return this.#closed(isFinal(push.disconnect.code));
+    if (!subscription?.active) return;
+    if (push.pub) this.#deliver(subscription, push.pub);
+    else if (push.unsubscribe?.code >= 2500) this.#subscribe(subscription);
+    else if (push.unsubscribe) this.#unsubscribed(subscription, push.unsubscribe);
+  }
+
+  /** Browsers keep dead sockets open. Give this one up if the server, which pings, is silent for too long. */
+  #expect(milliseconds) {
+    this.#silence = milliseconds;
+    this.#deadline = Date.now() + milliseconds;
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(() => this.#closed(false), milliseconds);
+  }
+
+  #wake() { if (this.state === "closed" || (this.state === "open" && Date.now() > this.#deadline)) this.reconnect(); }
+
+  #closed(final) {
+    this.#end(final ? "stopped" : "closed");
     // A server that accepts and then closes at once is no better than one that is away.
-    if (performance.now() - this.opened > LONGEST_WAIT) this.tries = 0;
-    // With jitter from the first try on, or all players of a restarted server come back at one moment.
-    const wait = Math.min(LONGEST_WAIT, FIRST_WAIT * 2 ** this.tries++) * (0.5 + Math.random() / 2);
-    this.timer = setTimeout(() => this.open(), wait);
+    if (Date.now() - this.#opened > LONGEST_WAIT) this.#tries = 0;
+    if (this.state === "closed") this.#timer = setTimeout(() => this.#open(), backoff(this.#tries++));
   }
 
-  wake() {
-    if (this.state === "stopped") return;
-    if (this.socket.readyState === WebSocket.CLOSED) { this.tries = 0; this.open(); return; }
-    this.watch();
+  #end(state) {
+    clearTimeout(this.#timer);
+    this.#socket?.close();
+    this.#socket = null;
+    for (const { reject } of this.#calls.values()) reject?.(LOST);
+    this.#calls.clear();
+    this.state = state;
+    this.#onState?.(state);
   }
-
-  /** A browser keeps dead sockets "open": whoever is silent for too long is given up. */
-  watch() {
-    if (this.socket.readyState !== WebSocket.OPEN) return;
-    if (performance.now() - this.heard > SILENT) this.drop(1006);
-    else this.tick();
-  }
-
-  /** End the connection, as if the server had closed it with `code`. */
-  drop(code) {
-    const socket = this.socket;
-    this.socket = { readyState: WebSocket.CLOSED };
-    socket.close();
-    this.closed(code);
-  }
-
-  /** Whether the game can go on, as the server says. While not, it is asked every second. */
-  heed(stalled) {
-    clearTimeout(this.asking);
-    if (stalled) this.asking = setTimeout(() => this.tick(), STALLED);
-    const state = stalled ? "stalled" : "open";
-    if (this.state !== state && this.socket.readyState === WebSocket.OPEN) this.change(state);
-  }
-
-  tick() { this.post({ op: "time", sent: performance.now() }); }
-
-  resume() {
-    const message = { op: "resume", v: VERSION, token: this.seat.token };
-    if (this.last && this.epoch) Object.assign(message, { last: this.last, epoch: this.epoch });
-    this.ask(message).catch((error) => {
-      if (error.code === "token" || error.code === "not_in_room" || error.code === "no_room") {
-        this.forget();
-        this.emit("gone", { why: "over" });
-      } else if (error.code === "version") {
-        this.drop(1000);
-      } else if (error.retryable && error.code !== "lost") {
-        setTimeout(() => { if (!this.joined && this.seat) this.resume(); }, 1000 + Math.random() * 1000);
-      } else if (error.code !== "lost") {
-        // Another connection may find a server that can do it.
-        this.drop(1011);
-      }
-    });
-  }
-
-  create(name) { return this.ask({ op: "create", v: VERSION, name }); }
-  join(code, name) { return this.ask({ op: "join", v: VERSION, code, name }); }
-
-  /** Send, and wait for the answer. Rejects with the server's `error`, or with code `lost`. */
-  ask(message) {
-    return new Promise((resolve, reject) => {
-      const ref = ++this.ref;
-      if (!this.post({ ...message, ref })) { reject({ code: "lost", retryable: true }); return; }
-      this.asked.set(ref, { resolve, reject });
-    });
-  }
-
-  post(message) {
-    if (this.socket.readyState !== WebSocket.OPEN) return false;
-    this.socket.send(JSON.stringify(message));
-    return true;
-  }
-
-  receive(message) {
-    this.heard = performance.now();
-    const asked = message.ref == null ? null : this.asked.get(message.ref);
-    if (asked) {
-      this.asked.delete(message.ref);
-      if (message.op === "error") asked.reject(message); else asked.resolve(message);
-    }
-    switch (message.op) {
-      case "time": {
-        const trip = performance.now() - message.sent;
-        this.offset = message.now + trip / 2 - Date.now();
-        this.heed(message.stalled);
-        break;
-      }
-      case "waiting":
-        this.keep({ token: message.token, code: message.code });
-        this.emit("waiting", message);
-        break;
-      case "welcome":
-        this.joined = true;
-        this.epoch = message.epoch;
-        if (!message.recovered || !this.last) this.last = message.id;
-        this.keep({ token: message.token, code: message.room.code });
-        this.emit("welcome", message);
-        break;
-      case "event":
-        this.last = message.id;
-        this.emit("event", message);
-        break;
-      case "live": this.emit("live", message); break;
-      case "bye":
-        this.forget();
-        this.emit("gone", message);
-        break;
-      case "error":
-        if (message.code === "unavailable") this.heed(true);
-        if (!asked) this.emit("refused", message);
-        break;
-    }
-  }
-
-  keep(seat) { this.seat = seat; try { sessionStorage.setItem(KEY, JSON.stringify(seat)); localStorage.setItem(KEY, JSON.stringify(seat)); } catch { /* private mode: this page only */ } }
-
-  forget() {
-    this.seat = this.last = this.epoch = null;
-    this.joined = false;
-    try { sessionStorage.removeItem(KEY); localStorage.removeItem(KEY); } catch { /* as above */ }
-  }
-
-  change(state) { this.state = state; this.emit("state", state); }
-  emit(type, detail) { this.dispatchEvent(new CustomEvent(type, { detail })); }
-}
-
-function load() {
-  try { return JSON.parse(sessionStorage.getItem(KEY) ?? localStorage.getItem(KEY)); } catch { return null; }
 }

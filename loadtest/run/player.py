@@ -23,7 +23,7 @@ _NO_ERRORS = frozenset(
     ("too_late", "too_early", "card_taken", "already_picked", "wrong_state", "not_ready", "room_over")
 )
 _ACKNOWLEDGED_TAPS = 4
-"""The page sends taps without asking for an answer. Here every fourth one asks, so that it can be measured."""
+"""The page sends taps without waiting for an answer. Here every fourth one waits, so that it can be measured."""
 _SLOW_EVERY = 5.0
 _SLOW_FOR = (1.0, 2.0)
 _DROP_EVERY = 10.0
@@ -145,13 +145,13 @@ class Player(Bot):
 
     # Playing
 
-    async def ask(self, **message: Any) -> dict[str, Any]:
+    async def ask(self, op: str, **data: Any) -> dict[str, Any]:
         """As ``Bot.ask``, and measure it."""
-        op, started, at = message["op"], time.perf_counter(), time.time()
+        started, at = time.perf_counter(), time.time()
         if op in ("ready", "pick", "emote"):
             self._shared.sent[op, self.player] = started
         try:
-            answer = await super().ask(**message)
+            answer = await super().ask(op, **data)
         except RefusedError as refused:
             if refused.code not in _NO_ERRORS and op not in ("create", "join"):
                 self._samples.fail(f"{op}: {refused.code}", at)
@@ -224,7 +224,7 @@ class Player(Bot):
         self._taps += 1
         message: dict[str, Any] = {"op": "tap", "phase": phase, "count": self.random.randint(3, 8)}
         if self._taps % _ACKNOWLEDGED_TAPS:
-            await self.post(**message)
+            self.post(**message)
         else:
             with contextlib.suppress(RefusedError):
                 await self.ask(**message)
@@ -248,10 +248,10 @@ class Player(Bot):
             case "live":
                 if not self.slow:
                     self._samples.add(VIEW, at, at * 1000 - message["at"])
-            case "error" if message["ref"] is None and message["code"] not in _NO_ERRORS:
-                self._samples.fail(f"unasked: {message['code']}", at)
-            case "error" if message["ref"] == self._resume_ref:
-                self._samples.fail(f"resume: {message['code']}", at)
+            case "stalled":
+                self._samples.fail("unasked: unavailable", at)
+            case "refused":
+                self._samples.fail(f"subscribe: {message['code']}", at)
             case "welcome":
                 self._welcome_times.append(at * 1000)
                 if self._entering is not None:

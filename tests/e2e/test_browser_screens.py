@@ -25,7 +25,6 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 ORIGIN = "http://game.test"
 NAMES = ("Ann", "최고의 커피콩", "Bób & Co.", "WWWWWWWWWW", "יעל", "Zoë", "지우", "Max", "Iñaki")
-ROW = {"op": "welcome", "v": 1, "epoch": "e", "id": "1-0", "recovered": False}
 
 
 def room(count: int) -> Play:
@@ -198,19 +197,24 @@ class Stage:
         socket.on_message(self._said)
 
     def _said(self, text: str | bytes) -> None:
-        message = msgspec.json.decode(text)
-        self.asked.append(message)
-        match message["op"]:
-            case "time":
-                self.send({"op": "time", "sent": message["sent"], "now": self._now, "stalled": self.stalled})
-            case "resume":
-                player = message["token"]
-                welcome = {**ROW, "player": player, "token": player, "now": self._now, "room": self._view(player)}
-                self.send({**welcome, "ref": message["ref"]})
+        command = msgspec.json.decode(text)
+        number = command.pop("id")
+        ((name, request),) = command.items()
+        result: dict[str, Any] = {"ping": 25}
+        if name == "rpc":
+            self.asked.append({"op": request["method"], **request["data"]})
+            result = {"data": {"now": self._now, "stalled": self.stalled}}
+        elif name == "subscribe":
+            self.asked.append({"op": name, **request})
+            result = {"epoch": "e", "offset": 1, "data": {"op": "welcome", "room": self._view(request["token"])}}
+        self._write({"id": number, name: result})
 
     def send(self, message: dict[str, Any]) -> None:
+        self._write({"push": {"channel": "room:ABCD", "pub": {"offset": self._now, "data": message}}})
+
+    def _write(self, reply: dict[str, Any]) -> None:
         assert self.socket is not None
-        self.socket.send(msgspec.json.encode(message).decode())
+        self.socket.send(msgspec.json.encode(reply).decode())
 
     async def shoot(self, name: str) -> None:
         if directory := os.environ.get("SCREENSHOTS"):
@@ -251,7 +255,7 @@ async def test_the_page_shows_while_redis_is_away(browser):
     await stage.page.wait_for_selector("#connection[data-state=open]")
     assert await stage.page.is_hidden("#trouble")
     stage.stalled = True
-    stage.send({"op": "error", "code": "unavailable", "message": "", "retryable": True, "ref": None})
+    stage.send({"op": "stalled"})
     await stage.page.wait_for_selector("#connection[data-state=stalled]")
     await stage.page.wait_for_selector("#trouble:has-text('goes on by itself')")
     await stage.shoot("stalled")
@@ -293,7 +297,7 @@ async def test_the_keyboard_focus_stays_when_others_act(browser):
     await stage.page.wait_for_selector(".players li:nth-child(5) .stamp.on")
     assert await stage.page.evaluate("document.activeElement.id") == "kick"
     await stage.page.keyboard.press("Enter")
-    assert {"op": "kick", "player": "p2"}.items() <= stage.asked[-1].items()
+    await until(lambda: {"op": "kick", "player": "p2"} in stage.asked)
 
 
 @pytest.mark.parametrize("key", ["Space", "Enter"])
@@ -311,7 +315,7 @@ async def test_a_race_can_be_run_by_keyboard(key, browser):
 
 
 async def test_the_page_shows_a_lost_connection_and_then_resumes(browser):
-    """It reconnects after close code 1012, names the last event that it saw, and shows what it has missed."""
+    """It reconnects after close code 3001, names the last event that it saw, and shows what it has missed."""
     stage = await Stage.open(browser, "phone")
     play = waiting()
     await stage.show(play, "p1")
@@ -319,10 +323,10 @@ async def test_the_page_shows_a_lost_connection_and_then_resumes(browser):
     play.act("player.ready", "p2", ready=True)
     stage.tell(play, "player.ready")
     await stage.page.wait_for_selector(".players li:nth-child(3) .stamp.on")
-    last = f"{play.now}-0"
+    last = play.now
     assert stage.socket is not None
     stage.closed = True
-    await stage.socket.close(code=1012, reason="restart")
+    await stage.socket.close(code=3001, reason="restart")
     await stage.page.wait_for_selector("#connection[data-state=closed]")
     await stage.page.wait_for_selector("#trouble:has-text('seat is kept')")
     await stage.shoot("reconnecting")
@@ -332,8 +336,8 @@ async def test_the_page_shows_a_lost_connection_and_then_resumes(browser):
     await stage.page.wait_for_selector("#connection[data-state=open]")
     await stage.page.wait_for_selector(".players li:nth-child(5) .stamp.on")
     assert await stage.page.is_hidden("#trouble")
-    resumes = [said for said in stage.asked if said["op"] == "resume"]
-    assert {"last": last, "epoch": "e", "token": "p1"}.items() <= resumes[-1].items()
+    resumes = [said for said in stage.asked if said["op"] == "subscribe"]
+    assert {"offset": last, "epoch": "e", "token": "p1"}.items() <= resumes[-1].items()
 
 
 async def test_the_page_reconnects_after_the_phone_was_locked(browser):
@@ -344,6 +348,5 @@ async def test_the_page_reconnects_after_the_phone_was_locked(browser):
     await stage.page.wait_for_selector("#screen[data-screen=lobby]")
     before = stage.socket
     await stage.page.clock.fast_forward(60_000)
-    await until(lambda: stage.socket is not before and stage.asked[-1]["op"] in ("resume", "time"))
+    await until(lambda: stage.socket is not before and sum(said["op"] == "subscribe" for said in stage.asked) == 2)
     await stage.page.wait_for_selector("#connection[data-state=open]")
-    assert sum(said["op"] == "resume" for said in stage.asked) == 2

@@ -78,8 +78,7 @@ async def test_players_of_a_dead_server_are_away(start):
         await bob.join(ann.code)
         ann.reconnects = False
         one.kill()
-        await bob.until(lambda room: [seat["connected"] for seat in room["players"]] == [False, True])
-        alone = await bob.until(lambda room: len(room["players"]) == 1)
+        alone = await bob.until(lambda room: len(room["players"]) == 1, 40)
         assert (alone["players"][0]["name"], alone["players"][0]["host"]) == ("bob", True)
         assert sum(received.message.get("type") == "player.disconnected" for received in bob.log) == 1
 
@@ -94,7 +93,7 @@ async def test_sigterm_sends_players_to_another_server(start):
         await bob.join(ann.code)
         one.kill(signal.SIGTERM)
         await until(lambda: len(ann.welcomes) == 2)
-        assert ann.closes == [1012]
+        assert ann.closes == [3001]
         assert ann.welcomes[1]["recovered"]
         await bob.ask(op="emote", emote="hi")
         await until(lambda: "player.emoted" in [received.message.get("type") for received in ann.log])

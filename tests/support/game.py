@@ -55,7 +55,7 @@ async def serving(
     *,
     rules: Rules = SHORT,
     retention: float = 600.0,
-    redis_timeout: float = 0.5,
+    redis_timeout: float = 2.0,
     **options: Any,
 ) -> AsyncIterator[tuple[GameServer, str]]:
     """A game server with its own relay. Yields it and the URL of its WebSocket."""
@@ -64,11 +64,8 @@ async def serving(
     write_results(relay)
     async with relay:
         server = GameServer(relay, engine, tokens=TOKENS, rules=rules, **options)
-        host, port = await server.start("127.0.0.1", 0)
-        try:
+        async with server.serve("127.0.0.1", 0) as (host, port):
             yield server, f"ws://{host}:{port}/ws"
-        finally:
-            await server.stop()
 
 
 @contextlib.asynccontextmanager

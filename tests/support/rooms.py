@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from game_server.rooms import restore
 from game_server.rules.deadlines import Deadline, next_deadline
 from game_server.rules.effects import Effect, Refused
 from game_server.rules.entry import entry_order
@@ -94,14 +95,12 @@ class Play:
         return next((effect.why.value for effect in effects if isinstance(effect, Refused)), None)
 
     def due(self) -> Deadline:
-        deadline = next_deadline(self.state)
-        assert deadline is not None
-        return deadline
+        return next_deadline(self.state)
 
     def wait(self) -> list[Effect]:
         """Do nothing until the next deadline."""
         due = self.due()
-        return self.append(due.type, due.data, event_id=due.event_id, after=max(0, due.at - self.now))
+        return self.append(due.type, due.data, after=max(0, due.at - self.now))
 
     def wait_for(self, status: Status) -> None:
         for _ in range(100):
@@ -109,6 +108,11 @@ class Play:
                 return
             self.wait()
         raise AssertionError(f"the room never gets {status}")
+
+
+def from_snapshot(room: Room) -> Room:
+    """The room as another process reads it from a snapshot."""
+    return restore(msgspec.json.decode(msgspec.json.encode(room), type=Room))
 
 
 def lobby(count: int = 3, names: Sequence[str] = NAMES, **rules: Any) -> Play:

@@ -31,7 +31,6 @@ class Move(
     """
 
     phase: Annotated[int, Meta(ge=0, lt=1 << 53)]
-    ref: Annotated[int, Meta(ge=0, lt=1 << 53)] | None = None
 
 
 class Now(msgspec.Struct, frozen=True, gc=False):

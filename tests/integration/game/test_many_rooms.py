@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import random
+from typing import Any
 
 import msgspec
 import pytest
@@ -10,6 +11,7 @@ from sqlalchemy import text
 
 from game_server.demo.bots import Bot, RefusedError
 from tests.support.game import SHORT, all_recorded, evening, playing, serving, settled, verdict_of
+from tests.support.waiting import until
 
 ROOMS = 100
 AT_ONCE = 20
@@ -72,9 +74,12 @@ async def test_many_random_rooms_come_to_an_end(engine, redis_server):
     ):
         await asyncio.gather(*(one_room(number, [first, second]) for number in range(ROOMS)))
         await settled(engine, ())
-    rooms = {room.code: room for room in one.replica.rooms}
+        codes = {bot.code for bot in bots}
+        rooms: dict[str, Any] = {code: await one.rooms.load(code) for code in codes}
+        for code in codes:
+            await two.rooms.load(code)
+        await until(lambda: one.rooms == two.rooms)
     assert len(rooms) == ROOMS
-    assert rooms == {room.code: room for room in two.replica.rooms}
     assert {room.ended for room in rooms.values()} == {"played"}
     assert (one.task_failures, two.task_failures) == (0, 0)
     verdict = verdict_of(engine, redis_server.url, bots)

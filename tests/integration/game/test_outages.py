@@ -8,9 +8,9 @@ import pytest
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 
+from game_server import presence
 from game_server.demo.bots import Bot, RefusedError
 from game_server.rules.settings import Rules
-from game_server.rules.snapshot import last_entry_id
 from game_server.tables import Base
 from tests.support.game import (
     SHARDS,
@@ -48,7 +48,7 @@ def events(bot: Bot, type_: str) -> list[dict[str, Any]]:
 
 async def until_stalled(bot: Bot, stalled: bool) -> None:
     async with asyncio.timeout(10):
-        while (await bot.ask(op="time", sent=0))["stalled"] is not stalled:
+        while (await bot.ask(op="time"))["stalled"] is not stalled:
             await asyncio.sleep(0.1)
 
 
@@ -71,10 +71,10 @@ async def test_redis_is_killed_and_comes_back_during_a_game(engine):
                 await bob.ask(op="emote", emote="?")
             assert (refused.value.code, refused.value.retryable) == ("unavailable", True)
             # Ann has not asked for anything.
-            await until(lambda: any(e["code"] == "unavailable" and e["ref"] is None for e in ann.errors))
+            await until(lambda: any(received.message["op"] == "stalled" for received in ann.log))
             await cid.cut()
             await until(lambda: len(cid.welcomes) == 2)
-            assert cid.welcomes[1]["room"]["playing"] == "cards"
+            assert cid.room["playing"] == "cards"
             for bot in bots:
                 await until_stalled(bot, True)
             await asyncio.to_thread(server.start)
@@ -90,17 +90,11 @@ async def test_a_server_can_start_without_redis(sqlite_engine, own_redis):
     """It saves new rooms, and opens them when Redis is there."""
     own_redis.kill()
     async with serving(sqlite_engine, own_redis.url) as (_, url), playing([url], "ann", "bob") as (ann, bob):
-        answer = await ann.create()
-        assert (answer["op"], ann.room) == ("waiting", {})
+        await ann.create()
+        assert (ann.told_to_wait, ann.room) == (True, {})
         with pytest.raises(RefusedError) as refused:
             await bob.join(ann.code)
         assert (refused.value.code, refused.value.retryable) == ("unavailable", True)
-        again = Bot([url], "ann")
-        await again.connect()
-        with pytest.raises(RefusedError) as refused:
-            await again.ask(op="resume", v=1, token=ann.token)
-        assert refused.value.code == "unavailable"
-        await again.close()
         await asyncio.to_thread(own_redis.start)
         await until(lambda: ann.room)
         assert ann.player
@@ -121,7 +115,7 @@ async def test_redis_loses_all_data_during_a_game(engine, own_redis):
         await evenings
         views = [await bot.until(all_recorded) for bot in bots]
         assert views[0] | {"you": None} == views[1] | {"you": None}
-        await until(lambda: one.replica.get(bots[0].code) == two.replica.get(bots[0].code))
+        await until(lambda: one.rooms.get(bots[0].code) == two.rooms.get(bots[0].code))
     assert column(engine, "SELECT COUNT(*) FROM game_minigame") == [2]
     assert column(engine, "SELECT COUNT(*) FROM game_payer") == [1]
 
@@ -156,19 +150,19 @@ async def test_a_server_that_starts_late_knows_rooms_that_are_older_than_the_str
         async with playing([first], "ann", "bob") as (ann, bob):
             await ann.create()
             await bob.join(ann.code)
-            await until(lambda: (room := one.replica.get(ann.code)) and len(room.players) == 2)
-            wanted = one.replica.get(ann.code)
+            await until(lambda: (room := one.rooms.get(ann.code)) and len(room.players) == 2)
+            wanted = one.rooms.get(ann.code)
             assert wanted is not None
 
             def is_saved() -> bool:
-                found: Any = redis_client.hget("zzol:game:snapshots", ann.code)
-                return found is not None and last_entry_id(found.encode()) == wanted.last_id
+                keys = redis_client.keys("*:projection:rooms:1")
+                return any(bob.player in (redis_client.hget(key, "states") or "") for key in keys)
 
             await until(is_saved)
             for shard in range(SHARDS):
                 redis_client.xtrim(stream_key("zzol", "room", shard), maxlen=0, approximate=False)
             async with serving(sqlite_engine, redis_server.url, retention=1.0) as (two, second):
-                assert two.replica.get(ann.code) == wanted
+                assert await two.rooms.load(ann.code) == wanted
                 async with playing([second], "cid") as (cid,):
                     await cid.join(ann.code)
                     ann.urls = bob.urls = [second]
@@ -177,7 +171,7 @@ async def test_a_server_that_starts_late_knows_rooms_that_are_older_than_the_str
                     assert cid.room["ended"] == "played"
 
 
-async def test_a_player_with_two_tabs_is_away_when_both_are_closed(sqlite_engine, redis_server):
+async def test_a_player_with_two_tabs_is_away_when_both_are_closed(sqlite_engine, redis_server, monkeypatch):
     """The tabs are connected to different servers."""
     async with (
         serving(sqlite_engine, redis_server.url) as (_, first),
@@ -187,22 +181,35 @@ async def test_a_player_with_two_tabs_is_away_when_both_are_closed(sqlite_engine
         await ann.create()
         await bob.join(ann.code)
         tab = Bot([second], "ann")
+        tab.code, tab.token = ann.code, ann.token
         await tab.connect()
-        tab.token = ann.token
-        await tab.resume()
         await until(lambda: tab.room)
-        # The answer comes after all events of the tab's arrival.
         await tab.ask(op="emote", emote="2")
+        monkeypatch.setattr(presence, "GRACE", 0.5)
         await tab.close()
-        await until(lambda: events(bob, "player.connected"))
-        seat = next(seat for seat in bob.room["players"] if seat["id"] == ann.player)
-        assert seat["connected"]
-        await ann.ask(op="emote", emote="1")
+        await asyncio.sleep(1.5)
+        assert not events(bob, "player.disconnected")
         await ann.close()
-        await until(lambda: len(events(bob, "player.disconnected")) == 2)
         await until(lambda: events(bob, "grace.elapsed"))
         assert [seat["name"] for seat in bob.room["players"]] == ["bob"]
         assert bob.room["players"][0]["host"]
+
+
+async def test_a_player_is_away_and_back_once_each_time(sqlite_engine, redis_server, monkeypatch):
+    monkeypatch.setattr(presence, "GRACE", 0.5)
+    async with (
+        serving(sqlite_engine, redis_server.url, rules=SLOW) as (_, first),
+        serving(sqlite_engine, redis_server.url, rules=SLOW) as (_, second),
+        playing([first, second], "ann", "bob") as (ann, bob),
+    ):
+        await ann.create()
+        await bob.join(ann.code)
+        for _ in range(2):
+            await ann.close()
+            await bob.until(lambda room: not room["players"][0]["connected"])
+            await ann.connect()
+            await bob.until(lambda room: room["players"][0]["connected"])
+        assert verdict_of(sqlite_engine, redis_server.url, [bob]).direct.ok
 
 
 def test_migrations_and_models_are_the_same(engine):
@@ -229,4 +236,4 @@ async def test_a_room_keeps_the_rules_it_was_created_with(sqlite_engine, redis_s
         playing([first, second], "ann", "bob") as bots,
     ):
         code = await evening(bots)
-        assert one.replica.get(code) == two.replica.get(code)
+        await until(lambda: one.rooms[code] == two.rooms[code])

@@ -33,18 +33,17 @@ class GuessingGame(CardGame):
 
 EVENING = """
 from game_server.messages import decode
-from game_server.protocol_page import render
-from game_server.rules.snapshot import dump, load
+from tests.support.protocol_page import render
 from game_server.rules.state import Status
-from tests.support.rooms import started
+from tests.support.rooms import from_snapshot, started
 
 play = started("guessing", "cards", games={"guessing": {"round": 700}})
 play.wait()
-assert decode('{"op":"guess","phase":3,"card":7}').card == 7
+assert decode("guess", {"phase": 3, "card": 7}).card == 7
 assert play.refusal(play.move("p1", "guess", card=9)) == "malformed"
 assert play.refusal(play.move("p1", "guess", card=4)) is None
 assert play.state.game.owners[4] == "p1"
-assert load(dump(play.state)) == play.state
+assert from_snapshot(play.state) == play.state
 play.wait_for(Status.DONE)
 assert [result.game for result in play.state.results] == ["guessing", "cards"]
 assert "`game.guess` | direct" in render()

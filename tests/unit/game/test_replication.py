@@ -8,20 +8,16 @@ import uuid
 from typing import Any
 
 import msgspec
-import pytest
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from game_server.rules.deadlines import next_deadline
 from game_server.rules.effects import Effect, Finished, Refused
-from game_server.rules.events import deterministic_id
 from game_server.rules.reducer import EVENT_TYPES, apply_entry
-from game_server.rules.rooms import Rooms
-from game_server.rules.snapshot import SnapshotError, dump, last_entry_id, load
 from game_server.rules.state import TRANSITIONS, Status
 from game_server.rules.view import public_view
-from tests.support.rooms import ROOM_ID, Entry, Play, created, started
+from tests.support.rooms import ROOM_ID, Entry, Play, created, from_snapshot, started
 
 FAST: dict[str, Any] = {"games": {"cards": {"round": 2_000}, "racing": {"limit": 5_000}}}
 
@@ -67,7 +63,7 @@ def evening(chance: random.Random, steps: int) -> Play:
             play.act("player.joined", f"late{play.number}", name=f"L{play.number % 7}", after=after)
         else:
             due = play.due()
-            play.append(due.type, due.data, event_id=due.event_id, after=0)
+            play.append(due.type, due.data, after=0)
     return play
 
 
@@ -104,20 +100,13 @@ def replay(entries: list[Entry], chance: random.Random | None = None) -> tuple[b
 
     With ``chance``, other processes take over at random moments, from a snapshot.
     """
-    rooms = Rooms()
+    room = None
     effects: list[Effect] = []
-    for index, entry in enumerate(entries):
-        room, more = rooms.apply("ABCD", entry)
+    for entry in entries:
+        room, more = apply_entry(room, entry)
         effects += [effect for effect in more if not isinstance(effect, Refused)]
-        if chance is not None:
-            rooms.apply("WXYZ", entry) if entry.type != "room.created" else None
-            if room is not None and chance.random() < 0.1:
-                # The other process reads some entries that the snapshot contains already.
-                rooms = Rooms()
-                assert rooms.restore(load(dump(room)))
-                for again in entries[max(0, index - 5) : index + 1]:
-                    assert rooms.apply("ABCD", again)[1] == ()
-    room = rooms.get("ABCD")
+        if chance is not None and room is not None and chance.random() < 0.1:
+            room = from_snapshot(room)
     return None if room is None else msgspec.json.encode(replace(room, last=(0, 0))), effects
 
 
@@ -178,7 +167,7 @@ def test_invariants_hold_after_every_entry(number, steps):
         here = [player.id for player in room.players if not player.left]
         assert room.host in here or (room.status is Status.DONE and not here)
         assert not room.probabilities or (sum(room.probabilities) == 10_000 and min(room.probabilities) >= 0)
-        assert (next_deadline(room) is None) == (room.status is Status.DONE)
+        assert (next_deadline(room).type == "room.closed") == (room.status is Status.DONE)
         assert (room.ended is None) == (room.status is not Status.DONE)
 
 
@@ -194,12 +183,12 @@ def test_every_room_ends_even_if_nobody_does_anything_any_more(number, steps):
         assert (play.state.phase, play.state.players) != (before.phase, before.players), "it must change something"
         waited += 1
         assert waited < 60
-    ids = [effect.event_id for effect in play.effects if isinstance(effect, Finished)]
-    expected = [deterministic_id(ROOM_ID, "minigame", number + 1) for number in range(len(play.state.results))]
+    types = [effect.type for effect in play.effects if isinstance(effect, Finished)]
+    expected = ["minigame.finished"] * len(play.state.results)
     if play.state.ended == "played":
         assert len(play.state.results) == play.state.settings.rounds
-        expected.append(deterministic_id(ROOM_ID, "roulette"))
-    assert ids == expected
+        expected.append("roulette.finished")
+    assert types == expected
 
 
 def test_an_evening_without_any_move_takes_the_time_of_its_phases():
@@ -228,19 +217,3 @@ def test_no_entry_makes_apply_entry_raise(type_, data):
         play.wait()
         play.append(type_, data)
         assert len(play.state.players) >= 2
-
-
-def test_snapshots_have_a_version_and_the_id_of_the_last_entry():
-    play = started("racing")
-    play.wait()
-    play.move("p1", "tap", count=9)
-    data = dump(play.state)
-    assert last_entry_id(data) == play.log[-1].id
-    assert load(data) == play.state
-    assert msgspec.json.decode(data)["version"] == 1
-    newer = data.replace(b'"version":1', b'"version":2', 1)
-    cut = data[:-40]
-    other_game = data.replace(b'"playing":"racing"', b'"playing":"chess"')
-    for broken in (newer, cut, other_game, b"", b"[]", b'{"version":1,"last":"1-1","room":{}}'):
-        with pytest.raises(SnapshotError):
-            load(broken)

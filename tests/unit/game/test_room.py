@@ -7,15 +7,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from game_server.rules.deadlines import next_deadline
 from game_server.rules.effects import Announced, Finished, Refused, Removed
 from game_server.rules.events import RouletteFinished
 from game_server.rules.phases import unrecorded_results
 from game_server.rules.refusals import Refusal
-from game_server.rules.rooms import Rooms
-from game_server.rules.snapshot import dump, load
 from game_server.rules.state import Status
-from tests.support.rooms import ROOM_ID, START, Entry, Play, created, lobby, started
+from tests.support.rooms import ROOM_ID, START, Play, created, from_snapshot, lobby, started
 
 
 def player_ids(play):
@@ -33,15 +30,13 @@ def test_an_evening_has_two_games_and_then_somebody_pays():
     ]  # fmt: skip
     finished = [effect for effect in play.effects if isinstance(effect, Finished)]
     assert [effect.type for effect in finished] == ["minigame.finished"] * 2 + ["roulette.finished"]
-    assert len({effect.event_id for effect in finished}) == 3
-    assert all(uuid.UUID(effect.event_id).version == 5 for effect in finished)
     roulette = finished[2].data
     assert isinstance(roulette, RouletteFinished)
     assert roulette.payer == play.state.payer
     assert roulette.payer in player_ids(play)
     assert sum(roulette.probabilities.values()) == 10_000
     assert play.state.ended == "played"
-    assert next_deadline(play.state) is None
+    assert play.due().type == "room.closed"
 
 
 def test_the_host_can_go_on_early_and_a_double_click_counts_once():
@@ -256,7 +251,7 @@ def test_deadlines_of_an_older_room_with_the_same_code_are_ignored():
     play.act("player.joined", "q1", name="B")
     play.act("player.ready", "q1", ready=True)
     play.act("room.started", "q0", phase=0)
-    assert play.state.phase == old.phase
+    assert play.state.phase == msgspec.structs.asdict(old.data)["phase"]
     before = play.state.phase
     assert play.append(old.type, old.data, after=20_000) == []
     assert play.state.phase == before
@@ -274,10 +269,10 @@ def test_a_deadline_counts_once_and_not_before_its_time():
     assert due.type == "phase.elapsed"
     assert play.append(due.type, due.data, after=due.at - play.now - 1) == []
     phase = play.state.phase
-    play.append(due.type, due.data, event_id=due.event_id, after=1)
+    play.append(due.type, due.data, after=1)
     assert play.state.phase == phase + 1
-    assert play.append(due.type, due.data, event_id=due.event_id, after=0) == []
-    assert play.append(due.type, due.data, event_id=due.event_id, after=60_000) == []
+    assert play.append(due.type, due.data, after=0) == []
+    assert play.append(due.type, due.data, after=60_000) == []
     assert play.state.phase == phase + 1
 
 
@@ -328,25 +323,17 @@ def test_any_process_can_find_the_results_that_were_not_recorded():
     play.wait_for(Status.DONE)
     finished = tuple(effect for effect in play.effects if isinstance(effect, Finished))
     assert len(finished) == 3
-    assert unrecorded_results(load(dump(play.state))) == finished
+    assert unrecorded_results(from_snapshot(play.state)) == finished
     play.append("minigame.recorded", {"room": ROOM_ID, "game": 1})
     assert unrecorded_results(play.state) == finished[1:]
     play.append("roulette.recorded", {"room": ROOM_ID, "game": 0})
     assert unrecorded_results(play.state) == finished[1:2]
 
 
-def test_old_and_expired_rooms_are_forgotten():
-    rooms = Rooms(limit=2)
-    for number, code in enumerate(("ABCD", "BCDF", "CDFG")):
-        data = msgspec.json.encode(created(room=str(uuid.uuid4()), code=code, at=START + number))
-        room, _ = rooms.apply(code, Entry(f"{START + number}-0", "e", "room.created", data))
-        assert room is not None
-    assert [room.code for room in rooms] == ["BCDF", "CDFG"]
-    wrong = Entry(f"{START}-0", "e", "room.created", msgspec.json.encode(created(code="ABCD")))
-    assert rooms.apply("WXYZ", wrong) == (None, ())
-    assert [room.code for room in rooms.remove_expired(START + 3_600_001)] == ["BCDF"]
-    assert len(rooms) == 1
-    kept = rooms.get("CDFG")
-    assert kept is not None
-    assert not rooms.restore(kept)
-    assert rooms.restore(msgspec.structs.replace(kept, last=(START + 9, 0)))
+def test_a_room_is_forgotten_a_minute_after_its_hour():
+    play = lobby()
+    play.wait_for(Status.DONE)
+    play.append("room.closed", {"room": ROOM_ID})
+    assert play.state.ended == "expired"
+    play.wait()
+    assert (play.room, play.now) == (None, START + 3_660_000)

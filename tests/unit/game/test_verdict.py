@@ -9,7 +9,7 @@ import pytest
 from game_server.demo.bots import UNKNOWN, Request
 from game_server.demo.evidence import Row, Rows, StreamEntry
 from game_server.demo.verdict import judge, judge_clients
-from game_server.rules.rooms import Rooms
+from game_server.rules.reducer import apply_entry
 from game_server.rules.view import public_view
 from tests.support.rooms import created
 
@@ -70,9 +70,9 @@ UNKNOWN_ROOM_ROW = Row("e9", "FGHJ", 1, "PUBLISHED")
 def test_each_fault_is_found_in_rows_entries_and_client_logs(changes, fault):
     given: dict[str, Any] = {"rows": ROWS, "codes": ["ABCD"], "entries": ENTRIES, "got": ENTRIES[1:]}
     given |= {"room": {}, "byes": [], "results": {}, "payers": {}} | changes
-    rooms = Rooms()
+    room = None
     for one in ENTRIES:
-        room, _ = rooms.apply("ABCD", one)
+        room, _ = apply_entry(room, one)
     assert room is not None
     host = client(
         room=msgspec.json.decode(msgspec.json.encode(public_view(room))) | given["room"],

@@ -1,4 +1,4 @@
-"""Writes docs/protocol.md: ``python -m game_server.protocol_page > docs/protocol.md``."""
+"""Writes docs/protocol.md: ``python -m tests.support.protocol_page > docs/protocol.md``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from typing import Any
 
 import msgspec
 
-from game_server.messages import CLIENT_MESSAGES, ERRORS, SERVER_MESSAGES, VERSION
+from game_server import messages
+from game_server.messages import CALLS, ERRORS, VERSION
 from game_server.rules.events import MinigameFinished, RouletteFinished
 from game_server.rules.games.registry import GAMES, MOVE_EVENTS, op
 from game_server.rules.reducer import EVENT_TYPES
@@ -22,19 +23,25 @@ __all__ = ["render"]
 _INTRODUCTION = f"""\
 # The game's protocol, version {VERSION}
 
-Written by `python -m game_server.protocol_page` from game_server/messages.py and game_server/rules; a test compares.
+Written by `python -m tests.support.protocol_page` from game_server/messages.py and game_server/rules; a test compares.
 
-One WebSocket at `/ws`, one JSON object a text frame, told apart by `op`. A connection's first message is `create`,
-`join` or `resume` and names the version as `v`; a server that speaks another answers `error` with code `version`.
-Unknown fields are refused. A `ref` given by the client comes back in what answers it. At most 16 KiB a frame and 20
-messages a second. Times are Unix milliseconds by the clock of the room's stream; `time` tells how far one's own is off.
+The game is an application of the [hub](websockets.md), so any client of the Centrifuge protocol can play it.
+
+1. Connect to `/ws`. You need no token.
+2. Call the RPC `create` or `join`, with `"v": {VERSION}`. The answer has a join code and a token.
+3. Subscribe to `room:<code>` with this token, and the data `{{"v": {VERSION}}}`. You get `welcome`, and then
+   publications. A connection is in one room at a time.
+4. Call the other RPCs to play. Unknown fields are refused.
+
+When you are out of the room, the server unsubscribes you with the reason `left`, `kicked`, `away` or `over`. Times are
+Unix milliseconds by the clock of the room's stream; `time` tells how far yours is off.
 
 Names and emotes are what players typed: escape them wherever they are shown, and isolate their direction (`<bdi>`).
 """
 
 _ANSWERS = (
     ("Join code collision", "The database refuses the code and another is drawn; should two rooms with one code reach "
-     "the stream all the same, the first has it until it is over, the second's host gets `code_taken`."),
+     "the stream all the same, the first has it until it is over, and the second does not open."),
     ("Name taken (case, width, joiners and kinds of space do not tell names apart)", "`name_taken`"),
     ("Name of any script", "1 to 10 characters as readers count them: combining marks (four a character at most), "
      "joined emoji and skin tones do not count. Directional and invisible marks are taken out, control characters and "
@@ -53,24 +60,27 @@ _ANSWERS = (
     ("A move at the last moment", "Counts up to 250 ms after the phase's end, by the stream's clock; then `too_late`."),
     ("A move before players can move", "`too_early`"),
     ("Two picks of one card", "The first in the stream has it; the other gets `card_taken` and may pick again."),
-    ("Two tabs", "The same token is the same player; both may play. The newest tab counts for presence."),
-    ("Kicked", "`bye`; may join again by the code, as somebody new."),
+    ("Two tabs", "The same token is the same player; both may play. The player is away 3 s after both are closed."),
+    ("Kicked", "Unsubscribed; may join again by the code, as somebody new."),
     ("An hour after creation", "The room is DONE (`ended`: `expired`), whatever it was doing."),
     (
         "Redis away",
-        "`unavailable`, retryable; `time` answers `stalled`; deadlines wait, and the phases go on when it is back.",
+        "`unavailable`, temporary; `time` answers `stalled`; deadlines wait, and the phases go on when it is back.",
     ),
-    ("MySQL away", "`database`, retryable, for `create`; rooms in play go on, results are written when it is back."),
+    ("MySQL away", "`database`, temporary, for `create`; rooms in play go on, results are written when it is back."),
 )  # fmt: skip
 
 
 def render() -> str:
     """The page as Markdown."""
     parts = [_INTRODUCTION]
-    parts.append("## From the client\n")
-    parts += [_message(op, kind) for op, kind in CLIENT_MESSAGES.items()]
-    parts.append("## From the server\n")
-    parts += [_message(op, kind) for op, kind in SERVER_MESSAGES.items()]
+    parts.append("## Calls\n")
+    parts += [_message(op, kind) for op, kind in CALLS.items()]
+    parts.append("## Answers\n")
+    parts += [_struct(kind) for kind in (messages.Seat, messages.Clock, messages.Done)]
+    parts.append("## What subscribers get\n\nThe field `op` tells them apart.\n")
+    published = (messages.Welcome, messages.Event, messages.Live, messages.Stalled)
+    parts += [_message(kind.__name__.lower(), kind) for kind in published]
     parts.append("## The room\n")
     parts += [_struct(kind) for kind in (RoomView, PlayerView, RoomSettings, ResultView, StandingView)]
     parts.append("`game`, by the minigame that is `playing`:\n")
@@ -80,9 +90,9 @@ def render() -> str:
         )
         + "\nStates: READY → PLAYING → SCORE_BOARD → ROULETTE → (PLAYING … | DONE); DONE from any.\n"
     )
-    parts.append("## Errors\n")
+    parts.append("## Errors\n\nThe game's errors have the code 400. Their message begins with a name and a colon.\n")
     rows = ((f"`{code}`", "yes" if kind.retryable else "no", kind.message) for code, kind in ERRORS.items())
-    parts.append(_table(("code", "retryable", "meaning"), rows))
+    parts.append(_table(("name", "temporary", "meaning"), rows))
     parts.append("## Defined answers\n")
     parts.append(_table(("when", "then"), _ANSWERS))
     parts.append(

@@ -1,0 +1,155 @@
+"""What the server does when a client calls it.
+
+Almost every call becomes one event, which is published without touching the database. The client gets its answer when
+this event has come back through the stream, because only the order there says whose click was first. Only ``create``
+writes rows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import secrets
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import msgspec
+from sqlalchemy import Engine, exc
+
+from game_server import messages
+from game_server.messages import refusal
+from game_server.rules import events
+from game_server.rules.effects import Refused
+from game_server.rules.games.base import Move
+from game_server.rules.join_codes import parse_code, random_code
+from game_server.rules.names import clean_name
+from game_server.rules.settings import Rules
+from game_server.rules.state import KEPT, Room
+from game_server.storage import create_room
+from game_server.streams import channel_of, room_event
+from zzol_relay import BrokerError, PublishUncertainError, Relay
+from zzol_relay.hub import Client, Member, Tokens
+from zzol_relay.projections import Projection
+
+__all__ = ["Actions"]
+
+_log = logging.getLogger("game_server")
+
+_CODE_ATTEMPTS = 8
+_MAX_CREATIONS = 200
+"""Rooms that may wait for the database at a time. Further ones are refused."""
+
+
+class Actions:
+    """Answers the calls of clients. ``rules`` are for new rooms."""
+
+    def __init__(self, relay: Relay, engine: Engine, rooms: Projection[Room], tokens: Tokens, rules: Rules) -> None:
+        self._relay = relay
+        self._engine = engine
+        self._rooms = rooms
+        self._tokens = tokens
+        self._rules = rules
+        self._numbers = itertools.count(1)
+        # Threads of their own: if the database hangs, asyncio still needs its threads to look up Redis.
+        self._threads = ThreadPoolExecutor(8, thread_name_prefix="game-create")
+        self._creations = asyncio.Semaphore(_MAX_CREATIONS)
+
+    def close(self) -> None:
+        """Release the threads."""
+        self._threads.shutdown(wait=False)
+
+    async def call(self, client: Client, method: str, data: Any) -> msgspec.Struct:
+        """The hub's ``rpc``."""
+        request = messages.decode(method, data)
+        member = next(iter(client.members.values()), None)
+        try:
+            match request:
+                case messages.Time():
+                    now = self._rooms.now(member.key if member else "")
+                    return messages.Clock(now=now, stalled=not self._rooms.available)
+                case messages.Create() | messages.Join() if member is not None:
+                    raise refusal("already_joined")
+                case messages.Create():
+                    return await self._create(_name(request.name))
+                case messages.Join():
+                    return await self._join(parse_code(request.code), _name(request.name))
+            if member is None:
+                raise refusal("not_joined")
+            return messages.Done(id=await self._publish(member.key, *self._event(member, method, request)))
+        except PublishUncertainError as error:
+            raise refusal("uncertain") from error
+        except BrokerError as error:
+            raise refusal("unavailable") from error
+
+    async def _create(self, name: str) -> messages.Seat:
+        """This works while Redis is away. The event then waits in the outbox, and the room opens later."""
+        seed, player = secrets.token_bytes(16), str(uuid.uuid4())
+        for attempt in range(_CODE_ATTEMPTS):
+            created = events.Created(
+                room=str(uuid.uuid4()),
+                at=self._rooms.now(),
+                code=random_code(seed, attempt),
+                secret=secrets.token_bytes(32),
+                player=player,
+                name=name,
+                source=player,
+                rules=self._rules,
+            )
+            if await self._save(created):
+                return self._seat(created.code, player, created.at + self._rules.lifetime)
+        raise refusal("code_taken")
+
+    async def _save(self, created: events.Created) -> bool:
+        if self._creations.locked():
+            raise refusal("database")
+        try:
+            async with self._creations:
+                return await asyncio.wrap_future(self._threads.submit(create_room, self._engine, self._relay, created))
+        except (exc.OperationalError, exc.InterfaceError, exc.TimeoutError) as error:
+            _log.warning("could not save a room, because the database is away: %s", type(error).__name__)
+            raise refusal("database") from error
+
+    async def _join(self, code: str | None, name: str) -> messages.Seat:
+        # Wait a moment: another process may have created the room just now.
+        room = await self._rooms.load(code, until=bool, timeout=1.0) if code else None
+        if room is None:
+            raise refusal("no_room" if self._rooms.available else "unavailable")
+        player = str(uuid.uuid4())
+        await self._publish(
+            room.code, "player.joined", events.Joined(player=player, source=player, number=0, name=name)
+        )
+        return self._seat(room.code, player, room.expires)
+
+    def _seat(self, code: str, player: str, expires: int) -> messages.Seat:
+        lifetime = (expires + KEPT - self._rooms.now(code)) / 1000
+        token = self._tokens.issue(player, channel=channel_of(code), lifetime=lifetime)
+        waiting = not self._rooms.available or self._relay.circuit != "closed"
+        return messages.Seat(code=code, player=player, token=token, waiting=waiting)
+
+    def _event(self, member: Member, method: str, request: msgspec.Struct) -> tuple[str, msgspec.Struct]:
+        """The type and data of the event that a call stands for."""
+        by: dict[str, Any] = {"player": member.user, "source": member.client.id, "number": next(self._numbers)}
+        if isinstance(request, Move):
+            move = msgspec.Raw(msgspec.json.encode(request))
+            return f"game.{method}", events.GameInput(**by, phase=request.phase, move=move)
+        type_, data = messages.EVENTS[type(request)]
+        return type_, data(**by, **msgspec.structs.asdict(request))
+
+    async def _publish(self, code: str, type_: str, data: msgspec.Struct) -> str:
+        """Returns the id of the entry, or raises why the rules have refused it."""
+        change = await self._rooms.publish(room_event(type_, code, data))
+        if change.state is None:
+            raise refusal("no_room")
+        for effect in change.outcome:
+            if isinstance(effect, Refused):
+                raise refusal(effect.why.value)
+        return change.id
+
+
+def _name(typed: str) -> str:
+    name = clean_name(typed)
+    if name is None:
+        raise refusal("name_invalid")
+    return name

@@ -1,0 +1,88 @@
+// The player's seat in a room: keeps its token, follows the room's channel, and knows the server's clock.
+
+import { Connection } from "/connection.js";
+
+const VERSION = 2;
+const KEY = "zzol.seat";
+
+/** The game's errors begin with their name. Others come from the hub. */
+const nameOf = ({ code, message, temporary }) => (code === 111 ? "rate" : /^\w+(?=:)/.exec(message)?.[0] ?? (temporary ? "unavailable" : "internal"));
+
+/** Emits "state", "waiting", "welcome", "event", "live" and "gone". */
+export class GameConnection extends EventTarget {
+  seat = load();
+  #offset = 0; #stalled = false; #timer;
+  #hub = new Connection(`${location.origin.replace("http", "ws")}/ws`, { onState: () => { this.#emit("state"); this.#askTime(); } });
+
+  constructor() { super(); if (this.seat) this.#subscribe(); }
+
+  /** That of the connection, or "stalled": the server is there, but it waits for Redis, and so does the game. */
+  get state() { return this.#stalled && this.#hub.state === "open" ? "stalled" : this.#hub.state; }
+
+  /** The server's time in Unix milliseconds. */
+  now() { return Date.now() + this.#offset; }
+
+  async create(name) { this.#sit(await this.ask({ op: "create", v: VERSION, name })); }
+  async join(code, name) { this.#sit(await this.ask({ op: "join", v: VERSION, code, name })); }
+
+  /** Call the server. Rejects with { code }, which is the name of an error of docs/protocol.md, or "lost". */
+  async ask({ op, ...data }) {
+    try {
+      return await this.#hub.rpc(op, data);
+    } catch (error) {
+      if (nameOf(error) === "unavailable") this.#setStalled(true);
+      throw { code: nameOf(error) };
+    }
+  }
+
+  /** Like `ask`, for taps: nobody needs to know if one is refused. */
+  post(message) { this.ask(message).catch(() => {}); }
+
+  forget() {
+    if (this.seat) this.#hub.unsubscribe(`room:${this.seat.code}`);
+    this.seat = null;
+    try { sessionStorage.removeItem(KEY); localStorage.removeItem(KEY); } catch { /* private mode */ }
+  }
+
+  #sit(seat) {
+    this.forget();
+    this.seat = seat;
+    try { for (const storage of [sessionStorage, localStorage]) storage.setItem(KEY, JSON.stringify(seat)); } catch { /* private mode */ }
+    if (seat.waiting) this.#emit("waiting");
+    this.#subscribe();
+  }
+
+  #subscribe() {
+    this.#hub.subscribe(`room:${this.seat.code}`, {
+      token: this.seat.token,
+      data: { v: VERSION },
+      onSubscribed: ({ recovered, data }) => { if (!recovered) this.#emit("welcome", data); },
+      onPublication: (data) => (data.op === "stalled" ? this.#setStalled(true) : this.#emit(data.op, data)),
+      onUnsubscribed: ({ reason }) => {
+        // This page is older than its server. It keeps its seat, and asks to be loaded again.
+        if (reason?.startsWith("version:")) return this.#hub.close();
+        this.forget();
+        this.#emit("gone", { why: ["left", "kicked", "away"].includes(reason) ? reason : "over" });
+      },
+    });
+  }
+
+  async #askTime() {
+    const sent = performance.now();
+    const clock = await this.#hub.rpc("time", {}).catch(() => null);
+    if (clock) this.#offset = clock.now + (performance.now() - sent) / 2 - Date.now();
+    this.#setStalled(clock?.stalled ?? this.#stalled);
+  }
+
+  #setStalled(stalled) {
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(() => this.#askTime(), stalled ? 1000 : 15000);
+    if (stalled !== this.#stalled) { this.#stalled = stalled; this.#emit("state"); }
+  }
+
+  #emit(type, detail) { this.dispatchEvent(new CustomEvent(type, { detail })); }
+}
+
+function load() {
+  try { return JSON.parse(sessionStorage.getItem(KEY) ?? localStorage.getItem(KEY)); } catch { return null; }
+}
