@@ -64,3 +64,8 @@ async def test_sqlalchemy_core(page, engine, relay):
     await core.run()
     with engine.connect() as connection:
         assert connection.execute(text("SELECT channel FROM zzol_outbox_event")).scalars().all() == ["room:CORE"]
+
+
+async def test_projections(page, capsys, relay_tables):
+    await page("projections.md").run()
+    assert capsys.readouterr().out == "accepted 30\nsold for 30\n"

@@ -15,6 +15,7 @@ from zzol_relay.core.telemetry import Observer
 from zzol_relay.hub.hub import Hub
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.source import StreamSource
+from zzol_relay.projections import Projection
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams.direct_publisher import DirectPublisher, SyncDirectPublisher
 from zzol_relay.streams.guard import Guards
@@ -43,6 +44,8 @@ class RealTime:
             return complete(event)
 
         self._observe = observe
+        self._streams = streams
+        self._projections: list[Projection[Any]] = []
         self.direct = DirectPublisher(settings, streams, admit, observe)
         self.direct_sync = SyncDirectPublisher(settings, streams, admit, observe)
         self.guards = Guards(settings, observe)
@@ -62,12 +65,18 @@ class RealTime:
         self._subscriptions.add(subscription)
         return subscription
 
+    def projection(self, name: str, stream: str, **options: Any) -> Projection[Any]:
+        feed = self._feed(stream)
+        self._projections.append(Projection(name, self._streams[stream], feed, self.direct.publish, **options))
+        return self._projections[-1]
+
     def subscription_states(self) -> tuple[SubscriptionState, ...]:
         return self._readers.states()
 
     def of_event_loop(self) -> tuple[object, ...]:
         """All objects that may have connections on an event loop."""
-        return (self.direct, self.requests, self.guards, *self._feeds.values(), *self._subscriptions, *self._hubs)
+        readers = (*self._feeds.values(), *self._subscriptions, *self._hubs, *self._projections)
+        return (self.direct, self.requests, self.guards, *readers)
 
     def hub(self, stream: str, limits: Limits, **options: Any) -> Hub:
         hub = Hub(StreamSource(self._feed(stream), limits), limits=limits, observe=self._observe, **options)
@@ -82,6 +91,8 @@ class RealTime:
         await self.requests.close()
         for hub in tuple(self._hubs):
             await hub.stop()
+        for projection in self._projections:
+            await projection.stop()
         for subscription in tuple(self._subscriptions):
             await subscription.stop()
         await self.direct.close()

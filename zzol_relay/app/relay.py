@@ -29,6 +29,7 @@ from zzol_relay.operations.deployment_state import Sampler
 from zzol_relay.operations.diagnosis import Finding, diagnose
 from zzol_relay.operations.process_health import RelayStatus
 from zzol_relay.outbox.recorder import Target
+from zzol_relay.projections import Change, Projection, Timer
 from zzol_relay.settings import Stream
 from zzol_relay.streams.subscription import Entry, Listener, Subscription, SubscriptionState
 
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
 __all__ = ["Relay"]
 
 H = TypeVar("H", bound=Handler)
+S = TypeVar("S")
 
 
 class Relay(RelayProcess):
@@ -260,6 +262,29 @@ class Relay(RelayProcess):
             return handler
 
         return declare
+
+    def projection(
+        self,
+        name: str,
+        *,
+        stream: str,
+        state: type[S],
+        apply: Callable[[S | None, Entry], tuple[S | None, Any]],
+        timers: Callable[[S], Iterable[Timer]] | None = None,
+        on_change: Callable[[Change[S]], None] | None = None,
+        in_use: Callable[[str], bool] | None = None,
+        restore: Callable[[S], S] | None = None,
+        version: int = 1,
+    ) -> Projection[S]:
+        """Keep a state for each channel of a stream in memory, the same in every process. Start it with ``async with``.
+
+        ``apply(state, entry)`` is a pure function that returns the new state and an outcome. ``timers(state)`` returns
+        the events to publish later. docs/projections.md explains all arguments.
+        """
+        return self._realtime.projection(
+            name, stream, state=state, apply=apply, timers=timers, on_change=on_change, in_use=in_use,
+            restore=restore, version=version,
+        )  # fmt: skip
 
     def guard(
         self, name: str, event_id: uuid.UUID | str, *, wait: float | None = None

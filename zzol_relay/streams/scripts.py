@@ -11,6 +11,8 @@ __all__ = [
     "FORGET",
     "GUARD",
     "MEMBER_LEASE",
+    "PROJECTION_LEASE",
+    "PROJECTION_SAVE",
     "PUBLISH",
     "PUBLISH_SHA",
     "SEARCH_ENTRIES",
@@ -31,6 +33,8 @@ FIND_ENTRIES = _read("find_entries.lua")
 FORGET = _read("forget.lua")
 GUARD = _read("guard.lua")
 MEMBER_LEASE = _read("member_lease.lua")
+PROJECTION_LEASE = _read("projection_lease.lua")
+PROJECTION_SAVE = _read("projection_save.lua")
 PUBLISH = _read("publish.lua")
 SEARCH_ENTRIES = _read("search_entries.lua")
 SHARD_LEASE = _read("shard_lease.lua")

@@ -1,0 +1,290 @@
+"""``Projection``: what ``relay.projection()`` returns."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Self, TypeVar
+
+import msgspec
+
+from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError, InvalidEventError, PublishUncertainError
+from zzol_relay.core.event_defaults import complete
+from zzol_relay.core.events import Event, event_of
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.telemetry import ListenerFailed
+from zzol_relay.projections.shard import Context, Shard
+from zzol_relay.projections.states import Apply, Change, States
+from zzol_relay.projections.timers import Timer, Timers
+from zzol_relay.settings import Stream
+from zzol_relay.streams.entry import Entry
+from zzol_relay.streams.keys import shard_of
+from zzol_relay.streams.projection_store import ProjectionStore
+from zzol_relay.streams.subscription import Feed, Loss, Subscription
+from zzol_relay.streams.tasks import end_tasks
+
+__all__ = ["Projection"]
+
+S = TypeVar("S")
+
+_log = get_logger("zzol_relay.projection")
+
+_SNAPSHOT_INTERVAL = 10.0
+_CHANGES = 20_000
+_CHANGES_OF_A_SHARD = 1_000
+"""How many changes are remembered in all, and at least for each shard."""
+
+
+class Projection(Mapping[str, S]):
+    """The state of each channel of a stream, by the channel's key. Read it like a dict. See ``Relay.projection``.
+
+    It contains the shards that this process holds. ``errors`` counts how often your functions raised.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        stream: Stream,
+        feed: Feed,
+        publish: Callable[..., Awaitable[str]],
+        *,
+        state: type[S],
+        apply: Apply[S],
+        timers: Callable[[S], Iterable[Timer]] | None,
+        on_change: Callable[[Change[S]], None] | None,
+        in_use: Callable[[str], bool] | None,
+        restore: Callable[[S], S] | None,
+        version: int,
+    ) -> None:
+        self.name = name
+        self.errors = 0
+        self._feed = feed
+        self._publish = publish
+        self._apply, self._timers, self._on_change, self._restore = apply, timers, on_change, restore
+        self._decoder = msgspec.json.Decoder(dict[str, state])  # type: ignore[valid-type]
+        self._store = ProjectionStore(feed.settings, name, version)
+        self._subscription = Subscription(feed, [self._receive], self._lost, by_shard=True, on_demand=True)
+        interval = min(_SNAPSHOT_INTERVAL, stream.retention / 5 or _SNAPSHOT_INTERVAL)
+        context = Context(
+            name, self._store, self._subscription, interval, self._decode, self._timers_of, in_use, self._changed,
+            self._loaded, feed.observe,
+        )  # fmt: skip
+        self._shards = {key: Shard(key, context, Timers(name, stream.name, publish, self._failed)) for key in feed.keys}
+        self._shard = functools.lru_cache(maxsize=4096)(self._find_shard)
+        self._own_events: dict[str, asyncio.Future[Change[S] | None]] = {}
+        self._watchers: dict[str, set[asyncio.Event]] = {}
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def start(self) -> Self:
+        """Load the states, and keep them up to date. If Redis is away, this returns, and they are loaded later.
+
+        Raises ``ConfigurationError`` if a snapshot does not fit the type of the state.
+        """
+        if self._tasks:
+            return self
+        await self._subscription.start()
+        shards = self._shards.values()
+        rounds = [asyncio.create_task(shard.next_round()) for shard in shards]
+        self._tasks = [asyncio.create_task(shard.run(), name=f"zzol-relay-projection-{shard.key}") for shard in shards]
+        try:
+            for shard, first_round in zip(shards, rounds, strict=True):
+                await first_round
+                if isinstance(shard.error, ConfigurationError):
+                    raise shard.error
+                if shard.error is not None:
+                    break
+        except BaseException:
+            await self.stop()
+            raise
+        finally:
+            await end_tasks(rounds)
+        return self
+
+    async def stop(self) -> None:
+        """Stop, and save snapshots. You may call it twice."""
+        tasks, self._tasks = self._tasks, []
+        if not tasks:
+            return
+        await end_tasks(tasks)
+        await self._subscription.stop()
+        for shard in self._shards.values():
+            await shard.timers.stop()
+        try:
+            for shard in self._shards.values():
+                await shard.hand_over()
+        except Exception as error:
+            _log.warning("could not save the last snapshots", extra={"projection": self.name, "error": repr(error)})
+        finally:
+            self._store.close()
+            for shard in self._shards.values():
+                shard.states = None
+
+    async def __aenter__(self) -> Self:
+        return await self.start()
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        await self.stop()
+
+    # Reading
+
+    def __getitem__(self, key: str) -> S:
+        states = self._shard(key).states
+        if states is None:
+            raise KeyError(key)
+        return states.by_key[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter([key for shard in self._shards.values() if (states := shard.states) for key in states.by_key])
+
+    def __len__(self) -> int:
+        return sum(len(states.by_key) for shard in self._shards.values() if (states := shard.states))
+
+    @property
+    def available(self) -> bool:
+        """False while Redis is away. You can still read the states, but they do not change."""
+        return all(shard.error is None for shard in self._shards.values())
+
+    def now(self, key: str = "") -> int:
+        """Unix milliseconds by the clock of this channel's entries and timers, which is Redis's."""
+        return self._shard(key).timers.clock.now()
+
+    def position(self, key: str) -> str:
+        """The id of the last entry that was applied in this channel's shard; '' if this process does not hold it."""
+        states = self._shard(key).states
+        return "" if states is None else states.position
+
+    def change(self, entry: Entry) -> Change[S] | None:
+        """What a recent entry did, or None if its outcome was empty. Use it in the ``render`` function of a hub.
+
+        Raises ``LookupError`` if this process does not know.
+        """
+        states = self._shard(entry.key or "").states
+        if states is None or not states.remembers(entry.id):
+            raise LookupError(f"the projection {self.name!r} does not remember the entry {entry.id}")
+        return states.recent.get(entry.id)
+
+    async def load(self, key: str, *, until: Callable[[S], object] | None = None, timeout: float = 5.0) -> S | None:
+        """The state of a channel. Loads its shard if this process does not hold it.
+
+        With ``until``, wait for a state for which it is true, because another process may be a moment ahead of this
+        one. After ``timeout`` seconds you get the state as it is, or ``BrokerUnavailableError`` if it is not loaded.
+        """
+        shard, changed = self._shard(key), asyncio.Event()
+        shard.use(key)
+        watchers = self._watchers.setdefault(key, set())
+        watchers.add(changed)
+        try:
+            async with asyncio.timeout(timeout):
+                while shard.states is None or (until is not None and not (key in self and until(self[key]))):
+                    await changed.wait()
+                    changed.clear()
+        except TimeoutError:
+            if shard.states is None:
+                why = shard.error or ("it takes longer" if self._tasks else "start it with 'async with'")
+                raise BrokerUnavailableError(f"the projection {self.name!r} is not loaded: {why}") from shard.error
+        finally:
+            watchers.discard(changed)
+            if not watchers:
+                del self._watchers[key]
+        return self.get(key)
+
+    # Writing
+
+    async def publish(
+        self, channel: str | Event, type: str = "", data: Any = None, *, timeout: float = 5.0
+    ) -> Change[S]:
+        """Publish an event like ``Relay.publish``, wait until this process has applied it, and return what it did.
+
+        ``BrokerUnavailableError`` means that the event was not published. ``PublishUncertainError`` means that it did
+        not come back within ``timeout`` seconds. At most ``request_limit`` calls wait at a time.
+        """
+        event = complete(event_of(channel, type, data))
+        key, event_id = event.key, str(event.event_id)
+        if event.stream != self._feed.stream or not key:
+            raise InvalidEventError("channel", f"this projection reads channels such as '{self._feed.stream}:KEY'")
+        shard = self._shard(key)
+        shard.use(key)
+        if shard.states is None:
+            await self.load(key, timeout=timeout)
+        if event_id in self._own_events:
+            raise InvalidEventError("event_id", f"another call already waits for the event {event_id}")
+        if len(self._own_events) >= self._feed.settings.request_limit:
+            raise BrokerUnavailableError("too many events have not come back yet (request_limit); nothing was written")
+        loop = asyncio.get_running_loop()
+        applied = self._own_events[event_id] = loop.create_future()
+        timer = loop.call_later(timeout, lambda: None if applied.done() else applied.set_result(None))
+        cause = None
+        try:
+            try:
+                await self._publish(event)
+            except PublishUncertainError as error:
+                # If only Redis's reply was lost, the event arrives all the same.
+                cause = error
+            change: Change[S] | None = await applied
+        finally:
+            timer.cancel()
+            del self._own_events[event_id]
+        if change is None:
+            raise PublishUncertainError(f"the event {event_id} did not come back within {timeout:g} s") from cause
+        return change
+
+    # Called by the subscription and the shards
+
+    def _find_shard(self, key: str) -> Shard[S]:
+        keys = self._feed.keys
+        return self._shards[keys[shard_of(f"{self._feed.stream}:{key}", len(keys))]]
+
+    def _receive(self, shard: str, entries: Sequence[Entry]) -> None:
+        self._shards[shard].receive(entries)
+
+    def _lost(self, loss: Loss) -> None:
+        self._shards[loss.stream_key].lost(loss)
+
+    def _decode(self, data: bytes, position: str) -> States[S]:
+        try:
+            by_key: dict[str, S] = self._decoder.decode(data)
+            if self._restore is not None:
+                by_key = {key: self._restore(state) for key, state in by_key.items()}
+        except msgspec.DecodeError as error:
+            raise ConfigurationError(
+                f"the snapshot of the projection {self.name!r} does not fit its state: {error}. Give new fields a"
+                " default, or raise its version to compute the states anew from what the stream still has"
+            ) from None
+        return States(by_key, position, self._apply_safely, max(_CHANGES_OF_A_SHARD, _CHANGES // len(self._shards)))
+
+    def _apply_safely(self, state: S | None, entry: Entry) -> tuple[S | None, Any]:
+        try:
+            after, outcome = self._apply(state, entry)
+        except Exception as error:
+            self._failed(f"apply raised; the entry {entry.id} changes nothing", error)
+            return state, None
+        return after, outcome
+
+    def _timers_of(self, state: S | None) -> tuple[Timer, ...]:
+        try:
+            return () if state is None or self._timers is None else tuple(self._timers(state))
+        except Exception as error:
+            self._failed("timers raised; the channel has no timers until it changes", error)
+            return ()
+
+    def _changed(self, entry: Entry, change: Change[S]) -> None:
+        if self._on_change is not None:
+            try:
+                self._on_change(change)
+            except Exception as error:
+                self._failed("on_change raised", error)
+        if self._own_events and (applied := self._own_events.get(entry.event_id)) and not applied.done():
+            applied.set_result(change)
+        for watcher in self._watchers.get(change.key, ()):
+            watcher.set()
+
+    def _loaded(self) -> None:
+        for watchers in self._watchers.values():
+            for watcher in watchers:
+                watcher.set()
+
+    def _failed(self, what: str, error: Exception) -> None:
+        self.errors += 1
+        self._feed.observe(ListenerFailed(self._feed.stream, repr(error)))
+        _log.error(what, exc_info=error, extra={"projection": self.name})

@@ -1,0 +1,69 @@
+"""The states of one shard, and how entries change them. No I/O."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.streams.entry import Entry
+
+__all__ = ["Apply", "Change", "States"]
+
+S = TypeVar("S")
+
+Apply = Callable[[S | None, Entry], tuple[S | None, Any]]
+"""Returns the state after an entry, and an outcome. None is the state of a channel that has none."""
+
+
+class Change(NamedTuple, Generic[S]):
+    """What the entry ``id`` did to the channel with this ``key``. ``apply`` returned ``state`` and ``outcome``."""
+
+    id: str
+    key: str
+    before: S | None
+    state: S | None
+    outcome: Any
+
+
+class States(Generic[S]):
+    """The states ``by_key`` after the entry ``position``. Remembers the last ``keep`` changes that had an outcome."""
+
+    def __init__(self, by_key: dict[str, S], position: str, apply: Apply[S], keep: int) -> None:
+        self.by_key = by_key
+        self.position = position
+        self.recent: OrderedDict[str, Change[S]] = OrderedDict()
+        self._apply = apply
+        self._keep = keep
+        self._forgotten = position
+
+    def apply(self, entry: Entry) -> Change[S] | None:
+        """Apply the next entry. Returns None if its channel has no key."""
+        self.position = entry.id
+        key = entry.key
+        if key is None:
+            return None
+        before = self.by_key.get(key)
+        state, outcome = self._apply(before, entry)
+        if state is None:
+            self.by_key.pop(key, None)
+        else:
+            self.by_key[key] = state
+        change = Change(entry.id, key, before, state, outcome)
+        if outcome:
+            self.recent[entry.id] = change
+            if len(self.recent) > self._keep:
+                self._forgotten, _ = self.recent.popitem(last=False)
+        return change
+
+    def remembers(self, entry_id: str) -> bool:
+        """Whether ``recent`` has this entry, if it had an outcome."""
+        if entry_id == self.position:
+            return entry_id != self._forgotten
+        return entry_order(self._forgotten) < entry_order(entry_id) < entry_order(self.position)
+
+    def rewind(self, end: str) -> None:
+        """Redis lost entries, and the shard now ends at ``end``. Later ids may be given again."""
+        self.position = self._forgotten = min(self.position, end, key=entry_order)
+        self.recent.clear()

@@ -1,0 +1,131 @@
+"""Timers: events that a state wants published at a certain time.
+
+Timers are computed from the state, so every process knows them, and nothing more must be stored. All processes give a
+timer's event the same id, and Redis adds it once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import uuid
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple
+
+import msgspec
+import orjson
+
+from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.errors import BrokerUnavailableError, PausedError, PublishUncertainError
+from zzol_relay.core.events import Event
+from zzol_relay.streams.tasks import end_tasks
+
+__all__ = ["Clock", "Timer", "Timers"]
+
+_NAMESPACE = uuid.UUID("6f1d3c0e-5b57-4c0b-9a43-1f0c7a2e8d64")
+_OWNER_FIRST = 250
+"""Milliseconds that other processes leave to the shard's owner. This only saves commands."""
+_RETRY = 500
+_REPEAT = 4_000
+"""Milliseconds until a timer that the state still has is offered to Redis again, which may have lost it."""
+_MAX_SLEEP = 60_000
+"""Clocks drift, so look at Redis's clock again after this many milliseconds."""
+
+
+class Timer(NamedTuple):
+    """Publish an event of this ``type`` and ``data`` at ``at``, in Unix milliseconds by Redis's clock.
+
+    It goes to the channel of the state, or to the channel with the same key in another ``stream``. Two timers of a
+    channel are the same if all their fields are.
+    """
+
+    at: int
+    type: str
+    data: Any = None
+    stream: str | None = None
+
+
+class Clock:
+    """Redis's clock. Each reading arrives a little late, so the highest of the last few is the best."""
+
+    def __init__(self) -> None:
+        self._offsets: deque[float] = deque(maxlen=5)
+
+    def set(self, milliseconds: int) -> None:
+        """Redis's clock showed this a moment ago."""
+        self._offsets.append(milliseconds - time.monotonic() * 1000)
+
+    def now(self) -> int:
+        """Unix milliseconds; by this machine's clock if Redis was never reached."""
+        return int(time.monotonic() * 1000 + max(self._offsets) if self._offsets else time.time() * 1000)
+
+
+class Timers:
+    """The timers of one shard, with one task for each channel that has any. ``failed`` logs and counts an error."""
+
+    def __init__(
+        self, name: str, stream: str, publish: Callable[..., Awaitable[str]], failed: Callable[[str, Exception], None]
+    ) -> None:
+        self.clock = Clock()
+        self.owner = False
+        self._name = name
+        self._stream = stream
+        self._publish = publish
+        self._failed = failed
+        self._running: dict[str, tuple[tuple[Timer, ...], asyncio.Task[None]]] = {}
+
+    def set(self, key: str, timers: tuple[Timer, ...]) -> None:
+        """Replace the timers of a channel."""
+        if key in self._running:
+            if self._running[key][0] == timers:
+                return
+            self._running.pop(key)[1].cancel()
+        if timers:
+            ordered = sorted(timers, key=lambda timer: timer.at)
+            self._running[key] = timers, asyncio.create_task(self._run(key, ordered), name="zzol-relay-timer")
+
+    def clear(self) -> None:
+        """Forget all timers."""
+        for key in tuple(self._running):
+            self.set(key, ())
+
+    async def stop(self) -> None:
+        """Forget all timers, and wait until their tasks have ended."""
+        running, self._running = self._running, {}
+        await end_tasks([task for _, task in running.values()])
+
+    async def _run(self, key: str, timers: list[Timer]) -> None:
+        due = [timer.at for timer in timers]
+        while True:
+            first = due.index(min(due))
+            left = due[first] - self.clock.now()
+            if left <= 0 and not self.owner:
+                left += _OWNER_FIRST
+            if left > 0:
+                await asyncio.sleep(min(left, _MAX_SLEEP) / 1000)
+                continue
+            pause = _REPEAT
+            try:
+                await self._fire(key, timers[first])
+            except (BrokerUnavailableError, PublishUncertainError, PausedError):
+                # The relay reports outages and pauses. Later timers wait, so that they stay in order.
+                await asyncio.sleep(_RETRY / 1000)
+                continue
+            except Exception as error:
+                self._failed("the event of a timer cannot be published", error)
+                pause = _MAX_SLEEP
+            due[first] = self.clock.now() + pause
+
+    async def _fire(self, key: str, timer: Timer) -> None:
+        channel = f"{timer.stream or self._stream}:{key}"
+        data = msgspec.json.encode(timer.data, order="deterministic")
+        event_id = uuid.uuid5(_NAMESPACE, repr((self._name, channel, timer.at, timer.type, data)))
+        while True:
+            entry = await self._publish(Event(channel, timer.type, orjson.Fragment(data), event_id=event_id), once=True)
+            early = timer.at - entry_order(entry)[0]
+            if early <= 0 or timer.stream not in (None, self._stream):
+                return
+            # Redis's clock was set back. If the state ignores the early event, it needs another one in time.
+            event_id = uuid.uuid5(event_id, entry)
+            await asyncio.sleep(max(early, _RETRY) / 1000)

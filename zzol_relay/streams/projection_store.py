@@ -1,0 +1,111 @@
+"""What a projection keeps in Redis for each shard, a snapshot and a lease, and the entries behind the snapshot."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.settings import Settings
+from zzol_relay.streams import scripts
+from zzol_relay.streams.cluster import cluster_url
+from zzol_relay.streams.connection import AsyncClient
+from zzol_relay.streams.entry import Entry
+from zzol_relay.streams.keys import ShardKeys
+
+__all__ = ["Header", "Lease", "Page", "ProjectionStore"]
+
+_PAGE = 200
+
+
+class Header(msgspec.Struct, frozen=True):
+    """Describes a snapshot. It has the states after the entry ``position``, and was ``saved`` at these milliseconds.
+
+    ``basis`` says how far its maker had read when entries were last lost. Of two bases, the higher one knows more.
+    """
+
+    epoch: str = ""
+    basis: tuple[int, ...] = ()
+    position: str = "0-0"
+    saved: int = 0
+
+
+class Lease(NamedTuple):
+    """Whether this process is the shard's ``owner``, Redis's time in milliseconds, and the snapshot's header."""
+
+    owner: bool
+    now: int
+    header: Header
+
+
+class Page(NamedTuple):
+    """Some entries. ``last``: they reach the end of the shard. ``gap``: entries before them may have been trimmed."""
+
+    entries: Sequence[Entry]
+    last: bool
+    gap: bool
+
+
+class ProjectionStore:
+    """Methods take the key of a shard, and raise ``BrokerUnavailableError`` while Redis is away."""
+
+    def __init__(self, settings: Settings, name: str, version: int) -> None:
+        self._settings = settings
+        self._suffix = f":projection:{name}:{version}"
+        self._process = secrets.token_hex(8)
+        self._one_per_shard = cluster_url(settings.redis_url) is not None
+        self._clients: dict[str, AsyncClient] = {}
+
+    async def lease(self, shard: str, seconds: float, *, used: bool) -> Lease:
+        """Take or renew the lease if possible. ``used``: this process needs the shard itself."""
+        arguments = (shard + self._suffix, self._process, int(used), round(seconds * 1000))
+        ((owner, now, header),) = await self._client(shard).execute(("EVAL", scripts.PROJECTION_LEASE, 1, *arguments))
+        return Lease(bool(owner), now, _header(header))
+
+    async def read(self, shard: str) -> tuple[Header, bytes]:
+        """The snapshot, or an empty one. The states are a JSON object."""
+        ((header, states),) = await self._client(shard).execute(
+            ("HMGET", shard + self._suffix, "header", "states"), wait=self._settings.redis_timeout
+        )
+        return _header(header), states or b"{}"
+
+    async def save(self, shard: str, header: Header, states: bytes, *, replaces: Header) -> None:
+        """Save a snapshot, if the one that it ``replaces`` is still there."""
+        keys = (shard + self._suffix, ShardKeys(shard).shard)
+        old = msgspec.json.encode(replaces) if replaces.epoch else b""
+        await self._client(shard).execute(
+            ("EVAL", scripts.PROJECTION_SAVE, 2, *keys, header.epoch, old, msgspec.json.encode(header), states),
+            wait=self._settings.redis_timeout,
+        )
+
+    async def entries(self, shard: str, after: str) -> Page:
+        """The next entries behind the id ``after``."""
+        found, info = await self._client(shard).execute(
+            ("XRANGE", shard, f"({after}", "+", "COUNT", _PAGE),
+            ("XINFO", "STREAM", shard),
+            wait=self._settings.redis_timeout,
+        )
+        gap = False
+        if info is not None:
+            stream = dict(zip(info[::2], info[1::2], strict=True))
+            first = stream[b"first-entry"][0] if stream[b"first-entry"] else stream[b"last-generated-id"]
+            gap = stream.get(b"entries-added") != stream[b"length"] and entry_order(first.decode()) > entry_order(after)
+        return Page([Entry(id_.decode(), raw or ()) for id_, raw in found], len(found) < _PAGE, gap)
+
+    def close(self) -> None:
+        """Close the connections."""
+        for client in self._clients.values():
+            client.close()
+
+    def _client(self, shard: str) -> AsyncClient:
+        name = shard if self._one_per_shard else ""
+        if name not in self._clients:
+            self._clients[name] = AsyncClient(self._settings.redis_url, timeout=self._settings.redis_timeout, key=shard)
+        return self._clients[name]
+
+
+def _header(raw: bytes | None) -> Header:
+    return msgspec.json.decode(raw, type=Header) if raw else Header()
