@@ -27,6 +27,7 @@ from zzol_relay.consumers.transaction import (
     HandlerSession,
     OutOfOrderError,
     Transaction,
+    event_of,
     keep_thread_alive,
     received_again,
 )
@@ -38,7 +39,7 @@ from zzol_relay.core.errors import (
     PausedError,
     RejectedError,
 )
-from zzol_relay.core.inbound_event import InboundEvent, decode_event
+from zzol_relay.core.inbound_event import InboundEvent
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.retry_policy import backoff, is_last_attempt
 from zzol_relay.database.dead_letter_queue import ConsumerDeadLetter, DeadLetterQueue
@@ -267,7 +268,7 @@ class Execution:
 
     async def _note(self, received: Received, error: Exception, retry_in: float | None) -> bool:
         """Note a failed attempt for operators. Returns False if one of them has discarded the event."""
-        event = self._event(received)
+        event = event_of(self._consumer, received)
         if event is None or event.event_id is None:
             return True
         report = report_error(error, event.data, self._consumer.package)
@@ -284,15 +285,8 @@ class Execution:
         return report_error(error, self._data(received)).text
 
     def _data(self, received: Received) -> object:
-        event = self._event(received)
+        event = event_of(self._consumer, received)
         return None if event is None else event.data
-
-    def _event(self, received: Received) -> InboundEvent | None:
-        fields = {} if received.entry is None else received.entry.fields
-        try:
-            return decode_event(self._consumer.stream.name, received.id, fields, received.deliveries)
-        except InvalidEventError:
-            return None
 
     async def _record(self, batch: Batch, work: Callable[[Transaction], BatchResult]) -> list[BatchResult]:
         """Record a rejection or a dead letter. If that fails, the entry is handled again later."""

@@ -85,6 +85,10 @@ class BatchResult:
     """The only entry became a dead letter."""
     error: str = ""
 
+    def finish(self, received: Received, outcome: str) -> None:
+        self.handled.append(received)
+        self.counts[outcome] += 1
+
 
 @dataclasses.dataclass(slots=True)
 class _Lane:

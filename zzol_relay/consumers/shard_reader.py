@@ -133,8 +133,9 @@ class ShardReader:
                 continue
             await self._keep_turn()
             state = await self.group.state()
-            age = max(0.0, time.time() - state.oldest / 1000) if state.oldest is not None else 0.0
-            self._observe(ConsumerBehind(self._consumer.name, self.group.key, state.lag, state.pending, age, by_time))
+            self._observe(
+                ConsumerBehind(self._consumer.name, self.group.key, state.lag, state.pending, state.behind, by_time)
+            )
             reported = True
             if time.monotonic() - trimmed > _TRIM_INTERVAL:
                 trimmed = time.monotonic()

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import dataclasses
 import uuid
+from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -22,7 +23,7 @@ from zzol_relay.consumers.sequence_check import Decision, decide, has_gap, is_do
 from zzol_relay.core.errors import ForbiddenTransitionError, InvalidEventError, RelayError
 from zzol_relay.core.inbound_event import InboundEvent, decode_event
 from zzol_relay.database.dead_letter_queue import ConsumerDeadLetter, DeadLetterQueue
-from zzol_relay.database.inbox import Done, Inbox, Progress
+from zzol_relay.database.inbox import Inbox, Progress
 from zzol_relay.streams.consumer_group import Received
 from zzol_relay.streams.entry import Entry
 
@@ -31,6 +32,7 @@ __all__ = [
     "HandlerSession",
     "OutOfOrderError",
     "Transaction",
+    "event_of",
     "keep_thread_alive",
     "received_again",
 ]
@@ -117,82 +119,67 @@ class Transaction:
             return result
         if consumer.on_gap == "wait":
             events.sort(key=lambda pair: pair[1].sequence or 0)
-        progress = self._inbox.enter(self.connection, batch.lane, [_id(event) for _, event in events])
-        checkpoint, outcomes = progress.last, dict(progress.outcomes)
-        done: dict[bytes, Done] = {}
-        for received, event in events:
-            id_ = _id(event).bytes
-            decision = decide(
-                event.sequence,
-                checkpoint,
-                outcomes.get(id_),
-                consumer.on_gap,
-                waited=received.id in batch.waited,
-                replayed=event.replayed,
-                on_replay=consumer.on_replay,
-            )
-            if decision is Decision.DUPLICATE:
-                if outcomes[id_] == "discarded" and consumer.on_gap == "wait":
-                    # Later events need not wait for this one.
-                    checkpoint = next_checkpoint(checkpoint, event.sequence, replayed=event.replayed)
-                result.counts["duplicates"] += 1
-                result.handled.append(received)
-                continue
-            if progress.blocks(event.sequence):
-                # An earlier event is a dead letter, and the consumer declared on_dead_letter="block".
-                result.retry_in = retry_in
-                continue
-            if decision is Decision.WAIT:
-                result.waiting.append(received)
-                continue
-            outcome = "applied" if decision is Decision.APPLY else decision.value
-            if decision is Decision.APPLY:
-                if has_gap(event.sequence, checkpoint):
-                    result.counts["gaps"] += 1
-                    event = dataclasses.replace(event, gap=True)
-                self._apply(event)
-                checkpoint = next_checkpoint(checkpoint, event.sequence, replayed=event.replayed)
-            result.counts[outcome] += 1
-            result.handled.append(received)
-            outcomes[id_] = outcome
-            done[id_] = _done(event, outcome, progress)
-        moved = checkpoint if checkpoint != progress.last else None
-        self._inbox.leave(self.connection, batch.lane, list(done.values()), moved)
+        with self._inbox.enter(self.connection, batch.lane, [_id(event) for _, event in events]) as progress:
+            for received, event in events:
+                decision = decide(
+                    event.sequence,
+                    progress.last,
+                    progress.outcomes.get(_id(event)),
+                    consumer.on_gap,
+                    waited=received.id in batch.waited,
+                    replayed=event.replayed,
+                    on_replay=consumer.on_replay,
+                )
+                if decision is Decision.DUPLICATE:
+                    self._skip(event, progress)
+                    result.finish(received, "duplicates")
+                elif progress.blocks(event.sequence):
+                    # An earlier event is a dead letter, and the consumer declared on_dead_letter="block".
+                    result.retry_in = retry_in
+                elif decision is Decision.WAIT:
+                    result.waiting.append(received)
+                elif decision is Decision.APPLY:
+                    if has_gap(event.sequence, progress.last):
+                        result.counts["gaps"] += 1
+                        event = dataclasses.replace(event, gap=True)
+                    self._apply(event)
+                    _advance(progress, event)
+                    progress.note(event, "applied")
+                    result.finish(received, "applied")
+                else:
+                    progress.note(event, decision.value)
+                    result.finish(received, decision.value)
         return result
 
     def reject(self, batch: Batch, reason: str) -> BatchResult:
         """Record that the handler rejected the only entry for good."""
         event = self._decode(batch.entries[0])
-        progress = self._inbox.enter(self.connection, batch.lane, [_id(event)])
-        if _is_done(event, progress):
-            return self._skip(batch, event, progress)
-        done = _done(event, "rejected", progress, reason)
-        self._inbox.leave(self.connection, batch.lane, [done], _new_checkpoint(event, progress))
+        with self._inbox.enter(self.connection, batch.lane, [_id(event)]) as progress:
+            if self._skip(event, progress):
+                return _finished(batch, "duplicates")
+            progress.note(event, "rejected", reason)
+            _advance(progress, event)
         return _finished(batch, "rejected")
 
     def dead_letter(self, batch: Batch, error: str) -> BatchResult:
         """Make the only entry a dead letter. The inbox notes it, so that another delivery does not add a second one."""
         consumer, received = self._consumer, batch.entries[0]
-        fields = received.entry.fields if received.entry is not None else {}
-        event: InboundEvent | None = None
-        # Without the consumer's upcast, which may be what failed.
-        with contextlib.suppress(InvalidEventError):
-            event = decode_event(consumer.stream.name, received.id, fields, received.deliveries)
+        event = event_of(consumer, received)
         if event is not None:
-            progress = self._inbox.enter(self.connection, batch.lane, [_id(event)])
-            if _is_done(event, progress):
-                return self._skip(batch, event, progress)
-            # Later events need not wait for this one any more.
-            skip = consumer.on_gap == "wait" and consumer.on_dead_letter == "skip"
-            checkpoint = _new_checkpoint(event, progress) if skip else None
-            self._inbox.leave(self.connection, batch.lane, [_done(event, "dead", progress)], checkpoint)
+            with self._inbox.enter(self.connection, batch.lane, [_id(event)]) as progress:
+                if self._skip(event, progress):
+                    return _finished(batch, "duplicates")
+                progress.note(event, "dead")
+                if consumer.on_gap == "wait" and consumer.on_dead_letter == "skip":
+                    # Later events need not wait for this one any more.
+                    _advance(progress, event)
         self._dead_letters.add(
             self.connection,
             consumer.name,
             channel=channel_of(batch.lane),
             stream_key=received.key,
             entry_id=received.id,
-            fields=fields,
+            fields=received.entry.fields if received.entry is not None else {},
             event=event,
             deliveries=received.deliveries,
             error=error,
@@ -207,34 +194,33 @@ class Transaction:
         consumer = self._consumer
         received = received_again(dead)
         event = dataclasses.replace(self._decode(received), replayed=True)
-        lane = lane_of(consumer.stream.name, received)
-        progress = self._inbox.enter(self.connection, lane, [_id(event)])
-        outcome = progress.outcomes.get(_id(event).bytes)
-        decision = decide(event.sequence, progress.last, outcome, "apply", replayed=True, on_replay=consumer.on_replay)
+        with self._inbox.enter(self.connection, lane_of(consumer.stream.name, received), [_id(event)]) as progress:
+            outcome, policy = progress.outcomes.get(_id(event)), consumer.on_replay
+            decision = decide(event.sequence, progress.last, outcome, "apply", replayed=True, on_replay=policy)
+            if decision is Decision.APPLY:
+                if rejected is None:
+                    self._apply(event)
+                progress.note(event, "applied" if rejected is None else "rejected", rejected)
+                _advance(progress, event)
         if decision is Decision.DECLINED:
             error = 'declined: later events of its channel were handled, and the consumer has on_replay="decline"'
             self._dead_letters.put_back(self.connection, dead.id, error)
-            return
-        if decision is Decision.APPLY:
-            if rejected is None:
-                self._apply(event)
-            done = _done(event, "applied" if rejected is None else "rejected", progress, rejected)
-            self._inbox.leave(self.connection, lane, [done], _new_checkpoint(event, progress))
-        self._dead_letters.finish(self.connection, dead.id)
+        else:
+            self._dead_letters.finish(self.connection, dead.id)
 
-    def _skip(self, batch: Batch, event: InboundEvent, progress: Progress) -> BatchResult:
-        """Finish the only entry, which the inbox has already. Later events need not wait for a discarded one."""
-        if progress.outcomes[_id(event).bytes] == "discarded" and self._consumer.on_gap == "wait":
-            self._inbox.leave(self.connection, batch.lane, [], _new_checkpoint(event, progress))
-        return _finished(batch, "duplicates")
+    def _skip(self, event: InboundEvent, progress: Progress) -> bool:
+        """Skip the event and return True if the inbox has it. Later events need not wait for a discarded one."""
+        outcome = progress.outcomes.get(_id(event))
+        if outcome == "discarded" and self._consumer.on_gap == "wait":
+            _advance(progress, event)
+        return is_done(outcome, event.replayed)
 
     def _known_events(self, result: BatchResult, retry_in: float) -> list[tuple[Received, InboundEvent]]:
         events = []
         for received in result.batch.entries:
             if received.entry is None:
                 # It was trimmed from the stream before it was handled.
-                result.counts["lost"] += 1
-                result.handled.append(received)
+                result.finish(received, "lost")
                 continue
             event = self._decode(received)
             if self._consumer.knows(event):
@@ -275,27 +261,24 @@ def received_again(dead: ConsumerDeadLetter) -> Received:
     return Received(dead.stream_key, dead.entry_id, Entry(dead.entry_id, raw), dead.deliveries + dead.replays)
 
 
+def event_of(consumer: Consumer, received: Received) -> InboundEvent | None:
+    """The event in an entry, or None if it is none. Without the consumer's upcast, which may be what failed."""
+    fields = {} if received.entry is None else received.entry.fields
+    try:
+        return decode_event(consumer.stream.name, received.id, fields, received.deliveries)
+    except InvalidEventError:
+        return None
+
+
 def _finished(batch: Batch, outcome: str) -> BatchResult:
-    result = BatchResult(batch, handled=[batch.entries[0]])
-    result.counts[outcome] += 1
-    return result
+    return BatchResult(batch, handled=[batch.entries[0]], counts=Counter([outcome]))
 
 
-def _is_done(event: InboundEvent, progress: Progress) -> bool:
-    return is_done(progress.outcomes.get(_id(event).bytes), event.replayed)
-
-
-def _new_checkpoint(event: InboundEvent, progress: Progress) -> int | None:
-    checkpoint = next_checkpoint(progress.last, event.sequence, replayed=event.replayed)
-    return checkpoint if checkpoint != progress.last else None
+def _advance(progress: Progress, event: InboundEvent) -> None:
+    progress.last = next_checkpoint(progress.last, event.sequence, replayed=event.replayed)
 
 
 def _id(event: InboundEvent) -> uuid.UUID:
     if event.event_id is None:
         raise InvalidEventError("event_id", f"the upcast of {event.entry_id} dropped the event's id")
     return event.event_id
-
-
-def _done(event: InboundEvent, outcome: str, progress: Progress, reason: str | None = None) -> Done:
-    again = _id(event).bytes in progress.outcomes
-    return Done(_id(event), event.channel, event.sequence, outcome, reason, again)

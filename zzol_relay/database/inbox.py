@@ -11,46 +11,51 @@ from __future__ import annotations
 
 import dataclasses
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from sqlalchemy import Connection, delete, func, select
 from sqlalchemy.dialects import mysql, sqlite
 
 from zzol_relay.core.error_report import MAX_ERROR
+from zzol_relay.core.inbound_event import InboundEvent
 from zzol_relay.database.dialect import utc_now
 from zzol_relay.database.tables import Tables
 
-__all__ = ["Done", "Inbox", "Progress"]
+__all__ = ["Inbox", "Progress"]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(slots=True)
 class Progress:
     """How far a consumer is in a lane: the last sequence (0 for none), and by event id the outcomes asked for.
 
     ``blocked_at`` is the sequence of a dead letter that blocks the lane: events from there on have to wait. It is 0
     for a dead letter without a sequence, and None if nothing blocks.
+
+    Change ``last`` and call ``note`` while you handle events. ``Inbox.enter`` writes both.
     """
 
     last: int
-    outcomes: Mapping[bytes, str]
-    blocked_at: int | None = None
+    outcomes: dict[uuid.UUID, str]
+    blocked_at: int | None
+    rows: dict[uuid.UUID, dict[str, Any]] = dataclasses.field(default_factory=dict)
 
     def blocks(self, sequence: int | None) -> bool:
         """Whether an event with that sequence has to wait."""
         return self.blocked_at is not None and (sequence is None or sequence >= self.blocked_at)
 
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Done:
-    """One handled event. ``again``: its outcome replaces one that the inbox already has."""
-
-    event_id: uuid.UUID
-    channel: str
-    sequence: int | None
-    outcome: str
-    reason: str | None = None
-    again: bool = False
+    def note(self, event: InboundEvent, outcome: str, reason: str | None = None) -> None:
+        """Add an event to the inbox, or replace its outcome."""
+        assert event.event_id is not None
+        self.outcomes[event.event_id] = outcome
+        self.rows[event.event_id] = {
+            "event_id": event.event_id.bytes,
+            "channel": event.channel,
+            "sequence": event.sequence,
+            "outcome": outcome,
+            "reason": reason[:MAX_ERROR] if reason else None,
+        }
 
 
 class Inbox:
@@ -63,8 +68,9 @@ class Inbox:
         self._checkpoint = tables.checkpoint
         self._dead = tables.inbox_dead_letter
 
-    def enter(self, connection: Connection, lane: str, event_ids: Sequence[uuid.UUID]) -> Progress:
-        """Lock the lane until the transaction ends, and read what was done in it."""
+    @contextmanager
+    def enter(self, connection: Connection, lane: str, event_ids: Sequence[uuid.UUID]) -> Iterator[Progress]:
+        """Lock the lane until the transaction ends, and read what was done in it. Write what the block adds."""
         c = self._checkpoint.c
         locked = select(c.last_sequence).where(c.consumer == self._consumer, c.channel == lane).with_for_update()
         last = connection.execute(locked).scalar_one_or_none()
@@ -74,38 +80,24 @@ class Inbox:
             last = connection.execute(locked).scalar_one()
         # Read after the lock, so that the rows of another process are committed.
         i = self._inbox.c
-        outcomes: dict[bytes, str] = {}
-        if event_ids:
-            ids = [id_.bytes for id_ in event_ids]
-            asked = select(i.event_id, i.outcome).where(i.consumer == self._consumer, i.event_id.in_(ids))
-            outcomes = {bytes(id_): outcome for id_, outcome in connection.execute(asked)}
-        return Progress(int(last), outcomes, self._blocked_at(connection, lane) if self._blocks else None)
+        ids = [id_.bytes for id_ in event_ids]
+        asked = select(i.event_id, i.outcome).where(i.consumer == self._consumer, i.event_id.in_(ids))
+        outcomes = {uuid.UUID(bytes=bytes(id_)): outcome for id_, outcome in connection.execute(asked)}
+        progress = Progress(last, dict(outcomes), self._blocked_at(connection, lane) if self._blocks else None)
 
-    def leave(self, connection: Connection, lane: str, done: Sequence[Done], last: int | None) -> None:
-        """Write what was done, and the lane's new last sequence (None if it has not changed)."""
-        if again := [one.event_id.bytes for one in done if one.again]:
-            i = self._inbox.c
+        yield progress
+
+        if again := [id_.bytes for id_ in progress.rows if id_ in outcomes]:
             # Never delete "applied": SQLite has no row locks that would keep two transactions from applying an event.
             # Nor "discarded", which an operator may have written while the handler ran.
             replaced = (i.consumer == self._consumer, i.event_id.in_(again), i.outcome.not_in(("applied", "discarded")))
             connection.execute(delete(self._inbox).where(*replaced))
-        if done:
-            rows = [
-                {
-                    "consumer": self._consumer,
-                    "event_id": one.event_id.bytes,
-                    "channel": one.channel,
-                    "sequence": one.sequence,
-                    "outcome": one.outcome,
-                    "reason": one.reason[:MAX_ERROR] if one.reason else None,
-                }
-                for one in done
-            ]
-            connection.execute(self._inbox.insert().values(processed_at=utc_now()), rows)
-        if last is not None:
-            t = self._checkpoint
-            moved = t.update().where(t.c.consumer == self._consumer, t.c.channel == lane)
-            connection.execute(moved.values(last_sequence=last, updated_at=utc_now()))
+        if progress.rows:
+            insert = self._inbox.insert().values(consumer=self._consumer, processed_at=utc_now())
+            connection.execute(insert, list(progress.rows.values()))
+        if progress.last != last:
+            moved = self._checkpoint.update().where(c.consumer == self._consumer, c.channel == lane)
+            connection.execute(moved.values(last_sequence=progress.last, updated_at=utc_now()))
 
     def _new_checkpoint(self, connection: Connection, lane: str) -> Any:
         t = self._checkpoint

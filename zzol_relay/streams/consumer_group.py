@@ -14,11 +14,12 @@ from redis.exceptions import ResponseError
 from zzol_relay.settings import Settings
 from zzol_relay.streams import scripts
 from zzol_relay.streams.connection import AsyncClient
+from zzol_relay.streams.diagnostics import GroupLag, group_lag
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.keys import ShardKeys
 from zzol_relay.streams.redis_errors import error_code
 
-__all__ = ["Group", "GroupGone", "GroupState", "Received", "Trimmed", "Turn"]
+__all__ = ["Group", "GroupGone", "Received", "Trimmed", "Turn"]
 
 _BLOCK = 1.0
 
@@ -35,19 +36,6 @@ class Received:
     id: str
     entry: Entry | None
     deliveries: int = 1
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class GroupState:
-    """How far a group is behind on a shard.
-
-    ``lag``: unread entries, None if unknown. ``pending``: read but not acknowledged. ``oldest``: when the oldest of all
-    these was added, in Unix milliseconds, None if there is none.
-    """
-
-    lag: int | None
-    pending: int
-    oldest: int | None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -130,8 +118,11 @@ class Group:
 
     async def last_read(self) -> str:
         """The id of the last entry that the group has read; '0-0' if none."""
-        info = await self._info()
-        return str(info[b"last-delivered-id"].decode()) if info else "0-0"
+        for raw in await self._execute("XINFO", "GROUPS", self.key) or ():
+            info = dict(zip(raw[::2], raw[1::2], strict=True))
+            if info[b"name"].decode() == self.name:
+                return str(info[b"last-delivered-id"].decode())
+        return "0-0"
 
     async def claim(self, cursor: str, idle: float, count: int) -> tuple[str, list[Received]]:
         """Take over pending entries that any member has left alone for ``idle`` seconds.
@@ -171,19 +162,13 @@ class Group:
             for id_, found, held in zip(ids, entries, pending, strict=True)
         ]
 
-    async def state(self) -> GroupState:
+    async def state(self) -> GroupLag:
         """How far the group is behind."""
-        info = await self._info()
-        if not info:
-            return GroupState(None, 0, None)
-        pending, unread = await self._client.execute(
-            ("XPENDING", self.key, self.name),
-            ("XRANGE", self.key, b"(" + info[b"last-delivered-id"], "+", "COUNT", 1),
-        )
-        oldest = [pending[1]] if pending[0] else []
-        oldest += [unread[0][0]] if unread else []
-        times = [int(id_.partition(b"-")[0]) for id_ in oldest]
-        return GroupState(info.get(b"lag"), int(pending[0]), min(times) if times else None)
+        stream = await self._execute("EVAL", scripts.STREAM_STATE, 1, self.key)
+        for name, *figures in stream[2] if stream else ():
+            if name.decode() == self.name:
+                return group_lag(self.name, *figures)
+        return GroupLag(self.name, 0, 0, None, 0.0)
 
     async def trim(self, retention: float) -> Trimmed:
         """Drop entries that are older than ``retention`` seconds and that every group of the stream has handled."""
@@ -208,16 +193,13 @@ class Group:
         """End the lease."""
         await self._names(self.member, "release", token, 0)
 
-    async def forget_names(self, idle: float) -> int:
-        """Delete member names that nobody leases, that have nothing pending, and that were idle for ``idle`` seconds.
-        Returns how many."""
-        forgotten = 0
+    async def forget_names(self, idle: float) -> None:
+        """Delete member names that nobody leases, that have nothing pending, and were idle for ``idle`` seconds."""
         for raw in await self._execute("XINFO", "CONSUMERS", self.key, self.name) or ():
             info = dict(zip(raw[::2], raw[1::2], strict=True))
             name = info[b"name"].decode()
             if name != self.member and not info[b"pending"] and info[b"idle"] >= idle * 1000:
-                forgotten += int(await self._names(name, "forget", self.name, name))
-        return forgotten
+                await self._names(name, "forget", self.name, name)
 
     async def close(self) -> None:
         """Close the connections."""
@@ -227,14 +209,6 @@ class Group:
     def _received(self, id_: bytes | str, fields: Any, deliveries: int = 1) -> Received:
         text = id_ if isinstance(id_, str) else id_.decode()
         return Received(self.key, text, None if fields is None else Entry(text, fields), deliveries)
-
-    async def _info(self) -> dict[bytes, Any]:
-        """What Redis says of the group; empty if the group does not exist."""
-        for raw in await self._execute("XINFO", "GROUPS", self.key) or ():
-            info = dict(zip(raw[::2], raw[1::2], strict=True))
-            if info[b"name"].decode() == self.name:
-                return info
-        return {}
 
     async def _ask_turn(self, action: str, token: str, turn: int, number: int) -> Turn:
         ours, due = await self._turns(action, token, turn, self._lease, number)

@@ -24,7 +24,7 @@ from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.keys import ShardKeys, stream_key
 from zzol_relay.streams.redis_errors import describe, is_outage
 
-__all__ = ["GroupLag", "Inspector", "RedisState", "StreamLength", "read_entries", "read_redis"]
+__all__ = ["GroupLag", "Inspector", "RedisState", "StreamLength", "group_lag", "read_entries", "read_redis"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -158,10 +158,11 @@ def _stream(key: str, reply: Any) -> StreamLength:
     if not reply:
         return StreamLength(key, None, "", ())
     length, last_id, groups = reply
-    return StreamLength(key, int(length), last_id, tuple(_group(*group) for group in groups))
+    return StreamLength(key, int(length), last_id, tuple(group_lag(*group) for group in groups))
 
 
-def _group(name: str, consumers: int, pending: int, lag: int, age_ms: int) -> GroupLag:
+def group_lag(name: str, consumers: int, pending: int, lag: int, age_ms: int) -> GroupLag:
+    """A group in the reply of ``stream_state.lua``."""
     return GroupLag(name, consumers, pending, None if lag < 0 else lag, age_ms / 1000)
 
 
