@@ -7,14 +7,12 @@ import os
 import queue
 import signal
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack
 from typing import Annotated
 
 import typer
 from sqlalchemy.exc import SQLAlchemyError
 
-from zzol_relay.app import Relay
 from zzol_relay.cli.context import make_relay, open_relay, options_of
 from zzol_relay.cli.failures import Exit, explain
 from zzol_relay.core.errors import ConfigurationError, SchemaError
@@ -67,7 +65,14 @@ def worker(
         except Exception as error:
             news.put(error)
 
-    with _probes(relay, probe_host, probe_port):
+    with ExitStack() as probes:
+        # Serve them while the relay starts, runs and stops.
+        if probe_port is not None:
+            try:
+                probes.callback(Metrics().attach(relay).close)
+            except ConfigurationError as error:
+                _log.warning("/metrics is not served", extra={"reason": str(error)})
+            probes.enter_context(serve_probes(relay, probe_port, probe_host))
         try:
             # Two threads, so that a signal works even while the start waits for the database.
             for run in (start, lambda: news.put(signal.Signals(signal.sigwait(_SIGNALS)))):
@@ -96,25 +101,6 @@ def cleanup(context: typer.Context) -> None:
     with open_relay(options_of(context)) as relay:
         deleted = relay.cleanup()
     print("another process is cleaning up" if deleted is None else f"deleted {deleted}")
-
-
-@contextmanager
-def _probes(relay: Relay, host: str, port: int | None) -> Iterator[None]:
-    """Serve the probes while the relay starts, runs and stops, if ``port`` is given."""
-    if port is None:
-        yield
-        return
-    metrics = None
-    try:
-        metrics = Metrics().attach(relay)
-    except ConfigurationError as error:
-        _log.warning("/metrics is not served", extra={"reason": str(error)})
-    try:
-        with serve_probes(relay, port, host):
-            yield
-    finally:
-        if metrics is not None:
-            metrics.close()
 
 
 def _check_schema(settings: Settings) -> None:

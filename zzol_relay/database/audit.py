@@ -80,5 +80,5 @@ class AuditStore:
         )
 
     def _read(self, chosen: Select[Any]) -> list[AuditEntry]:
-        rows = self._db.run("audit", lambda connection: connection.execute(chosen).all())
+        rows = self._db.read("audit", chosen)
         return [AuditEntry(r.id, r.at, r.actor, r.action, r.affected, orjson.loads(r.detail)) for r in rows]

@@ -137,16 +137,14 @@ class ClaimStore:
         t = self._t
         newest = select(t.c.stream_key, t.c.stream_entry_id).where(t.c.status == Status.PUBLISHED.value)
         newest = newest.order_by(t.c.status.desc(), t.c.due_at.desc(), t.c.id.desc()).limit(limit)
-        rows = self._db.run("newest_entries", lambda connection: connection.execute(newest).all())
-        return newest_per_key((key, entry) for key, entry in rows if entry)
+        return newest_per_key((key, entry) for key, entry in self._db.read("newest_entries", newest) if entry)
 
     def payloads(self, ids: Sequence[int]) -> dict[int, bytes]:
         """By row id, the payloads that were too large to be read with the claim."""
         if not ids:
             return {}
         chosen = select(self._t.c.id, self._t.c.payload).where(self._t.c.id.in_(ids))
-        rows = self._db.run("payloads", lambda connection: connection.execute(chosen).all())
-        return {id_: bytes(data) for id_, data in rows}
+        return {id_: bytes(data) for id_, data in self._db.read("payloads", chosen)}
 
     def settle(self, token: bytes, source: Status, entries: Sequence[tuple[int, str]]) -> frozenset[int]:
         """Mark rows PUBLISHED. ``entries`` are pairs of row id and stream entry id.

@@ -14,12 +14,12 @@ import random
 import socket
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import Any, TypeVar
 
 import pymysql
-from sqlalchemy import Connection, Engine, create_engine, event, make_url, select
+from sqlalchemy import Connection, Engine, Executable, create_engine, event, make_url, select
 from sqlalchemy.engine import URL, ExceptionContext
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -151,6 +151,10 @@ class Database:
                 )
                 time.sleep(random.uniform(0.001, 0.01) * attempt)
         raise AssertionError("unreachable")
+
+    def read(self, operation: str, statement: Executable) -> Sequence[Any]:
+        """The rows of one statement. See ``run``."""
+        return self.run(operation, lambda connection: connection.execute(statement).all())
 
     def now(self) -> datetime:
         """The database's present time, in UTC, without time zone."""

@@ -141,19 +141,15 @@ class FailureList(Generic[Letter, Id]):
         after: Position | None = None,
         limit: int = 50,
         scan_limit: int | None = None,
-        failed_by: Any = None,
         payloads: bool = False,
     ) -> Page[Letter]:
         """The next ``limit`` dead letters that match.
 
-        If few match, this reads many rows. With ``scan_limit`` the search stops after so many. ``failed_by`` leaves out
-        events that became dead letters after that time.
+        If few match, this reads many rows. With ``scan_limit`` the search stops after so many.
         """
 
         def read(connection: Connection) -> Page[Letter]:
             dead = self._listed(wanted, order, after)
-            if failed_by is not None:
-                dead = dead.where(self._failed_at <= failed_by)
             matching = self._matching(wanted)
             chosen: Select[Any] = dead.with_only_columns(*self._columns(payloads), self._sorted_by.label("sorted_by"))
             stopped_at: Position | None = None
@@ -178,9 +174,7 @@ class FailureList(Generic[Letter, Id]):
 
     def position(self, id: int) -> Position:
         """The position of a row in the list. Raises ``DeadLetterError`` if it is no longer a dead letter."""
-        chosen = select(self._t.c.id, self._sorted_by.label("sorted_by")).where(
-            self._t.c.id == id, self._t.c.status == Status.DEAD_LETTER.value
-        )
+        chosen = select(self._t.c.id, self._sorted_by.label("sorted_by")).where(self._t.c.id == id, self._is_listed)
         row = self._db.run("dead_letters", lambda connection: connection.execute(chosen).one_or_none())
         if row is None:
             raise DeadLetterError(f"row {id} is no longer a dead letter; list them from the beginning")
@@ -188,41 +182,30 @@ class FailureList(Generic[Letter, Id]):
 
     def count(self, wanted: DeadLetterFilter, *, scan_limit: int | None = None) -> Count:
         """How many dead letters match. With ``scan_limit``, only the first ones are searched."""
-
-        def read(connection: Connection) -> Count:
-            dead = self._listed(wanted, "oldest", None)
-            counted = dead.with_only_columns(func.count()).order_by(None).where(*self._matching(wanted))
-            beyond = None
-            if scan_limit is not None:
-                beyond = connection.execute(dead.offset(scan_limit).limit(1)).one_or_none()
-            if beyond is not None:
-                counted = counted.where(self._before(_position(beyond), "oldest"))
-            return Count(int(connection.execute(counted).scalar_one()), exact=beyond is None)
-
-        return self._db.run("dead_letters", read)
+        rows, exact = self._searched(wanted, "oldest", scan_limit)
+        [(number,)] = self._db.read("dead_letters", rows.with_only_columns(func.count()))
+        return Count(number, exact)
 
     def groups(self, wanted: DeadLetterFilter, *, limit: int, scan_limit: int | None = None) -> list[ErrorGroup]:
         """The most frequent errors of those that match. With ``scan_limit``, only the newest rows are searched."""
+        rows, _ = self._searched(wanted, "newest", scan_limit)
+        times = self._failed_at, self._failed_last_at
+        return self._db.run("dead_letters", lambda connection: read_groups(connection, self._t, rows, *times, limit))
 
-        def read(connection: Connection) -> list[ErrorGroup]:
-            rows = self._listed(wanted, "newest", None)
-            if scan_limit is not None and (beyond := connection.execute(rows.offset(scan_limit).limit(1)).first()):
-                rows = rows.where(self._before(_position(beyond), "newest"))
-            rows = rows.order_by(None).where(*self._matching(wanted))
-            return read_groups(connection, self._t, rows, self._failed_at, self._failed_last_at, limit)
-
-        return self._db.run("dead_letters", read)
+    def _searched(self, wanted: DeadLetterFilter, order: Order, scan_limit: int | None) -> tuple[Select[Any], bool]:
+        """Selects those of the first ``scan_limit`` rows that match. Also returns whether the list ends there."""
+        rows = self._listed(wanted, order, None)
+        beyond = () if scan_limit is None else self._db.read("dead_letters", rows.offset(scan_limit).limit(1))
+        if beyond:
+            rows = rows.where(self._before(_position(beyond[0]), order))
+        return rows.order_by(None).where(*self._matching(wanted)), not beyond
 
     def find(self, ids: Sequence[Id], *, payloads: bool = False) -> dict[Id, Letter]:
         """The rows with these ids, in any status. Ids without a row are left out."""
         values = [id.bytes if isinstance(id, uuid.UUID) else id for id in ids]
         chosen = select(*self._columns(payloads)).where(self._id.in_(values))
-
-        def read(connection: Connection) -> dict[Id, Letter]:
-            letters = [self._letter(row, payloads) for row in connection.execute(chosen)]
-            return {getattr(letter, self._id.name): letter for letter in letters}
-
-        return self._db.run("dead_letters", read)
+        letters = [self._letter(row, payloads) for row in self._db.read("dead_letters", chosen)]
+        return {getattr(letter, self._id.name): letter for letter in letters}
 
     def move(
         self,
@@ -248,10 +231,12 @@ class FailureList(Generic[Letter, Id]):
         detail["filter"] = which.given()
         # Leave alone what dies from now on. Otherwise replayed events that fail again would keep this loop running.
         now = self._db.now()
+        if which.failed_before is None or which.failed_before.replace(tzinfo=None) > now:
+            which = dataclasses.replace(which, failed_before=now)
         left = sys.maxsize if limit is None else limit
         position: Position | None = None
         while left > 0:
-            page = self.page(which, order="oldest", after=position, limit=min(BATCH, left), failed_by=now)
+            page = self.page(which, order="oldest", after=position, limit=min(BATCH, left))
             if page.letters:
                 ids = [getattr(letter, self._id.name) for letter in page.letters]
                 yield self._move(action, ids, page.letters, actor, detail, now)

@@ -145,4 +145,4 @@ class EventFinder:
         return [column for column in self._t.c if payloads or column.name != "payload"]
 
     def _read(self, statement: Any) -> Sequence[Row[Any]]:
-        return self._db.run("find", lambda connection: connection.execute(statement).all())
+        return self._db.read("find", statement)

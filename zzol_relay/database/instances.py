@@ -44,11 +44,16 @@ class Instance:
     started_at: datetime
     beat_age: float
 
+    def reported(self, *path: str) -> dict[str, Any]:
+        """The dictionary at this path in ``counters``. Empty if there is none: other releases may report otherwise."""
+        found = self.counters
+        for name in path:
+            found = found[name] if isinstance(found.get(name), dict) else {}
+        return found
+
     def declares(self, what: str) -> dict[str, Any]:
         """Its ``"streams"`` with the number of their shards, or its ``"consumers"`` with their policies."""
-        declared = self.counters.get("declared")
-        found = declared.get(what) if isinstance(declared, dict) else None
-        return found if isinstance(found, dict) else {}
+        return self.reported("declared", what)
 
     @property
     def failing(self) -> dict[str, Failing]:
@@ -98,7 +103,7 @@ class InstanceStore:
         age = seconds_since(c.beat_at).label("beat_age")
         chosen = select(c.name, c.version, c.role, c.circuit, c.counters, c.started_at, age)
         chosen = chosen.order_by(c.beat_at.desc()).limit(1000)
-        rows = self._db.run("instances", lambda connection: connection.execute(chosen).all())
+        rows = self._db.read("instances", chosen)
         return [
             Instance(r.name, r.version, r.role, r.circuit, orjson.loads(r.counters), r.started_at, float(r.beat_age))
             for r in rows

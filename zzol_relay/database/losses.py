@@ -9,11 +9,12 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 
 from sqlalchemy import ColumnElement, Connection, func, select, update
 from sqlalchemy.exc import IntegrityError
 
+from zzol_relay.core.entry_ids import added_at
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.database.audit import write_audit
 from zzol_relay.database.connection import Database
@@ -89,7 +90,7 @@ class LossStore:
             for row in connection.execute(select(t)).all():
                 epoch, last_entry, _ = shards.get(row.stream_key, (row.epoch, "", False))
                 if epoch != row.epoch:
-                    since = max(self._oldest_publish(connection), _time_of(last_entry) - _CLOCK_DIFFERENCE)
+                    since = max(self._oldest_publish(connection), added_at(last_entry) - _CLOCK_DIFFERENCE)
                     # If an earlier loss is still open, the republish must cover both.
                     values = {"epoch": epoch, "lost_at": utc_now(), "lost_since": min(since, row.lost_since or since)}
                     changed = update(t).where(t.c.stream_key == row.stream_key, t.c.epoch == row.epoch)
@@ -138,7 +139,3 @@ class LossStore:
 
     def _close(self, connection: Connection, which: list[ColumnElement[bool]]) -> int:
         return connection.execute(update(self._t).where(*which).values(lost_since=None, lost_at=None)).rowcount
-
-
-def _time_of(entry_id: str) -> datetime:
-    return datetime.fromtimestamp(int(entry_id.partition("-")[0]) / 1000, UTC).replace(tzinfo=None)

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import ColumnElement, bindparam, func, select, update
+from sqlalchemy import bindparam, func, select, update
 
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.ordering import OutgoingEvent
@@ -49,9 +49,10 @@ class RepublishStore:
         conditions = [c.status == Status.PUBLISHED.value, c.due_at < until]
         if stream is not None:
             conditions.append(in_stream(c.stream_key, self._prefix, stream))
+        page: Any = select(c.id, c.event_id, c.stream_key, c.stream_entry_id, c.due_at).where(*conditions).limit(PAGE)
         after = c.due_at >= since
         while True:
-            rows = self._page([*conditions, after])
+            rows = self._db.read("republish", self._db.tables.by_due(page.where(after)))
             yield [
                 PublishedRow(row.id, uuid.UUID(bytes=bytes(row.event_id)), row.stream_key, row.stream_entry_id)
                 for row in rows
@@ -62,25 +63,18 @@ class RepublishStore:
             # The index can only use the first half.
             after = (c.due_at >= last.due_at) & ((c.due_at > last.due_at) | (c.id > last.id))
 
-    def _page(self, conditions: Sequence[ColumnElement[bool]]) -> Sequence[Any]:
-        c = self._t.c
-        chosen: Any = select(c.id, c.event_id, c.stream_key, c.stream_entry_id, c.due_at).where(*conditions)
-        page = self._db.tables.by_due(chosen.limit(PAGE))
-        return self._db.run("republish", lambda connection: connection.execute(page).all())
-
     def sizes(self, ids: Sequence[int]) -> dict[int, int]:
         """The payload sizes in bytes, by id, in id order. Rows that are no longer PUBLISHED are left out."""
         c = self._t.c
         chosen = select(c.id, func.length(c.payload)).where(c.id.in_(ids), c.status == Status.PUBLISHED.value)
-        chosen = chosen.order_by(c.id)
-        return self._db.run("republish", lambda connection: {row[0]: row[1] for row in connection.execute(chosen)})
+        return dict(self._db.read("republish", chosen.order_by(c.id)))
 
     def rows(self, ids: Sequence[int]) -> list[tuple[OutgoingEvent, str]]:
         """Those rows that are still PUBLISHED, with their entry ids. In id order, which is that of each channel."""
         c = self._t.c
         chosen = select_outgoing(self._t, inline_bytes=sys.maxsize).add_columns(c.stream_entry_id)
         chosen = chosen.where(c.id.in_(ids), c.status == Status.PUBLISHED.value).order_by(c.id)
-        rows = self._db.run("republish", lambda connection: connection.execute(chosen).all())
+        rows = self._db.read("republish", chosen)
         return [(to_outgoing(fields, data), entry_id) for fields, data, entry_id in rows]
 
     def moved(self, entries: Sequence[tuple[int, str, str]]) -> int:

@@ -68,7 +68,7 @@ class RetryStore(FailureList[Retry, int]):
     def of_event(self, event_id: uuid.UUID) -> list[Retry]:
         """The failures of the outbox and of each consumer on one event, also those that have ended."""
         chosen = select(*self._columns(False)).where(self._t.c.event_id == event_id.bytes).order_by(self._t.c.consumer)
-        rows = self._db.run("failures", lambda connection: connection.execute(chosen).all())
+        rows = self._db.read("failures", chosen)
         return [self._letter(row, False) for row in rows]
 
     def _columns(self, payloads: bool) -> list[Any]:

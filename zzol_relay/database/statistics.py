@@ -53,14 +53,13 @@ class Backlog:
 class Overview:
     """What the dashboard's first page shows of the database.
 
-    ``backlog`` leaves out published and discarded rows. ``inbox_dead`` counts the consumers' dead letters by consumer.
+    ``backlog`` leaves out published and discarded rows.
     ``blocked`` counts dead letters (of the first 200) that have an unpublished event behind them in their channel.
     ``cleanup_age`` is in seconds; None if no cleanup has ended yet. ``retrying`` counts the events that will be
     tried again by consumer, with '' for the outbox.
     """
 
     backlog: Backlog
-    inbox_dead: dict[str, int]
     blocked: int
     cleanup_age: float | None
     retrying: dict[str, int] = dataclasses.field(default_factory=dict)
@@ -93,16 +92,11 @@ class StatisticsStore:
             duty = self._tables.duty
             cleanup = select(seconds_since(duty.c.last_run_at)).where(duty.c.name == "cleanup")
             age = connection.execute(cleanup).scalar_one_or_none()
-            failed = (
-                select(self._tables.failure.c.consumer).where(is_retrying(self._tables)).limit(MAX_RETRIES).subquery()
-            )
-            retrying = connection.execute(select(failed.c.consumer, func.count()).group_by(failed.c.consumer)).all()
             return Overview(
                 backlog,
-                backlog.consumer_dead_letters,
                 self._count_blocking(connection) if backlog.by_status[Status.DEAD_LETTER.value] else 0,
                 None if age is None else float(age),
-                {consumer: int(count) for consumer, count in retrying},
+                _count_by_consumer(connection, self._tables.failure, is_retrying(self._tables), MAX_RETRIES),
             )
 
         return self._db.run("overview", read)
@@ -150,20 +144,20 @@ def _read_backlog(connection: Connection, tables: Tables, statuses: Iterable[Sta
     newest = select(t.c.due_at).where(t.c.status == Status.PUBLISHED.value)
     newest = newest.order_by(t.c.status.desc(), t.c.due_at.desc(), t.c.id.desc()).limit(1)
     published_at = connection.execute(newest).scalar()
+    dead = tables.inbox_dead_letter
     return Backlog(
         counts,
         None if age is None else max(0.0, float(age)),
         published_at,
         read_loss(connection, tables),
-        _count_consumer_dead_letters(connection, tables),
+        _count_by_consumer(connection, dead, dead.c.status == "DEAD_LETTER", CAP),
         _read_worker_beat_age(connection, tables),
     )
 
 
-def _count_consumer_dead_letters(connection: Connection, tables: Tables) -> dict[str, int]:
-    t = tables.inbox_dead_letter
-    dead = select(t.c.consumer).where(t.c.status == "DEAD_LETTER").limit(CAP).subquery()
-    by_consumer = connection.execute(select(dead.c.consumer, func.count()).group_by(dead.c.consumer))
+def _count_by_consumer(connection: Connection, table: Any, condition: Any, limit: int) -> dict[str, int]:
+    rows = select(table.c.consumer).where(condition).limit(limit).subquery()
+    by_consumer = connection.execute(select(rows.c.consumer, func.count()).group_by(rows.c.consumer))
     return {consumer: int(count) for consumer, count in by_consumer}
 
 

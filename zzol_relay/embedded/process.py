@@ -44,23 +44,17 @@ def free_port() -> int:
         low = 32768
     choose = random.SystemRandom()
     for _ in range(50 if low > 12_000 else 0):
-        port = choose.randrange(10_000, low)
-        if _is_free(port):
-            return port
-    with socket.socket() as probe:
-        probe.bind((HOST, 0))
-        return int(probe.getsockname()[1])
+        with contextlib.suppress(OSError):
+            return _bind(choose.randrange(10_000, low))
+    return _bind(0)
 
 
-def _is_free(port: int) -> bool:
+def _bind(port: int) -> int:
     with socket.socket() as probe:
         # Servers do the same: a closed connection that lingers does not keep them from listening.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((HOST, port))
-        except OSError:
-            return False
-    return True
+        probe.bind((HOST, port))
+        return int(probe.getsockname()[1])
 
 
 def find_program(name: str) -> str | None:
@@ -119,23 +113,17 @@ class ChildProcess:
     """
 
     def __init__(self, argv: Sequence[str], *, watchdog: Watchdog | None = None, **options: object) -> None:
-        self._own_watchdog = Watchdog() if watchdog is None else None
-        self._watchdog = watchdog or self._own_watchdog
+        self._watchdog = watchdog or Watchdog()
+        self._release = self._watchdog.dismiss if watchdog is None else lambda: watchdog.watch(None)
         try:
             self.process = subprocess.Popen(  # type: ignore[call-overload]  # noqa: S603
                 argv, start_new_session=True, **options
             )
         except OSError:
-            if self._own_watchdog is not None:
-                self._own_watchdog.dismiss()
+            self._release()
             raise
-        if self._watchdog is not None:
-            self._watchdog.watch(self.process.pid)
-
-    @property
-    def pid(self) -> int:
-        pid: int = self.process.pid
-        return pid
+        self.pid: int = self.process.pid
+        self._watchdog.watch(self.pid)
 
     @property
     def running(self) -> bool:
@@ -156,7 +144,4 @@ class ChildProcess:
         if self.running:
             self.signal(signal.SIGKILL)
         self.process.wait()
-        if self._own_watchdog is not None:
-            self._own_watchdog.dismiss()
-        elif self._watchdog is not None:
-            self._watchdog.watch(None)
+        self._release()

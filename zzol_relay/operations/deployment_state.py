@@ -7,7 +7,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from zzol_relay.core.errors import SchemaError
 from zzol_relay.core.lifecycle import UNPUBLISHED
@@ -20,7 +20,7 @@ from zzol_relay.operations.process_health import SingleFlight
 from zzol_relay.operations.trends import Trends, quantile
 from zzol_relay.streams.diagnostics import RedisState
 
-__all__ = ["Point", "Sample", "Sampler", "declared"]
+__all__ = ["Point", "Sample", "Sampler"]
 
 T = TypeVar("T")
 
@@ -141,12 +141,6 @@ class Sampler:
 
     def _ask_redis(self) -> RedisState:
         return self._operator.parts.redis.look(self._keys[:_SHARDS])
-
-
-def declared(instance: Instance) -> dict[str, Any]:
-    """The streams, consumers and policies that a process declared; empty if it runs an older release."""
-    found = instance.counters.get("declared")
-    return found if isinstance(found, dict) else {}
 
 
 def _try(ask: Callable[[float], T]) -> tuple[T | None, Exception | None]:

@@ -8,12 +8,12 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator
 from datetime import UTC
-from typing import Any, Literal
+from typing import Literal
 
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.database.instances import Failing, Instance
 from zzol_relay.database.statistics import MAX_RETRIES
-from zzol_relay.operations.deployment_state import Sample, declared
+from zzol_relay.operations.deployment_state import Sample
 from zzol_relay.operations.formatting import format_count, format_duration
 from zzol_relay.settings import Settings
 
@@ -72,19 +72,13 @@ def process_state(instance: Instance, settings: Settings) -> ProcessState:
     """The state that a process reported with its last heartbeat, or ``silent`` if that was long ago."""
     if is_silent(instance, settings):
         return "silent"
-    health = _health(instance)
+    health = instance.reported("health")
     return "hung" if not health.get("live", True) else "live" if health.get("ready", True) else "not ready"
 
 
 def is_silent(instance: Instance, settings: Settings) -> bool:
     """Whether a process has sent no heartbeat for so long that it has probably died. Its row is kept for a day."""
     return instance.beat_age > max(30.0, 6 * settings.heartbeat_interval)
-
-
-def _health(instance: Instance) -> dict[str, Any]:
-    found = instance.counters.get("health")
-    # Other releases may report something else.
-    return found if isinstance(found, dict) else {}
 
 
 def _servers(sample: Sample) -> Iterator[Finding]:
@@ -166,7 +160,7 @@ def _processes(sample: Sample, settings: Settings) -> Iterator[Finding]:
         )  # fmt: skip
     worker_is_ready = any(state == "live" and "worker" in instance.role for instance, state in states)
     for instance, state in states:
-        reasons = "; ".join(map(str, _health(instance).get("reasons") or ["no reason given"]))
+        reasons = "; ".join(map(str, instance.reported("health").get("reasons") or ["no reason given"]))
         if state == "hung":
             yield Finding(
                 f"health:{instance.name}", "critical", f"The process {instance.name} hangs: {reasons}.",
@@ -218,7 +212,7 @@ def _events(sample: Sample) -> Iterator[Finding]:
             "Open them, read the error and fix its cause. Then replay them. Nothing sends them automatically.",
             "dead-letters",
         )  # fmt: skip
-    if overview.blocked and any(declared(each).get("on_dead_letter") == "block" for each in sample.instances):
+    if overview.blocked and _blocks(sample):
         yield Finding(
             "blocked", "critical", f"Channels blocked by a dead letter: {overview.blocked}.",
             "Replay or discard the dead letters of these channels. Their later events wait because on_dead_letter is"
@@ -245,7 +239,7 @@ def _events(sample: Sample) -> Iterator[Finding]:
 
 
 def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
-    dead = sample.overview.inbox_dead if sample.overview is not None else {}
+    dead = sample.overview.backlog.consumer_dead_letters if sample.overview is not None else {}
     if dead:
         yield Finding(
             "consumer-dead-letters", "warning",
@@ -253,7 +247,7 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
             "Open them, read the error, and fix the handler or its data. Then replay them.", "consumer-dead-letters",
         )  # fmt: skip
     for name, number in sorted(dead.items()):
-        if any(_blocks(instance, name) for instance in sample.instances):
+        if _blocks(sample, "consumers", name):
             yield Finding(
                 f"consumer-blocked:{name}", "critical",
                 f"Consumer failures that block channels: {format_count(number)} ({name}).",
@@ -285,6 +279,10 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
             )  # fmt: skip
 
 
+def _blocks(sample: Sample, *path: str) -> bool:
+    return any(each.reported("declared", *path).get("on_dead_letter") == "block" for each in sample.instances)
+
+
 def _most_failed(sample: Sample, settings: Settings) -> dict[str, Failing]:
     """For each consumer, the event that any running process has failed on most often."""
     worst: dict[str, Failing] = {}
@@ -293,8 +291,3 @@ def _most_failed(sample: Sample, settings: Settings) -> dict[str, Failing]:
             for name, failing in instance.failing.items():
                 worst[name] = max(worst.get(name, failing), failing, key=lambda each: each.attempts)
     return worst
-
-
-def _blocks(instance: Instance, consumer: str) -> bool:
-    found = instance.declares("consumers").get(consumer)
-    return isinstance(found, dict) and found.get("on_dead_letter") == "block"

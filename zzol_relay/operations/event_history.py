@@ -5,9 +5,10 @@ from __future__ import annotations
 import dataclasses
 import uuid
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Literal
 
+from zzol_relay.core.entry_ids import added_at
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.database.audit import AuditEntry
 from zzol_relay.database.failed_attempts import RETRYING
@@ -104,17 +105,13 @@ class EventHistory:
 def direct_event(stream_key: str, entry: Entry) -> DirectEvent | None:
     """None if the entry is not an event."""
     try:
-        event_id, added_at = uuid.UUID(entry.event_id), _added_at(entry.id)
+        event_id, at = uuid.UUID(entry.event_id), added_at(entry.id)
     except (ValueError, OverflowError):
         return None
     return DirectEvent(
         event_id, stream_key, entry.id, entry.channel, entry.sequence, entry.type, entry.schema_version,
-        entry.correlation_id, entry.causation_id, added_at, entry.data,
+        entry.correlation_id, entry.causation_id, at, entry.data,
     )  # fmt: skip
-
-
-def _added_at(entry_id: str) -> datetime:
-    return datetime.fromtimestamp(int(entry_id.partition("-")[0]) / 1000, UTC).replace(tzinfo=None)
 
 
 def _publishing(record: OutboxRecord | DirectEvent) -> Iterator[Step]:
@@ -124,7 +121,7 @@ def _publishing(record: OutboxRecord | DirectEvent) -> Iterator[Step]:
     yield Step(record.created_at, "Recorded")
     if record.status is Status.PUBLISHED:
         # The row is marked a moment later, when a consumer may have handled the event. Redis knows the time itself.
-        at = _added_at(record.stream_entry_id) if record.stream_entry_id else record.due_at
+        at = added_at(record.stream_entry_id) if record.stream_entry_id else record.due_at
         at = min(max(at, record.created_at), record.due_at)
         yield Step(at, f"Published{_PATHS.get(record.published_by, '')}", "good")
     elif record.status is Status.DEAD_LETTER:
