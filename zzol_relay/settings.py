@@ -123,6 +123,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """A new event belongs to the process that recorded it for this long. Then the poller publishes it instead."""
     poll_interval: Seconds = 0.5
     """The poller pauses this long when there is nothing to publish."""
+    wake: Literal["probe", "off"] = "probe"
+    """How the poller notices events of ``CALL zzol_record`` and scheduled events early. ``probe`` runs a cheap query.
+    With ``off``, in the mode ``polling`` and on SQLite, they wait for the next poll."""
+    wake_interval: Annotated[float, Meta(ge=0.001, le=1, extra={"unit": "s"})] = 0.02
+    """The pause between two probes. Only the process that polls sends them."""
     batch_rows: Annotated[int, Meta(ge=1, le=5000)] = 500
     """The poller claims at most this many events at a time."""
     batch_bytes: Bytes = 4 * 1024 * 1024

@@ -7,14 +7,13 @@ which statements and commands the user sends.
 import asyncio
 import re
 import time
-import uuid
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 import redis
-from sqlalchemy import URL, Engine, create_engine, event
+from sqlalchemy import Engine, create_engine, event
 from sqlalchemy.pool import NullPool
 
 from tests.support.cli import run_cli
@@ -22,15 +21,14 @@ from tests.support.consumers import KEY as ORDERS_KEY
 from tests.support.consumers import ORDERS, add_entry
 from tests.support.dashboard import PASSWORD, Visitor, served
 from tests.support.facts import Facts
+from tests.support.grants import PAGE, create_user, sql_statements
 from tests.support.hub import FakeConnection
 from tests.support.outbox import KEY, STREAMS, execute, record
-from tests.support.processes import ROOT
 from zzol_relay import DeadLetterFilter, Relay, migrate
 from zzol_relay.core.privileges import NEEDS, Role
 from zzol_relay.core.telemetry import ConsumerDeadLettered, DataLossDetected, DeadLettered
 from zzol_relay.database.migrate import head_revision
 
-PAGE = (ROOT / "docs" / "grants.md").read_text(encoding="utf-8")
 SERVERS = pytest.mark.parametrize(
     ("_database_kind", "redis_kind"),
     [("mariadb", "redis"), ("mariadb", "valkey"), ("mysql", "redis8")],
@@ -61,13 +59,6 @@ FAILURE = """
 """
 
 
-def sql_statements(user: str) -> list[str]:
-    """The SQL statements of the page for a user, one per line."""
-    blocks = re.findall(r"```sql\n(.*?)```", PAGE, re.S)
-    lines = [" ".join(each.split()) for block in blocks for each in block.split(";")]
-    return [line for line in lines if f"'zzol_{user}'@" in line]
-
-
 def acl(user: str) -> list[str]:
     """The rules of the page for a user of Redis."""
     (rules,) = re.findall(rf"ACL SETUSER zzol_{user} (.*?)```", PAGE, re.S)
@@ -83,15 +74,6 @@ def test_the_page_lists_the_privileges_that_check_tests(role):
         granted[table] = {privilege: tuple(filter(None, names.split(", "))) for privilege, names in columns}
     assert granted == {**NEEDS[role].tables, "alembic_version": {"SELECT": ()}}
     assert {rule[1:] for rule in acl(role) if rule[0] == "+"} == NEEDS[role].commands
-
-
-def create_user(engine: Engine, user: str) -> URL:
-    """Create a user of the database as the page says, with a new name."""
-    name, password = f"{user}_{uuid.uuid4().hex[:8]}", "Only-4-tests"
-    for line in sql_statements(user):
-        line = line.replace("`game`", f"`{engine.url.database}`").replace("change-me", password)
-        execute(engine, line.replace(f"'zzol_{user}'@'%'", f"'{name}'@'127.0.0.1'"))
-    return engine.url.set(username=name, password=password)
 
 
 class User:
@@ -139,7 +121,9 @@ class User:
         assert unused == set()
 
 
-FOR_CHECK = frozenset({"info", "SELECT outbox_channel ", "SELECT inbox_checkpoint "})
+FOR_CHECK = frozenset(
+    {"info", "SELECT outbox_channel ", "SELECT outbox_stream ", "SELECT outbox_scheduled ", "SELECT inbox_checkpoint "}
+)
 """Some roles need these only for ``zzol-relay check``."""
 USES = {
     "SELECT": r"FROM zzol_{0}\b",

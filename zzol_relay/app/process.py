@@ -8,7 +8,6 @@ import socket
 import threading
 import time
 import uuid
-import weakref
 from collections.abc import Iterable
 from typing import Any, Literal, Self
 
@@ -16,6 +15,7 @@ from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from zzol_relay.app.consumers import Consumers
+from zzol_relay.app.forks import reset_after_fork
 from zzol_relay.app.heartbeat import heartbeat
 from zzol_relay.app.realtime import RealTime
 from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError
@@ -45,6 +45,7 @@ from zzol_relay.outbox.poller import Poller
 from zzol_relay.outbox.poller_lease import PollerLease
 from zzol_relay.outbox.recorder import Recorder
 from zzol_relay.outbox.scheduler import DailyJob, Job, Scheduler
+from zzol_relay.outbox.watcher import Watcher
 from zzol_relay.settings import Settings, Stream, by_name
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
 from zzol_relay.tracing import traced
@@ -57,7 +58,6 @@ _log = get_logger("zzol_relay")
 _SIGN_OFF = 0.5
 """Seconds at the end of a shutdown that are reserved for signing off from ``relay_instance``."""
 
-_relays: weakref.WeakSet[RelayProcess] = weakref.WeakSet()
 _connections_of_parents: list[object] = []
 
 
@@ -91,7 +91,7 @@ class RelayProcess:
             lambda: DashboardTools(engine, self.settings, self._publisher, self.wake), self.settings
         )
         self._build()
-        _relays.add(self)
+        reset_after_fork(self)
 
     # Making the parts
 
@@ -174,6 +174,11 @@ class RelayProcess:
         intervals = {job.name: job.interval for job in jobs if isinstance(job, Job)}
         if settings.mode == "hybrid":
             intervals |= dict.fromkeys(("dispatcher", "settler"), settings.heartbeat_interval)
+        self._watcher = Watcher(
+            self._database, self._pauses, settings, self._observers, self._poller_lease, self._scheduler.wake
+        )
+        if self._runs_poller:
+            intervals |= dict.fromkeys(self._watcher.loops, settings.heartbeat_interval)
         allowances = {loop: interval + settings.liveness_grace for loop, interval in intervals.items()}
         self._health = HealthMonitor(self._database, self._upkeep, self._id, allowances)
         self._observers.add(self._health.liveness)
@@ -233,6 +238,8 @@ class RelayProcess:
                 self._after_commit.start()
             self._health.liveness.start()
             self._scheduler.start()
+            if self._runs_poller:
+                self._watcher.start()
         _log.info("relay started", extra={"relay": self.name, "role": self._role, "version": __version__})
 
     def stop(self) -> None:
@@ -259,6 +266,7 @@ class RelayProcess:
             if self.settings.mode == "hybrid":
                 self._after_commit.stop(deadline)
             self._scheduler.stop(max(0.0, deadline - _SIGN_OFF - time.monotonic()))
+            self._watcher.stop(max(0.0, deadline - _SIGN_OFF - time.monotonic()))
             self._circuit.stop(max(0.0, deadline - time.monotonic()))
             # On its own thread, because a database that hangs would hold it up for database_timeout.
             leaving = threading.Thread(target=self._sign_off, name="zzol-relay-sign-off", daemon=True)
@@ -401,16 +409,3 @@ class RelayProcess:
         self._publisher.probe()
         # Before anything is sent: Redis may have lost data in the meantime.
         self._learn_epochs()
-
-
-def _reset_relays() -> None:
-    """In a forked child: it has none of the parent's threads, shares its sockets, and locks may be held for ever."""
-    for relay in tuple(_relays):
-        try:
-            relay.after_fork()
-        except Exception:
-            # Python would ignore the exception. The relay's next method call will raise one.
-            _log.exception("a relay could not be reset after a fork")
-
-
-os.register_at_fork(after_in_child=_reset_relays)

@@ -7,13 +7,14 @@ from typing import Annotated
 
 import typer
 
+from zzol_relay import sql_api
 from zzol_relay.cli.context import Json, make_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_json, print_table
 from zzol_relay.core.privileges import Role
 from zzol_relay.core.server_requirements import Check, judge_database, judge_redis
 from zzol_relay.database.server_facts import read_database
-from zzol_relay.settings import Settings
+from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams.diagnostics import read_redis
 
 __all__ = ["check", "check_servers"]
@@ -27,8 +28,8 @@ def check(
     """Check how MySQL and Redis are set up.
 
     It says what to change if the relay needs something else. It checks versions, schema, privileges, isolation,
-    binary log, clocks, eviction, persistence, server roles and the publish script. It changes nothing. The exit code
-    is 1 if a check fails.
+    binary log, clocks, eviction, persistence, server roles, the stored procedures and the publish script. It changes
+    nothing. The exit code is 1 if a check fails.
     """
     options = options_of(context)
     # Checks the URLs.
@@ -50,4 +51,6 @@ def check_servers(settings: Settings, role: Role = "app") -> list[Check]:
     """
     facts = read_database(settings, role)
     database = judge_database(facts, max_payload_bytes=settings.max_payload_bytes)
+    if not facts.sqlite and all(each.verdict != "fail" for each in database):
+        database.append(sql_api.check(settings, [Stream(name=name, shards=shards) for name, shards in facts.declared]))
     return database + judge_redis(read_redis(settings, role, facts.consumed))

@@ -17,6 +17,7 @@ from zzol_relay.cli.pause import pause, resume
 from zzol_relay.cli.republish import dismiss_loss, republish
 from zzol_relay.cli.retries import app as retries
 from zzol_relay.cli.settings import settings
+from zzol_relay.cli.sql_api import app as sql_api
 from zzol_relay.cli.status import status
 from zzol_relay.cli.worker import cleanup, recover, worker
 from zzol_relay.settings import Settings
@@ -47,6 +48,7 @@ app = typer.Typer(
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 app.command("migrate")(migrate)
+app.add_typer(sql_api, name="sql-api")
 app.command("worker")(worker)
 app.command("dashboard")(dashboard)
 app.command("check")(check)

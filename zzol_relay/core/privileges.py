@@ -35,6 +35,8 @@ _OPERATED = ("status", "retry_count", "due_at", "claim_token", "replays", "strea
 
 _READ: TableNeeds = {"SELECT": ()}
 _MAINTENANCE: dict[str, TableNeeds] = {
+    "outbox_stream": _READ,
+    "outbox_scheduled": _READ,
     "relay_instance": EVERYTHING,
     "relay_duty": {"SELECT": (), "INSERT": (), "UPDATE": ()},
     "relay_audit": {"SELECT": (), "DELETE": ()},
@@ -92,6 +94,8 @@ NEEDS: dict[Role, Needs] = {
             "inbox_event": {"SELECT": (), "INSERT": (), "UPDATE": ("outcome", "processed_at")},
             "inbox_checkpoint": _READ,
             "inbox_dead_letter": {"SELECT": (), "UPDATE": ("status", "replays", "updated_at")},
+            "outbox_stream": _READ,
+            "outbox_scheduled": _READ,
             "relay_instance": _READ,
             "relay_duty": _READ,
             "relay_failure": {"SELECT": (), "UPDATE": ("next_at",)},

@@ -33,7 +33,8 @@ class DatabaseFacts:
     """What was read from the outbox's database. If ``error`` is set, the other fields mean nothing.
 
     ``clock_ahead``: seconds that the server's clock is ahead of this host's. ``denied``: statements that the relay may
-    not run. ``consumed``: streams that consumers have read. None means that a value could not be read.
+    not run. ``consumed``: streams that consumers have read. ``declared``: the streams of running processes, with their
+    shards. None means that a value could not be read.
     """
 
     error: str = ""
@@ -52,6 +53,7 @@ class DatabaseFacts:
     schema_fault: str | None = None
     denied: tuple[str, ...] = ()
     consumed: tuple[str, ...] = ()
+    declared: tuple[tuple[str, int], ...] = ()
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -27,7 +27,15 @@ from zzol_relay.database.connection import Database
 from zzol_relay.database.tables import Tables
 from zzol_relay.settings import Settings
 
-__all__ = ["current_revision", "head_revision", "migration_sql", "pending_revisions", "relay_table_names", "upgrade"]
+__all__ = [
+    "current_revision",
+    "head_revision",
+    "migration_sql",
+    "pending_revisions",
+    "relay_table_names",
+    "schema_lock",
+    "upgrade",
+]
 
 _LOCK_WAIT = 60
 _STATEMENT_TIMEOUT = 24 * 3600.0
@@ -42,10 +50,10 @@ def upgrade(database: Engine | AsyncEngine | Connection | str, settings: Setting
     migrates for more than 60 seconds.
     """
     if isinstance(database, Connection):
-        with _locked(database, settings):
+        with schema_lock(database, settings):
             return _upgrade(database, settings, to)
     patient = msgspec.structs.replace(settings, database_timeout=_STATEMENT_TIMEOUT)
-    with _connect(database, patient) as connection, _locked(connection, settings):
+    with _connect(database, patient) as connection, schema_lock(connection, settings):
         applied = _upgrade(connection, settings, to)
         connection.commit()
         return applied
@@ -154,7 +162,7 @@ def _connect(database: Engine | AsyncEngine | str, settings: Settings) -> Iterat
 
 
 @contextmanager
-def _locked(connection: Connection, settings: Settings) -> Iterator[None]:
+def schema_lock(connection: Connection, settings: Settings) -> Iterator[None]:
     """Keep other processes from migrating these tables."""
     if connection.dialect.name == "sqlite":
         # Our transactions there are exclusive, and include CREATE TABLE.

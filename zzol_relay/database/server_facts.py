@@ -18,6 +18,7 @@ from zzol_relay.core.server_requirements import DatabaseFacts
 from zzol_relay.database.connection import Database
 from zzol_relay.database.dialect import utc_now
 from zzol_relay.database.errors import error_code, is_missing_table
+from zzol_relay.database.instances import InstanceStore
 from zzol_relay.database.migrate import current_revision, head_revision, pending_revisions
 from zzol_relay.settings import Settings
 
@@ -74,6 +75,7 @@ def _read(database: Database, settings: Settings, role: Role) -> DatabaseFacts:
         schema_fault=fault,
         denied=denied,
         consumed=_consumed_streams(database) if fault is None and not denied else (),
+        declared=_declared_streams(database, settings) if fault is None and not denied else (),
     )
 
 
@@ -157,6 +159,11 @@ def _consumed_streams(database: Database) -> tuple[str, ...]:
                 following = select(func.min(c.channel)).where(c.consumer == consumer, c.channel >= behind)
                 lane = connection.execute(following).scalar_one()
     return tuple(sorted(streams))
+
+
+def _declared_streams(database: Database, settings: Settings) -> tuple[tuple[str, int], ...]:
+    running = (each for each in InstanceStore(database).all() if each.beat_age < 3 * settings.heartbeat_interval)
+    return tuple(sorted({stream for each in running for stream in each.declares("streams").items()}))
 
 
 def _describe(error: Exception) -> str:

@@ -99,6 +99,39 @@ class Tables:
             Column("channel", unicode_name(MAX_CHANNEL), primary_key=True),
             Column("last_sequence", BigInteger, nullable=False),
         )
+        # The streams that the stored procedures know.
+        self.stream = self._table(
+            "outbox_stream",
+            Column("name", ascii_name(MAX_NAME), primary_key=True),
+            Column("shards", SmallInteger, nullable=False),
+            # The Redis key of each shard, with spaces between them.
+            Column("stream_keys", blob(), nullable=False),
+            Column("max_payload_bytes", Integer, nullable=False),
+        )
+        # Events that are recorded later. Rows that have ended stay until the cleanup: to cancel an event without a row
+        # would lock a gap in the index, and transactions that schedule the next event would deadlock there.
+        self.scheduled = self._table(
+            "outbox_scheduled",
+            Column("id", big_id(), primary_key=True, autoincrement=True),
+            Column("event_id", uuid_bytes(), nullable=False),
+            Column("stream_key", ascii_name(128), nullable=False),
+            Column("channel", unicode_name(MAX_CHANNEL), nullable=False),
+            Column("event_type", ascii_name(MAX_TYPE), nullable=False),
+            Column("schema_version", Integer, nullable=False),
+            Column("payload", blob(), nullable=False),
+            Column("correlation_id", unicode_name(MAX_TYPE)),
+            Column("causation_id", unicode_name(MAX_TYPE)),
+            Column("traceparent", ascii_name(64)),
+            Column("occurred_at", utc_datetime(), nullable=False),
+            Column("created_at", utc_datetime(), nullable=False),
+            # A row has a due time while it waits, and an end when it was recorded or cancelled.
+            Column("due_at", utc_datetime()),
+            Column("ended_at", utc_datetime()),
+            Column("last_error", unicode_name(MAX_ERROR)),
+            self._unique("outbox_scheduled", "event_id", "event_id"),
+            self._index("outbox_scheduled", "due", "due_at", "id"),
+            self._index("outbox_scheduled", "ended", "ended_at"),
+        )
         # The heartbeat of each process.
         self.instance = self._table(
             "relay_instance",

@@ -1,0 +1,27 @@
+"""Database users with the privileges of docs/grants.md."""
+
+import re
+import uuid
+
+from sqlalchemy import URL, Engine
+
+from tests.support.outbox import execute
+from tests.support.processes import ROOT
+
+PAGE = (ROOT / "docs" / "grants.md").read_text(encoding="utf-8")
+
+
+def sql_statements(user: str) -> list[str]:
+    """The SQL statements of the page for a user, one per line."""
+    blocks = re.findall(r"```sql\n(.*?)```", PAGE, re.S)
+    lines = [" ".join(each.split()) for block in blocks for each in block.split(";")]
+    return [line for line in lines if f"'zzol_{user}'@" in line]
+
+
+def create_user(engine: Engine, user: str) -> URL:
+    """Create a user of the database as the page says, with a new name."""
+    name, password = f"{user}_{uuid.uuid4().hex[:8]}", "Only-4-tests"
+    for line in sql_statements(user):
+        line = line.replace("`game`", f"`{engine.url.database}`").replace("change-me", password)
+        execute(engine, line.replace(f"'zzol_{user}'@'%'", f"'{name}'@'127.0.0.1'"))
+    return engine.url.set(username=name, password=password)

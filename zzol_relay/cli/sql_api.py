@@ -1,0 +1,44 @@
+"""``zzol-relay sql-api``."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from zzol_relay import sql_api
+from zzol_relay.cli.context import make_relay, options_of
+from zzol_relay.settings import Stream
+
+__all__ = ["app"]
+
+app = typer.Typer(help="Let any language record events with CALL zzol_record(...).", no_args_is_help=True)
+
+
+@app.command("install")
+def install(
+    context: typer.Context,
+    stream: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME[=SHARDS]", help="Add a stream, by default with one shard. You can repeat this."),
+    ] = None,
+    change: Annotated[bool, typer.Option("--change", help="Allow other shards for a known stream.")] = False,
+) -> None:
+    """Create or update the stored procedures, and add streams.
+
+    Always run it as the same database user. Callers go on working and keep their grants.
+    """
+    options = options_of(context)
+    streams = [_stream(each) for each in stream or ()]
+    # Checks the URLs.
+    make_relay(options.settings).stop()
+    options.start_logging("warning")
+    done = sql_api.install(options.settings.database_url, streams, change=change, settings=options.settings)
+    print("\n".join(done) or "nothing to do")
+
+
+def _stream(text: str) -> Stream:
+    name, equals, shards = text.partition("=")
+    if equals and not shards.isdecimal():
+        raise typer.BadParameter("write room, or room=4 for four shards", param_hint="--stream")
+    return Stream(name=name, shards=int(shards or 1))

@@ -1,0 +1,144 @@
+-- The stored procedures. procedures.py fills in the names that begin with a dollar sign.
+--
+-- MySQL cannot replace a procedure, and DROP PROCEDURE also drops its grants. So the three that applications call are
+-- created once and NEVER CHANGE. The work is done by $write, on which nobody needs a grant. Its parameters never
+-- change either.
+--
+-- DROP PROCEDURE waits for all open transactions that have called it, and new calls would wait behind it. So there is a
+-- spare copy, and the installer sends callers there by holding a named lock. If the installer dies in between, $write
+-- is missing (error 1305 or 1370), and the spare answers too.
+--
+-- All text parameters are LONGTEXT: without strict mode, a shorter type would silently cut the caller's value.
+
+CREATE PROCEDURE $record(channel $text, type $text, data $text)
+$traits
+BEGIN
+  DECLARE event_id CHAR(36);
+  DECLARE EXIT HANDLER FOR 1305, 1370 CALL $write_spare(channel, type, data, NULL, event_id);
+  IF IS_FREE_LOCK($detour) THEN
+    CALL $write(channel, type, data, NULL, event_id);
+  ELSE
+    CALL $write_spare(channel, type, data, NULL, event_id);
+  END IF;
+END
+
+CREATE PROCEDURE $record_at(channel $text, type $text, data $text, at_utc DATETIME(6), OUT event_id CHAR(36))
+$traits
+BEGIN
+  DECLARE EXIT HANDLER FOR 1305, 1370 CALL $write_spare(channel, type, data, at_utc, event_id);
+  -- Without strict mode, a value that is no time becomes the year 0.
+  IF COALESCE(YEAR(at_utc), 0) < 1000 OR MONTH(at_utc) = 0 OR DAY(at_utc) = 0 THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'zzol-relay: at_utc: pass a time in UTC';
+  END IF;
+  IF IS_FREE_LOCK($detour) THEN
+    CALL $write(channel, type, data, at_utc, event_id);
+  ELSE
+    CALL $write_spare(channel, type, data, at_utc, event_id);
+  END IF;
+END
+
+CREATE PROCEDURE $cancel(event_id $text, OUT cancelled BOOLEAN)
+$traits
+BEGIN
+  DECLARE v_id BINARY(16);
+  IF event_id IS NULL OR event_id NOT REGEXP '^[0-9A-Fa-f]{8}(-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12}\\z' THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'zzol-relay: event_id: pass the UUID of a scheduled event';
+  END IF;
+  SET v_id = UNHEX(REPLACE(event_id, '-', ''));
+  UPDATE $scheduled s SET s.due_at = NULL, s.ended_at = UTC_TIMESTAMP(6)
+    WHERE s.event_id = v_id AND s.ended_at IS NULL;
+  SET cancelled = ROW_COUNT() = 1;
+END
+
+CREATE PROCEDURE $copy(p_channel $text, p_type $text, p_data $text, p_at DATETIME(6), OUT p_event_id CHAR(36))
+$traits
+BEGIN
+  DECLARE v_callers_id BIGINT UNSIGNED DEFAULT LAST_INSERT_ID();
+  DECLARE v_ordered BOOLEAN DEFAULT LOCATE(':', p_channel) > 0;
+  DECLARE v_stream $text DEFAULT SUBSTRING_INDEX(p_channel, ':', 1);
+  DECLARE v_key $text DEFAULT SUBSTRING(p_channel, CHAR_LENGTH(v_stream) + 2);
+  DECLARE v_name, v_stream_key, v_wrong VARCHAR(128) CHARACTER SET ascii COLLATE ascii_bin;
+  DECLARE v_limit, v_sequence BIGINT;
+  DECLARE v_now DATETIME(6) DEFAULT UTC_TIMESTAMP(6);
+  -- A UUID of version 7: the time in milliseconds, and then random digits.
+  DECLARE v_id CHAR(32) CHARACTER SET ascii DEFAULT LOWER(CONCAT(
+    LPAD(HEX(TIMESTAMPDIFF(MICROSECOND, '1970-01-01', v_now) DIV 1000), 12, '0'),
+    '7', INSERT(LEFT(SHA2(CONCAT(UUID(), RAND()), 256), 19), 4, 1, '8')));
+  DECLARE v_uuid CHAR(36) CHARACTER SET ascii DEFAULT CONCAT_WS(
+    '-', LEFT(v_id, 8), MID(v_id, 9, 4), MID(v_id, 13, 4), MID(v_id, 17, 4), RIGHT(v_id, 12));
+
+  BEGIN
+    -- Outside a transaction, a savepoint is gone at once. No variable tells this on both servers.
+    DECLARE EXIT HANDLER FOR 1305 SIGNAL SQLSTATE '45000'
+      SET MESSAGE_TEXT = 'zzol-relay: no transaction is open. Begin one, or turn autocommit off';
+    SAVEPOINT zzol_write;
+    RELEASE SAVEPOINT zzol_write;
+  END;
+
+  IF v_stream REGEXP '^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\\z' THEN
+    SET v_name = v_stream;
+    -- A read without a lock would start the caller's snapshot, or miss a stream that is newer than the snapshot.
+    -- MAX makes it return a row in any case. "Not found" could end a cursor loop in a procedure of the caller.
+    SELECT MAX(max_payload_bytes),
+        MAX(SUBSTRING_INDEX(
+          SUBSTRING_INDEX(stream_keys, ' ', CRC32(IF(v_ordered, p_channel, v_uuid)) MOD shards + 1), ' ', -1))
+      INTO v_limit, v_stream_key FROM $stream WHERE name = v_name LOCK IN SHARE MODE;
+  END IF;
+
+  SET v_wrong = CASE
+    WHEN v_name IS NULL THEN 'channel: it must begin with the name of a stream, as in room:ABCD'
+    WHEN v_ordered AND (CHAR_LENGTH(v_key) NOT BETWEEN 1 AND 128 OR v_key REGEXP '^ | \\z|(?! )[\\p{C}\\p{Z}]')
+      THEN 'channel: its key needs 1 to 128 printable characters, without spaces at the ends'
+    WHEN p_type IS NULL OR p_type NOT REGEXP '^[A-Za-z0-9][A-Za-z0-9._-]{0,127}\\z'
+      THEN 'type: use 1 to 128 ASCII letters, digits, ".", "_" and "-", and begin with a letter or digit'
+    WHEN v_stream_key IS NULL THEN CONCAT('unknown stream ', v_name, '. Run "zzol-relay sql-api install"')
+    WHEN p_data IS NULL THEN 'data: pass JSON, not NULL. For an event without data, pass the text null'
+    WHEN LENGTH(p_data) > v_limit THEN CONCAT('data: ', LENGTH(p_data), ' bytes are over the limit of ', v_limit)
+    WHEN NOT JSON_VALID(p_data) THEN 'data: not valid JSON, or nested too deeply'
+    -- MariaDB accepts numbers and escapes that browsers refuse, such as 1. and \x. So look at each token.
+    WHEN $mariadb AND p_data NOT REGEXP CONCAT(
+        '^(?:[\\[\\]{}:, \\t\\r\\n]++|true|false|null|-?[0-9]++(?:[.][0-9]++)?+(?:[eE][+-]?[0-9]++)?+(?!-)',
+        '|"(?:[^"\\\\]++|\\\\["\\\\/bfnrtu])*+")*+\\z')
+      THEN 'data: not valid JSON'
+  END;
+  IF v_wrong IS NOT NULL THEN
+    SET v_wrong = CONCAT('zzol-relay: ', v_wrong);
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = v_wrong;
+  END IF;
+  -- One line, as relay.record() writes it. In JSON, a line break can only stand between two tokens.
+  SET p_data = REPLACE(REPLACE(p_data, '\n', ''), '\r', '');
+
+  SAVEPOINT zzol_write;
+  BEGIN
+    -- The caller may catch an error and commit. That must not leave a sequence without an event.
+    DECLARE EXIT HANDLER FOR SQLEXCEPTION
+    BEGIN
+      BEGIN
+        -- After a deadlock, the whole transaction is gone already.
+        DECLARE CONTINUE HANDLER FOR 1305 BEGIN END;
+        ROLLBACK TO SAVEPOINT zzol_write;
+      END;
+      DO LAST_INSERT_ID(v_callers_id);
+      RESIGNAL;
+    END;
+    IF v_ordered THEN
+      -- This locks the channel until the commit. A scheduled event gets no sequence yet.
+      INSERT INTO $channel (channel, last_sequence) VALUES (p_channel, LAST_INSERT_ID(p_at IS NULL))
+        ON DUPLICATE KEY UPDATE last_sequence = LAST_INSERT_ID(last_sequence + (p_at IS NULL));
+      SET v_sequence = LAST_INSERT_ID(), v_now = UTC_TIMESTAMP(6);
+    END IF;
+    IF p_at IS NULL THEN
+      INSERT INTO $outbox (event_id, stream_key, channel, sequence, prev_sequence, event_type, schema_version, payload,
+          occurred_at, status, retry_count, due_at, claim_token, replays, created_at)
+        VALUES (UNHEX(v_id), v_stream_key, p_channel, v_sequence, v_sequence - 1, p_type, 1, p_data,
+          v_now, 'PENDING', 0, v_now, '$token', 0, v_now);
+    ELSE
+      INSERT INTO $scheduled (event_id, stream_key, channel, event_type, schema_version, payload, occurred_at, due_at,
+          created_at)
+        VALUES (UNHEX(v_id), v_stream_key, p_channel, p_type, 1, p_data, p_at, GREATEST(p_at, v_now), v_now);
+    END IF;
+  END;
+  RELEASE SAVEPOINT zzol_write;
+  DO LAST_INSERT_ID(v_callers_id);
+  SET p_event_id = v_uuid;
+END

@@ -1,0 +1,132 @@
+"""Installs the stored procedures with which any language records events: ``CALL zzol_record(channel, type, json)``.
+
+The functions take their settings from the environment, unless you pass ``settings``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+
+import msgspec
+from sqlalchemy import Engine
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+from zzol_relay.core.errors import ConfigurationError, SchemaError
+from zzol_relay.core.server_requirements import Check
+from zzol_relay.database.connection import Database
+from zzol_relay.database.errors import is_missing_table, is_retryable
+from zzol_relay.database.migrate import schema_lock
+from zzol_relay.database.procedures import Procedures, StreamRow
+from zzol_relay.settings import Settings, Stream, by_name
+from zzol_relay.streams.keys import stream_keys
+
+__all__ = ["install", "problems"]
+
+_PATIENCE = 90.0
+"""Seconds for one statement of an installation. The server stops waiting for a lock before that."""
+
+
+def install(
+    engine: Engine | AsyncEngine | str,
+    streams: Iterable[Stream] = (),
+    *,
+    change: bool = False,
+    settings: Settings | None = None,
+) -> list[str]:
+    """Create or update the procedures, and add ``streams`` to those that they know. Returns what it has changed.
+
+    Run it after ``migrate``, always as the same database user: the procedures run with that user's privileges. You can
+    run it at any time, and in several processes at once. Callers go on working and keep their grants. Procedures of a
+    newer release stay as they are.
+
+    Raises ``ConfigurationError`` if a stream is known with other shards or another ``key_prefix``, unless you pass
+    ``change=True``.
+    """
+    settings = settings or Settings.load()
+    wanted = {name: _row(stream, settings) for name, stream in by_name(streams).items()}
+    with _procedures(engine, settings, lock=True) as procedures:
+        known = procedures.streams()
+        if not known and not wanted:
+            raise ConfigurationError("the procedures need at least one stream: --stream NAME")
+        for name, row in wanted.items():
+            if not change and (difference := _other_keys(name, row, known)):
+                raise ConfigurationError(f"{difference}. If you mean to change this, add --change")
+        done = procedures.install()
+        for name, row in wanted.items():
+            if known.get(name) != row:
+                procedures.write_stream(name, row)
+                done.append(f"{'changed' if name in known else 'added'} the stream {name}")
+        return done
+
+
+def problems(
+    engine: Engine | AsyncEngine | str, streams: Iterable[Stream] = (), *, settings: Settings | None = None
+) -> list[str]:
+    """What is wrong with the procedures, or with what they know about ``streams``. Empty if all is well.
+
+    If the database user may call the procedures, this tries them in a transaction that it rolls back.
+    """
+    settings = settings or Settings.load()
+    streams = list(streams)
+    with _procedures(engine, settings) as procedures:
+        known = procedures.streams()
+        if not known:
+            return ["the procedures are not installed"]
+        unknown = [f"the procedures do not know the stream {each.name}" for each in streams if each.name not in known]
+        return [*(procedures.problems(min(known)) or ()), *unknown, *_differences(streams, known, settings)]
+
+
+def check(settings: Settings, running: Iterable[Stream]) -> Check:
+    """The line of ``zzol-relay check``. ``running`` are the streams of the processes that run."""
+    with _procedures(settings.database_url, settings) as procedures:
+        known = procedures.streams()
+        if not known:
+            return Check("procedures", "ok", "not installed; only other languages need them")
+        failures = procedures.problems(min(known))
+    if wrong := [*(failures or ()), *_differences(running, known, settings)]:
+        return Check("procedures", "fail", "; ".join(wrong), "run 'zzol-relay sql-api install'; see docs/sql.md")
+    if failures is None:
+        fix = f"grant EXECUTE on {settings.table_prefix}record to this user"
+        return Check("procedures", "warn", "not tried: they are missing, or this user may not call them", fix)
+    return Check("procedures", "ok", f"they work for the streams {', '.join(sorted(known))}")
+
+
+def _row(stream: Stream, settings: Settings) -> StreamRow:
+    return StreamRow(stream_keys(settings.key_prefix, stream.name, stream.shards), settings.max_payload_bytes)
+
+
+def _differences(streams: Iterable[Stream], known: Mapping[str, StreamRow], settings: Settings) -> Iterator[str]:
+    for stream in streams:
+        row = _row(stream, settings)
+        if difference := _other_keys(stream.name, row, known):
+            yield difference
+        elif (limit := known.get(stream.name, row).max_payload_bytes) != row.max_payload_bytes:
+            yield f"the procedures allow {limit} bytes in the stream {stream.name}, not {row.max_payload_bytes}"
+
+
+def _other_keys(name: str, row: StreamRow, known: Mapping[str, StreamRow]) -> str:
+    keys = known.get(name, row).keys
+    if len(keys) != len(row.keys):
+        return f"the procedures know the stream {name} with shards={len(keys)}, not {len(row.keys)}"
+    return "" if keys == row.keys else f"the procedures write the stream {name} to {keys[0]}, not to {row.keys[0]}"
+
+
+@contextmanager
+def _procedures(engine: Engine | AsyncEngine | str, settings: Settings, *, lock: bool = False) -> Iterator[Procedures]:
+    # A procedure keeps the sql_mode and the character set that it was created with. Those of the relay are known.
+    database = Database(engine, msgspec.structs.replace(settings, database_timeout=_PATIENCE) if lock else settings)
+    if database.is_sqlite:
+        raise ConfigurationError("SQLite has no stored procedures; use MySQL or MariaDB")
+    try:
+        with database.engine.connect() as connection, schema_lock(connection, settings) if lock else nullcontext():
+            yield Procedures(connection, database.tables)
+    except DBAPIError as error:
+        if is_missing_table(error):
+            raise database.not_migrated() from error
+        if lock and is_retryable(error):
+            raise SchemaError("a transaction that has called the procedures stays open; try again later") from error
+        raise
+    finally:
+        database.dispose()
