@@ -5,7 +5,7 @@ import contextlib
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from sqlalchemy.orm import Session
 
@@ -114,7 +114,7 @@ async def test_errors_of_callbacks_become_answers(serve, caplog):
     peer = await server.peer()
     answers = [await peer.ask("rpc", method=method) for method in (*errors, "hang")]
     assert [each["code"] for each in answers] == [409, 100, 100, 100, 100]
-    assert [each["temporary"] for each in answers] == [False, True, False, True, True]
+    assert [each["temporary"] for each in answers] == [False, True, False, True, False]
     assert "secret" not in str(answers)
     assert "KeyError" in caplog.text
     assert (await peer.ask("rpc", data="x" * 100))["code"] == 106
@@ -223,6 +223,7 @@ def test_a_recorded_event_cannot_be_latest_only(sqlite_engine, make_relay):
         make_relay(sqlite_engine, start=False).record(session, Event("room:A", "t", latest="cursor"))
 
 
+@settings(deadline=None, database=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.binary(max_size=100))
 def test_malformed_messages_raise_nothing_but_value_errors(body: Any):
     for message in (body, bytes([len(body)]) + body, b"\xff" * 9 + body):

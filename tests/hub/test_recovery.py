@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.hub import ELSEWHERE, NEIGHBOUR, add, key
 from tests.support.waiting import until
+from zzol_relay import BrokerUnavailableError
 from zzol_relay.hub import Limits, NotRecoverableError
 from zzol_relay.hub.positions import entry_id_of, offset_of
 from zzol_relay.hub.publication import Publication
@@ -127,6 +128,56 @@ async def test_entries_that_were_trimmed_before_the_hub_read_them_are_a_loss(
     assert (await peer.push())["unsubscribe"]["code"] == 2500
     assert not (await peer.subscribe_patiently())["recovered"]
     assert not peer.data
+
+
+async def test_a_client_that_got_entries_from_behind_a_gap_has_not_recovered(serve, redis_client):
+    peer = await (await serve()).peer("A")
+    with redis_client.pipeline() as at_once:
+        for number in (1, 2):
+            at_once.xadd(key("A"), {"subject": "room:A", "data": number}, maxlen=1, approximate=False)
+        at_once.execute()
+    assert (await peer.push())["unsubscribe"]["code"] == 2500
+    assert not (await peer.subscribe_patiently())["recovered"]
+
+
+async def test_a_client_recovers_many_channels_that_together_exceed_its_buffer(serve, redis_client):
+    server, rooms = await serve(), "ABCDEFGHIJ"
+    peer = await server.peer(*rooms)
+    await peer.cut()
+    for room in rooms:
+        await has_read(server, add(redis_client, room, *["x" * 50_000] * 4)[-1])
+    back = await server.peer(like=peer)
+    results = await asyncio.gather(*map(back.subscribe_patiently, rooms))
+    assert ([each.get("recovered") for each in results], len(back.data)) == ([True] * 10, 40)
+
+
+async def test_a_busy_room_recovers_while_other_rooms_have_all_the_memory(
+    serve, away, redis_proxy, proxied_url, redis_client
+):
+    peer = await (await serve(settings={"redis_url": proxied_url}, replay_total_bytes=1)).peer(like=away)
+    redis_proxy.delay(0.02)
+    entering, sent = asyncio.create_task(peer.subscribe()), 0
+    while not entering.done():
+        add(redis_client, "A", sent)
+        sent += 1
+        await asyncio.sleep(0.01)
+    assert entering.result().get("recovered")
+    await peer.has(*range(sent))
+
+
+async def test_a_stop_ends_calls_that_wait_for_a_shard(serve, redis_client):
+    server = await serve()
+    peer = await server.peer("A")
+    # After this loss the hub waits for the last entry, which is gone.
+    with redis_client.pipeline() as at_once:
+        at_once.xadd(key("A"), {"data": 1}, "1-0").xadd(key("A"), {"data": 2}, "2-0").xdel(key("A"), "2-0")
+        at_once.delete(key("A") + ":shard").execute()
+    await peer.push()
+    waiting = asyncio.create_task(server.hub.history("room:A"))
+    await asyncio.sleep(0)
+    await server.hub.stop()
+    with pytest.raises(BrokerUnavailableError):
+        await asyncio.wait_for(waiting, 15)
 
 
 async def test_without_redis_clients_recover_from_memory_or_try_again(

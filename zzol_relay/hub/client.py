@@ -36,6 +36,8 @@ class Client:
         self.grant = _NOBODY
         self.connected = False
         self.closed_with: int | None = None
+        # The server has closed it, perhaps after it had left. Its remaining messages are ignored.
+        self.dismissed = False
         # When the last ping was sent, or else when the connection was opened.
         self.pinged_at = time.monotonic()
         self.owes_pong_since: float | None = None
@@ -70,6 +72,7 @@ class Client:
     def close(self, code: int, reason: str, *, abort: bool = False) -> None:
         if not self.closed:
             self.closed_with = code
+        self.dismissed = True
         self._backlog = None
         try:
             (self.connection.abort if abort else self.connection.close)(int(code), reason)
@@ -172,6 +175,11 @@ class Member:
     def subscribed(self) -> bool:
         """Whether it gets the channel's publications now."""
         return self.client.members.get(self.channel) is self
+
+    @property
+    def revoked(self) -> bool:
+        """Whether the connection's token allowed the channel, and its new token does not."""
+        return self.granted and self.grant is None and not self.client.grant.allows(self.channel)
 
     def send(self, data: Any) -> None:
         """Send a publication to this member alone. It has no offset, and is never recovered."""

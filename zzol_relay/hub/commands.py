@@ -56,11 +56,14 @@ class Commands:
         answer({"client": client.id, "version": "zzol-relay", "ping": ping, "pong": True, **_expiry(client.grant)})
 
     async def refresh(self, client: Client, request: Request, answer: Answer) -> None:
+        old_info = client.info
         client.grant = self._authenticator.connection(request.token, user=client.user)
         answer({"client": client.id, "version": "zzol-relay", **_expiry(client.grant)})
         for member in tuple(client.members.values()):
-            if member.granted and member.grant is None and not client.grant.allows(member.channel):
+            if member.revoked:
                 member.unsubscribe("the new token does not allow the channel", code=UnsubscribeCode.SUBSCRIBE_AGAIN)
+            elif client.info != old_info:
+                self._presence.changed(member)
 
     async def subscribe(self, client: Client, request: Request, answer: Answer) -> None:
         channel = request.channel
@@ -76,6 +79,7 @@ class Commands:
     async def sub_refresh(self, client: Client, request: Request, answer: Answer) -> None:
         member = _member(client, request)
         member.grant = self._authenticator.subscription(request.token, member.channel, member.user)
+        self._presence.changed(member)
         answer(_expiry(member.grant))
 
     async def unsubscribe(self, client: Client, request: Request, answer: Answer) -> None:

@@ -15,7 +15,7 @@ from zzol_relay.core.telemetry import HubRefused, HubSubscribed, HubUnsubscribed
 from zzol_relay.hub import recovery
 from zzol_relay.hub.callbacks import Callbacks, result_of
 from zzol_relay.hub.client import Member
-from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError
+from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, try_again
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.positions import epoch_for_client, offset_of
 from zzol_relay.hub.presence import Presence
@@ -87,6 +87,8 @@ class Membership:
         recovery.check_not_lost(room, epoch)
         if member.ended or client.closed:
             raise RefusedError("permission denied")
+        if member.revoked:
+            raise try_again("the token has changed; try again")
         self._check_space(member)
         answer({
             "recoverable": True,
@@ -122,6 +124,9 @@ class Membership:
             raise RefusedError(f"more than {limits.subscriptions} subscriptions", ErrorCode.LIMIT_EXCEEDED)
         if room is not None and len(room.members) >= limits.room_connections:
             raise RefusedError("the room is full", ErrorCode.LIMIT_EXCEEDED, temporary=True)
+        if member.client.unsent > limits.max_buffered // 4:
+            # The answers for many channels would close the client as too slow, again after each reconnect.
+            raise RefusedError("too much is unsent; try again", ErrorCode.LIMIT_EXCEEDED, temporary=True)
 
     def _limit_connections_of_user(self, room: Room, user: str) -> None:
         """Close the oldest: if a client reconnects again and again, its older connections are most likely dead."""

@@ -71,6 +71,8 @@ async def missed_since(room: Room, offset: int, epoch: str, max_bytes: int) -> M
         return Missed("epoch")
     if after is None:
         return Missed("invalid")
+    if room.shard.may_have_gap_before(after):
+        return Missed("trimmed")
     return _shorten(await _read_after(room, after), sequence, max_bytes)
 
 
@@ -123,23 +125,21 @@ def check_not_lost(room: Room, epoch: str) -> None:
 
 async def _read_after(room: Room, after: str, *, ignore_trimmed: bool = False) -> Missed:
     shard, buffer = room.shard, room.buffer
-    older: list[Publication] = []
-    reached, from_memory = after, True
-    while True:
-        newer = buffer.after(reached)
-        if newer is not None and entry_order(reached) <= entry_order(shard.position):
-            return Missed("memory" if from_memory else "stream", after, older + newer)
-        from_memory = False
-        until = buffer.newest
-        past = await shard.history(room.key, reached, until, partial=ignore_trimmed)
+    known = buffer.after(after)
+    if known is not None and entry_order(after) <= entry_order(shard.position):
+        return Missed("memory", after, known)
+    until = buffer.newest
+    with room.collect() as meanwhile:
+        past = await shard.history(room.key, after, until, partial=ignore_trimmed)
         check_not_lost(room, past.epoch)
         if past.verdict != "complete" and not (past.verdict == "trimmed" and ignore_trimmed):
             return Missed(past.verdict)
         buffer.prepend(past.since, past.items, until)
-        older += past.items
-        reached = max(reached, until, key=entry_order)
         # The client may come from another process that has read further than this one.
-        await shard.wait_for(reached)
+        await shard.wait_for(after)
+        check_not_lost(room, past.epoch)
+    newer = [each for each in meanwhile if entry_order(each.id) > entry_order(after)]
+    return Missed("stream", after, [*past.items, *newer])
 
 
 def _shorten(missed: Missed, sequence: int, max_bytes: int) -> Missed:

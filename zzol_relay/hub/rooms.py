@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import InvalidEventError
@@ -45,11 +45,26 @@ class Room:
         self.history_loaded = False
         self.last_hidden = "0-0"
         """The last entry that ``render`` left out."""
+        self._collecting: dict[object, list[Publication]] = {}
 
     @property
     def quiet_since(self) -> str:
         """The channel got no entry after this one."""
         return max(self.buffer.newest, self.last_hidden, key=entry_order)
+
+    @contextmanager
+    def collect(self) -> Iterator[list[Publication]]:
+        """All that the room gets during the block, even if the buffer has no space. The command's timeout bounds it."""
+        ticket = object()
+        try:
+            yield self._collecting.setdefault(ticket, [])
+        finally:
+            del self._collecting[ticket]
+
+    def remember(self, publications: Sequence[Publication]) -> None:
+        self.buffer.extend(publications)
+        for collected in self._collecting.values():
+            collected.extend(publications)
 
     def publish(self, publications: Sequence[Publication]) -> int:
         """Write to all members. Returns the number of deliveries."""
@@ -210,14 +225,14 @@ class Rooms:
         count = deliveries = 0
         for room, publications in by_room.items():
             deliveries += room.publish(publications)
-            room.buffer.extend(publications)
+            room.remember(publications)
             count += len(publications)
         if count:
             self._observe(HubDelivered(shard.stream, count, deliveries))
 
     def _on_loss(self, loss: Loss) -> None:
         shard = self._shards[loss.stream_key]
-        shard.lost()
+        shard.lost(loss)
         for room in self:
             if room.shard is shard:
                 self._remove(room)

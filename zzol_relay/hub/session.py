@@ -37,6 +37,7 @@ class Session:
         self._limiter = CommandLimiter(limits, time.monotonic())
         self._running: dict[asyncio.Task[None], tuple[str, str]] = {}
         """The name and the channel of each command that has no answer yet, the oldest first."""
+        self._logged: tuple[tuple[str, type], ...] = ()
 
     async def run(self) -> None:
         """Serve the client until it is gone. Nothing that the client does makes this raise."""
@@ -60,6 +61,8 @@ class Session:
 
     async def _on_message(self, message: bytes) -> None:
         client = self._client
+        if client.dismissed:
+            return
         if len(message) > self._limits.max_message:
             client.close(CloseCode.TOO_BIG, f"over {self._limits.max_message} bytes")
             return
@@ -70,7 +73,7 @@ class Session:
         if not commands:
             client.close(CloseCode.BAD_REQUEST, "bad request: not the Centrifuge protocol")
         for command in commands:
-            if client.closed_with is not None:
+            if client.dismissed:
                 return
             await self._on_command(command)
 
@@ -132,12 +135,22 @@ class Session:
         except BrokerError as error:
             _log.debug("a command needs Redis, which is unavailable", extra={"command": name, "error": str(error)})
             self._refuse(id_, try_again("temporarily unavailable"))
-        except Exception:
-            if timeout.expired():
-                _log.warning("a command took longer than Limits.command_timeout", extra={"command": name})
+        except Exception as error:
+            self._log_once(name, error, timeout.expired())
+            if timeout.expired() and name in _INPUTS:
+                self._refuse(id_, RefusedError("it took too long, and may have had its effect", ErrorCode.INTERNAL))
             else:
-                _log.exception("a command failed", extra={"command": name})
-            self._refuse(id_, try_again("internal server error"))
+                self._refuse(id_, try_again("internal server error"))
+
+    def _log_once(self, name: str, error: Exception, timed_out: bool) -> None:
+        """A client that has found out how to make a callback fail must not fill the log. Each failure is counted."""
+        if (name, type(error)) in self._logged:
+            return
+        self._logged += ((name, type(error)),)
+        if timed_out:
+            _log.warning("a command took longer than Limits.command_timeout", extra={"command": name})
+        else:
+            _log.error("a command failed", extra={"command": name}, exc_info=error)
 
     def _refuse(self, id_: int, refusal: RefusedError) -> None:
         self._observe(HubRefused(name_of(ErrorCode, refusal.code)))

@@ -7,12 +7,14 @@ import dataclasses
 from collections.abc import Callable
 
 from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.errors import BrokerUnavailableError
+from zzol_relay.core.telemetry import EntriesMissed
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.publication import Publication
 from zzol_relay.settings import Settings
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.history import History, HistoryReader
-from zzol_relay.streams.subscription import Subscription
+from zzol_relay.streams.subscription import Loss, Subscription
 
 __all__ = ["Shard"]
 
@@ -37,6 +39,7 @@ class Shard:
         """Its rooms, and clients that are about to open one."""
         self._subscription = subscription
         self._incomplete_until = "0-0"
+        self._gap_noticed_at = ""
         self._history = HistoryReader(
             settings, key, render, max_entries=limits.history_entries, max_bytes=limits.history_bytes
         )
@@ -59,7 +62,7 @@ class Shard:
             # It may share a reader that is just reading the shard again after a loss.
             self._incomplete_until = self._subscription.end(self.key)
         while entry_order(self.position) < entry_order(self._incomplete_until):
-            await asyncio.sleep(_CHECK_INTERVAL)
+            await self._pause()
 
     def close_if_unused(self) -> None:
         if not self.users:
@@ -69,16 +72,21 @@ class Shard:
     async def stop(self) -> None:
         await self._history.close()
 
-    def lost(self) -> None:
+    def lost(self, loss: Loss) -> None:
         """Redis has lost entries. The shard is read again, without those entries that were read before."""
         self.losses += 1
         self._incomplete_until = self._subscription.end(self.key)
+        self._gap_noticed_at = self.position if isinstance(loss, EntriesMissed) else ""
+
+    def may_have_gap_before(self, entry_id: str) -> bool:
+        """Entries that were trimmed unread are noticed only at the next check. Clients got later ones until then."""
+        return bool(self._gap_noticed_at) and entry_order(entry_id) <= entry_order(self._gap_noticed_at)
 
     async def wait_for(self, entry_id: str) -> None:
         """Wait until the hub has read up to ``entry_id``, or entries were lost."""
         losses = self.losses
         while entry_order(self.position) < entry_order(entry_id) and losses == self.losses:
-            await asyncio.sleep(_CHECK_INTERVAL)
+            await self._pause()
 
     async def history(self, room: str, after: str, until: str, *, partial: bool) -> History[Publication]:
         """See ``HistoryReader.read``. The answer begins behind the last entry that is not recoverable."""
@@ -87,3 +95,8 @@ class Shard:
             if not item.data:
                 return dataclasses.replace(history, verdict="far", since=item.id, items=history.items[index + 1 :])
         return history
+
+    async def _pause(self) -> None:
+        await asyncio.sleep(_CHECK_INTERVAL)
+        if not self.position:
+            raise BrokerUnavailableError(f"{self.key} is not read any more")

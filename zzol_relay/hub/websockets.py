@@ -138,7 +138,8 @@ class WebSocketConnection:
 
     def write(self, frames: Frames) -> None:
         protocol = self.websocket.protocol
-        if protocol.state is not OPEN:
+        # The transport knows first that the client has gone, and asyncio logs each further write.
+        if protocol.state is not OPEN or self.websocket.transport.is_closing():
             return
         if self._raw:
             self.websocket.transport.write(frames.wire)

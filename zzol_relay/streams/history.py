@@ -32,6 +32,9 @@ _FIRST_CHUNK = 100
 _LARGEST_CHUNK = 2000
 _CHUNK_BYTES = 2 * 1024 * 1024
 _LARGEST_NUMBER = (1 << 64) - 1
+_ENTRIES_PER_SECOND = 50_000
+_BYTES_PER_SECOND = 40 * 1024 * 1024
+"""The reader rests after a read, to stay below these. Otherwise one client could keep the process and Redis busy."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -94,6 +97,7 @@ class HistoryReader(Generic[T]):
         self._waiting: list[_Request[T]] = []
         self._serving: list[_Request[T]] = []
         self._task: asyncio.Task[None] | None = None
+        self._rest = 0.0
 
     async def read(self, room: str, after: str, until: str = "", *, partial: bool = False) -> History[T]:
         """Read what ``room`` (a channel's key) got behind the entry id ``after``, up to ``until`` ('': up to now).
@@ -145,6 +149,9 @@ class HistoryReader(Generic[T]):
                 for request in self._serving:
                     request.fail(f"{self.key}: the history cannot be read: {describe(error)}", error)
             self._serving = []
+            if self._rest:
+                await asyncio.sleep(self._rest)
+                self._rest = 0.0
         self._task = None
 
     async def _serve(self, batch: Sequence[_Request[T]]) -> None:
@@ -198,6 +205,7 @@ class HistoryReader(Generic[T]):
                 item = self._transform(entry) if name in found else None
                 if name is not None and item is not None:
                     found[name].append((entry_order(entry.id), item))
+            self._rest += max(len(reply) / _ENTRIES_PER_SECOND, chunk / _BYTES_PER_SECOND)
             if len(reply) < count:
                 reached = oldest
                 break

@@ -85,9 +85,11 @@ class Subscription:
     subscription reports ``DataLossDetected`` and reads the shard again from its beginning. It leaves out entries that
     it has delivered before. Old entries can come again only if Redis began empty and somebody put them back.
 
-    ``on_loss`` is called when entries were lost, or trimmed before they were read, and before any newer entry is
-    delivered. If a listener raises, it misses that batch. The error is logged and counted in ``listener_errors``, and
-    other listeners are not affected. At most one read (500 entries) for each shard is in memory.
+    ``on_loss`` is called when entries were lost, before any newer entry is delivered. It is also called when entries
+    were trimmed before they were read; that may be noticed a few seconds after newer ones were delivered.
+
+    If a listener raises, it misses that batch. The error is logged and counted in ``listener_errors``, and other
+    listeners are not affected. At most one read (500 entries) for each shard is in memory.
 
     With ``by_shard``, listeners get the key of the shard in place of the stream's name. With ``on_demand``, the
     subscription reads only the shards that you ``open``.
