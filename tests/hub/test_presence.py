@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,6 +13,8 @@ from tests.support.waiting import until, wait_until
 from tests.support.web import answers
 from zzol_relay import PausedError
 from zzol_relay.embedded.process import free_port
+from zzol_relay.hub import presence
+from zzol_relay.streams.hub_registry import HubRegistry
 
 SERVER = """
     import asyncio, sys
@@ -94,6 +97,53 @@ async def test_presence_is_right_again_after_redis_was_away_emptied_or_restored(
                 pipeline.restore(name, 0, value)
             pipeline.execute()
         await sees(watcher, "bob")
+
+
+async def test_the_last_hub_can_stop_while_a_dead_one_is_still_listed(serve, redis_client):
+    server = await serve()
+    redis_client.zadd("zzol:{hubs}", {"killed": 0})
+    async with asyncio.timeout(15):
+        await server.hub.stop()
+    assert set(redis_client.zrange("zzol:{hubs}", 0, -1)) <= {"killed"}
+
+
+async def test_other_servers_see_the_info_of_a_new_token(serve):
+    server = await serve()
+    peer, members = await server.peer("A"), server.relay.clients.members
+    await sees(server, "ann")
+    await peer.ask("refresh", token=TOKENS.issue("ann", allow=["room"], info=1))
+    await until(lambda: [each.conn_info for each in members("room:A")] == [1])
+    await peer.ask("sub_refresh", channel="room:A", token=TOKENS.issue("ann", channel="room:A", info=2))
+    await until(lambda: [each.chan_info for each in members("room:A")] == [2])
+
+
+async def test_too_many_changes_during_a_write_are_not_forgotten(serve, monkeypatch):
+    server, write = await serve(), HubRegistry.write
+    await server.peer("A")
+    await sees(server, "ann")
+
+    async def leave_and_write(*arguments):
+        for member in server.hub.members("room:A"):
+            member.unsubscribe()
+        return await write(*arguments)
+
+    monkeypatch.setattr(presence, "_MAX_CHANGED", 0)
+    monkeypatch.setattr(HubRegistry, "write", leave_and_write)
+    await sees(server)
+
+
+async def test_a_crowd_that_leaves_costs_each_member_few_writes(serve, monkeypatch):
+    first, second = await serve(presence=True), await serve(presence=True)
+    ann = await first.peer()
+    await ann.subscribe(join_leave=True)
+    for _ in range(20):
+        await second.peer("A", user="bob")
+    await until(lambda: len(ann.pushes) == 21)
+    (client,) = first.hub.clients
+    monkeypatch.setattr(client, "write", write := Mock(wraps=client.write))
+    await second.hub.stop()
+    await until(lambda: len(ann.pushes) == 41)
+    assert write.call_count < 5
 
 
 async def test_a_user_is_disconnected_on_all_servers(serve):

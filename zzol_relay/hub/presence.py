@@ -13,7 +13,8 @@ from msgspec import Raw
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubRefused, Observer
 from zzol_relay.hub.client import Client, Member
-from zzol_relay.hub.protocol import Reply, as_json
+from zzol_relay.hub.connection import Frames
+from zzol_relay.hub.protocol import Codec, Reply, as_json
 from zzol_relay.hub.rooms import Rooms
 from zzol_relay.streams.hub_registry import ClientInfo, Disconnect, HubRegistry, HubReport, Place, PresenceChange
 
@@ -89,27 +90,43 @@ class Presence:
             batch = {place: self._info_at(place) for place in itertools.islice(self._changed, _BATCH)}
             for place in batch:
                 del self._changed[place]
-            # This stays set if the write fails.
-            self._compare_all = True
-            self._compare_all = not await self._registry.write(batch, self._report_if_due())
+            self._compare_all = intact = False
+            try:
+                intact = await self._registry.write(batch, self._report_if_due())
+            finally:
+                self._compare_all |= not intact
             if not self._changed and not self._compare_all:
                 return
 
     async def follow(self) -> None:
         """Wait for announcements for a moment, and act on them."""
+        changes: list[PresenceChange] = []
         for news in await self._registry.news():
             if isinstance(news, Disconnect):
                 for client in tuple(self._clients.values()):
                     if news.concerns(client.id, {client.user, *(each.user for each in client.members.values())}):
                         client.close(news.code, news.reason)
             elif self.public:
-                self._pass_on(news)
+                changes.append(news)
+        by_channel: dict[str, list[PresenceChange]] = {}
+        for change in changes:
+            by_channel.setdefault(change.channel, []).append(change)
+        for channel, of_channel in by_channel.items():
+            self._tell_members(channel, of_channel)
+        for change in changes:
+            self._tell_listeners(change)
 
-    def _pass_on(self, change: PresenceChange) -> None:
-        push = {"channel": change.channel, "join" if change.joined else "leave": {"info": info_as_reply(change.info)}}
-        for member in self._rooms.members(change.channel):
+    def _tell_members(self, channel: str, changes: list[PresenceChange]) -> None:
+        """Encode once, and write once to each member: a whole room may come or go at the same time."""
+        encoded: dict[Codec, Frames] = {}
+        for member in self._rooms.members(channel):
             if member.wants_join_leave:
-                member.client.reply({"push": push})
+                codec = member.client.codec
+                if codec not in encoded:
+                    encoded[codec] = Frames([codec.encode(_as_push(each)) for each in changes], codec.binary)
+                member.client.write(encoded[codec])
+
+    def _tell_listeners(self, change: PresenceChange) -> None:
         for listener in self.listeners:
             try:
                 listener(change.channel, change.joined, change.info)
@@ -131,6 +148,11 @@ class Presence:
 
 def _info(member: Member) -> ClientInfo:
     return ClientInfo(member.client.id, member.user, member.client.info, member.grant and member.grant.info)
+
+
+def _as_push(change: PresenceChange) -> Reply:
+    kind = "join" if change.joined else "leave"
+    return {"push": {"channel": change.channel, kind: {"info": info_as_reply(change.info)}}}
 
 
 def info_as_reply(info: ClientInfo) -> Reply:

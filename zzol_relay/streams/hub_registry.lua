@@ -43,7 +43,7 @@ local function change(owner, place, info, announce)
   end
 end
 
--- In pieces, because Redis serves nobody else meanwhile.
+-- In pieces, because Redis serves nobody else meanwhile. Returns 1 if there is more to remove.
 local function remove(dead)
   local piece = 500
   local places = redis.call('HRANDFIELD', alive .. ':hub:' .. dead, piece, 'WITHVALUES')
@@ -55,7 +55,9 @@ local function remove(dead)
   end
   if #places < 2 * piece then
     redis.call('ZREM', alive, dead)
+    return 0
   end
+  return 1
 end
 
 local version = redis.call('HGET', alive .. ':versions', hub) or '0'
@@ -68,6 +70,9 @@ for i = 7, #ARGV, 2 do
   change(hub, ARGV[i], ARGV[i + 1], ARGV[5])
 end
 
+if ARGV[2] == '0' then
+  return {version, remove(hub)}
+end
 -- Hubs that have signed off can always be removed.
 local horizon = ARGV[6] == '1' and string.format('%.0f', now) or 0
 local dead = redis.call('ZRANGE', alive, 0, horizon, 'BYSCORE', 'LIMIT', 0, 1)[1]
