@@ -230,3 +230,13 @@ def test_malformed_messages_raise_nothing_but_value_errors(body: Any):
         for codec in (JSON, PROTOBUF):
             with contextlib.suppress(ValueError):
                 codec.decode(message)
+
+
+async def test_messages_without_an_answer_are_limited_and_their_errors_are_counted(serve):
+    got = []
+    server = await serve(send=lambda client, data: got.append((client.user, 6 // data)), messages_per_second=3)
+    peer = await server.peer()
+    await peer.websocket.send("\n".join(f'{{"send": {{"data": {number}}}}}' for number in (0, 1, 2, *[3] * 200)))
+    assert await peer.closed() == CloseCode.FLOOD
+    assert got[:2] == [("ann", 6), ("ann", 3)]
+    assert server.refused() == ["internal"]

@@ -17,7 +17,7 @@ from zzol_relay.consumers.sequence_check import GapPolicy, ReplayPolicy
 from zzol_relay.core.errors import UnknownStreamError
 from zzol_relay.core.events import Event, event_of
 from zzol_relay.core.inbound_event import InboundEvent
-from zzol_relay.hub.callbacks import Callbacks, OnPublish, OnRpc, OnSnapshot, OnSubscribe, OnUnsubscribe
+from zzol_relay.hub.callbacks import Callbacks, OnPublish, OnRpc, OnSend, OnSnapshot, OnSubscribe, OnUnsubscribe
 from zzol_relay.hub.hub import Hub
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.publication import Render
@@ -175,6 +175,7 @@ class Relay(InspectedRelay):
         unsubscribe: OnUnsubscribe | None = None,
         publish: OnPublish | None = None,
         rpc: OnRpc | None = None,
+        send: OnSend | None = None,
         render: Render | None = None,
         presence: bool = False,
         limits: Limits | None = None,
@@ -191,12 +192,13 @@ class Relay(InspectedRelay):
         - ``snapshot(member)`` returns the ``Snapshot`` of the room for a client that cannot recover.
         - ``publish(member, data)`` gets what a member publishes. Check it, and pass it to ``relay.publish()``.
         - ``rpc(client, method, data)`` returns the answer to a call.
+        - ``send(client, data)`` gets a message that wants no answer. It cannot be async.
         - ``unsubscribe(member)`` is called when a member that was allowed in has gone. It cannot be async.
         - ``render(entry)`` returns the JSON that clients get instead of the event's data, or None. It cannot be async.
         """
         return self._realtime.hub(
             ClientAuthenticator(tokens, anonymous, streams),
-            Callbacks(subscribe, snapshot, unsubscribe, publish, rpc, render),
+            Callbacks(subscribe, snapshot, unsubscribe, publish, rpc, render, send),
             origins=origins, presence=presence, limits=limits or Limits(), name=self.name,
         )  # fmt: skip
 

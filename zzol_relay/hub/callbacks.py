@@ -12,7 +12,7 @@ from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.publication import Render
 from zzol_relay.hub.recovery import Snapshot
 
-__all__ = ["Callbacks", "OnPublish", "OnRpc", "OnSnapshot", "OnSubscribe", "OnUnsubscribe", "result_of"]
+__all__ = ["Callbacks", "OnPublish", "OnRpc", "OnSend", "OnSnapshot", "OnSubscribe", "OnUnsubscribe", "result_of"]
 
 T = TypeVar("T")
 
@@ -21,6 +21,7 @@ OnSnapshot = Callable[[Member], Snapshot | Awaitable[Snapshot | None] | None]
 OnUnsubscribe = Callable[[Member], object]
 OnPublish = Callable[[Member, Any], object]
 OnRpc = Callable[[Client, str, Any], object]
+OnSend = Callable[[Client, Any], object]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -31,10 +32,12 @@ class Callbacks:
     publish: OnPublish | None
     rpc: OnRpc | None
     render: Render | None
+    send: OnSend | None = None
 
     def __post_init__(self) -> None:
-        if inspect.iscoroutinefunction(self.unsubscribe):
-            raise ConfigurationError("unsubscribe must be a plain def, not async def: it can use relay.publish_soon()")
+        for name in ("unsubscribe", "send"):
+            if inspect.iscoroutinefunction(getattr(self, name)):
+                raise ConfigurationError(f"{name} must be a plain def, not async def: it can use relay.publish_soon()")
 
 
 async def result_of(returned: T | Awaitable[T]) -> T:

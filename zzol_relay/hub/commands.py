@@ -12,7 +12,7 @@ import msgspec
 from zzol_relay.hub import recovery
 from zzol_relay.hub.callbacks import Callbacks, result_of
 from zzol_relay.hub.client import Client, Member
-from zzol_relay.hub.codes import ErrorCode, RefusedError, UnsubscribeCode
+from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, UnsubscribeCode
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
 from zzol_relay.hub.presence import Presence, info_as_reply
@@ -98,6 +98,12 @@ class Commands:
             raise RefusedError("this server has no methods to call", ErrorCode.NOT_AVAILABLE)
         result = await result_of(self._callbacks.rpc(client, request.method, self._data(request)))
         answer({"data": msgspec.Raw(as_json(result))})
+
+    def send(self, client: Client, request: Request) -> None:
+        if self._callbacks.send is None:
+            client.close(CloseCode.BAD_REQUEST, "bad request: this server takes no send; use rpc")
+        else:
+            self._callbacks.send(client, self._data(request))
 
     async def presence(self, client: Client, request: Request, answer: Answer) -> None:
         answer({"presence": {each.client: info_as_reply(each) for each in await self._present(client, request)}})

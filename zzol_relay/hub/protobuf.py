@@ -18,7 +18,7 @@ __all__ = ["PROTOBUF"]
 # A map is sent as a list of pairs.
 _SCHEMA = {
     "Command": "uint32 id 1, Token connect 4, Subscribe subscribe 5, Channel unsubscribe 6, Publish publish 7,"
-    " Channel presence 8, Channel presence_stats 9, History history 10, Empty send 12, Rpc rpc 13, Token refresh 14,"
+    " Channel presence 8, Channel presence_stats 9, History history 10, Rpc send 12, Rpc rpc 13, Token refresh 14,"
     " SubRefresh sub_refresh 15",
     "Token": "string token 1",
     "Channel": "string channel 1",

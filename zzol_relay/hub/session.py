@@ -24,7 +24,7 @@ __all__ = ["Session"]
 
 _log = get_logger("zzol_relay.hub")
 
-_INPUTS = ("publish", "rpc")
+_INPUTS = ("publish", "rpc", "send")
 """These have effects, so they run to their end even if the client has gone."""
 
 
@@ -87,10 +87,12 @@ class Session:
                 self._refuse(command.id, RefusedError("too many requests", ErrorCode.TOO_MANY_REQUESTS, temporary=True))
             if not self._limiter.forgives(time.monotonic()):
                 client.close(CloseCode.FLOOD, "far too many messages")
+        elif name == "send" and not command.id and client.connected:
+            self._send(request)
         elif not command.id:
             # Without a name, it is one more answer to a ping.
             if name:
-                client.close(CloseCode.BAD_REQUEST, "bad request: commands need an id; use rpc instead of send")
+                client.close(CloseCode.BAD_REQUEST, "bad request: connect first, and give commands an id")
         elif name == "connect":
             if client.connected:
                 client.close(CloseCode.BAD_REQUEST, "bad request: already connected")
@@ -103,6 +105,17 @@ class Session:
             self._refuse(command.id, RefusedError("this command is not supported", ErrorCode.METHOD_NOT_FOUND))
         else:
             self._start(command.id, name, request)
+
+    def _send(self, request: Request) -> None:
+        """This command has no answer, so the client does not learn of errors."""
+        try:
+            self._commands.send(self._client, request)
+        except (RefusedError, BrokerError) as error:
+            _log.debug("a message was refused", extra={"command": "send", "error": type(error).__name__})
+            self._observe(HubRefused(name_of(ErrorCode, error.code) if isinstance(error, RefusedError) else "internal"))
+        except Exception:
+            _log.exception("a command failed", extra={"command": "send"})
+            self._observe(HubRefused("internal"))
 
     def _start(self, id_: int, name: str, request: Request) -> None:
         same_channel = (task for task, (_, channel) in reversed(self._running.items()) if channel == request.channel)
