@@ -70,6 +70,7 @@ def _parse(argv: list[str] | None) -> argparse.Namespace:
         " (default: both)",
     )
     parser.add_argument("--origin", action="append", help="a further web site whose pages may connect; repeatable")
+    parser.add_argument("--routed", action="store_true", help="let clients name their shard for a load balancer")
     parser.add_argument("--migrate", action="store_true", help="migrate the relay's tables first, not only the game's")
     parser.add_argument("--reuse-port", action="store_true", help=argparse.SUPPRESS)
     arguments = parser.parse_args(argv)
@@ -144,6 +145,7 @@ async def _serve(
         rules=rules,
         origins=arguments.origin,
         max_connections=arguments.max_connections,
+        routed=arguments.routed,
     )
     async with (
         server.serve(arguments.host, arguments.port, reuse_port=arguments.reuse_port) as address,

@@ -12,6 +12,7 @@ import itertools
 import logging
 import secrets
 import uuid
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -28,7 +29,7 @@ from game_server.rules.names import clean_name
 from game_server.rules.settings import Rules
 from game_server.rules.state import KEPT, Room
 from game_server.storage import create_room
-from game_server.streams import channel_of, room_event
+from game_server.streams import ROOM, channel_of, room_event
 from zzol_relay import BrokerError, PublishUncertainError, Relay
 from zzol_relay.hub import Client, Member, Tokens
 from zzol_relay.projections import Projection
@@ -43,14 +44,17 @@ _MAX_CREATIONS = 200
 
 
 class Actions:
-    """Answers the calls of clients. ``rules`` are for new rooms."""
+    """Answers the calls of clients. ``GameServer`` explains the arguments."""
 
-    def __init__(self, relay: Relay, engine: Engine, rooms: Projection[Room], tokens: Tokens, rules: Rules) -> None:
+    def __init__(
+        self, relay: Relay, engine: Engine, rooms: Projection[Room], tokens: Tokens, rules: Rules, routed: bool
+    ) -> None:
         self._relay = relay
         self._engine = engine
         self._rooms = rooms
         self._tokens = tokens
         self._rules = rules
+        self._routed = routed
         self._numbers = itertools.count(1)
         # Threads of their own: if the database hangs, asyncio still needs its threads to look up Redis.
         self._threads = ThreadPoolExecutor(8, thread_name_prefix="game-create")
@@ -69,6 +73,8 @@ class Actions:
                 case messages.Time():
                     now = self._rooms.now(member.key if member else "")
                     return messages.Clock(now=now, stalled=not self._rooms.available)
+                case messages.Locate():
+                    return messages.Location(shard=self._shard(parse_code(request.code) or ""))
                 case messages.Create() | messages.Join() if member is not None:
                     raise refusal("already_joined")
                 case messages.Create():
@@ -82,6 +88,16 @@ class Actions:
             raise refusal("uncertain") from error
         except BrokerError as error:
             raise refusal("unavailable") from error
+
+    def send(self, client: Client, data: Any) -> None:
+        """The hub's ``send``: a move that wants no answer. Most events are taps, and this way costs far less."""
+        method = str(data.get("op")) if isinstance(data, dict) else ""
+        move = messages.decode(method, data)
+        if not isinstance(move, Move):
+            raise refusal("invalid", "only moves can be sent without an answer")
+        for member in client.members.values():
+            type_, event = self._event(member, method, move)
+            self._relay.publish_soon(room_event(type_, member.key, event))
 
     async def _create(self, name: str) -> messages.Seat:
         """This works while Redis is away. The event then waits in the outbox, and the room opens later."""
@@ -126,7 +142,10 @@ class Actions:
         lifetime = (expires + KEPT - self._rooms.now(code)) / 1000
         token = self._tokens.issue(player, channel=channel_of(code), lifetime=lifetime)
         waiting = not self._rooms.available or self._relay.circuit != "closed"
-        return messages.Seat(code=code, player=player, token=token, waiting=waiting)
+        return messages.Seat(code=code, player=player, token=token, waiting=waiting, shard=self._shard(code))
+
+    def _shard(self, code: str) -> int | None:
+        return zlib.crc32(channel_of(code).encode()) % self._relay.streams[ROOM].shards if self._routed else None
 
     def _event(self, member: Member, method: str, request: msgspec.Struct) -> tuple[str, msgspec.Struct]:
         """The type and data of the event that a call stands for."""

@@ -46,6 +46,12 @@ class Join(_Call, frozen=True, kw_only=True, tag="join"):
     name: TypedName
 
 
+class Locate(_Call, frozen=True, kw_only=True, tag="locate"):
+    """Before `join`, ask where the players of a room meet. The answer is a `Location`."""
+
+    code: TypedCode
+
+
 class Ready(_Call, frozen=True, kw_only=True, tag="ready"):
     """Be ready, or no longer. The host need not be."""
 
@@ -110,14 +116,20 @@ EVENTS: dict[type[msgspec.Struct], tuple[str, type[events.PlayerEvent]]] = {
 }
 """The event that each of these calls becomes. It has the call's fields."""
 
-_CALLS: tuple[type[msgspec.Struct], ...] = (Create, Join, Time, *EVENTS, *MOVE_EVENTS.values())
+_CALLS: tuple[type[msgspec.Struct], ...] = (Create, Join, Locate, Time, *EVENTS, *MOVE_EVENTS.values())
 CALLS = {str(kind.__struct_config__.tag): kind for kind in _CALLS}
 """All calls by method, with the moves of the minigames."""
 
 # Answers
 
 
-class Seat(msgspec.Struct, frozen=True, kw_only=True):
+class Location(msgspec.Struct, frozen=True, kw_only=True):
+    """Unless `shard` is null, connect to `/ws?shard=<shard>`. Any server works, but that one has the room in memory."""
+
+    shard: int | None
+
+
+class Seat(Location, frozen=True, kw_only=True):
     """Subscribe to `room:<code>` with this `token`. Keep it secret: it is the player, also in another tab.
 
     `waiting`: the room is saved, but Redis is away. The subscription succeeds when it is back.

@@ -43,7 +43,7 @@ class GameServer:
     """Serves players. ``relay`` must be started and have the streams of ``streams()``. ``engine`` is the game's own.
 
     ``rules`` are for new rooms. ``tokens`` must know the same keys in all processes. ``origins`` are further web sites
-    whose pages may connect.
+    whose pages may connect. ``routed``: a load balancer sends each shard to one process, so clients must name theirs.
     """
 
     def __init__(
@@ -55,9 +55,10 @@ class GameServer:
         rules: Rules | None = None,
         origins: Collection[str] = (),
         max_connections: int = 10_000,
+        routed: bool = False,
     ) -> None:
         self.rooms = project_rooms(relay, self._room_changed, self._has_players)
-        self._actions = Actions(relay, engine, self.rooms, tokens, rules or Rules())
+        self._actions = Actions(relay, engine, self.rooms, tokens, rules or Rules(), routed)
         self.hub = relay.hub(
             ROOM,
             tokens=tokens,
@@ -67,6 +68,7 @@ class GameServer:
             snapshot=self._welcome,
             render=self._render,
             rpc=self._actions.call,
+            send=self._actions.send,
             presence=True,
             limits=Limits(connections=max_connections, subscriptions=1),
         )

@@ -92,6 +92,7 @@ class Bot:
         self._reader: asyncio.Task[None] | None = None
         self._answers: dict[int, asyncio.Future[dict[str, Any]]] = {}
         self._ref = 0
+        self._shard: int | None = None
         self._subscribe_ref = 0
         self._subscribed = False
         self._position: dict[str, Any] = {}
@@ -107,8 +108,9 @@ class Bot:
 
         When the connection ends, the bot opens another one and goes back to its room.
         """
+        url = self.urls[0] if self._shard is None else f"{self.urls[0]}?shard={self._shard}"
         try:
-            self._socket = await connect(self.urls[0], compression=None, proxy=None, max_queue=None, close_timeout=1)
+            self._socket = await connect(url, compression=None, proxy=None, max_queue=None, close_timeout=1)
         except (OSError, TimeoutError):
             self._next_server()
             raise
@@ -153,9 +155,23 @@ class Bot:
 
     async def join(self, code: str) -> None:
         """Join a room, and wait until the bot sees it. Raises ``RefusedError``."""
+        await self._move_to((await self.ask(op="locate", code=code))["shard"])
         await self._sit(await self.ask(op="join", v=VERSION, code=code, name=self.name))
 
+    async def _move_to(self, shard: int | None) -> None:
+        """Connect to the server of this shard, as a load balancer would."""
+        if shard is not None and shard != self._shard:
+            await self.close()
+            self._shard, self.reconnects = shard, True
+            urls, first = sorted(self.urls), shard % len(self.urls)
+            self.urls = [*urls[first:], *urls[:first]]
+            try:
+                await self.connect()
+            except (OSError, TimeoutError):
+                await self._reconnect()
+
     async def _sit(self, seat: dict[str, Any]) -> None:
+        await self._move_to(seat["shard"])
         self.code, self.player, self.token = seat["code"], seat["player"], seat["token"]
         self.told_to_wait, self._position = seat["waiting"], {}
         self.subscribe()
@@ -167,7 +183,8 @@ class Bot:
 
         Raises ``RefusedError``, or ``ConnectionError`` if the connection ends before the answer.
         """
-        ref = self._call(op, data)
+        self._check_ready(op)
+        ref = self._command("rpc", {"method": op, "data": data})
         future = self._answers[ref] = asyncio.get_running_loop().create_future()
         request = Request(op, _now())
         self.requests.append(request)
@@ -189,14 +206,14 @@ class Bot:
         return answer
 
     def post(self, op: str, **data: Any) -> None:
-        """Call the server without waiting for an answer. Raises ``ConnectionError``."""
-        self._call(op, data)
+        """Send a move that wants no answer. Raises ``ConnectionError``."""
+        self._check_ready(op)
+        self._send({"send": {"data": {"op": op, **data}}})
         self.requests.append(Request(op, _now(), UNKNOWN))
 
-    def _call(self, op: str, data: Any) -> int:
+    def _check_ready(self, op: str) -> None:
         if not self.connected or (self.token and not self._subscribed and op != "time"):
             raise ConnectionError("not back in the room yet")
-        return self._command("rpc", {"method": op, "data": data})
 
     def _command(self, name: str, request: dict[str, Any]) -> int:
         self._ref += 1

@@ -41,6 +41,8 @@ export class Connection {
   unsubscribe(channel) { if (this.#channels.delete(channel) && this.state === "open") this.#send("unsubscribe", { channel }); }
   publish(channel, data) { return this.call("publish", { channel, data }); }
   async rpc(method, data) { return (await this.call("rpc", { method, data })).data; }
+  /** A message without an answer. It is dropped if the connection is not open. */
+  send(data) { if (this.state === "open") this.#socket.send(JSON.stringify({ send: { data } })); }
 
   /** Send any command, such as "presence" or "history". Rejects with { code, message, temporary }. */
   call(command, request) {

@@ -11,8 +11,10 @@ const nameOf = ({ code, message, temporary }) => (code === 111 ? "rate" : /^\w+(
 /** Emits "state", "waiting", "welcome", "event", "live" and "gone". */
 export class GameConnection extends EventTarget {
   seat = load();
-  #offset = 0; #stalled = false; #timer;
-  #hub = new Connection(`${location.origin.replace("http", "ws")}/ws`, { onState: () => { this.#emit("state"); this.#askTime(); } });
+  #offset = 0; #stalled = false; #timer; #shard = this.seat?.shard ?? null;
+  #hub = new Connection(
+    () => `${location.origin.replace("http", "ws")}/ws${this.#shard === null ? "" : `?shard=${this.#shard}`}`,
+    { onState: () => { this.#emit("state"); this.#askTime(); } });
 
   constructor() { super(); if (this.seat) this.#subscribe(); }
 
@@ -23,7 +25,11 @@ export class GameConnection extends EventTarget {
   now() { return Date.now() + this.#offset; }
 
   async create(name) { this.#sit(await this.ask({ op: "create", v: VERSION, name })); }
-  async join(code, name) { this.#sit(await this.ask({ op: "join", v: VERSION, code, name })); }
+
+  async join(code, name) {
+    await this.#moveTo(await this.ask({ op: "locate", code }));
+    this.#sit(await this.ask({ op: "join", v: VERSION, code, name }));
+  }
 
   /** Call the server. Rejects with { code }, which is the name of an error of docs/protocol.md, or "lost". */
   async ask({ op, ...data }) {
@@ -36,7 +42,7 @@ export class GameConnection extends EventTarget {
   }
 
   /** Like `ask`, for taps: nobody needs to know if one is refused. */
-  post(message) { this.ask(message).catch(() => {}); }
+  post(message) { this.#hub.send(message); }
 
   forget() {
     if (this.seat) this.#hub.unsubscribe(`room:${this.seat.code}`);
@@ -49,7 +55,16 @@ export class GameConnection extends EventTarget {
     this.seat = seat;
     try { for (const storage of [sessionStorage, localStorage]) storage.setItem(KEY, JSON.stringify(seat)); } catch { /* private mode */ }
     if (seat.waiting) this.#emit("waiting");
+    this.#moveTo(seat);
     this.#subscribe();
+  }
+
+  /** Let the load balancer choose the server at which the room's players meet. */
+  async #moveTo({ shard }) {
+    if (shard === this.#shard) return;
+    this.#shard = shard;
+    this.#hub.reconnect();
+    await new Promise((resolve) => this.addEventListener("state", resolve, { once: true }));
   }
 
   #subscribe() {

@@ -54,6 +54,7 @@ def run(
         GameDatabase, typer.Option(help="The database to start. sqlite: for first steps.")
     ] = GameDatabase.MARIADB,
     instances: Annotated[int, typer.Option(min=1, max=8, help="The number of game servers to start.")] = 1,
+    routed: Annotated[bool, typer.Option(help="Send the players of a room to the server of its shard.")] = False,
     mode: Annotated[Mode, typer.Option(help="The relay's mode.")] = Mode.HYBRID,
     creations: Annotated[float, typer.Option(min=0, help="Further rooms that are created a second.")] = 0.0,
     fault: Annotated[list[str] | None, typer.Option(help=_FAULT_HELP)] = None,
@@ -93,6 +94,7 @@ def run(
             targets=tuple(target or ()),
             db=db.value,
             instances=instances,
+            routed=routed,
             mode=mode.value,
             rules=rules,
             faults=tuple(parse_fault(text) for text in fault or ()),

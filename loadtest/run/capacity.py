@@ -61,7 +61,7 @@ def limit_of(cpu: dict[str, float], cpus: int, instances: int, processes: int) -
     if total >= _FULL * cpus:
         shares = ", ".join(f"{part} {share:.2f}" for part, share in sorted(cpu.items(), key=lambda pair: -pair[1]))
         return f"the machine: {total:.2f} of {cpus} CPUs in use ({shares})"
-    if cpu.get("game servers", 0.0) >= _FULL * instances:
+    if sum(used for part, used in cpu.items() if part.startswith("game-")) >= _FULL * instances:
         return f"the game servers: each uses one core, and it is full; use more than {instances}"
     busiest = max(cpu, key=lambda part: cpu[part], default="nobody")
     return (

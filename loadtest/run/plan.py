@@ -103,6 +103,7 @@ class Plan:
     """A load test. ``targets`` are the WebSocket URLs of your own deployment. Without them, servers are started.
 
     - ``processes``: how many processes run players. 0 depends on the number of CPUs.
+    - ``routed``: the players of a room meet at the server of its shard. Otherwise they are spread over all servers.
     - ``creations``: how many further rooms are created a second, without being played in.
     - ``drain``: how many seconds the rooms have to come to their end when the time is over.
     - ``rules``: JSON for ``python -m game_server --rules``.
@@ -119,6 +120,7 @@ class Plan:
     targets: tuple[str, ...] = ()
     db: Literal["mariadb", "mysql", "sqlite"] = "mariadb"
     instances: int = 1
+    routed: bool = False
     mode: Literal["hybrid", "polling"] = "hybrid"
     rules: str = RULES
     faults: tuple[Fault, ...] = ()

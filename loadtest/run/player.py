@@ -23,7 +23,7 @@ _NO_ERRORS = frozenset(
     ("too_late", "too_early", "card_taken", "already_picked", "wrong_state", "not_ready", "room_over")
 )
 _ACKNOWLEDGED_TAPS = 4
-"""The page sends taps without waiting for an answer. Here every fourth one waits, so that it can be measured."""
+"""The page sends taps without asking for an answer. Here every fourth one asks, so that it can be measured."""
 _SLOW_EVERY = 5.0
 _SLOW_FOR = (1.0, 2.0)
 _DROP_EVERY = 10.0

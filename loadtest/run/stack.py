@@ -29,8 +29,8 @@ __all__ = ["DURABLE", "SHARDS", "Program", "Stack", "through"]
 DURABLE = {"appendonly": "yes", "appendfsync": "no", "auto-aof-rewrite-percentage": "0"}
 """With these settings Redis loses no acknowledged write when it is killed, because it hands each write to the kernel
 before it replies. With ``everysec`` a write may wait in the process for two seconds."""
-SHARDS = 1
-"""Of the stream of rooms. With one shard a server gets all new entries in one read, which is cheaper."""
+SHARDS = 8
+"""Of the stream of rooms."""
 _ROOT = Path(__file__).resolve().parents[2]
 _START_TIMEOUT = 60.0
 
@@ -140,10 +140,8 @@ class Stack:
 
     def pids(self) -> dict[str, list[int]]:
         """The process ids of each part."""
-        found = {
-            "game servers": [server.pid for server in self.servers if server.pid is not None],
-            "Redis": [self.redis.pid] if self.redis.running else [],
-        }
+        found = {server.name: [server.pid] if server.pid is not None else [] for server in self.servers}
+        found["Redis"] = [self.redis.pid] if self.redis.running else []
         if self.database is not None:
             found["database"] = [self.database.pid] if self.database.running else []
         return found | {worker.name: [worker.pid] for worker in self.workers if worker.pid is not None}
@@ -174,6 +172,8 @@ class Stack:
     def _start_programs(self) -> None:
         environment = self._environment() | {"GAME_TOKEN_KEY": new_key()}
         arguments = ["--log-level", "ERROR", "--shards", str(SHARDS), "--retention", "0", "--rules", self._plan.rules]
+        if self._plan.routed:
+            arguments.append("--routed")
         if self.database is not None:
             # Writing results in the same process would hold up the players.
             arguments += ["--only", "play"]

@@ -109,7 +109,7 @@ async def workers(database_url: str, redis_url: str) -> AsyncIterator[tuple[int,
     """Run ``python -m game_server --workers 2``. Yields the parent's process id and the URL of the page."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "game_server", "--workers", "2", "--port", "0", "--migrate", "--log-level", "CRITICAL"),
-        *("--rules", json.dumps(msgspec.to_builtins(RULES))),
+        *("--routed", "--rules", json.dumps(msgspec.to_builtins(RULES))),
         cwd=Path(__file__).resolve().parents[2],
         env={**os.environ, "ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_url},
         stdout=asyncio.subprocess.PIPE,

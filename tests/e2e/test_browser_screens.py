@@ -198,6 +198,9 @@ class Stage:
 
     def _said(self, text: str | bytes) -> None:
         command = msgspec.json.decode(text)
+        if "send" in command:
+            self.asked.append(command["send"]["data"])
+            return
         number = command.pop("id")
         ((name, request),) = command.items()
         result: dict[str, Any] = {"ping": 25}

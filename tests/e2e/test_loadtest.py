@@ -57,7 +57,7 @@ def test_a_short_run_and_its_reports(tmp_path):
     assert set(found["ways"]) == {"commit", "input", "create", "join", "move", "view"}
     for way in found["ways"].values():
         assert 0 < way["p50"] <= way["p95"] <= way["p99"] <= way["max"]
-    assert {"clients", "game servers", "Redis", "database", "worker"} <= set(found["cpu"]) & set(found["rss_mib"])
+    assert {"clients", "game-1", "Redis", "database", "worker"} <= set(found["cpu"]) & set(found["rss_mib"])
     html = page.read_text()
     assert html.count("<svg") == 5
     assert "<script" not in html

@@ -33,6 +33,8 @@ The game is an application of the [hub](websockets.md), so any client of the Cen
    publications. A connection is in one room at a time.
 4. Call the other RPCs to play. Unknown fields are refused.
 
+A move that needs no answer can also be the data of a `send`, with its method as `op`. The page sends taps this way.
+
 When you are out of the room, the server unsubscribes you with the reason `left`, `kicked`, `away` or `over`. Times are
 Unix milliseconds by the clock of the room's stream; `time` tells how far yours is off.
 
@@ -77,7 +79,7 @@ def render() -> str:
     parts.append("## Calls\n")
     parts += [_message(op, kind) for op, kind in CALLS.items()]
     parts.append("## Answers\n")
-    parts += [_struct(kind) for kind in (messages.Seat, messages.Clock, messages.Done)]
+    parts += [_struct(kind) for kind in (messages.Location, messages.Seat, messages.Clock, messages.Done)]
     parts.append("## What subscribers get\n\nThe field `op` tells them apart.\n")
     published = (messages.Welcome, messages.Event, messages.Live, messages.Stalled)
     parts += [_message(kind.__name__.lower(), kind) for kind in published]

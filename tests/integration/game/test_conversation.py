@@ -115,12 +115,13 @@ async def test_random_messages_disturb_nobody(seed, sqlite_engine, redis_server)
 
         async def send_nonsense(bot: Bot) -> None:
             while True:
-                with contextlib.suppress(ConnectionError):
+                with contextlib.suppress(ConnectionError, RefusedError):
                     bot.post(**nonsense(pick, bots))
-                await asyncio.sleep(pick.uniform(0.02, 0.08))
+                    await bot.ask(**nonsense(pick, bots))
+                await asyncio.sleep(pick.uniform(0.08, 0.14))
 
         sending = [asyncio.create_task(send_nonsense(bot)) for bot in mad]
-        await asyncio.sleep(1.0)
+        await until(lambda: sum(len(bot.errors) for bot in mad) > 20)
         for bot in mad[:2]:
             if not bot.byes and bot.player in {seat["id"] for seat in good[0].room["players"]}:
                 await good[0].ask(op="kick", player=bot.player)
@@ -133,7 +134,6 @@ async def test_random_messages_disturb_nobody(seed, sqlite_engine, redis_server)
             await bot.until(all_recorded)
         await until(lambda: one.rooms.get(good[0].code) == two.rooms.get(good[0].code))
         assert not [error for bot in bots for error in bot.errors if error == "uncertain"]
-        assert sum(len(bot.errors) for bot in mad) > 10
         assert one.task_failures == 0
     verdict = verdict_of(sqlite_engine, redis_server.url, good)
     assert (verdict.torn, verdict.ghosts, verdict.outbox.lost, verdict.direct.lost) == (0, 0, 0, 0), verdict
@@ -150,3 +150,15 @@ def check_secrets(bot: Bot) -> None:
         if game.get("picking"):
             cards, owners = game["cards"], game["owners"]
             assert [card is None for card in cards] == [owner is None for owner in owners]
+
+
+async def test_with_routing_only_one_server_holds_a_room(sqlite_engine, redis_server):
+    async with (
+        serving(sqlite_engine, redis_server.url, routed=True) as (one, first),
+        serving(sqlite_engine, redis_server.url, routed=True) as (two, second),
+        playing([first, second], "ann", "bob") as (ann, bob),
+    ):
+        await ann.create()
+        await bob.join(ann.code)
+        expected = {(2, True), (0, False)}
+        await until(lambda: {(len(server.hub), ann.code in server.rooms) for server in (one, two)} == expected)
