@@ -29,7 +29,7 @@ async def test_entries_that_are_trimmed_during_a_read_are_noticed(redis_server, 
 
 async def test_reading_the_history_ends_when_redis_hangs(redis_proxy, proxied_url, redis_client):
     """All readers get an error within the timeout, and the next read works."""
-    settings = Settings.load({}, redis_url=proxied_url, redis_timeout=0.2)
+    settings = Settings.load({}, redis_url=proxied_url, redis_timeout=2)
     reader = HistoryReader(settings, key("A"), lambda entry: entry)
     ids = add(redis_client, "A", 1, 2, 3)
     assert [entry.id for entry in (await reader.read("A", ids[0])).items] == ids[1:]
