@@ -146,6 +146,15 @@ async def test_a_crowd_that_leaves_costs_each_member_few_writes(serve, monkeypat
     assert write.call_count < 5
 
 
+async def test_many_questions_share_a_few_reads(serve, redis_client):
+    first, second = await serve(), await serve()
+    await first.peer("A")
+    await sees(second, "ann")
+    redis_client.config_resetstat()
+    assert all(await asyncio.gather(*(second.hub.presence("room:A") for _ in range(100))))
+    assert redis_client.info("commandstats")["cmdstat_hgetall"]["calls"] < 5
+
+
 async def test_a_user_is_disconnected_on_all_servers(serve):
     first, second = await serve(), await serve()
     here, there, bob = await first.peer(), await second.peer(), await second.peer(user="bob")

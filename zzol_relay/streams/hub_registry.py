@@ -12,6 +12,7 @@ import secrets
 import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
+from weakref import WeakValueDictionary
 
 import msgspec
 from msgspec import Struct
@@ -101,6 +102,10 @@ class HubReport(Struct, frozen=True):
     closed: dict[str, int]
 
 
+class _SharedRead:
+    members: list[ClientInfo] | None = None
+
+
 class HubRegistry:
     """One hub's side, for asyncio. The methods raise ``BrokerError``."""
 
@@ -111,6 +116,8 @@ class HubRegistry:
         self._writer, self._reader, self._follower = (
             AsyncClient(settings.redis_url, timeout=settings.redis_timeout, key=self._key) for _ in range(3)
         )
+        self._reading = asyncio.Lock()
+        self._next_reads: WeakValueDictionary[str, _SharedRead] = WeakValueDictionary()
         self._versions = itertools.count(1)
         self.begin()
 
@@ -145,7 +152,13 @@ class HubRegistry:
         return [field.decode().partition(" ")[::2] for field in fields[::2]]
 
     async def members(self, channel: str) -> list[ClientInfo]:
-        return _members(await self._reader.run(*_with_hubs(self._key, f"channel:{channel}")))
+        """All who ask while a read is under way share the next one. After a restart, a whole room asks at once."""
+        shared = self._next_reads.setdefault(channel, _SharedRead())
+        async with self._reading:
+            if shared.members is None:
+                self._next_reads.pop(channel, None)
+                shared.members = _members(await self._reader.run(*_with_hubs(self._key, f"channel:{channel}")))
+        return shared.members
 
     async def announce(self, disconnect: Disconnect) -> None:
         await self._reader.run(_announcement(self._key, disconnect))
