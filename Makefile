@@ -16,6 +16,7 @@ PY := $(VENV)/bin/python
 BIN := $(VENV)/bin
 PIP_INSTALL := $(PY) -m pip install --quiet --disable-pip-version-check -c $(CONSTRAINTS)
 DEMO_READY := $(VENV)/.ready-demo
+SERVE_READY := $(VENV)/.ready-serve
 DEV_READY := $(VENV)/.ready-dev
 DOCS_READY := $(VENV)/.ready-docs
 
@@ -38,6 +39,11 @@ help: ## List the targets
 demo: $(DEMO_READY) ## Play the game through an outage of Redis; DB=mysql or sqlite chooses, DEMO_ARGS=… is passed on
 	@tests/support/prepare.sh demo $(DB)
 	@DB='$(DB)' $(PY) -m game_server.demo $(DEMO_ARGS)
+
+.PHONY: serve
+serve: $(SERVE_READY) ## Run the server for any language, with a private database and Redis; SERVE_ARGS=… is passed on
+	@tests/support/prepare.sh demo mysql || tests/support/prepare.sh demo
+	@exec $(BIN)/zzol-relay serve --dev $(SERVE_ARGS)
 
 .PHONY: test
 test: $(DEV_READY) ## Prepare the services, check, and run all tests; PYTEST_ARGS=… is passed on
@@ -113,9 +119,13 @@ $(DEMO_READY): $(PY) pyproject.toml $(CONSTRAINTS)
 	$(PIP_INSTALL) -e '.[game]'
 	@touch $@
 
+$(SERVE_READY): $(PY) pyproject.toml $(CONSTRAINTS)
+	$(PIP_INSTALL) -e '.[serve]'
+	@touch $@
+
 $(DEV_READY): $(PY) pyproject.toml $(CONSTRAINTS)
 	$(PIP_INSTALL) -e '.[dev]'
-	@touch $@ $(DEMO_READY) $(DOCS_READY)
+	@touch $@ $(DEMO_READY) $(SERVE_READY) $(DOCS_READY)
 
 $(DOCS_READY): $(PY) pyproject.toml $(CONSTRAINTS)
 	$(PIP_INSTALL) -e '.[docs]'

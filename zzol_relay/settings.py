@@ -194,6 +194,15 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Token for scripts (``Authorization: Bearer ...``), with the rights of ``dashboard_password``. At least 20
     characters."""
 
+    api_key: Secret = ""
+    """Key of the HTTP API of ``zzol-relay serve`` (``X-API-Key``). At least 20 characters."""
+    second_api_key: Secret = ""
+    """It is accepted too, while you change ``api_key``."""
+    token_key: Secret = ""
+    """``zzol-relay serve`` checks the clients' tokens with it: a secret of at least 32 bytes, or a public key (PEM)."""
+    second_token_key: Secret = ""
+    """It is accepted too, while you change ``token_key``."""
+
     database_pool: Count = 4
     """How many database connections the relay may use. They are separate from your engine's."""
     database_timeout: Seconds = 30.0

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 from sqlalchemy.exc import ArgumentError
@@ -30,6 +30,8 @@ class Options:
     log_level: str | None
     log_json: bool
     given: frozenset[str] = frozenset()
+    file: Mapping[str, Any] = dataclasses.field(default_factory=dict, repr=False)
+    """The values in the file of ``--config``."""
 
     def start_logging(self, default_level: str) -> None:
         """Log to stderr. ``--log-level`` overrides ``default_level``."""

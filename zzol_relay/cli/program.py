@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Annotated, Literal
 
 import typer
@@ -16,11 +17,12 @@ from zzol_relay.cli.migrate import migrate
 from zzol_relay.cli.pause import pause, resume
 from zzol_relay.cli.republish import dismiss_loss, republish
 from zzol_relay.cli.retries import app as retries
+from zzol_relay.cli.serve import serve
 from zzol_relay.cli.settings import settings
 from zzol_relay.cli.sql_api import app as sql_api
 from zzol_relay.cli.status import status
 from zzol_relay.cli.worker import cleanup, recover, worker
-from zzol_relay.settings import Settings
+from zzol_relay.server.config import load_settings, read_file
 from zzol_relay.version import __version__
 
 __all__ = ["app", "main"]
@@ -50,6 +52,7 @@ app = typer.Typer(
 app.command("migrate")(migrate)
 app.add_typer(sql_api, name="sql-api")
 app.command("worker")(worker)
+app.command("serve")(serve)
 app.command("dashboard")(dashboard)
 app.command("check")(check)
 app.command("status")(status)
@@ -74,6 +77,7 @@ def _version(wanted: bool) -> None:
 @app.callback()
 def configure(
     context: typer.Context,
+    config: Annotated[Path | None, typer.Option(metavar="FILE", help="Read settings from this TOML file.")] = None,
     database_url: Annotated[str | None, typer.Option(help="SQLAlchemy URL of the database with the outbox.")] = None,
     redis_url: Annotated[str | None, typer.Option(help="URL of Redis.")] = None,
     table_prefix: Annotated[str | None, typer.Option(help="Prefix of the relay's tables.")] = None,
@@ -81,7 +85,7 @@ def configure(
     key_prefix: Annotated[str | None, typer.Option(help="Prefix of the relay's Redis keys.")] = None,
     log_level: Annotated[
         Literal["debug", "info", "warning", "error"] | None,
-        typer.Option(help="Default: info for worker and dashboard, else warning."),
+        typer.Option(help="Default: info for worker, serve and dashboard, else warning."),
     ] = None,
     log_json: Annotated[bool, typer.Option("--log-json", help="Log one JSON object per line.")] = False,
     version: Annotated[
@@ -97,7 +101,8 @@ def configure(
         "key_prefix": key_prefix,
     }
     given = {name: value for name, value in options.items() if value is not None}
-    context.obj = Options(Settings.load(**given), log_level, log_json, frozenset(given))
+    file = read_file(config)
+    context.obj = Options(load_settings(file, given), log_level, log_json, frozenset(given), file)
 
 
 def main() -> None:

@@ -19,6 +19,7 @@ def settings(context: typer.Context, json: Json = False) -> None:
     """Show the current settings and where each one comes from. Passwords are masked."""
     options = options_of(context)
     sources = origins(os.environ, options.given)
+    sources |= {name: "--config" for name in options.file if sources.get(name) == "default"}
     shown = [
         (name, _masked(name, getattr(options.settings, name)), sources[name]) for name in Settings.__struct_fields__
     ]

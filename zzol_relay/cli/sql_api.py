@@ -8,6 +8,7 @@ import typer
 
 from zzol_relay import sql_api
 from zzol_relay.cli.context import make_relay, options_of
+from zzol_relay.server.config import load_config
 from zzol_relay.settings import Stream
 
 __all__ = ["app"]
@@ -24,12 +25,14 @@ def install(
     ] = None,
     change: Annotated[bool, typer.Option("--change", help="Allow other shards for a known stream.")] = False,
 ) -> None:
-    """Create or update the stored procedures, and add streams.
+    """Create or update the stored procedures, and add streams: those of --stream and of --config.
 
     Always run it as the same database user. Callers go on working and keep their grants.
     """
     options = options_of(context)
     streams = [_stream(each) for each in stream or ()]
+    if "streams" in options.file:
+        streams += load_config(options.file, {}).streams.values()
     # Checks the URLs.
     make_relay(options.settings).stop()
     options.start_logging("warning")

@@ -141,7 +141,7 @@ def _load(name: str, key: bytes) -> tuple[Any, list[str]]:
     if b"-----BEGIN" not in key:
         if len(key) < _MIN_SECRET:
             raise ConfigurationError(
-                f"token key {name!r} has {len(key)} bytes, but needs 32: create it with secrets.token_bytes(32)"
+                f"token key {name!r} has {len(key)} bytes, but needs 32: 'openssl rand -hex 32' makes one"
             )
         return key, [f"HS{bits}" for bits in (256, 384, 512) if bits <= 8 * len(key)]
     try:

@@ -1,0 +1,105 @@
+"""The HTTP side of the API: checks the key and the limits, reads the request, and counts the answer."""
+
+from __future__ import annotations
+
+import hmac
+import math
+import time
+from collections.abc import Sequence
+
+import msgspec
+from prometheus_client import Counter
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response
+
+from zzol_relay.core.log import get_logger
+from zzol_relay.server.calls import BAD_REQUEST, INTERNAL, REQUESTS, Calls, Reply, error_reply, reply_of
+from zzol_relay.server.config import ServerLimits
+
+__all__ = ["Api"]
+
+_log = get_logger("zzol_relay.server")
+
+_CODES = {400: BAD_REQUEST, 401: 101, 404: 104, 413: 106, 429: 111}
+"""Centrifugo's error code for each HTTP status."""
+_EMPTY = frozenset((b"null", b"false", b"0", b'""', b"[]", b"{}"))
+_FIELDS = msgspec.json.Decoder(dict[str, msgspec.Raw])
+_LOG_INTERVAL = 10.0
+
+
+class Api:
+    """Answers ``POST /api/{method}``. At most ``api_calls`` calls run at once; further ones get 429."""
+
+    def __init__(self, calls: Calls, keys: Sequence[str], limits: ServerLimits) -> None:
+        self._calls = calls
+        self._keys = [key.encode() for key in keys]
+        self._limits = limits
+        self._running = 0
+        self._logged: dict[int, float] = {}
+        self._answers = Counter("zzol_api_calls", "Calls of the HTTP API, by error code or 0.", ("method", "code"))
+
+    def authorize(self, request: Request) -> None:
+        given = request.headers.get("x-api-key", "").encode("latin-1")
+        if not any(hmac.compare_digest(given, key) for key in self._keys):
+            raise HTTPException(401, "the header X-API-Key must have the value of the setting api_key")
+
+    async def answer(self, request: Request) -> Response:
+        method, status = request.path_params.get("method", ""), 200
+        try:
+            reply = await self._call(method, request)
+        except HTTPException as error:
+            status, reply = error.status_code, error_reply(_CODES[error.status_code], error.detail)
+        except Exception:
+            _log.exception("a call of the HTTP API failed", extra={"method": method})
+            status, reply = 500, error_reply(INTERNAL, "internal error; the server's log has the details")
+        self._count(method if method in REQUESTS else "unknown", reply)
+        return Response(msgspec.json.encode(reply), status, media_type="application/json")
+
+    async def _call(self, method: str, request: Request) -> Reply:
+        self.authorize(request)
+        if method not in REQUESTS:
+            raise HTTPException(404, f"the calls are {', '.join(f'/api/{name}' for name in REQUESTS)}")
+        if self._running >= self._limits.api_calls:
+            raise HTTPException(429, "too many calls at once (the limit api_calls); nothing was done, try again")
+        self._running += 1
+        try:
+            parameters = _decode(await self._body(request), REQUESTS[method])
+            return await reply_of(getattr(self._calls, method)(parameters))
+        finally:
+            self._running -= 1
+
+    async def _body(self, request: Request) -> bytearray:
+        body = bytearray()
+        try:
+            async for chunk in request.stream():
+                body += chunk
+                if len(body) > self._limits.api_body:
+                    raise HTTPException(413, f"the body is over the limit api_body, {self._limits.api_body} bytes")
+        except ClientDisconnect:
+            raise HTTPException(400, "the body is incomplete") from None
+        return body
+
+    def _count(self, method: str, reply: Reply) -> None:
+        """A broadcast counts with the first error of its channels."""
+        replies = reply.get("result", {}).get("responses", (reply,))
+        code = next((each["error"]["code"] for each in replies if "error" in each), 0)
+        self._answers.labels(method, code).inc()
+        # Not each one: everybody who can reach the port could fill the log.
+        if code and time.monotonic() - self._logged.get(code, -math.inf) > _LOG_INTERVAL:
+            self._logged[code] = time.monotonic()
+            _log.warning("the HTTP API refused a call", extra={"method": method, "code": code})
+
+
+def _decode(body: bytearray, kind: type[msgspec.Struct]) -> msgspec.Struct:
+    try:
+        # msgspec does not check the encoding of raw values. Browsers close a WebSocket that has invalid UTF-8.
+        text = body.decode()
+        for name, value in _FIELDS.decode(text).items():
+            # Libraries send options that are switched off, too.
+            if name not in kind.__struct_fields__ and bytes(value) not in _EMPTY:
+                known = ", ".join(kind.__struct_fields__)
+                raise HTTPException(400, f"the field {name[:64]!r} is not supported; this call takes {known}")
+        return msgspec.json.decode(text, type=kind)
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        raise HTTPException(400, f"the body is invalid: {error}") from None

@@ -1,0 +1,164 @@
+"""What the five calls of the HTTP API do. Requests, results and error codes are those of Centrifugo's server API."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections.abc import Awaitable
+from typing import Annotated, Any
+
+import msgspec
+import orjson
+from msgspec import Meta
+
+from zzol_relay.app import Relay
+from zzol_relay.core.errors import BrokerError, InvalidEventError, UnknownStreamError
+from zzol_relay.core.events import Event, validate_channel
+from zzol_relay.core.log import get_logger
+from zzol_relay.hub import Hub, RefusedError
+from zzol_relay.server.config import Config
+
+__all__ = ["BAD_REQUEST", "INTERNAL", "REQUESTS", "Calls", "Reply", "error_reply", "reply_of"]
+
+_log = get_logger("zzol_relay.server")
+
+Reply = dict[str, Any]
+
+INTERNAL, UNKNOWN_CHANNEL, LIMIT_EXCEEDED, BAD_REQUEST = 100, 102, 106, 107
+
+# Never change it: two versions must turn an idempotency key into the same event id.
+_EVENT_IDS = uuid.UUID("6f1d3c0e-52b7-4a8e-9c41-7e0a5d2b8f63")
+
+
+class Tags(msgspec.Struct, forbid_unknown_fields=True):
+    type: str = "message"
+    latest: str | None = None
+
+
+class Message(msgspec.Struct, kw_only=True):
+    # Raw, because decoding and encoding would change large numbers.
+    data: msgspec.Raw
+    tags: Tags | None = None
+    idempotency_key: str | None = None
+
+
+class Publish(Message, kw_only=True):
+    channel: str
+
+
+class Broadcast(Message, kw_only=True):
+    channels: Annotated[list[str], Meta(min_length=1)]
+
+
+class Presence(msgspec.Struct):
+    channel: str
+
+
+class Position(msgspec.Struct):
+    offset: Annotated[int, Meta(ge=0, lt=1 << 53)] = 0
+    epoch: str = ""
+
+
+class History(msgspec.Struct):
+    channel: str
+    limit: Annotated[int, Meta(ge=-1)] = 0
+    since: Position | None = None
+    reverse: bool = False
+
+
+class Close(msgspec.Struct):
+    code: Annotated[int, Meta(ge=3000, le=4999)] = 3503
+    # A close frame has room for 123 bytes.
+    reason: Annotated[str, Meta(pattern=r"\A[ -~]{0,123}\Z")] = "force disconnect"
+
+
+class Disconnect(msgspec.Struct):
+    user: str = ""
+    client: str | None = None
+    disconnect: Close | None = None
+
+
+REQUESTS: dict[str, type[msgspec.Struct]] = {
+    "publish": Publish,
+    "broadcast": Broadcast,
+    "presence": Presence,
+    "history": History,
+    "disconnect": Disconnect,
+}
+"""The request of each method of ``Calls``."""
+
+
+def error_reply(code: int, message: str) -> Reply:
+    return {"error": {"code": code, "message": message}}
+
+
+async def reply_of(call: Awaitable[Reply]) -> Reply:
+    """The result of a call, or its error."""
+    try:
+        return {"result": await call}
+    except RefusedError as error:
+        return error_reply(error.code, str(error))
+    except UnknownStreamError as error:
+        return error_reply(UNKNOWN_CHANNEL, str(error))
+    except InvalidEventError as error:
+        return error_reply(BAD_REQUEST, str(error))
+    except BrokerError as error:
+        return error_reply(INTERNAL, str(error))
+
+
+class Calls:
+    def __init__(self, relay: Relay, hub: Hub, config: Config) -> None:
+        self._relay = relay
+        self._hub = hub
+        self._streams = config.streams
+        self._limits = config.limits
+
+    async def publish(self, request: Publish) -> Reply:
+        return await self._publish(request.channel, request)
+
+    async def broadcast(self, request: Broadcast) -> Reply:
+        if len(request.channels) > self._limits.api_channels:
+            text = f"more than {self._limits.api_channels} channels; split the call, or raise the limit api_channels"
+            raise RefusedError(text, code=LIMIT_EXCEEDED)
+        replies = (reply_of(self._publish(channel, request)) for channel in request.channels)
+        return {"responses": await asyncio.gather(*replies)}
+
+    async def presence(self, request: Presence) -> Reply:
+        self._check(request.channel)
+        return {"presence": {info.client: info for info in await self._hub.presence(request.channel)}}
+
+    async def history(self, request: History) -> Reply:
+        self._check(request.channel)
+        since = (request.since.offset, request.since.epoch) if request.since is not None else None
+        return await self._hub.history(request.channel, limit=request.limit, since=since, reverse=request.reverse)
+
+    async def disconnect(self, request: Disconnect) -> Reply:
+        if not request.user and not request.client:
+            raise RefusedError("name a user or a client", code=BAD_REQUEST)
+        close = request.disconnect or Close()
+        await self._hub.disconnect(
+            user=request.user or None, client=request.client or None, code=close.code, reason=close.reason
+        )
+        return {}
+
+    async def _publish(self, channel: str, message: Message) -> Reply:
+        self._check(channel)
+        tags, key = message.tags or Tags(), message.idempotency_key
+        event_id = uuid.uuid5(_EVENT_IDS, f"{channel}\n{key}") if key else None
+        event = Event(channel, tags.type, orjson.Fragment(bytes(message.data)), event_id=event_id, latest=tags.latest)
+        entry_id = await self._relay.publish(event, once=bool(key))
+        try:
+            offset, epoch = await self._hub.position(channel, entry_id)
+        except (BrokerError, RefusedError) as error:
+            # The event is published. An error would make the caller send it again.
+            _log.warning("an event was published, but its position is unknown", extra={"error": str(error)})
+            return {}
+        return {"offset": offset, "epoch": epoch}
+
+    def _check(self, channel: str) -> None:
+        validate_channel(channel)
+        stream, _, key = channel.partition(":")
+        if stream not in self._streams:
+            raise UnknownStreamError(stream, tuple(self._streams))
+        if not key:
+            raise InvalidEventError("channel", f"{channel!r} has no key; write '{channel}:KEY'")

@@ -1,0 +1,149 @@
+"""``serve --dev``: private servers, keys, and a page that shows the messages of all channels."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import secrets
+import shlex
+import shutil
+from collections import deque
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Self
+
+import msgspec
+from sqlalchemy import make_url
+from starlette.middleware import Middleware
+from starlette.requests import Request
+from starlette.responses import FileResponse, JSONResponse, Response
+from starlette.routing import BaseRoute, Mount, Route
+from starlette.staticfiles import StaticFiles
+
+from zzol_relay.app import Relay
+from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.log import get_logger
+from zzol_relay.dashboard.headers import HostCheck, SecurityHeaders
+from zzol_relay.embedded import RedisServer, start_database
+from zzol_relay.hub import Hub
+from zzol_relay.server.config import Config, tokens_of
+from zzol_relay.server.listener import SOCKET_PATH
+from zzol_relay.settings import Settings
+from zzol_relay.streams.entry import Entry
+
+__all__ = ["DevPage", "private_servers"]
+
+_log = get_logger("zzol_relay.server")
+
+_LOOPBACK = frozenset(("localhost", "127.0.0.1", "::1"))
+_STATIC = Path(__file__).with_name("static")
+_COPIES = "room:zzol-dev-page"
+"""The page subscribes to this channel, and gets a copy of every message there."""
+_KEPT = 100
+_SHOWN_BYTES = 2000
+_TOKEN_LIFETIME = 7 * 24 * 3600
+
+
+@contextlib.contextmanager
+def private_servers(settings: Settings, config: Config) -> Iterator[Settings]:
+    """Start a database and a Redis. Yields ``settings`` with their addresses, and with random keys if it has none."""
+    if config.host not in _LOOPBACK:
+        raise ConfigurationError("--dev shows its keys to every visitor, so it only listens on 127.0.0.1")
+    settings = msgspec.structs.replace(
+        settings,
+        api_key=settings.api_key or secrets.token_hex(16),
+        token_key=settings.token_key or secrets.token_hex(16),
+    )
+    # Refuse a wrong key before the servers have taken their time.
+    tokens_of(settings).issue("dev")
+    with RedisServer() as redis, start_database() as database:
+        if database.kind == "sqlite":
+            _log.warning("CALL zzol_record needs MariaDB or MySQL", extra={"database": database.description})
+        yield msgspec.structs.replace(settings, database_url=database.url, redis_url=redis.url, schema=None)
+
+
+class DevPage:
+    """The page, and the last messages for it. The oldest one is dropped when a new one comes."""
+
+    def __init__(self, relay: Relay, hub: Hub, address: str) -> None:
+        self._relay = relay
+        self._hub = hub
+        self._address = address
+        self._messages: deque[dict[str, Any]] = deque(maxlen=_KEPT)
+        self._numbers = itertools.count(1)
+        self._subscriptions = [relay.subscribe(stream, self._on_entries) for stream in relay.streams]
+
+    async def start(self) -> Self:
+        """Read all streams, until the relay stops."""
+        for subscription in self._subscriptions:
+            await subscription.start()
+        return self
+
+    def routes(self) -> list[BaseRoute]:
+        # Otherwise a foreign web site could point a name of its own to this address, and read the keys.
+        guards = [Middleware(SecurityHeaders), Middleware(HostCheck, hosts=_LOOPBACK)]
+        return [
+            Route("/", lambda request: FileResponse(_STATIC / "index.html"), middleware=guards),
+            Route("/dev/state", self._state, middleware=guards),
+            Mount("/dev", StaticFiles(directory=_STATIC), middleware=guards),
+            Mount("/dashboard", self._relay.dashboard(no_auth=True, hosts=_LOOPBACK)),
+        ]
+
+    def welcome(self) -> str:
+        lines = [f"  {name:10} {value}" for name, value in self._facts().items()]
+        lines += [f"\n{title}:\n\n{command}" for title, command in self._commands().items()]
+        return "\n".join(["", *lines, f"\nOpen {self._address}/ to see the messages. Ctrl-C stops and deletes all."])
+
+    def _facts(self) -> dict[str, str]:
+        settings = self._relay.settings
+        return {
+            "WebSocket": f"ws{self._address.removeprefix('http')}{SOCKET_PATH}",
+            "Token": tokens_of(settings).issue("dev", allow=list(self._relay.streams), lifetime=_TOKEN_LIFETIME),
+            "Token key": settings.token_key,
+            "API": f"{self._address}/api",
+            "API key": settings.api_key,
+            "Streams": ", ".join(self._relay.streams),
+            "Database": settings.database_url,
+            "Redis": settings.redis_url,
+        }
+
+    def _commands(self) -> dict[str, str]:
+        settings = self._relay.settings
+        url = make_url(settings.database_url)
+        header = shlex.quote(f"X-API-Key: {settings.api_key}")
+        publish = {
+            "Publish over HTTP": f"curl {self._address}/api/publish \\\n  -H {header} \\\n"
+            """  -d '{"channel": "room:lobby", "data": {"text": "hello"}}'"""
+        }
+        if url.get_backend_name() == "sqlite":
+            return publish
+        client = "mariadb" if shutil.which("mariadb") else "mysql"
+        return {
+            "Record in a transaction": f"{client} -h {url.host} -P {url.port} -u {url.username} \\\n"
+            f'  -p{url.password} {url.database} -e "BEGIN;\n'
+            "  CALL zzol_record('room:lobby', 'booked',\n    JSON_OBJECT('guest', 'ann'));\n  COMMIT\"",
+            **publish,
+            "Set up a shell for the examples": f"export MYSQL_HOST={url.host} MYSQL_TCP_PORT={url.port}\n"
+            f"export MYSQL_DATABASE={url.database} MYSQL_USER={url.username}\nexport MYSQL_PWD={url.password}\n"
+            f"export ZZOL_TOKEN_KEY={shlex.quote(settings.token_key)}",
+        }
+
+    async def _state(self, request: Request) -> Response:
+        return JSONResponse(
+            {"channel": _COPIES, "facts": self._facts(), "commands": self._commands(), "messages": list(self._messages)}
+        )
+
+    def _on_entries(self, stream: str, entries: Sequence[Entry]) -> None:
+        messages = [
+            {
+                "number": next(self._numbers),
+                "time": entry.milliseconds,
+                "channel": entry.channel,
+                "type": entry.type,
+                "sequence": entry.sequence,
+                "data": entry.data[:_SHOWN_BYTES].decode(errors="replace") + "…" * (len(entry.data) > _SHOWN_BYTES),
+            }
+            for entry in entries[-_KEPT:]
+        ]
+        self._messages.extend(messages)
+        self._hub.send(_COPIES, messages)

@@ -1,0 +1,175 @@
+"""Wires the parts of the server, starts them, and stops them in order."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import logging
+import os
+import resource
+import signal
+import threading
+from typing import Any
+
+import uvloop
+from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import BaseRoute, Mount, Route
+
+from zzol_relay.app import Relay
+from zzol_relay.core.log import get_logger
+from zzol_relay.hub import Hub, Member, RefusedError
+from zzol_relay.metrics import Metrics
+from zzol_relay.probes import serve_probes
+from zzol_relay.server.api import Api
+from zzol_relay.server.calls import Calls
+from zzol_relay.server.config import Config, api_keys, has_dashboard, tokens_of
+from zzol_relay.server.dev import DevPage
+from zzol_relay.server.listener import Listener, listen
+from zzol_relay.settings import Settings
+from zzol_relay.streams.trimmer import trimming
+
+__all__ = ["run"]
+
+_log = get_logger("zzol_relay.server")
+
+_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+_STOP_WITHIN = 25.0
+"""Up to 10 s for the clients, 3 s for HTTP calls and 8 s for the poller."""
+
+
+def run(settings: Settings, config: Config, *, dev: bool) -> None:
+    """Serve until SIGTERM or SIGINT."""
+    for name in ("uvicorn.error", "websockets.server"):
+        # At INFO, they would log each connection.
+        logging.getLogger(name).setLevel(logging.WARNING)
+    _allow_open_files(config.limits.connections + 1024)
+    # The garbage collector need not look at the imported modules again and again.
+    gc.freeze()
+    uvloop.run(_serve(settings, config, dev))
+
+
+async def _serve(settings: Settings, config: Config, dev: bool) -> None:
+    stopping = _stop_on_signal()
+    relay = Relay(settings.database_url, config.streams.values(), settings=settings)
+    metrics = Metrics().attach(relay)
+    hub = _make_hub(relay, config)
+    routes = _routes(relay, hub, config, dev)
+    async with contextlib.AsyncExitStack() as stack:
+        if config.probe_port is not None:
+            stack.enter_context(serve_probes(relay, config.probe_port, config.host))
+        await stack.enter_async_context(relay)
+        await stack.enter_async_context(hub)
+        await stack.enter_async_context(trimming(settings, config.streams.values(), metrics))
+        socket = stack.enter_context(listen(config.host, config.port))
+        address = f"http://{f'[{config.host}]' if ':' in config.host else config.host}:{socket.getsockname()[1]}"
+        if dev:
+            page = await DevPage(relay, hub, address).start()
+            routes += page.routes()
+        listener = Listener(Starlette(routes=routes), hub, http_timeout=config.limits.http_timeout, local_pages=dev)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(listener.serve([socket]))
+            _log.info("serving", extra={"address": address, "streams": ",".join(config.streams)})
+            if dev:
+                print(page.welcome(), flush=True)
+            await stopping.wait()
+            # The API and the poller go on while the clients move to other servers.
+            await hub.drain()
+            listener.should_exit = True
+
+
+def _make_hub(relay: Relay, config: Config) -> Hub:
+    def allows(rule: str, member: Member) -> bool:
+        return {"nobody": False, "token": member.granted, "user": bool(member.user), "anyone": True}[rule]
+
+    def subscribe(member: Member) -> bool:
+        return allows(config.streams[member.channel.partition(":")[0]].subscribe, member)
+
+    async def publish(member: Member, data: Any) -> None:
+        if not allows(config.streams[member.channel.partition(":")[0]].publish, member):
+            raise RefusedError("permission denied")
+        # A fixed type, so that a client cannot pass its message off as an event of the backend.
+        await relay.publish(member.channel, "client", data)
+
+    return relay.hub(
+        *config.streams,
+        tokens=tokens_of(relay.settings),
+        anonymous=any(stream.subscribe == "anyone" for stream in config.streams.values()),
+        origins=config.origins,
+        subscribe=subscribe,
+        publish=publish,
+        presence=config.presence,
+        limits=config.limits,
+    )
+
+
+def _routes(relay: Relay, hub: Hub, config: Config, dev: bool) -> list[BaseRoute]:
+    settings = relay.settings
+    api = Api(Calls(relay, hub, config), api_keys(settings, dev=dev), config.limits)
+
+    async def live(request: Request) -> Response:
+        health = relay.health()
+        return _probe("live", health.live, health.reasons)
+
+    async def ready(request: Request) -> Response:
+        if hub.draining:
+            return _probe("ready", False, ("the server is stopping",))
+        health = relay.health()
+        return _probe("ready", health.ready, health.reasons)
+
+    async def metrics(request: Request) -> Response:
+        if not dev:
+            api.authorize(request)
+        return Response(await asyncio.to_thread(generate_latest), media_type=CONTENT_TYPE_LATEST)
+
+    routes: list[BaseRoute] = [
+        Route("/api/{method}", api.answer, methods=["POST"]),
+        Route("/api", api.answer, methods=["POST"]),
+        Route("/live", live),
+        Route("/ready", ready),
+        Route("/metrics", metrics),
+    ]
+    if not dev and has_dashboard(settings):
+        routes.append(Mount("/dashboard", relay.dashboard()))
+    return routes
+
+
+def _probe(name: str, good: bool, reasons: tuple[str, ...]) -> Response:
+    return JSONResponse({name: good, "reasons": () if good else reasons}, 200 if good else 503)
+
+
+def _stop_on_signal() -> asyncio.Event:
+    """The first signal sets the event. A second one ends the process at once, and so does a stop that hangs."""
+    stopping = asyncio.Event()
+
+    def end(why: str) -> None:
+        _log.error("stopping at once; other servers take over", extra={"why": why})
+        os._exit(1)
+
+    def on_signal() -> None:
+        if stopping.is_set():
+            end("a second signal")
+        _log.info("stopping")
+        stopping.set()
+        timer = threading.Timer(_STOP_WITHIN, end, ("it takes too long",))
+        timer.daemon = True
+        timer.start()
+
+    for number in _SIGNALS:
+        asyncio.get_running_loop().add_signal_handler(number, on_signal)
+    return stopping
+
+
+def _allow_open_files(needed: int) -> None:
+    """Each connection is an open file. Many systems allow only 1,024 unless a program asks for more."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    allowed = needed if hard == resource.RLIM_INFINITY else hard
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, allowed), hard))
+    except (ValueError, OSError):
+        allowed = soft
+    if allowed < needed:
+        _log.warning("too few open files for the limit 'connections'; raise ulimit -n", extra={"needed": needed})

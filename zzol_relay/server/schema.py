@@ -1,0 +1,56 @@
+"""The tables and the procedure ``zzol_record``: creates them, or checks them before the server starts."""
+
+from __future__ import annotations
+
+from sqlalchemy.exc import SQLAlchemyError
+
+from zzol_relay import sql_api
+from zzol_relay.core.errors import SchemaError
+from zzol_relay.core.log import get_logger
+from zzol_relay.database.errors import error_code, is_outage, log_failure
+from zzol_relay.database.migrate import pending_revisions, upgrade
+from zzol_relay.server.config import Config
+from zzol_relay.settings import Settings
+
+__all__ = ["FIX", "install", "problems", "require"]
+
+_log = get_logger("zzol_relay.server")
+
+FIX = "run 'zzol-relay serve --migrate'"
+
+_WRONG_URL = (1044, 1045, 1049)
+"""The user, the password or the database is wrong. Such a server must not replace one that works."""
+
+
+def install(settings: Settings, config: Config) -> None:
+    changes = [f"migration {revision}" for revision in upgrade(settings.database_url, settings)]
+    if _has_procedures(settings):
+        changes += sql_api.install(settings.database_url, config.streams.values(), settings=settings)
+    if changes:
+        _log.info("changed the database", extra={"changes": "; ".join(changes)})
+
+
+def problems(settings: Settings, config: Config) -> list[str]:
+    """Why ``CALL zzol_record`` would fail, or why its events would not reach the clients of this server."""
+    if pending_revisions(settings.database_url, settings):
+        return ["the relay's tables are missing or too old"]
+    if not _has_procedures(settings):
+        return []
+    return sql_api.problems(settings.database_url, config.streams.values(), settings=settings)
+
+
+def require(settings: Settings, config: Config) -> None:
+    """Raise ``SchemaError`` if there are problems. An outage is none: clients and the API only need Redis."""
+    try:
+        found = problems(settings, config)
+    except SQLAlchemyError as error:
+        if not is_outage(error) or error_code(error) in _WRONG_URL:
+            raise
+        log_failure(_log, "the database does not answer yet", error)
+        return
+    if found:
+        raise SchemaError(f"{'; '.join(found)}. To set the database up, {FIX}")
+
+
+def _has_procedures(settings: Settings) -> bool:
+    return not settings.database_url.startswith("sqlite")
