@@ -1,11 +1,19 @@
 # Build it from a clone of the repository: docker build -f docs/deploy/Dockerfile -t zzol-relay .
-FROM python:3.12-slim
+FROM debian:bookworm-slim
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends ca-certificates python3-venv tzdata \
+    && rm -rf /var/lib/apt/lists/* \
+    && useradd --uid 10001 --no-create-home zzol-relay
 WORKDIR /src
-COPY LICENSE pyproject.toml ./
+COPY LICENSE pyproject.toml constraints.txt ./
 COPY migrations migrations
 COPY zzol_relay zzol_relay
-RUN useradd --system --no-create-home zzol-relay \
-    && pip install --no-cache-dir '.[metrics,mysql8,dashboard]'
-USER zzol-relay
+RUN python3 -m venv /opt/zzol-relay \
+    && /opt/zzol-relay/bin/pip install --no-cache-dir --constraint constraints.txt '.[serve]' \
+    && ln -s /opt/zzol-relay/bin/zzol-relay /usr/local/bin/
+# Mount your own file in its place.
+COPY docs/deploy/relay.toml /etc/zzol-relay/
+USER 10001
+EXPOSE 8000
 ENTRYPOINT ["zzol-relay"]
-CMD ["--log-json", "worker", "--probe-port", "9100", "--probe-host", "0.0.0.0"]
+CMD ["--log-json", "serve", "--config", "/etc/zzol-relay/relay.toml"]

@@ -1,4 +1,5 @@
 # A whole deployment on one host, to be read and cut down. `docker compose up`; secrets in ./secrets, one value a file.
+# docs/serve.md shows how to make them.
 x-relay: &relay
   build: {context: ../.., dockerfile: docs/deploy/Dockerfile}
   environment: &environment
@@ -19,6 +20,8 @@ services:
       MARIADB_RANDOM_ROOT_PASSWORD: "1"
     secrets: [database_password]
     volumes: [mariadb:/var/lib/mysql]
+    # For a backend that runs on the host.
+    ports: ["127.0.0.1:3307:3306"]
     healthcheck:
       test: [CMD, healthcheck.sh, --connect, --innodb_initialized]
       interval: 5s
@@ -33,8 +36,27 @@ services:
       interval: 5s
       retries: 20
 
+  server:
+    <<: *relay
+    command: [--log-json, serve, --config, /etc/zzol-relay/relay.toml, --migrate]
+    environment:
+      <<: *environment
+      ZZOL_TOKEN_KEY_FILE: /run/secrets/token_key
+      ZZOL_API_KEY_FILE: /run/secrets/api_key
+      ZZOL_DASHBOARD_PASSWORD_FILE: /run/secrets/dashboard_password
+    secrets: [database_url, token_key, api_key, dashboard_password]
+    volumes: ["./relay.toml:/etc/zzol-relay/relay.toml:ro"]
+    # Loopback of the host only; a proxy with TLS goes in front.
+    ports: ["127.0.0.1:8000:8000"]
+    stop_grace_period: 30s
+    depends_on:
+      mariadb: {condition: service_healthy}
+      redis: {condition: service_healthy}
+
+  # If your Python backend embeds the relay, you need these in place of the server: docker compose up worker dashboard
   migrate:
     <<: *relay
+    profiles: [embedded]
     command: [migrate]
     restart: "no"
     depends_on:
@@ -42,6 +64,7 @@ services:
 
   worker:
     <<: *relay
+    profiles: [embedded]
     command: [--log-json, worker, --probe-port, "9100", --probe-host, 0.0.0.0]
     deploy: {replicas: 2}
     depends_on:
@@ -50,6 +73,7 @@ services:
 
   dashboard:
     <<: *relay
+    profiles: [embedded]
     command: [dashboard, --host, 0.0.0.0]
     environment:
       <<: *environment
@@ -67,4 +91,6 @@ volumes:
 secrets:
   database_url: {file: ./secrets/database_url}
   database_password: {file: ./secrets/database_password}
+  token_key: {file: ./secrets/token_key}
+  api_key: {file: ./secrets/api_key}
   dashboard_password: {file: ./secrets/dashboard_password}

@@ -27,8 +27,11 @@ def commands() -> Iterator[list[str]]:
             yield shlex.split(line.split("=", 1)[1])[1:]
     compose = yaml.safe_load((DOCS / "deploy/compose.yml").read_text())
     yield from (service["command"] for service in compose["services"].values() if "build" in service)
-    for manifest in yaml.safe_load_all((DOCS / "deploy/kubernetes.yml").read_text()):
-        yield from (each["args"] for each in manifest["spec"]["template"]["spec"]["containers"])
+    for name in ("kubernetes.yml", "kubernetes-serve.yml"):
+        for manifest in yaml.safe_load_all((DOCS / "deploy" / name).read_text()):
+            if manifest["kind"] in ("Job", "Deployment"):
+                pod = manifest["spec"]["template"]["spec"]
+                yield from (each["args"] for each in pod.get("initContainers", []) + pod["containers"])
     yield json.loads(re.findall(r"^CMD (.*)$", (DOCS / "deploy/Dockerfile").read_text(), re.M)[0])
 
 
@@ -45,7 +48,7 @@ def test_every_command_exists(words):
 
 
 def test_every_variable_exists():
-    texts = [PAGE, *(path.read_text() for path in (DOCS / "deploy").iterdir())]
+    texts = [PAGE, *(path.read_text() for path in (DOCS / "deploy").glob("*") if path.is_file())]
     known = {field.upper() for field in Settings.__struct_fields__}
     known |= {"DASHBOARD_PASSWORD", "DASHBOARD_READONLY_PASSWORD", "DASHBOARD_TOKEN"}
     for name in {name for text in texts for name in re.findall(r"\bZZOL_([A-Z_]+)", text)}:

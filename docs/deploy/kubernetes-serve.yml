@@ -1,0 +1,99 @@
+# `zzol-relay serve`, twice. First create the secret "zzol-relay" with ZZOL_DATABASE_URL, ZZOL_REDIS_URL, ZZOL_TOKEN_KEY,
+# ZZOL_API_KEY and ZZOL_DASHBOARD_PASSWORD. Let your ingress pass on /connection/websocket only.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: zzol-relay
+data:
+  relay.toml: |
+    host = "0.0.0.0"
+    probe_port = 9100
+    origins = ["https://game.example"]
+
+    [streams.room]
+    subscribe = "token"
+---
+# Run it again for each new version and each new stream. The secret "zzol-relay-migrator" has a ZZOL_DATABASE_URL whose
+# user may create tables and procedures.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: zzol-relay-setup
+spec:
+  ttlSecondsAfterFinished: 600
+  template:
+    spec:
+      restartPolicy: OnFailure
+      initContainers:
+        - name: tables
+          image: zzol-relay
+          args: [migrate]
+          envFrom:
+            - secretRef: {name: zzol-relay-migrator}
+      containers:
+        - name: procedures
+          image: zzol-relay
+          args: [sql-api, install, --stream, room]
+          envFrom:
+            - secretRef: {name: zzol-relay-migrator}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: zzol-relay
+spec:
+  replicas: 2
+  strategy:
+    rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
+  selector:
+    matchLabels: {app: zzol-relay}
+  template:
+    metadata:
+      labels: {app: zzol-relay}
+      annotations:
+        prometheus.io/scrape: "true"
+        prometheus.io/port: "9100"
+    spec:
+      terminationGracePeriodSeconds: 35
+      securityContext: {runAsNonRoot: true, runAsUser: 10001}
+      volumes:
+        - {name: config, configMap: {name: zzol-relay}}
+      containers:
+        - name: server
+          image: zzol-relay
+          args: [--log-json, serve, --config, /etc/zzol-relay/relay.toml]
+          envFrom:
+            - secretRef: {name: zzol-relay}
+          volumeMounts:
+            - {name: config, mountPath: /etc/zzol-relay, readOnly: true}
+          ports:
+            - {name: http, containerPort: 8000}
+            - {name: metrics, containerPort: 9100}
+          # The service needs a moment to stop sending calls to this pod.
+          lifecycle:
+            preStop:
+              exec: {command: [sleep, "5"]}
+          startupProbe:
+            httpGet: {path: /live, port: http}
+            periodSeconds: 2
+            failureThreshold: 60
+          readinessProbe:
+            httpGet: {path: /ready, port: http}
+            periodSeconds: 5
+            timeoutSeconds: 3
+          livenessProbe:
+            httpGet: {path: /live, port: http}
+            timeoutSeconds: 3
+          resources:
+            requests: {cpu: 250m, memory: 256Mi}
+            limits: {memory: 1Gi}
+          securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: zzol-relay
+spec:
+  selector: {app: zzol-relay}
+  ports:
+    - {name: http, port: 8000, targetPort: http}
