@@ -1,0 +1,37 @@
+<?php
+// Writes one invoice for each booking, however often the event arrives.
+//   php consumer.php
+const KEY = 'zzol:{room:0}';
+const GROUP = 'invoices';
+const MEMBER = 'only';  // The same name after a restart: Redis then knows what this process had not finished.
+
+$db = require __DIR__ . '/database.php';
+$db->exec('CREATE TABLE IF NOT EXISTS invoice (id SERIAL, room INT)');
+$db->exec('CREATE TABLE IF NOT EXISTS invoice_inbox (event_id CHAR(36) PRIMARY KEY, handled_at DATETIME DEFAULT NOW())');
+
+$redis = new Redis();
+$redis->connect(getenv('REDIS_HOST') ?: '127.0.0.1', (int) getenv('REDIS_PORT') ?: 6379);
+$redis->xGroup('CREATE', KEY, GROUP, '0', true);  // Does nothing if the group exists.
+
+// "0" reads what was delivered but not acknowledged. ">" reads new entries.
+$from = '0';
+while (($reply = $redis->xReadGroup(GROUP, MEMBER, [KEY => $from], 100, 2000)) !== false) {
+    $entries = $reply[KEY] ?? [];
+    if (!$entries) {
+        $from = '>';
+    }
+    foreach ($entries as $entryId => $event) {
+        if (($event['type'] ?? '') === 'booked') {
+            $db->beginTransaction();
+            $first = $db->prepare('INSERT IGNORE INTO invoice_inbox (event_id) VALUES (?)');
+            $first->execute([$event['id']]);
+            if ($first->rowCount() === 1) {
+                $db->prepare('INSERT INTO invoice (room) VALUES (?)')->execute([json_decode($event['data'])->room]);
+            }
+            $db->commit();
+        }
+        // Only after the commit. If the process dies before this line, the entry comes again.
+        $redis->xAck(KEY, GROUP, [$entryId]);
+    }
+}
+throw new RuntimeException("Redis refused to read: {$redis->getLastError()}");
