@@ -137,6 +137,16 @@ need_chromium() {
     has_chromium || lacks "Chromium (Debian: chromium)"
 }
 
+has_java() { has javac && [ -e /usr/share/java/mariadb-java-client.jar ]; }
+has_php() { php -r 'exit((int) !(extension_loaded("pdo_mysql") && extension_loaded("redis")));' 2>/dev/null; }
+
+# For the examples in docs/examples/any-language.
+need_languages() {
+    has javac || install default-jdk-headless || true
+    has_java || install libmariadb-java || lacks "Java 17 with JDBC (Debian: default-jdk-headless, libmariadb-java)"
+    has_php || install php-cli php-mysql php-redis || lacks "PHP 8 (Debian: php-cli, php-mysql, php-redis)"
+}
+
 need_promtool() {
     # Newer releases of Debian have it in a package of its own.
     has promtool || install promtool 2>/dev/null || install_prometheus || true
@@ -226,6 +236,7 @@ else
     need_redis
     need_chromium
     need_promtool
+    need_languages
     need_clients
     need_mysqlclient
     mysql9 || say "MySQL 9 is left out"

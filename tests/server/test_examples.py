@@ -1,0 +1,142 @@
+"""The tutorial for other languages: the development server, its page, and docs/examples/any-language."""
+
+import json
+import re
+import signal
+import subprocess
+
+import psutil
+import pytest
+from playwright.async_api import async_playwright, expect
+from sqlalchemy import make_url, text
+
+from tests.support.browser import launch_options
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.node import installed
+from tests.support.processes import ROOT, Child
+from tests.support.server import API_KEY, TOKEN_KEY, Server, line_with, program
+from tests.support.waiting import wait_until
+from zzol_relay.embedded.mysql import find_database
+
+pytestmark = pytest.mark.timeout(300)
+
+EXAMPLES = ROOT / "docs/examples/any-language"
+BACKENDS = {
+    "java": "-cp /usr/share/java/mariadb-java-client.jar Booking.java",
+    "php": "-S 127.0.0.1:0 booking.php",
+    "node": "booking.js",
+}
+PATIENCE = 60_000
+
+
+@pytest.fixture(scope="module")
+def dev():
+    find_database()
+    with Server("--dev", "--stream", "chat", "--api-key", API_KEY, "--token-key", TOKEN_KEY) as server:
+        server.wait_for_line("Open ")
+        yield server
+        private_servers = psutil.Process(server.pid).children()
+        server.kill(signal.SIGINT)
+        assert server.wait(60) == 0
+        assert not psutil.wait_procs(private_servers, 30)[1]
+
+
+@pytest.fixture
+def exported(dev) -> dict[str, str]:
+    """The variables that the server has printed for the examples."""
+    return dict(pair.split("=") for line in dev.lines if line.startswith("export") for pair in line.split()[1:])
+
+
+@pytest.fixture
+async def page():
+    async with async_playwright() as playwright, await playwright.chromium.launch(**launch_options()) as browser:
+        yield await browser.new_page()
+
+
+async def open_bookings(page, backend: Child, server: Server) -> str:
+    """Open the page of a backend, and return its address."""
+    (address,) = re.findall(r"http://[\d.:]+", line_with(backend, "http://127"))
+
+    async def with_our_port(route):
+        await route.fulfill(
+            content_type="text/javascript",
+            body=installed("node_modules/centrifuge/dist/centrifuge.js").read_text()
+            + f";Centrifuge = class extends Centrifuge {{ constructor(_, o) {{ super('{server.socket_url}', o) }} }}",
+        )
+
+    await page.route("https://**/centrifuge.js", with_our_port)
+    await page.goto(address)
+    await expect(page.get_by_role("status")).to_contain_text("Connected.", timeout=PATIENCE)
+    return address
+
+
+async def test_the_page_shows_what_its_commands_send(dev, page):
+    await page.goto(dev.url)
+    await expect(page.get_by_role("status")).to_have_text("Connected", timeout=PATIENCE)
+    sql, _, _ = await page.locator("pre").all_inner_texts()
+    subprocess.run(sql, shell=True, check=True)
+    newest = page.locator("li").first
+    await expect(newest).to_contain_text(re.compile(r"room:lobby.*booked.*recorded.*ann"), timeout=PATIENCE)
+    await page.get_by_label("Channel").fill("chat:any")
+    await page.get_by_label("Data (JSON)").fill('"<b>hi</b>"')
+    await page.keyboard.press("Enter")
+    await expect(newest).to_contain_text("<b>hi</b>", timeout=PATIENCE)
+    await page.reload()
+    await expect(newest).to_contain_text("chat:any", timeout=PATIENCE)
+    for path in ("/dev/state", "/dashboard/"):
+        assert (dev.get(path).status_code, dev.get(path, Host="evil.example").status_code) == (200, 421)
+
+
+@pytest.mark.parametrize(("room", "language"), list(enumerate(BACKENDS, start=101)))
+async def test_a_booking_appears_in_the_browser(dev, exported, page, room, language):
+    with program(language, *BACKENDS[language].split(), directory=EXAMPLES, PORT="0", **exported) as backend:
+        address = await open_bookings(page, backend, dev)
+        for number, guest, answer in (
+            (room, '민수 "🎲"', "Booked"),
+            (room, "eve", "taken"),
+            (room + 9, "bob", "Booked"),
+        ):
+            await page.get_by_label("Room").fill(str(number))
+            await page.get_by_label("Guest").fill(guest)
+            await page.keyboard.press("Enter")
+            await expect(page.get_by_role("status")).to_contain_text(answer, timeout=PATIENCE)
+        shown = [f"bob has booked room {room + 9}", f'민수 "🎲" has booked room {room}']
+        await expect(page.locator("li")).to_have_text(shown, timeout=PATIENCE)
+        with program("node", EXAMPLES / "measure.js", 3, address, dev.socket_url) as client:
+            assert json.loads(client.wait_for_line("{", 60))["events"] == 3
+
+
+async def test_the_plain_sql_client(dev, exported, page):
+    command = '$(command -v mysql || command -v mariadb) -u "$MYSQL_USER" "$MYSQL_DATABASE" < booking.sql'
+    with program("php", *BACKENDS["php"].split(), directory=EXAMPLES, **exported) as backend:
+        await open_bookings(page, backend, dev)
+        with program("sh", "-c", command, directory=EXAMPLES, **exported) as sql:
+            assert sql.wait(60) == 0, sql.lines
+        await expect(page.locator("li")).to_have_text(["ann has booked room 7"], timeout=PATIENCE)
+
+
+@ON_ONE_DATABASE
+def test_a_consumer_in_php_handles_each_event_once(serve, engine, database_url, redis_server, redis_client):
+    key, url = "zzol:{room:0}", make_url(database_url)
+    env = {"MYSQL_TCP_PORT": url.port, "MYSQL_DATABASE": url.database, "MYSQL_USER": url.username}
+    env |= {"MYSQL_PWD": url.password, "REDIS_PORT": redis_server.port}
+
+    def consumer():
+        return program("php", EXAMPLES / "consumer.php", **{name: str(value) for name, value in env.items()})
+
+    serve("[streams.room]\ngroups = true\nretention = 0.2")
+    with engine.connect() as blocker, consumer():
+        wait_until(lambda: redis_client.exists(key) and redis_client.xinfo_groups(key), 60)
+        # The consumer is killed with entries that it has read but not finished.
+        blocker.execute(text("SELECT * FROM invoice FOR UPDATE"))
+        with engine.begin() as connection:
+            for room in range(120):
+                connection.execute(text(f"CALL zzol_record('room:lobby', 'booked', JSON_OBJECT('room', {room}))"))
+        wait_until(lambda: redis_client.xlen(key) == 120 and redis_client.xpending(key, "invoices")["pending"], 60)
+    for _, fields in redis_client.xrange(key)[60:]:
+        redis_client.xadd(key, fields)
+    with consumer():
+        # The server deletes the entries when the group has handled them.
+        wait_until(lambda: redis_client.xlen(key) == 0, 60)
+    with engine.connect() as connection:
+        assert connection.scalars(text("SELECT room FROM invoice ORDER BY id")).all() == list(range(120))
