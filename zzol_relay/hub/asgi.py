@@ -60,8 +60,8 @@ class AsgiConnection:
         if self.closed:
             return
         self._binary = frames.binary
-        self._queue.extend(frames.payloads)
-        self._bytes += sum(map(len, frames.payloads))
+        self._queue.extend(frames.messages)
+        self._bytes += sum(map(len, frames.messages))
         self._news.set()
 
     def close(self, code: int, reason: str) -> None:

@@ -75,7 +75,8 @@ class Client:
         self.dismissed = True
         self._backlog = None
         try:
-            (self.connection.abort if abort else self.connection.close)(int(code), reason)
+            # Without a reason, centrifuge-js ignores the code and always comes back.
+            (self.connection.abort if abort else self.connection.close)(int(code), reason or "disconnected")
         except Exception:
             # A broken connection must not stop the caller, who serves others too.
             _log.warning("closing a connection failed", exc_info=True)
@@ -189,6 +190,8 @@ class Member:
     def unsubscribe(self, reason: str = "", *, code: int = UnsubscribeCode.BY_SERVER) -> None:
         """Remove it from the channel. Its connection stays, and it does not subscribe again by itself."""
         if self.subscribed:
+            # With Protobuf, centrifuge-python before 0.7 stops reading if the reason is empty.
+            reason = reason or "server unsubscribe"
             self.client.reply({"push": {"channel": self.channel, "unsubscribe": {"code": int(code), "reason": reason}}})
         self.end()
 

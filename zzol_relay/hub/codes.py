@@ -25,12 +25,13 @@ class CloseCode(IntEnum):
     WRITE_ERROR = 3009
     FORCE_RECONNECT = 3011
     NO_PONG = 3012
+    # A good client looks the same when its network delivers the messages of several seconds at once.
+    FLOOD = 3013
     INVALID_TOKEN = 3500
     BAD_REQUEST = 3501
     STALE = 3502
     FORCE_DISCONNECT = 3503
     CONNECTION_LIMIT = 3504
-    FLOOD = 3509
 
 
 class ErrorCode(IntEnum):

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Hashable, Mapping, Sequence
 from typing import Protocol
 
 __all__ = ["PROTOBUF_SUBPROTOCOL", "Connection", "DisconnectedError", "Frames", "select_subprotocol"]
 
 PROTOBUF_SUBPROTOCOL = "centrifuge-protobuf"
-_MAX_PAYLOAD = 64 * 1024
-"""Messages are joined up to this size. Some clients refuse very large WebSocket messages."""
 
 
 def select_subprotocol(offered: Sequence[str]) -> str | None:
@@ -28,37 +27,30 @@ class DisconnectedError(Exception):
 class Frames:
     """Encoded messages, in order. They are prepared once, however many connections get them.
 
-    Send each of the ``payloads`` as one WebSocket message, ``binary`` or text. ``wire`` has them as frames, for
+    Send each of the ``messages`` as one WebSocket message, ``binary`` or text. ``wire`` has them as frames, for
     connections without extensions. ``kinds`` marks the "latest only" messages by their index.
+
+    The protocol allows several messages in one frame, but centrifuge-js before 5.8 may then mix up their order.
     """
 
-    __slots__ = ("binary", "kinds", "messages", "payloads", "wire")
+    __slots__ = ("binary", "kinds", "messages", "wire")
 
     def __init__(self, messages: Sequence[bytes], binary: bool, kinds: Mapping[int, Hashable] = {}) -> None:
         self.messages = messages
         self.binary = binary
         self.kinds = kinds
-        self.payloads = _joined(messages, b"" if binary else b"\n")
-        self.wire = b"".join([_frame(payload, binary) for payload in self.payloads])
+        self.wire = b"".join([_header(len(message), binary) + message for message in messages])
 
 
-def _joined(messages: Sequence[bytes], separator: bytes) -> Sequence[bytes]:
-    if len(messages) <= 1:
-        return messages
-    if sum(map(len, messages)) <= _MAX_PAYLOAD:
-        return (separator.join(messages),)
-    half = len(messages) // 2
-    return (*_joined(messages[:half], separator), *_joined(messages[half:], separator))
-
-
-def _frame(payload: bytes, binary: bool) -> bytes:
-    """One unmasked frame, as a server sends it (RFC 6455, section 5.2)."""
-    kind, size = b"\x82" if binary else b"\x81", len(payload)
+@functools.lru_cache(4096)
+def _header(size: int, binary: bool) -> bytes:
+    """The beginning of an unmasked frame, as a server sends it (RFC 6455, section 5.2)."""
+    kind = b"\x82" if binary else b"\x81"
     if size < 126:
-        return kind + size.to_bytes(1, "big") + payload
+        return kind + size.to_bytes(1, "big")
     if size < 65536:
-        return kind + b"\x7e" + size.to_bytes(2, "big") + payload
-    return kind + b"\x7f" + size.to_bytes(8, "big") + payload
+        return kind + b"\x7e" + size.to_bytes(2, "big")
+    return kind + b"\x7f" + size.to_bytes(8, "big")
 
 
 class Connection(Protocol):

@@ -22,9 +22,9 @@ class Limits:
     """Publications and calls of a client, with a burst of the same number. Further ones are refused with error 111.
     Other commands have the same rate, with a burst of four for each of ``subscriptions``."""
     strikes: int = 40
-    """Commands above the rate within about 20 s, after which the client is closed with 3509."""
+    """Commands above the rate within about 20 s, after which the client is closed with 3013."""
     frames_per_second: float = 200.0
-    """WebSocket frames of a client, including pings and fragments. The client is closed with 3509 if it sends more and
+    """WebSocket frames of a client, including pings and fragments. The client is closed with 3013 if it sends more and
     ``frames_burst`` is used up. Works with the websockets library only."""
     frames_burst: int = 1000
     """Frames that a client may send at once."""

@@ -122,6 +122,9 @@ class Membership:
         limits, room = self._limits, self._rooms.get(member.channel)
         if len(member.client.members) >= limits.subscriptions:
             raise RefusedError(f"more than {limits.subscriptions} subscriptions", ErrorCode.LIMIT_EXCEEDED)
+        if member.client.unsent > limits.max_buffered // 4:
+            # The answers for many channels together would get it closed as too slow.
+            raise try_again("the client has not read the earlier messages yet")
         if room is not None and len(room.members) >= limits.room_connections:
             raise RefusedError("the room is full", ErrorCode.LIMIT_EXCEEDED, temporary=True)
         if member.client.unsent > limits.max_buffered // 4:

@@ -46,6 +46,9 @@ def server_options(
     limits: Limits, admission: Callable[[str | None, str], tuple[int, str] | None], refused: Callable[[str], None]
 ) -> dict[str, Any]:
     def process_request(connection: ServerConnection, request: Request) -> Response | None:
+        # centrifuge-python before 0.7 sends this header empty, which the library would refuse.
+        if request.headers.get_all("Sec-WebSocket-Protocol") == [""]:
+            del request.headers["Sec-WebSocket-Protocol"]
         # Join repeated headers, so that they match nothing. The library's get() would raise.
         origins, hosts = request.headers.get_all("Origin"), request.headers.get_all("Host")
         refusal = admission(", ".join(origins) if origins else None, ", ".join(hosts))
@@ -71,7 +74,7 @@ def server_options(
 
 
 class BoundedServerConnection(ServerConnection):
-    """A server connection that closes a client with 3509 if it sends too many frames.
+    """A server connection that closes a client with 3013 if it sends too many frames.
 
     The library answers pings and collects fragments before the hub sees a message. Without a limit, one client could
     block the event loop with pings, and fill the memory with answers that it does not read.
@@ -144,7 +147,7 @@ class WebSocketConnection:
         if self._raw:
             self.websocket.transport.write(frames.wire)
         else:
-            for payload in frames.payloads:
+            for payload in frames.messages:
                 (protocol.send_binary if frames.binary else protocol.send_text)(payload)
             self.websocket.send_data()
 
