@@ -10,6 +10,10 @@ import redis
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.hub_processes import (
+    JSON,
+    PLAIN,
+    PROTOBUF,
+    Dialect,
     broadcast_server,
     clients,
     hub_server,
@@ -22,12 +26,16 @@ from loadtest.bench.services import Services
 from loadtest.measuring import median_ratio
 from loadtest.processes import Processes
 
-__all__ = ["BENCHMARK"]
+__all__ = ["BENCHMARK", "measure"]
 
 _SIZE = 130
 _PACED = 5000
 """Deliveries a second in the second half. The first half is as fast as possible."""
-_SERVERS: dict[str, Callable[..., None]] = {"hub": hub_server, "broadcast": broadcast_server}
+_SERVERS: dict[str, tuple[Callable[..., None], Dialect]] = {
+    "hub": (hub_server, JSON),
+    "protobuf": (hub_server, PROTOBUF),
+    "broadcast": (broadcast_server, PLAIN),
+}
 
 
 def _run(services: Services, options: Options) -> Findings:
@@ -39,7 +47,7 @@ def _run(services: Services, options: Options) -> Findings:
         for _ in range(rounds):
             for name, server in _SERVERS.items():
                 admin.flushall()
-                found[name].append(_measure(services, admin, server, count, rooms, messages, seconds))
+                found[name].append(measure(services, admin, *server, count, rooms, messages, seconds))
     variants = {
         name: {key: statistics.median(one[key] for one in each) for key in each[0]} for name, each in found.items()
     }
@@ -51,14 +59,15 @@ def _run(services: Services, options: Options) -> Findings:
         },
         variants=variants,
         aims={
+            "cpu_us_per_delivery": Aim(hub["cpu_us_per_delivery"], "at most", 2.4),
+            "paced.cpu_us_per_delivery": Aim(hub["paced.cpu_us_per_delivery"], "at most", 20.0),
             "paced.p99_ms": Aim(hub["paced.p99_ms"], "at most", 3.0),
             "kib_per_conn": Aim(hub["kib_per_conn"], "at most", 16.0),
         },
         figures={
-            **{
-                key: hub[key]
-                for key in ("cpu_us_per_delivery", "deliveries_per_s", "paced.cpu_us_per_delivery", "paced.p50_ms")
-            },
+            "deliveries_per_s": hub["deliveries_per_s"],
+            "paced.p50_ms": hub["paced.p50_ms"],
+            "protobuf.cpu_us_per_delivery": variants["protobuf"]["cpu_us_per_delivery"],
             **{
                 f"{key}_ratio_to_broadcast": median_ratio(
                     [one[key] for one in found["hub"]], [one[key] for one in found["broadcast"]]
@@ -69,20 +78,22 @@ def _run(services: Services, options: Options) -> Findings:
     )  # fmt: skip
 
 
-def _measure(
+def measure(
     services: Services,
     admin: redis.Redis,
     target: Callable[..., None],
+    dialect: Dialect,
     count: int,
     rooms: int,
     messages: int,
     seconds: float,
 ) -> dict[str, float]:
+    """Start the server ``target`` and ``count`` clients. Send ``messages`` at full speed, then pace for ``seconds``."""
     with Processes() as server, Processes() as players:
         server.start(1, target, services.database_url, services.redis_url)
         port = server.receive(30.0)[0]
         before = server_usage(server)
-        players.start(1, clients, port, count, rooms, 0)
+        players.start(1, clients, port, count, rooms, 0, dialect)
         players.receive(60.0)
         # Let the garbage of the handshakes go, because we want the memory of idle connections.
         time.sleep(1.0)
@@ -91,7 +102,7 @@ def _measure(
         def deliver(messages: int, rate: float) -> dict[str, float]:
             wanted = messages * count // rooms
             cpu, started = server_usage(server).cpu, time.perf_counter()
-            publish(admin, messages, rooms, rate, _SIZE)
+            publish(admin, messages, rooms, rate, _SIZE, dialect)
             received = receive_all(players, wanted, 60.0)
             if received.count != wanted:
                 raise RuntimeError(f"{received.count} messages were delivered instead of {wanted}")
@@ -119,7 +130,8 @@ BENCHMARK = Benchmark(
     "what a delivery costs: CPU, latency, memory a connection",
     _run,
     {
-        "hub": "tail, hub, default rendering; websockets' asyncio server",
+        "hub": "the hub with JSON clients; websockets' asyncio server",
+        "protobuf": "the same with Protobuf clients",
         "broadcast": "XREAD by hand, websockets.broadcast of the bare data; the same server",
     },
 )

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import gc
+import re
 import socket
 import time
 from collections.abc import AsyncIterator, Callable
@@ -18,17 +19,21 @@ from typing import Any, NamedTuple
 
 import psutil
 import redis.asyncio
-from websockets.asyncio.server import ServerConnection, broadcast, serve
+from websockets.asyncio.server import Server, ServerConnection, broadcast, serve
 
 from game_server.runtime import event_loop_factory
 from loadtest.measuring import percentile
 from loadtest.processes import Processes
 from zzol_relay import Relay, Stream, TelemetryEvent
-from zzol_relay.core.telemetry import HubDetached
-from zzol_relay.hub import WebSocketConnection
+from zzol_relay.core.telemetry import HubClosed
+from zzol_relay.hub import Member
 
 __all__ = [
+    "JSON",
     "KEY",
+    "PLAIN",
+    "PROTOBUF",
+    "Dialect",
     "Received",
     "ServerUsage",
     "broadcast_server",
@@ -43,7 +48,7 @@ __all__ = [
 KEY = "zzol:{room:0}"
 _STREAM = Stream(name="room", retention=0)
 
-_Handler = Callable[[ServerConnection], Any]
+_SENT = re.compile(rb'"t":(\d{19})')
 
 
 class ServerUsage(NamedTuple):
@@ -87,29 +92,29 @@ def receive_all(clients: Processes, wanted: int, timeout: float) -> Received:
     return Received(sum(one.count for one in each), [latency for one in each for latency in one.latencies], finished)
 
 
-# Servers. Clients connect to /?room=...
+# Servers
 
 
-def hub_server(pipe: Connection, number: int, database_url: str, redis_url: str) -> None:
-    """The relay's hub behind the websockets library."""
+def hub_server(pipe: Connection, number: int, database_url: str, redis_url: str, port: int = 0) -> None:
+    """The relay's hub behind the websockets library. Everybody may subscribe and publish."""
     dropped: list[str] = []
 
     def observe(event: TelemetryEvent) -> None:
-        if isinstance(event, HubDetached) and event.reason != "left":
+        if isinstance(event, HubClosed) and event.reason != "left":
             dropped.append(event.reason)
 
     @asynccontextmanager
-    async def running() -> AsyncIterator[_Handler]:
+    async def running() -> AsyncIterator[Server]:
         relay = Relay(database_url, [_STREAM], redis_url=redis_url, worker=False, observers=[observe])
-        async with relay.hub("room", tokens=None) as hub:
 
-            async def handle(websocket: ServerConnection) -> None:
-                connection = WebSocketConnection(websocket)
-                await hub.attach(connection, _room(websocket))
-                await websocket.wait_closed()
-                hub.detach(connection)
+        async def forward(member: Member, data: Any) -> None:
+            await relay.publish(member.channel, "message", data)
 
-            yield handle
+        async with (
+            relay.hub("room", tokens=None, publish=forward) as hub,
+            serve(hub.websocket_handler, "127.0.0.1", port, **hub.websocket_options) as server,
+        ):
+            yield server
 
     _serve(pipe, running, lambda: len(dropped))
 
@@ -135,11 +140,12 @@ def broadcast_server(pipe: Connection, number: int, database_url: str, redis_url
         members.discard(websocket)
 
     @asynccontextmanager
-    async def running() -> AsyncIterator[Callable[[ServerConnection], Any]]:
+    async def running() -> AsyncIterator[Server]:
         client = redis.asyncio.Redis.from_url(redis_url, socket_timeout=None)
         newest: Any = await client.xrevrange(KEY, count=1)
         task = asyncio.create_task(read(client, newest[0][0].decode() if newest else "0-0"))
-        yield handle
+        async with serve(handle, "127.0.0.1", 0, compression=None, max_size=16 * 1024) as server:
+            yield server
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
         await client.aclose()
@@ -160,10 +166,7 @@ def _serve(pipe: Connection, running: Callable[[], Any], dropped: Callable[[], i
         pipe.send((time.process_time(), process.memory_info().rss // 1024, dropped()))
 
     async def main() -> None:
-        async with (
-            running() as handle,
-            serve(handle, "127.0.0.1", 0, compression=None, max_size=16 * 1024, ping_interval=20) as server,
-        ):
+        async with running() as server:
             gc.collect()
             gc.freeze()
             pipe.send(server.sockets[0].getsockname()[1])
@@ -194,38 +197,80 @@ async def _answer(pipe: Connection, answer: Callable[[object], None]) -> None:
 # Clients
 
 
-class _Client(asyncio.Protocol):
-    """Parses WebSocket frames itself. A ``deaf`` client reads nothing after the handshake."""
+def _entry(room: str, number: int, data: bytes) -> dict[Any, Any]:
+    return {
+        "specversion": "1.0", "id": f"01a22fd8-3bfd-7047-bd62-{number:012d}", "type": "move", "source": "bench",
+        "subject": f"room:{room}", "time": "2026-01-01T00:00:00.000000Z", "datacontenttype": "application/json",
+        "data": data,
+    }  # fmt: skip
 
-    def __init__(self, port: int, room: str, latencies: list[float], deaf: bool) -> None:
+
+class Dialect(NamedTuple):
+    """As much of a protocol as a client needs to stay in a room, and how entries for the server look."""
+
+    hello: Callable[[bytes], bytes] | None = None
+    """The first message, for a channel."""
+    welcome: bytes = b""
+    """A part of the message that says that the client is in its room."""
+    ping: bytes | None = None
+    pong: bytes = b""
+    subprotocol: str = ""
+    """With one, messages are binary."""
+    path: str = "/?room="
+    entry: Callable[[str, int, bytes], dict[Any, Any]] = _entry
+
+
+def _json_hello(channel: bytes) -> bytes:
+    return b'{"id":1,"connect":{}}\n{"id":2,"subscribe":{"channel":"%b"}}' % channel
+
+
+def _protobuf_hello(channel: bytes) -> bytes:
+    """The same two commands as ``_json_hello``."""
+    size = len(channel)
+    return b"\x04\x08\x01\x22\x00%c\x08\x02\x2a%c\x0a%c%b" % (size + 6, size + 2, size, channel)
+
+
+PLAIN = Dialect()
+JSON = Dialect(_json_hello, b'"subscribe"', b"{}", b"{}")
+PROTOBUF = Dialect(_protobuf_hello, b"\x08\x02\x32", b"\0", b"\0", "centrifuge-protobuf")
+
+
+class _Client(asyncio.Protocol):
+    """Parses WebSocket frames itself. A ``deaf`` client reads nothing once it is in its room."""
+
+    def __init__(self, dialect: Dialect, room: str, latencies: list[float], deaf: bool) -> None:
         self.ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._request = (
-            f"GET /?room={room} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
-            "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
-        ).encode()
-        self._latencies = latencies
         self.deaf = deaf
+        self._dialect = dialect
+        self._room = room
+        self._latencies = latencies
+        self._opcode = 0x82 if dialect.subprotocol else 0x81
+        self._upgraded = False
         self._rest = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        transport.write(self._request)
+        offer = self._dialect.subprotocol and f"Sec-WebSocket-Protocol: {self._dialect.subprotocol}\r\n"
+        transport.write(
+            f"GET {self._dialect.path}{self._room} HTTP/1.1\r\nHost: 127.0.0.1\r\n"
+            f"Upgrade: websocket\r\nConnection: Upgrade\r\n{offer}"
+            "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n".encode()
+        )
 
     def data_received(self, data: bytes) -> None:
-        if not self.ready.done():
-            self._rest += data
-            head, end, rest = self._rest.partition(b"\r\n\r\n")
+        now = time.time_ns()
+        data = self._rest = self._rest + data
+        if not self._upgraded:
+            head, end, data = data.partition(b"\r\n\r\n")
             if not end:
                 return
-            assert b" 101 " in head.split(b"\r\n", 1)[0], head
-            self.ready.set_result(None)
-            self._rest, data = b"", rest
-            if self.deaf:
-                self._transport.pause_reading()
-                return
-        now = time.time_ns()
-        data = self._rest + data
+            assert head.startswith(b"HTTP/1.1 101 "), head
+            self._upgraded = True
+            if self._dialect.hello:
+                self._send(self._opcode, self._dialect.hello(f"room:{self._room}".encode()))
+            else:
+                self.ready.set_result(None)
         at, size = 0, len(data)
         while size - at >= 2:
             length, body = data[at + 1], at + 2
@@ -235,15 +280,27 @@ class _Client(asyncio.Protocol):
                 length, body = int.from_bytes(data[at + 2 : at + 10], "big"), at + 10
             if body + length > size:
                 break
-            if data[at] == 0x81:
-                sent = data.find(b'"t":', body, body + length)
-                if sent >= 0:
-                    self._latencies.append((now - int(data[sent + 4 : sent + 23])) / 1e6)
-            elif data[at] == 0x89:
-                # A pong must repeat the ping's data. A mask of zeros leaves it unchanged.
-                self._transport.write(b"\x8a%c\0\0\0\0%b" % (0x80 | length, data[body : body + length]))
+            times = _SENT.findall(data, body, body + length)
+            for sent in times:
+                self._latencies.append((now - int(sent)) / 1e6)
+            if not times:
+                self._on_other_frame(data[at], data[body : body + length])
             at = body + length
         self._rest = data[at:]
+
+    def _on_other_frame(self, opcode: int, payload: bytes) -> None:
+        if opcode == 0x89:
+            self._send(0x8A, payload)
+        elif payload == self._dialect.ping:
+            self._send(self._opcode, self._dialect.pong)
+        elif not self.ready.done() and self._dialect.welcome in payload:
+            self.ready.set_result(None)
+            if self.deaf:
+                self._transport.pause_reading()
+
+    def _send(self, opcode: int, payload: bytes) -> None:
+        # Up to 125 bytes. A mask of zeros leaves them unchanged.
+        self._transport.write(b"%c%c\0\0\0\0%b" % (opcode, 0x80 | len(payload), payload))
 
     def connection_lost(self, exc: Exception | None) -> None:
         if not self.ready.done():
@@ -253,17 +310,19 @@ class _Client(asyncio.Protocol):
         self._transport.abort()
 
 
-def clients(pipe: Connection, number: int, port: int, count: int, rooms: int, deaf: int) -> None:
+def clients(
+    pipe: Connection, number: int, port: int, count: int, rooms: int, deaf: int, dialect: Dialect = JSON
+) -> None:
     """``count`` clients, of which ``deaf`` never read. Answers "count", and "take" with the ``Received``."""
-    asyncio.run(_clients(pipe, port, count, rooms, deaf))
+    asyncio.run(_clients(pipe, port, count, rooms, deaf, dialect))
 
 
-async def _clients(pipe: Connection, port: int, count: int, rooms: int, deaf: int) -> None:
+async def _clients(pipe: Connection, port: int, count: int, rooms: int, deaf: int, dialect: Dialect) -> None:
     loop = asyncio.get_running_loop()
     latencies: list[float] = []
     connected: list[_Client] = []
     for start in range(0, count, 50):
-        some = [_Client(port, f"r{n % rooms}", latencies, n < deaf) for n in range(start, min(count, start + 50))]
+        some = [_Client(dialect, f"r{n % rooms}", latencies, n < deaf) for n in range(start, min(count, start + 50))]
         for client in some:
             raw = socket.socket()
             if client.deaf:
@@ -288,7 +347,7 @@ async def _clients(pipe: Connection, port: int, count: int, rooms: int, deaf: in
         client.close()
 
 
-def publish(client: redis.Redis, messages: int, rooms: int, rate: float, size: int) -> None:
+def publish(client: redis.Redis, messages: int, rooms: int, rate: float, size: int, dialect: Dialect = JSON) -> None:
     """Add ``messages`` of about ``size`` bytes to the stream, for one room after the other.
 
     ``rate`` is per second. 0 means as fast as possible.
@@ -300,15 +359,7 @@ def publish(client: redis.Redis, messages: int, rooms: int, rate: float, size: i
         pipeline = client.pipeline(transaction=False)
         for number in range(start, min(messages, start + step)):
             data = b'{"t":%d,"seq":%d,"pad":"%s"}' % (time.time_ns(), number, pad)
-            pipeline.xadd(
-                KEY,
-                {
-                    "specversion": "1.0", "id": f"01a22fd8-3bfd-7047-bd62-{number:012d}", "type": "move",
-                    "source": "bench", "subject": f"room:r{number % rooms}", "time": "2026-01-01T00:00:00.000000Z",
-                    "datacontenttype": "application/json", "data": data,
-                },
-                maxlen=100_000,
-            )  # fmt: skip
+            pipeline.xadd(KEY, dialect.entry(f"r{number % rooms}", number, data), maxlen=100_000)
         pipeline.execute()
         if rate:
             time.sleep(max(0.0, started + (start + step) / rate - time.perf_counter()))

@@ -25,13 +25,17 @@ async def _listen(pipe: Connection, port: int) -> None:
     connected = asyncio.Semaphore(0)
 
     async def client(room: int) -> None:
-        url = f"ws://127.0.0.1:{port}/?room=r{room}"
+        url = f"ws://127.0.0.1:{port}/"
         async with connect(url, compression=None, proxy=None, max_queue=None, ping_interval=None) as socket:
-            connected.release()
-            async for frame in socket:
-                message = orjson.loads(frame)
-                if message.get("op") == "event":
-                    received.append((message["event_id"], time.time()))
+            await socket.send(f'{{"id":1,"connect":{{}}}}\n{{"id":2,"subscribe":{{"channel":"room:r{room}"}}}}')
+            while True:
+                for message in map(orjson.loads, (await socket.recv(decode=False)).splitlines()):
+                    if not message:
+                        await socket.send("{}")
+                    elif "subscribe" in message:
+                        connected.release()
+                    elif "pub" in message.get("push", ()):
+                        received.append((message["push"]["pub"]["tags"]["id"], time.time()))
 
     tasks = [asyncio.create_task(client(room)) for room in range(ROOMS)]
     for _ in tasks:
