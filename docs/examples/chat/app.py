@@ -1,0 +1,65 @@
+"""A chat that loses no message. docs/chat.md explains it, and how to run it."""
+
+import asyncio
+import os
+from contextlib import asynccontextmanager
+
+import sqlalchemy as sa
+from fastapi import FastAPI
+from fastapi.staticfiles import StaticFiles
+from sqlalchemy.orm import Session
+
+from zzol_relay import Relay, Stream, migrate
+from zzol_relay.hub import RefusedError, Tokens
+
+engine = sa.create_engine(os.environ["ZZOL_DATABASE_URL"], pool_pre_ping=True)
+relay = Relay(engine, [Stream(name="chat")], redis_url=os.environ["ZZOL_REDIS_URL"])
+messages = sa.Table(
+    "message",
+    sa.MetaData(),
+    sa.Column("id", sa.Integer, primary_key=True),
+    sa.Column("channel", sa.String(255), index=True),
+    sa.Column("data", sa.JSON),
+)
+
+
+def save(channel, data):
+    with Session(engine) as session, session.begin():
+        relay.record(session, channel, "said", data)
+        session.execute(messages.insert().values(channel=channel, data=data))
+
+
+async def publish(member, text):
+    if not isinstance(text, str) or not 0 < len(text) <= 500:
+        raise RefusedError("Write 1 to 500 characters.", code=400)
+    await asyncio.to_thread(save, member.channel, {"user": member.user, "text": text})
+
+
+async def snapshot(member):
+    newest = sa.select(messages.c.data).filter_by(channel=member.channel).order_by(messages.c.id.desc()).limit(50)
+    return await relay.snapshot(member.channel, lambda session: session.scalars(newest).all()[::-1])
+
+
+tokens = Tokens({"chat": os.environ["CHAT_SECRET"]})
+hub = relay.hub("chat", tokens=tokens, publish=publish, snapshot=snapshot)
+
+
+@asynccontextmanager
+async def lifespan(app):
+    migrate(engine)
+    messages.create(engine, checkfirst=True)
+    async with relay, hub:
+        yield
+
+
+app = FastAPI(lifespan=lifespan)
+
+
+@app.post("/token")
+def token(name: str):
+    # This believes any name. Take the user from your own login instead.
+    return tokens.issue(name[:30], allow=["chat:lobby"])
+
+
+app.router.add_websocket_route("/ws", hub.asgi)
+app.mount("/", StaticFiles(directory="static", html=True))
