@@ -1,0 +1,222 @@
+"""From a MySQL transaction to a Redis stream: the speed of an outbox, and what it does under faults."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any
+
+import orjson
+import psutil
+import redis
+from sqlalchemy import create_engine
+
+from loadtest.bench.hub_processes import KEY
+from loadtest.bench.services import start_database
+from loadtest.measuring import percentile
+from loadtest.processes import Processes
+from loadtest.proxy import TcpProxy
+from loadtest.rivals.installed import environment
+from loadtest.rivals.outboxes import OUTBOXES, Outbox, Site
+from loadtest.tally import tally
+from zzol_relay.embedded import RedisServer
+from zzol_relay.embedded.process import ChildProcess, tail
+
+__all__ = ["faults", "speed"]
+
+_CHANNELS = 100
+_PATIENCE = 90.0
+"""An event is lost if nothing has arrived for this many seconds. Longer than any lease or retry delay."""
+
+
+def _read(pipe: Connection, number: int, redis_url: str) -> None:
+    """Answers each message with the events that have come since the last: their numbers, and when they came."""
+    client: Any = redis.Redis.from_url(redis_url)
+    last, arrivals = "0-0", list[tuple[int, float]]()
+    with contextlib.suppress(EOFError):
+        while True:
+            for _, entries in client.xread({KEY: last}, count=1000, block=50):
+                now, last = time.monotonic(), entries[-1][0]
+                arrivals += [(orjson.loads(fields[b"data"])["n"], now) for _, fields in entries]
+            if pipe.poll():
+                pipe.recv()
+                pipe.send(arrivals)
+                arrivals = []
+
+
+class _Trial:
+    """An outbox at work. Events are numbered; ``began`` has the time at which the transaction of each began."""
+
+    def __init__(self, outbox: Outbox, reader: Processes, proxy: TcpProxy, admin: redis.Redis, log: Path) -> None:
+        self.outbox, self.proxy, self.admin, self._reader, self._log = outbox, proxy, admin, reader, log
+        self.publisher: ChildProcess | None = None
+        self.began: list[float] = []
+        self.took: list[float] = []
+        self.arrived: dict[int, float] = {}
+        self.stream: list[int] = []
+
+    def start(self) -> None:
+        if self.outbox.publisher:
+            with self._log.open("a") as log:
+                self.publisher = ChildProcess(self.outbox.publisher, env=environment(), stdout=log, stderr=log)
+
+    def stop(self, grace: float = 0.0) -> None:
+        if self.publisher:
+            self.publisher.end(grace)
+
+    def write(self, transactions: int, events_each: int = 1, per_second: float = float("inf")) -> range:
+        first, start = len(self.began), time.monotonic()
+        for count in range(transactions):
+            time.sleep(max(0.0, start + count / per_second - time.monotonic()))
+            numbers = range(len(self.began), len(self.began) + events_each)
+            self.began += [time.monotonic()] * events_each
+            self.outbox.commit([(f"room:r{n % _CHANNELS}", {"n": n, "pad": "x" * 80}) for n in numbers])
+            self.took += [time.monotonic() - self.began[-1]] * events_each
+        return range(first, len(self.began))
+
+    def collect(self) -> bool:
+        """Take what has arrived. Returns whether there was something."""
+        (arrivals,) = self._reader.ask("take")
+        for number, at in arrivals:
+            self.stream.append(number)
+            self.arrived.setdefault(number, at)
+        return bool(arrivals)
+
+    def delays(self, numbers: range) -> list[float]:
+        """Wait for these events. Returns the seconds from transaction to stream of those that came."""
+        news = time.monotonic()
+        while not all(n in self.arrived for n in reversed(numbers)) and time.monotonic() - news < _PATIENCE:
+            self.check_publisher()
+            time.sleep(0.2)
+            if self.collect():
+                news = time.monotonic()
+        return [self.arrived[n] - self.began[n] for n in numbers if n in self.arrived]
+
+    def check_publisher(self) -> None:
+        if self.publisher and not self.publisher.running:
+            raise RuntimeError(f"the publisher has ended:\n{tail(self._log)}")
+
+    def warm_up(self) -> None:
+        # Debezium sends only what is written after its first start.
+        while not self.collect():
+            self.check_publisher()
+            self.write(2, per_second=10)
+            if time.monotonic() - self.began[0] > _PATIENCE:
+                raise RuntimeError(f"nothing is published:\n{tail(self._log)}")
+        self.delays(self.write(300, per_second=150))
+
+
+@contextlib.contextmanager
+def _trial(name: str, poll_ms: int, *, through_proxy: bool) -> Iterator[_Trial]:
+    with (
+        start_database("mysql", "log_bin=binlog", "server_id=1") as database,
+        RedisServer() as broker,
+        TcpProxy("127.0.0.1", broker.port) as proxy,
+        redis.Redis.from_url(broker.url) as admin,
+        Processes() as reader,
+    ):
+        reader.start(1, _read, broker.url)
+        redis_url = f"redis://127.0.0.1:{proxy.port}/0" if through_proxy else broker.url
+        site = Site(create_engine(database.url), redis_url, broker.directory, poll_ms)
+        with OUTBOXES[name](site) as outbox:
+            trial = _Trial(outbox, reader, proxy, admin, site.directory / "publisher.log")
+            try:
+                trial.start()
+                trial.warm_up()
+                yield trial
+            finally:
+                trial.stop()
+                site.engine.dispose()
+
+
+def speed(name: str, poll_ms: int, backlog: int) -> dict[str, float]:
+    """The latency of 50 events a second. For a publisher in its own process also its cost, and a backlog."""
+    with _trial(name, poll_ms, through_proxy=False) as trial:
+        delays = trial.delays(trial.write(500, per_second=50))
+        figures = {
+            "transaction_ms": percentile(trial.took[-500:], 0.5) * 1000,
+            "p50_ms": percentile(delays, 0.5) * 1000,
+            "p99_ms": percentile(delays, 0.99) * 1000,
+        }
+        if trial.publisher:
+            figures["idle_cpu_percent"] = psutil.Process(trial.publisher.pid).cpu_percent(3.0)
+            trial.stop(grace=20.0)
+            numbers = trial.write(backlog // 100, 100)
+            started = time.monotonic()
+            trial.start()
+            trial.delays(numbers)
+            times = [trial.arrived[n] for n in numbers]
+            figures["start_s"] = min(times) - started
+            figures["backlog_per_s"] = len(times) / (max(times) - min(times))
+            figures["memory_mib"] = psutil.Process(trial.publisher.pid).memory_info().rss / 2**20
+        return figures
+
+
+def _hold_a_reply(trial: _Trial) -> None:
+    """Return at the worst moment: Redis has stored an event, and the publisher does not know it."""
+    for _ in range(100):
+        time.sleep(0.05)
+        trial.proxy.stall("server")
+        length = trial.admin.xlen(KEY)
+        time.sleep(0.3)
+        if trial.admin.xlen(KEY) != length:
+            return
+        # The reply that we hold is not that of an event.
+        trial.proxy.resume()
+    raise RuntimeError("the publisher sends nothing")
+
+
+def _reply_lost(trial: _Trial) -> None:
+    _hold_a_reply(trial)
+    trial.proxy.cut()
+    trial.proxy.resume()
+
+
+def _redis_away(trial: _Trial) -> None:
+    trial.proxy.refuse()
+    trial.proxy.cut()
+    time.sleep(5)
+    trial.proxy.heal()
+
+
+def _publisher_killed(trial: _Trial) -> None:
+    _hold_a_reply(trial)
+    trial.stop()
+    trial.proxy.resume()
+    trial.start()
+
+
+_FAULTS: dict[str, Callable[[_Trial], None]] = {
+    "reply of Redis lost": _reply_lost,
+    "Redis away for 5 s": _redis_away,
+    "publisher killed": _publisher_killed,
+}
+
+
+def faults(name: str, poll_ms: int) -> dict[str, dict[str, float]]:
+    """The verdict of each fault, while 50 events a second are committed."""
+    verdicts = {}
+    with _trial(name, poll_ms, through_proxy=True) as trial, ThreadPoolExecutor(1) as thread:
+        for fault, cause in _FAULTS.items():
+            if cause is _publisher_killed and not trial.publisher:
+                continue
+            first = trial.write(10, 10, 5).start
+            causing = thread.submit(cause, trial)
+            trial.write(40, 10, 5)
+            causing.result()
+            numbers = range(first, len(trial.began))
+            delays = trial.delays(numbers)
+            by_channel = defaultdict(list)
+            for number in trial.stream:
+                if number in numbers:
+                    by_channel[(number - first) % _CHANNELS].append(number)
+            counts: Counter[str] = Counter()
+            for channel in range(_CHANNELS):
+                counts.update(tally(numbers[channel::_CHANNELS], by_channel[channel]))
+            verdicts[fault] = {**counts, "longest_delay_s": max(delays)}
+    return verdicts
