@@ -56,6 +56,8 @@ class Actions:
         self._rules = rules
         self._routed = routed
         self._numbers = itertools.count(1)
+        # Emptied a hundred times a second. The hub limits how much a client can send meanwhile.
+        self._moves: list[tuple[Member, str, Move]] = []
         # Threads of their own: if the database hangs, asyncio still needs its threads to look up Redis.
         self._threads = ThreadPoolExecutor(8, thread_name_prefix="game-create")
         self._creations = asyncio.Semaphore(_MAX_CREATIONS)
@@ -95,7 +97,12 @@ class Actions:
         move = messages.decode(method, data)
         if not isinstance(move, Move):
             raise refusal("invalid", "only moves can be sent without an answer")
-        for member in client.members.values():
+        self._moves += [(member, method, move) for member in client.members.values()]
+
+    async def publish_moves(self) -> None:
+        """Publish what ``send`` has collected, in one round trip. If Redis is away, these moves are dropped."""
+        moves, self._moves = self._moves, []
+        for member, method, move in moves:
             type_, event = self._event(member, method, move)
             self._relay.publish_soon(room_event(type_, member.key, event))
 

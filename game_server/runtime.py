@@ -18,8 +18,8 @@ __all__ = ["GC_THRESHOLDS", "event_loop_factory", "is_gc_due", "scheduled_gc"]
 
 _log = logging.getLogger("game_server")
 
-GC_THRESHOLDS = (2_000, 10, 1_000_000_000)
-"""Python collects young objects as usual, but never starts a full collection by itself (before Python 3.14)."""
+GC_THRESHOLDS = (500, 3, 1_000_000_000)
+"""Python collects young objects in small steps, and never starts a full collection by itself (before Python 3.14)."""
 _CHECK_INTERVAL = 1.0
 _WHEN_IDLE = 60.0
 _AT_THE_LATEST = 600.0

@@ -86,15 +86,20 @@ class GameServer:
         options = with_pages(self.hub, self._relay) | {"reuse_port": reuse_port or None}
         # The rooms come first, so that they have applied each entry when the hub renders it.
         async with self.rooms, self.hub, serve(self.hub.websocket_handler, host, port, **options) as server:
-            steps = {self._send_live_frames: 0.01, self._presence.correct_rooms: 0.25, self._report_outage: 0.25}
+            steps = {
+                self._actions.publish_moves: 0.01,
+                self._send_live_frames: 0.01,
+                self._presence.correct_rooms: 0.25,
+                self._report_outage: 0.25,
+            }
             tasks = [asyncio.create_task(self._repeat(step, pause)) for step, pause in steps.items()]
             try:
                 yield server.sockets[0].getsockname()[:2]
             finally:
+                await self.hub.drain()
                 for task in tasks:
                     task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
-                await self.hub.drain()
                 self._actions.close()
 
     # Called by the hub

@@ -136,6 +136,11 @@ class Plan:
         return self.processes or max(1, min((os.cpu_count() or 2) - 1, self.rooms, 8))
 
     @property
+    def shards(self) -> int:
+        """Of the stream of rooms. Each one makes a read a little dearer, so there are no more than routing needs."""
+        return self.instances if self.routed else 1
+
+    @property
     def erases_memory(self) -> bool:
         """Whether a fault deletes direct events that Redis had acknowledged."""
         return any(fault.kind in ERASES_MEMORY for fault in self.faults)

@@ -24,13 +24,11 @@ from zzol_relay import Settings, migrate
 from zzol_relay.embedded import DatabaseServer, RedisServer, free_port, sqlite_url
 from zzol_relay.embedded.process import HOST, ChildProcess
 
-__all__ = ["DURABLE", "SHARDS", "Program", "Stack", "through"]
+__all__ = ["DURABLE", "Program", "Stack", "through"]
 
 DURABLE = {"appendonly": "yes", "appendfsync": "no", "auto-aof-rewrite-percentage": "0"}
 """With these settings Redis loses no acknowledged write when it is killed, because it hands each write to the kernel
 before it replies. With ``everysec`` a write may wait in the process for two seconds."""
-SHARDS = 8
-"""Of the stream of rooms."""
 _ROOT = Path(__file__).resolve().parents[2]
 _START_TIMEOUT = 60.0
 
@@ -148,7 +146,7 @@ class Stack:
 
     def flush(self) -> None:
         """Erase Redis, and republish as docs/failures.md says. The erased entries are kept for the verdict."""
-        self.erased += read_stream(self.redis_url, SHARDS, erase=True)
+        self.erased += read_stream(self.redis_url, self._plan.shards, erase=True)
         subprocess.run(
             [sys.executable, "-m", "zzol_relay.cli", "republish", "--since", "10m", "--yes"],
             cwd=_ROOT, env=self._environment(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, timeout=60,
@@ -158,7 +156,9 @@ class Stack:
     def read_stream(self) -> list[StreamEntry]:
         """All entries, with the erased ones. If an event was republished, only its first entry counts."""
         erased = {entry.event_id for entry in self.erased}
-        return self.erased + [entry for entry in read_stream(self.redis_url, SHARDS) if entry.event_id not in erased]
+        return self.erased + [
+            entry for entry in read_stream(self.redis_url, self._plan.shards) if entry.event_id not in erased
+        ]
 
     def _environment(self) -> dict[str, str]:
         # Everybody on the machine can read command lines, so passwords go into the environment.
@@ -171,7 +171,16 @@ class Stack:
 
     def _start_programs(self) -> None:
         environment = self._environment() | {"GAME_TOKEN_KEY": new_key()}
-        arguments = ["--log-level", "ERROR", "--shards", str(SHARDS), "--retention", "0", "--rules", self._plan.rules]
+        arguments = [
+            "--log-level",
+            "ERROR",
+            "--shards",
+            str(self._plan.shards),
+            "--retention",
+            "0",
+            "--rules",
+            self._plan.rules,
+        ]
         if self._plan.routed:
             arguments.append("--routed")
         if self.database is not None:
