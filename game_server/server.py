@@ -136,6 +136,9 @@ class GameServer:
             raise NotRecoverableError from error
         if change is None or change.state is None:
             return None
+        if change.state.id != self.rooms.get(change.key, change.state).id:
+            # It belongs to an earlier room with this join code.
+            return None
         for effect in change.outcome:
             if isinstance(effect, Announced):
                 room = public_view(change.state)

@@ -116,10 +116,12 @@ async def test_a_process_that_missed_entries_loads_a_snapshot(process, redis_cli
     await until(lambda: types(two) == ("a", "b", "c"))
 
 
-async def test_after_a_loss_the_process_that_knows_most_wins(process, redis_client, redis_proxy, proxied_url):
+@pytest.mark.parametrize("used", [True, False])
+async def test_after_a_loss_the_process_that_knows_most_wins(used, process, redis_client, redis_proxy, proxied_url):
     """Even if a process that knows nothing has saved its snapshot first."""
-    one = await process(proxied_url)
-    await one.publish("room:A", "a")
+    one = await process(proxied_url, in_use=None if used else lambda key: False)
+    await one.relay.publish("room:A", "a")
+    await until(lambda: types(one))
     redis_proxy.refuse()
     redis_proxy.cut()
     await until(lambda: not one.available)
@@ -129,7 +131,7 @@ async def test_after_a_loss_the_process_that_knows_most_wins(process, redis_clie
     await two.publish("room:A", "b")
     await until(lambda: redis_client.hget(SNAPSHOT, "header"))
     redis_proxy.heal()
-    await until(lambda: types(one) == types(two) == ("a", "b"))
+    await until(lambda: types(two) == ("a", "b") and (one == two if used else not one))
 
 
 async def test_a_timer_fires_once_and_can_be_moved(process):

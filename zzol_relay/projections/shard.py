@@ -147,12 +147,14 @@ class Shard(Generic[S]):
         lease = await context.store.lease(self.key, _LEASE, used=self._is_used())
         self.timers.clock.set(lease.now)
         self.timers.owner = lease.owner
-        if self.states is not None:
-            await self._save(lease, context.snapshot_interval + (0 if lease.owner else _ROUND))
         if not lease.owner and not self._is_used():
-            self._forget()
-            context.subscription.close(self.key)
-        elif self.states is None or (lease.header.epoch == self._epoch and lease.header.basis > self._basis):
+            # Redis may have lost data just now. Then this is the only copy.
+            if await self._save(lease, interval=0) and not self._is_used():
+                self._forget()
+                context.subscription.close(self.key)
+            return
+        await self._save(lease, context.snapshot_interval + (0 if lease.owner else _ROUND))
+        if self.states is None or (lease.header.epoch == self._epoch and lease.header.basis > self._basis):
             await context.subscription.open(self.key)
             if not await self._load(accept_gap=False):
                 await asyncio.sleep(_GAP_WAIT)
@@ -174,16 +176,17 @@ class Shard(Generic[S]):
         self.states = None
         self.timers.clear()
 
-    async def _save(self, lease: Lease, interval: float) -> None:
+    async def _save(self, lease: Lease, interval: float) -> bool:
+        """Returns False if a snapshot was due, and Redis did not take it."""
         states, old = self.states, lease.header
         if states is None:
-            return
+            return True
         if old.epoch == self._epoch and old.basis >= self._basis:
             newer = old.basis == self._basis and entry_order(states.position) > entry_order(old.position)
             if not newer or abs(lease.now - old.saved) < interval * 1000:
-                return
+                return True
         header = Header(self._epoch, self._basis, states.position, lease.now)
-        await self._context.store.save(self.key, header, msgspec.json.encode(states.by_key), replaces=old)
+        return await self._context.store.save(self.key, header, msgspec.json.encode(states.by_key), replaces=old)
 
     async def _load(self, *, accept_gap: bool) -> bool:
         """Read the snapshot and the entries behind it. Returns False if it stopped at a gap."""

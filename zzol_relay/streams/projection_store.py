@@ -72,14 +72,15 @@ class ProjectionStore:
         )
         return _header(header), states or b"{}"
 
-    async def save(self, shard: str, header: Header, states: bytes, *, replaces: Header) -> None:
-        """Save a snapshot, if the one that it ``replaces`` is still there."""
+    async def save(self, shard: str, header: Header, states: bytes, *, replaces: Header) -> bool:
+        """Save a snapshot, if the one that it ``replaces`` is still there. Returns whether it was saved."""
         keys = (shard + self._suffix, ShardKeys(shard).shard)
         old = msgspec.json.encode(replaces) if replaces.epoch else b""
-        await self._client(shard).execute(
+        (saved,) = await self._client(shard).execute(
             ("EVAL", scripts.PROJECTION_SAVE, 2, *keys, header.epoch, old, msgspec.json.encode(header), states),
             wait=self._settings.redis_timeout,
         )
+        return bool(saved)
 
     async def entries(self, shard: str, after: str) -> Page:
         """The next entries behind the id ``after``."""
