@@ -7,6 +7,7 @@ import subprocess
 
 import psutil
 import pytest
+import requests
 from playwright.async_api import async_playwright, expect
 from sqlalchemy import make_url, text
 
@@ -36,8 +37,10 @@ def dev():
         server.wait_for_line("Open ")
         yield server
         private_servers = psutil.Process(server.pid).children()
-        server.kill(signal.SIGINT)
-        assert server.wait(60) == 0
+        with requests.get(f"{server.url}/dashboard/live", stream=True, timeout=60):
+            server.kill(signal.SIGINT)
+            assert server.wait(60) == 0
+        assert not [line for line in server.lines if "Traceback" in line], server.lines
         assert not psutil.wait_procs(private_servers, 30)[1]
 
 

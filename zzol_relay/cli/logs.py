@@ -21,8 +21,8 @@ def configure(level: str, *, json: bool) -> None:
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonFormatter() if json else TextFormatter())
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
-    # At INFO, it would log each lookup of a revision.
-    logging.getLogger("alembic.runtime.migration").setLevel(logging.WARNING)
+    # At INFO, it would log its plugins and each lookup of a revision.
+    logging.getLogger("alembic.runtime").setLevel(logging.WARNING)
 
 
 class JsonFormatter(logging.Formatter):

@@ -52,7 +52,7 @@ def serve(
     except ModuleNotFoundError as error:
         raise ConfigurationError(f"the server needs {error.name}: install zzol-relay with its extra [serve]") from None
     options = options_of(context)
-    options.start_logging("warning" if check or dev else "info")
+    options.start_logging("warning")
     if check and migrate:
         raise typer.BadParameter("does not work with --check", param_hint="--migrate")
     if dev and options.given & {"database_url", "redis_url"}:
@@ -65,6 +65,7 @@ def serve(
     config = load_config(values, dict.fromkeys(["room", *names], _OPEN_STREAM) if dev else {name: {} for name in names})
     with private_servers(settings, config) if dev else contextlib.nullcontext(settings) as settings:
         _validate(settings, dev)
+        options.start_logging("warning" if check or dev else "info")
         if dev or migrate:
             schema.install(settings, config)
         elif not check:

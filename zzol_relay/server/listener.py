@@ -86,6 +86,12 @@ class _Http(H11Protocol):
         self._watch(False)
         super().connection_lost(exc)
 
+    def shutdown(self) -> None:
+        super().shutdown()
+        # An open dashboard has a response that never ends.
+        if self.conn.our_state is h11.SEND_BODY and self.scope["method"] == "GET":
+            self.transport.close()
+
     def _unsupported_upgrade_warning(self) -> None:
         """Java's HttpClient offers HTTP/2 with every call. That is no reason for a warning."""
 
