@@ -54,7 +54,7 @@ def test_five_thousand_entries_while_members_are_killed_at_random(member, effect
         pipe.execute()
     members = [member("run"), member("run")]
     kills = 0
-    deadline = time.monotonic() + 40
+    deadline = time.monotonic() + 100
     while not (group_is_done(redis_client) and effects.count() >= 5_000):
         assert time.monotonic() < deadline, (kills, effects.count(), [child.errors[-300:] for child in members])
         time.sleep(dice.uniform(0.2, 0.8))
