@@ -152,6 +152,7 @@ def test_a_terminal_asks_for_confirmation_with_the_count(operator):
     assert "Discard 3 dead letter(s) for good (channel room)? [y/N]" in screen
     assert "discarded 3" in screen
     assert "3/3" in screen, "a progress bar"
+    assert "failed_before" in operator.run("audit", "--json").json[0]["detail"]["filter"], "only what was confirmed"
 
 
 def test_audit_shows_the_filter_and_the_events(operator):

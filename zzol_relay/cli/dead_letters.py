@@ -156,9 +156,12 @@ def move(
         letters = _dead_letters(relay, consumers)
         act = letters.replay if replay else letters.discard
         if every:
+            filters = ", ".join(f"{name} {value}" for name, value in wanted.given().items())
+            if not yes:
+                # Nobody confirms what dies while the question is open.
+                wanted = dataclasses.replace(wanted, failed_before=letters.store.now())
             total = letters.count(wanted)
             if total:
-                filters = ", ".join(f"{name} {value}" for name, value in wanted.given().items())
                 confirm(question.format(total, f" ({filters})" if filters else ""), yes)
             with progress(done, total) as tell:
                 moved = act(wanted, progress=tell)
