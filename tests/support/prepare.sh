@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Installs missing servers for the tests and the demo.
 #
-#   prepare.sh              for the tests: MariaDB, Redis, Chromium, promtool, Node with client libraries, and (best
-#                           effort) mysqlclient and MySQL 9
+#   prepare.sh              for the tests: MariaDB, Redis, Chromium, promtool, nginx, HAProxy, Node with client
+#                           libraries, and (best effort) mysqlclient and MySQL 9
 #   prepare.sh clients      only Node and the client libraries
 #   prepare.sh demo         for the demo: Redis
 #   prepare.sh demo mysql   for the demo: Redis, and MariaDB unless there is a MySQL
@@ -157,6 +157,13 @@ install_prometheus() {
     install prometheus && disable_service prometheus
 }
 
+need_load_balancers() {
+    local program
+    for program in nginx haproxy; do
+        has "$program" || { install "$program" && disable_service "$program"; } || lacks "$program (Debian: $program)"
+    done
+}
+
 need_clients() {
     local target=$venv/clients wanted=tests/support/clients
     has npm || install nodejs npm || true
@@ -237,6 +244,7 @@ else
     need_chromium
     need_promtool
     need_languages
+    need_load_balancers
     need_clients
     need_mysqlclient
     mysql9 || say "MySQL 9 is left out"
