@@ -147,7 +147,10 @@ class Hub:
     # Connecting it to a web server
 
     async def websocket_handler(self, websocket: ServerConnection) -> None:
-        """The handler for ``websockets.asyncio.server.serve``. Pass ``**hub.websocket_options`` too."""
+        """The handler for ``websockets.asyncio.server.serve``. Pass ``**hub.websocket_options`` too.
+
+        It drops the headers of the handshake to save memory. If you need them, read them before.
+        """
         connection = WebSocketConnection(websocket)
         await self.serve(connection, websocket.subprotocol)
         await connection.finish()

@@ -124,6 +124,11 @@ class WebSocketConnection:
 
     def __init__(self, websocket: WebSocket) -> None:
         self.websocket = websocket
+        self._transport, self._protocol = websocket.transport, websocket.protocol
+        # The headers take a sixth of the memory of an idle connection, and more with a browser's cookies.
+        for handshake in (websocket.request, websocket.response):
+            if handshake is not None:
+                handshake.headers.clear()
         self._raw = not websocket.protocol.extensions
         self._closing: asyncio.TimerHandle | None = None
         # Unix sockets and some systems have no such option.
@@ -133,19 +138,19 @@ class WebSocketConnection:
 
     @property
     def buffered(self) -> int:
-        return self.websocket.transport.get_write_buffer_size()
+        return self._transport.get_write_buffer_size()
 
     @property
     def closed(self) -> bool:
-        return self.websocket.protocol.state is not OPEN
+        return self._protocol.state is not OPEN
 
     def write(self, frames: Frames) -> None:
-        protocol = self.websocket.protocol
+        protocol = self._protocol
         # The transport knows first that the client has gone, and asyncio logs each further write.
-        if protocol.state is not OPEN or self.websocket.transport.is_closing():
+        if protocol.state is not OPEN or self._transport.is_closing():
             return
         if self._raw:
-            self.websocket.transport.write(frames.wire)
+            self._transport.write(frames.wire)
         else:
             for payload in frames.messages:
                 (protocol.send_binary if frames.binary else protocol.send_text)(payload)
@@ -186,7 +191,7 @@ class WebSocketConnection:
         except Exception:
             # The library has dropped the first parts of a message, and cannot read the rest.
             _log.debug("the remaining messages of a connection cannot be read", exc_info=True)
-            self.websocket.transport.abort()
+            self._transport.abort()
         await self.websocket.wait_closed()
         if self._closing is not None:
             self._closing.cancel()

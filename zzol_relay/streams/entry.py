@@ -19,22 +19,17 @@ class Entry:
     Other programs may write entries too. If one is not an event of ours, the attributes are empty or have defaults.
     """
 
-    __slots__ = ("_fields", "_raw", "id")
+    __slots__ = ("_by_name", "_raw", "id")
 
     def __init__(self, id: str, raw: Sequence[bytes]) -> None:
         self.id = id
         self._raw = raw
-        self._fields: dict[str, bytes] | None = None
+        self._by_name: dict[bytes, bytes] | None = None
 
     @property
     def fields(self) -> dict[str, bytes]:
         """All fields by name. Bytes of a name that are not UTF-8 are escaped."""
-        if self._fields is None:
-            pairs = iter(self._raw)
-            self._fields = {
-                name.decode(errors="backslashreplace"): value for name, value in zip(pairs, pairs, strict=False)
-            }
-        return self._fields
+        return {name.decode(errors="backslashreplace"): value for name, value in self._index().items()}
 
     @property
     def milliseconds(self) -> int:
@@ -44,17 +39,17 @@ class Entry:
     @property
     def event_id(self) -> str:
         """The event's id."""
-        return self._text("id")
+        return self._text(b"id")
 
     @property
     def type(self) -> str:
         """The event's type."""
-        return self._text("type")
+        return self._text(b"type")
 
     @property
     def channel(self) -> str:
         """The event's channel, such as ``room:ABCD``."""
-        return self._text("subject")
+        return self._text(b"subject")
 
     @property
     def key(self) -> str | None:
@@ -64,42 +59,42 @@ class Entry:
     @property
     def sequence(self) -> int | None:
         """The event's number in its channel. None for direct events, unless the publisher gave one."""
-        return self._number("sequence")
+        return self._number(b"sequence")
 
     @property
     def schema_version(self) -> int:
         """The version of the data's schema; 1 by default."""
-        return self._number("schemaversion") or 1
+        return self._number(b"schemaversion") or 1
 
     @property
     def time(self) -> str:
         """When the event occurred: RFC 3339, in UTC."""
-        return self._text("time")
+        return self._text(b"time")
 
     @property
     def correlation_id(self) -> str | None:
         """The id that all events of one operation share, if there is one."""
-        return self._text("correlationid") or None
+        return self._text(b"correlationid") or None
 
     @property
     def causation_id(self) -> str | None:
         """The id of the event that caused this one, if there is one."""
-        return self._text("causationid") or None
+        return self._text(b"causationid") or None
 
     @property
     def latest(self) -> str | None:
         """The kind of a "latest only" event. A newer one of the same channel and kind may replace it."""
-        return self._text("latest") or None
+        return self._text(b"latest") or None
 
     @property
     def replayed(self) -> bool:
         """Whether an operator sent the event again: a dead letter, or an event that Redis had lost."""
-        return "replay" in self.fields or "restored" in self.fields
+        return b"replay" in self._index() or b"restored" in self._index()
 
     @property
     def data(self) -> bytes:
         """The event's data as JSON."""
-        return self.fields.get("data", b"null")
+        return (self._by_name or self._index()).get(b"data", b"null")
 
     @property
     def mark(self) -> object:
@@ -119,7 +114,7 @@ class Entry:
             self.type,
             event_id=event_id,
             correlation_id=self.correlation_id,
-            traceparent=self._text("traceparent") or None,
+            traceparent=self._text(b"traceparent") or None,
         )
         return cause.reply(type, data, **changes)
 
@@ -130,12 +125,19 @@ class Entry:
     def __repr__(self) -> str:
         return f"Entry({self.id}, {self.channel}, {self.type})"
 
-    def _text(self, name: str) -> str:
-        return self.fields.get(name, b"").decode(errors="replace")
+    def _index(self) -> dict[bytes, bytes]:
+        # The names stay bytes, because decoding all of them for each entry is slow.
+        if self._by_name is None:
+            pairs = iter(self._raw)
+            self._by_name = dict(zip(pairs, pairs, strict=False))
+        return self._by_name
 
-    def _number(self, name: str) -> int | None:
+    def _text(self, name: bytes) -> str:
+        return (self._by_name or self._index()).get(name, b"").decode("utf-8", "replace")
+
+    def _number(self, name: bytes) -> int | None:
         # Any program may have written the field. An exception here would make a listener miss its whole batch.
-        value = self.fields.get(name)
+        value = (self._by_name or self._index()).get(name)
         try:
             return None if value is None else int(value)
         except ValueError:
