@@ -50,8 +50,12 @@ def _socketio_entry(room: str, number: int, data: bytes) -> dict[Any, Any]:
     return {"uid": "publisher", "nsp": "/", "type": "3", "data": message % (room.encode(), data)}
 
 
+def _socketio_hello(channel: bytes) -> bytes:
+    return b"40"
+
+
 _SOCKETIO = Dialect(
-    lambda channel: b"40", b"40{", b"2", b"3", path="/socket.io/?EIO=4&transport=websocket&room=", entry=_socketio_entry
+    _socketio_hello, b"40{", b"2", b"3", path="/socket.io/?EIO=4&transport=websocket&room=", entry=_socketio_entry
 )
 SERVERS = {"hub": (hub_server, JSON), "socket.io": (_socketio_server, _SOCKETIO)}
 
@@ -59,7 +63,7 @@ SERVERS = {"hub": (hub_server, JSON), "socket.io": (_socketio_server, _SOCKETIO)
 def speed(name: str) -> dict[str, float]:
     """The work of ``bench fanout``: medians of three rounds."""
     with Services("mariadb") as services, redis.Redis.from_url(services.redis_url) as admin:
-        rounds = [measure(services, admin, *SERVERS[name], 500, 50, 30_000, 4.0) for _ in range(3)]
+        rounds = [measure(services, admin, *SERVERS[name], 500, 50, 30_000, 3.0) for _ in range(3)]
     return {key: statistics.median(each[key] for each in rounds) for key in rounds[0]}
 
 
