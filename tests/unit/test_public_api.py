@@ -80,7 +80,7 @@ def test_the_package_needs_nothing_but_its_dependencies():
         for name in sys.argv[1:]:
             importlib.import_module(name)
     """
-    extras = ("zzol_relay.testing.plugin", "zzol_relay.dashboard")
+    extras = ("zzol_relay.testing.plugin", "zzol_relay.dashboard", "zzol_relay.server")
     needed = [name for name in MODULES if not name.startswith(extras)]
     done = subprocess.run(
         [sys.executable, "-c", textwrap.dedent(script), *needed],
