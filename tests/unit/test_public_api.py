@@ -28,7 +28,7 @@ MODULES = sorted(
     if not any(part.startswith("_") for part in info.name.split("."))
 )
 PACKAGES_WITHOUT_NAMES = {
-    f"zzol_relay.{name}" for name in ("consumers", "core", "database", "operations", "outbox", "streams")
+    f"zzol_relay.{name}" for name in ("consumers", "core", "database", "operations", "outbox", "server", "streams")
 }
 """Rooms: their names are those of their modules."""
 
