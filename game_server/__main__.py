@@ -105,7 +105,8 @@ def _rules(text: str) -> Rules:
 def _settings(arguments: argparse.Namespace) -> Settings:
     given = {"database_url": arguments.database_url, "redis_url": arguments.redis_url}
     try:
-        settings = Settings.load(**{name: value for name, value in given.items() if value})
+        # All events are recorded in Python, so the relay need not watch the outbox for those of SQL procedures.
+        settings = Settings.load(wake="off", **{name: value for name, value in given.items() if value})
     except ConfigurationError as error:
         raise SystemExit(str(error)) from None
     if not settings.database_url:

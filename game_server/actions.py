@@ -56,7 +56,7 @@ class Actions:
         self._rules = rules
         self._routed = routed
         self._numbers = itertools.count(1)
-        # Emptied a hundred times a second. The hub limits how much a client can send meanwhile.
+        # Emptied fifty times a second. The hub limits how much a client can send meanwhile.
         self._moves: list[tuple[Member, str, Move]] = []
         # Threads of their own: if the database hangs, asyncio still needs its threads to look up Redis.
         self._threads = ThreadPoolExecutor(8, thread_name_prefix="game-create")

@@ -35,8 +35,8 @@ __all__ = ["GameServer"]
 
 _log = logging.getLogger("game_server")
 
-_LIVE_GROUPS = 10
-"""Live frames go to a tenth of the rooms at a time, so that they never hold up other messages for long."""
+_LIVE_GROUPS = 5
+"""Live frames go to a fifth of the rooms at a time, so that they never hold up other messages for long."""
 
 
 class GameServer:
@@ -87,8 +87,8 @@ class GameServer:
         # The rooms come first, so that they have applied each entry when the hub renders it.
         async with self.rooms, self.hub, serve(self.hub.websocket_handler, host, port, **options) as server:
             steps = {
-                self._actions.publish_moves: 0.01,
-                self._send_live_frames: 0.01,
+                self._actions.publish_moves: 0.02,
+                self._send_live_frames: 0.02,
                 self._presence.correct_rooms: 0.25,
                 self._report_outage: 0.25,
             }

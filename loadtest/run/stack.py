@@ -166,6 +166,7 @@ class Stack:
             **os.environ,
             "ZZOL_DATABASE_URL": self.database_url,
             "ZZOL_REDIS_URL": self.redis_url,
+            "ZZOL_WAKE": "off",
             "ZZOL_MODE": self._plan.mode,
         }
 
