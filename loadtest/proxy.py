@@ -134,6 +134,10 @@ class TcpProxy:
 
         self._do(cut)
 
+    def lead_to(self, host: str, port: int) -> None:
+        """Forward new connections to another server. Existing ones stay where they are."""
+        self._do(lambda: setattr(self, "_target", (host, port)))
+
     def stall(self, side: Side | None = None) -> None:
         """Hold back the bytes of one side or both, without closing or losing anything.
 

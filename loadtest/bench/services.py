@@ -74,12 +74,12 @@ class Services:
         }
 
 
-def start_database(kind: Literal["mariadb", "mysql"]) -> DatabaseServer:
+def start_database(kind: Literal["mariadb", "mysql"], *options: str) -> DatabaseServer:
     """A private server, which is not started yet. Raises ``EmbeddedServiceError`` if none is installed.
 
     Each of its commits reaches the disk, because a benchmark without that would favour whatever commits most.
     """
-    options = ("innodb_flush_log_at_trx_commit=1",)
+    options = ("innodb_flush_log_at_trx_commit=1", *options)
     try:
         return DatabaseServer(kind=kind, options=options)
     except EmbeddedServiceError:

@@ -2,32 +2,32 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import uuid
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import cast
 
 import redis
 from sqlalchemy import Engine, text
 
-from loadtest.chaos.shared import SHARDS
+from loadtest.chaos.shared import CONSUMED, HEARD
 from loadtest.chaos.verdict import Entry, Evidence, Handled
+from zzol_relay.streams.cluster import Servers
 from zzol_relay.streams.keys import stream_keys
 
-__all__ = ["CONSUMED", "collect", "count_actions", "find_in_logs", "read_entries", "read_outbox"]
+__all__ = ["collect", "count_actions", "find_in_logs", "read_entries", "read_outbox"]
 
-CONSUMED = stream_keys("zzol", "room", SHARDS)
-"""The streams that the consumer reads."""
 _PAGE = 5_000
 
 
-def collect(engine: Engine, redis_url: str, directory: Path) -> Evidence:
-    """Everything that the verdict needs."""
+def collect(engine: Engine, redis_url: str, directory: Path, lossy: Sequence[tuple[float, float]]) -> Evidence:
+    """Everything that the verdict needs. Redis may have lost what it acknowledged in the ``lossy`` periods."""
     with engine.connect() as connection:
         committed = connection.execute(text("SELECT event_id FROM chaos_committed")).scalars().all()
-        handled = connection.execute(text("SELECT event_id FROM chaos_handled ORDER BY id")).scalars().all()
+        handled = connection.execute(text("SELECT event_id, entry_id FROM chaos_handled ORDER BY id")).all()
         outcomes = connection.execute(text("SELECT event_id, outcome FROM zzol_inbox_event")).all()
         dead = connection.execute(text("SELECT event_id, last_error FROM zzol_inbox_dead_letter")).all()
     return Evidence(
@@ -36,11 +36,15 @@ def collect(engine: Engine, redis_url: str, directory: Path) -> Evidence:
         entries=read_entries(redis_url, (*CONSUMED, *stream_keys("zzol", "echo", 1))),
         handled=Handled(
             reads=CONSUMED,
-            events=[_id(event_id) for event_id in handled],
+            events=[_id(event_id) for event_id, _ in handled],
+            entry_ids={_id(event_id): entry_id for event_id, entry_id in handled},
             outcomes={_id(event_id): outcome for event_id, outcome in outcomes},
             dead={_id(event_id): error for event_id, error in dead},
         ),
         direct=[_sent(log) for log in sorted(directory.glob("*.actions"))],
+        heard=[(words[1], words[2]) for words in map(str.split, (directory / HEARD).read_text().split("\n")[:-1])],
+        lossy=lossy,
+        acknowledged_as=_entry_ids(directory),
     )
 
 
@@ -56,8 +60,8 @@ def read_outbox(engine: Engine, outbox: str) -> dict[str, str]:
 
 def read_entries(redis_url: str, keys: Iterable[str]) -> list[Entry]:
     """All entries of these streams, one stream after the other."""
-    with redis.Redis.from_url(redis_url, decode_responses=True) as client:
-        return list(itertools.chain.from_iterable(_entries(client, key) for key in keys))
+    with contextlib.closing(Servers(redis_url, timeout=30)) as servers:
+        return list(itertools.chain.from_iterable(_entries(servers.of(key), key) for key in keys))
 
 
 def count_actions(directory: Path) -> Counter[str]:
@@ -70,6 +74,7 @@ def count_actions(directory: Path) -> Counter[str]:
             if what == "transaction committed":
                 did["deadlock caught, then committed"] += "error 1213" in about
                 did["deadlock hidden, then committed"] += "caught a deadlock" in about
+    del did["entry"]
     return did
 
 
@@ -93,12 +98,18 @@ def _sent(log: Path) -> list[tuple[str, str]]:
     return list(found.items())
 
 
+def _entry_ids(directory: Path) -> dict[str, str]:
+    """The entry id that Redis gave each direct event."""
+    lines = (line for log in directory.glob("*.actions") for line in log.read_text().splitlines())
+    return {words[2]: words[3] for words in map(str.split, lines) if words[1] == "entry:"}
+
+
 def _entries(client: redis.Redis, key: str) -> Iterator[Entry]:
     start = "-"
     while page := cast(list[tuple[str, dict[str, str]]], client.xrange(key, start, "+", count=_PAGE)):
         for entry_id, fields in page:
-            sequence = fields.get("sequence")
-            yield Entry(key, entry_id, fields["id"], fields["subject"], None if sequence is None else int(sequence))
+            sequence = int(fields["sequence"]) if "sequence" in fields else None
+            yield Entry(key, entry_id, fields["id"], fields["subject"], sequence, "restored" in fields)
         start = f"({page[-1][0]}"
 
 

@@ -25,7 +25,7 @@ from sqlalchemy.orm import Session
 from loadtest.chaos.shared import ACCOUNTS, STREAMS, ActionLog, remember, stop_event
 from zzol_relay import BrokerError, BrokerUnavailableError, Event, Relay, RelayError, Settings
 from zzol_relay.cli.logs import configure
-from zzol_relay.database.errors import error_code
+from zzol_relay.database.errors import error_code, is_read_only
 
 __all__ = ["Producer"]
 
@@ -79,6 +79,9 @@ class Producer:
                 outcome = "rolled back"
             except (SQLAlchemyError, RelayError) as error:
                 outcome = f"failed with {error_code(error) or type(error).__name__}"
+                if is_read_only(error):
+                    # Another server has become the primary. Every application must leave the old one by itself.
+                    self._engine.dispose()
             self._log.write(f"transaction {outcome}: {', '.join(self._steps)}")
 
     @contextmanager
@@ -164,11 +167,12 @@ class Producer:
 
     def _send(self, event: Event, once: bool) -> str:
         try:
-            self._relay.publish_sync(event, once=once)
+            entry_id = self._relay.publish_sync(event, once=once)
         except BrokerUnavailableError:
             return "refused"
         except BrokerError:
             return "uncertain"
+        self._log.write(f"entry: {event.event_id} {entry_id}")
         return "acknowledged"
 
 

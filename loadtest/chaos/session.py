@@ -7,17 +7,18 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from datetime import UTC
 from pathlib import Path
-from typing import cast
 
-import redis
-from sqlalchemy import text
-
-from loadtest.chaos.evidence import CONSUMED, collect, count_actions
+from loadtest.chaos.evidence import collect, count_actions
 from loadtest.chaos.plan import Plan, schedule
+from loadtest.chaos.shared import STREAMS
 from loadtest.chaos.stack import Stack, stop_all
-from loadtest.chaos.verdict import Finding, judge
+from loadtest.chaos.verdict import Evidence, Finding, judge
 from loadtest.run.faults import FaultRunner, Occurrence, Targets
+from loadtest.run.plan import Fault
+from loadtest.run.stack import Program
+from zzol_relay import Relay, Settings
 
 __all__ = ["Outcome", "run"]
 
@@ -25,7 +26,8 @@ __all__ = ["Outcome", "run"]
 @dataclasses.dataclass(frozen=True, slots=True)
 class Outcome:
     """``did`` counts the actions of the producers. ``settled`` are the seconds until everything was published and
-    handled, or None if something got stuck."""
+    handled, or None if something got stuck. ``restored`` events were lost by Redis and sent again; ``gone`` are direct
+    events that it lost."""
 
     began: float
     faults: Sequence[Occurrence]
@@ -33,8 +35,23 @@ class Outcome:
     committed: int
     entries: int
     handled: int
+    restored: int
+    gone: int
     settled: float | None
     findings: Sequence[Finding]
+
+
+class _Faults(FaultRunner):
+    def __init__(self, plan: Plan, stack: Stack, began: float) -> None:
+        targets = Targets(stack.redis, stack.database, stack.proxy, stack.servers, stack.workers)
+        super().__init__(targets, schedule(plan), began, plan.seed)
+        self._failovers = stack.failovers
+
+    def _do(self, fault: Fault, killed: Sequence[Program]) -> None:
+        if fault.kind in self._failovers:
+            self._failovers[fault.kind](fault.seconds)
+        else:
+            super()._do(fault, killed)
 
 
 def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda text: None) -> Outcome:
@@ -42,8 +59,7 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
     progress("starting")
     with Stack(plan, directory) as stack:
         began = time.time()
-        targets = Targets(stack.redis, stack.database, stack.proxy, stack.servers, stack.workers)
-        faults = FaultRunner(targets, schedule(plan), began, plan.seed)
+        faults = _Faults(plan, stack, began)
         faults.start()
         while (left := began + plan.seconds - time.time()) > 0:
             progress(f"{plan.seconds - left:.0f} of {plan.seconds:g} s")
@@ -51,9 +67,17 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
         progress("waiting until everything is published and handled")
         faults.finish()
         troubles = stop_all(stack.producers)
-        settled = _settle(stack, plan.patience)
-        troubles += stop_all(stack.workers)
-        evidence = collect(stack.engine, stack.redis.url, directory)
+        # A replica is always a little behind.
+        lossy = [(one.began - 1.0, one.over) for one in faults.occurrences if plan.loses_entries(one.fault.kind)]
+
+        def look() -> Evidence:
+            if lossy:
+                _republish_if_told(stack)
+            return collect(stack.engine, stack.redis_url, directory, lossy)
+
+        settled = _settle(look, plan.patience)
+        troubles += stop_all([*stack.workers, stack.subscriber])
+        evidence = collect(stack.engine, stack.redis_url, directory, lossy)
     troubles += [f"{one.fault}: {one.went_wrong}" for one in faults.occurrences if one.went_wrong]
     return Outcome(
         began=began,
@@ -62,28 +86,34 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
         committed=len(evidence.committed),
         entries=len(evidence.entries),
         handled=len(evidence.handled.events),
+        restored=sum(entry.restored for entry in evidence.entries),
+        gone=len(evidence.acknowledged_as.keys() - {entry.event_id for entry in evidence.entries}),
         settled=settled,
         findings=[*(Finding("process", "stuck", "", trouble) for trouble in troubles), *judge(evidence)],
     )
 
 
-def _settle(stack: Stack, patience: float) -> float | None:
+def _republish_if_told(stack: Stack) -> None:
+    """Do what the runbook says, but only if the relay reports a loss. So a loss that it misses fails the run."""
+    relay = Relay(stack.engine, STREAMS, settings=Settings.load({}, redis_url=stack.redis_url))
+    try:
+        if loss := relay.republish.loss():
+            relay.republish(loss.since.replace(tzinfo=UTC))
+    finally:
+        relay.stop()
+
+
+def _settle(look: Callable[[], Evidence], patience: float) -> float | None:
     """Wait until everything is published and handled. Returns how many seconds that took, or None if nothing has moved
     for ``patience`` seconds."""
-    unpublished = text("SELECT COUNT(*) FROM zzol_outbox_event WHERE status IN ('PENDING', 'IN_PROGRESS')")
-    handled = text("SELECT COUNT(DISTINCT event_id) FROM chaos_handled")
     began = moved = time.monotonic()
     least = sys.maxsize
-    with redis.Redis.from_url(stack.redis.url) as client:
-        while (now := time.monotonic()) - moved < patience:
-            with stack.engine.connect() as connection:
-                entries = sum(cast(int, client.xlen(key)) for key in CONSUMED)
-                waiting = int(connection.execute(unpublished).scalar_one())
-                # A row that is published becomes an event that must be handled.
-                left = 2 * waiting + max(0, entries - int(connection.execute(handled).scalar_one()))
-            if left == 0:
-                return now - began
-            if left < least:
-                least, moved = left, now
-            time.sleep(0.1)
+    while (now := time.monotonic()) - moved < patience:
+        # A row that is published becomes an entry that must be handled and heard.
+        left = sum(3 if one.path == "outbox" else 1 for one in judge(look()) if one.kind in ("stuck", "lost"))
+        if left == 0:
+            return now - began
+        if left < least:
+            least, moved = left, now
+        time.sleep(0.5)
     return None

@@ -13,19 +13,24 @@ from sqlalchemy import Connection, text
 from sqlalchemy.orm import Session
 
 from zzol_relay import Event, Stream
+from zzol_relay.streams.keys import stream_keys
 
-__all__ = ["ACCOUNTS", "SHARDS", "STREAMS", "TABLES", "ActionLog", "remember", "stop_event"]
+__all__ = ["ACCOUNTS", "CONSUMED", "HEARD", "SHARDS", "STREAMS", "TABLES", "ActionLog", "remember", "stop_event"]
 
 SHARDS = 4
 STREAMS = (Stream(name="room", shards=SHARDS, retention=0, groups=True), Stream(name="echo", retention=0))
 """Producers write to ``room``. A consumer answers some of these events in ``echo``."""
+CONSUMED = stream_keys("zzol", "room", SHARDS)
+"""The streams that the consumer reads."""
+HEARD = "heard"
+"""The file with what the subscription got."""
 ACCOUNTS = 4
 
 TABLES = (
     # Each transaction writes its events here too, so this table says what was committed.
     "CREATE TABLE chaos_committed (id BIGINT AUTO_INCREMENT PRIMARY KEY, event_id BINARY(16) NOT NULL)",
     # What the consumer handled, in order.
-    "CREATE TABLE chaos_handled (id BIGINT AUTO_INCREMENT PRIMARY KEY, event_id BINARY(16) NOT NULL)",
+    "CREATE TABLE chaos_handled (id BIGINT AUTO_INCREMENT PRIMARY KEY, event_id BINARY(16) NOT NULL, entry_id TEXT)",
     # Transactions lock these rows in any order, which causes deadlocks.
     "CREATE TABLE chaos_account (id INT PRIMARY KEY, touched INT NOT NULL DEFAULT 0)",
     f"INSERT INTO chaos_account (id) VALUES {', '.join(f'({number})' for number in range(ACCOUNTS))}",

@@ -5,16 +5,18 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Self
 
-from sqlalchemy import create_engine, text
+from sqlalchemy import Engine, create_engine, text
 from sqlalchemy.pool import NullPool
 
 from loadtest.bench.services import start_database
+from loadtest.chaos.databases import DatabasePair, replication_options
 from loadtest.chaos.plan import ACTIVITIES, Plan
+from loadtest.chaos.redises import ClusterRedis, SentinelRedis
 from loadtest.chaos.shared import TABLES
 from loadtest.proxy import TcpProxy
 from loadtest.run.stack import DURABLE, Program, through
@@ -38,22 +40,30 @@ class Stack:
     """Started when it is made, and removed at the end of the ``with`` block.
 
     ``servers`` are killed one at a time, and the ``workers`` among them also together. ``engine`` reaches the database
-    without the ``proxy``, so it works during the faults.
+    without the ``proxy``, so it works during the faults. ``failovers`` has the faults of servers with replicas; each
+    takes the fault's seconds.
     """
 
     def __init__(self, plan: Plan, directory: Path) -> None:
         self._exits = contextlib.ExitStack()
-        self.redis = RedisServer(config=DURABLE)
-        self.database = start_database(plan.db)
+        self.failovers: dict[str, Callable[[float], None]] = {}
+        self._pair: DatabasePair | None = None
         with self._exits:
-            self._exits.enter_context(self.redis)
-            self._exits.enter_context(self.database)
+            self.redis, self.redis_url = self._start_redis(plan)
+            options = replication_options(plan.db, 1) if plan.db_replica else ()
+            self.database = self._exits.enter_context(start_database(plan.db, *options))
             self.proxy = self._exits.enter_context(TcpProxy(HOST, self.database.port))
-            self.engine = create_engine(self.database.url, poolclass=NullPool)
+            if plan.db_replica:
+                replica = self._exits.enter_context(start_database(plan.db, *replication_options(plan.db, 2)))
+                pair = self._pair = DatabasePair(self.database, replica, self.proxy)
+                self.failovers["mysql-switchover"] = lambda _: pair.switch_over()
+                self.failovers["mysql-failover"] = lambda _: pair.fail_over()
             migrate(self.engine, settings=Settings.load({}))
             with self.engine.begin() as connection:
                 for statement in TABLES:
                     connection.execute(text(statement))
+            self.subscriber = self._program(plan, directory, "subscriber", 0)
+            self.subscriber.start()
             self.workers = [self._program(plan, directory, "worker", number) for number in range(plan.workers)]
             self.producers = [self._program(plan, directory, "producer", number) for number in range(plan.producers)]
             self.servers = [*self.producers, *self.workers]
@@ -61,11 +71,31 @@ class Stack:
                 list(pool.map(Program.start, self.servers))
             self._exits = self._exits.pop_all()
 
+    @property
+    def engine(self) -> Engine:
+        """An engine for the server that is the primary now."""
+        return create_engine((self._pair.primary if self._pair else self.database).url, poolclass=NullPool)
+
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exc_info: object) -> None:
         self._exits.close()
+
+    def _start_redis(self, plan: Plan) -> tuple[RedisServer, str]:
+        if plan.redis == "single":
+            server = self._exits.enter_context(RedisServer(config=DURABLE))
+            return server, server.url
+        servers = SentinelRedis(self._exits) if plan.redis == "sentinel" else ClusterRedis(self._exits, plan.seed)
+        self.failovers |= {
+            "cut-redis": lambda _: servers.cut(),
+            "redis-failover": servers.fail_over,
+            "redis-switchover": lambda _: servers.switch_over(),
+            "freeze-redis": lambda _: servers.freeze(),
+        }
+        if isinstance(servers, ClusterRedis):
+            self.failovers["move-redis-slot"] = servers.move_slot
+        return servers.nodes[0], servers.url
 
     def _program(self, plan: Plan, directory: Path, kind: str, number: int) -> Program:
         name = f"{kind}-{number}"
@@ -73,8 +103,8 @@ class Stack:
         environment = {
             **os.environ,
             **_SETTINGS,
-            "ZZOL_DATABASE_URL": through(self.proxy, self.database.url),
-            "ZZOL_REDIS_URL": self.redis.url,
+            "ZZOL_DATABASE_URL": through(self.proxy, (self._pair or self.database).url),
+            "ZZOL_REDIS_URL": self.redis_url,
         }
         program = Program(
             name, [sys.executable, "-m", f"loadtest.chaos.{kind}", str(directory), name, str(plan.seed), *activities],

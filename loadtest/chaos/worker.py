@@ -27,7 +27,10 @@ def _main(directory: str, name: str, seed: str, *activities: str) -> None:
     @relay.consumer("chaos", stream="room")
     def handle(session: Session, event: InboundEvent) -> None:
         assert event.event_id is not None
-        session.execute(text("INSERT INTO chaos_handled (event_id) VALUES (:id)"), {"id": event.event_id.bytes})
+        session.execute(
+            text("INSERT INTO chaos_handled (event_id, entry_id) VALUES (:id, :entry)"),
+            {"id": event.event_id.bytes, "entry": event.entry_id},
+        )
         if rng.random() < 0.1:
             remember(session, relay.record(session, event.reply("answered", channel=f"echo:{event.key}")))
         if "failing-handlers" in activities and rng.random() < 0.003:

@@ -7,6 +7,7 @@ import shutil
 import tempfile
 from collections import Counter
 from collections.abc import Sequence
+from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -22,8 +23,14 @@ from loadtest.commands.common import Database, console_for, exit_on_errors, writ
 
 __all__ = ["chaos"]
 
-_PATHS = ("outbox", "direct", "consumer", "process")
+_PATHS = ("outbox", "direct", "consumer", "subscription", "process")
 _EXAMPLES = 2
+
+
+class _Redis(StrEnum):
+    SINGLE = "single"
+    SENTINEL = "sentinel"
+    CLUSTER = "cluster"
 
 
 def chaos(
@@ -36,6 +43,10 @@ def chaos(
         float, typer.Option(min=10, help="What has not moved for so many seconds afterwards is stuck.")
     ] = 20.0,
     db: Annotated[Database, typer.Option(help="The database server to start.")] = Database.MARIADB,
+    db_replica: Annotated[
+        bool, typer.Option("--db-replica", help="Give the database a replica, with switchovers and a failover.")
+    ] = False,
+    redis: Annotated[_Redis, typer.Option(help="One Redis, or several with failovers.")] = _Redis.SINGLE,
     json: Annotated[Path | None, typer.Option(help="Write the result to this file; - for standard output.")] = None,
 ) -> None:
     """Let everything fail at once, and check that every event still arrives once and in order.
@@ -45,7 +56,15 @@ def chaos(
     """
     console = console_for(json)
     with exit_on_errors():
-        plan = Plan(seconds=seconds, seed=seed, patience=patience, db=db.value, without=frozenset(without or ()))
+        plan = Plan(
+            seconds=seconds,
+            seed=seed,
+            patience=patience,
+            db=db.value,
+            db_replica=db_replica,
+            redis=redis.value,
+            without=frozenset(without or ()),
+        )
         console.print(f"seed {seed}, faults: {' '.join(map(str, schedule(plan)))}", soft_wrap=True)
         directory = Path(tempfile.mkdtemp(prefix="zzol-chaos-"))
         with console.status("…") as status:
@@ -66,6 +85,8 @@ def _show(console: Console, outcome: Outcome, directory: Path) -> None:
     console.print(
         f"{outcome.committed} events committed, {outcome.entries} entries, {outcome.handled} handled; {settled}"
     )
+    if outcome.restored or outcome.gone:
+        console.print(f"Redis lost {outcome.restored} recorded events (sent again) and {outcome.gone} direct ones")
     console.print(", ".join(f"{count} {what}" for what, count in outcome.did.most_common()), soft_wrap=True)
     counts = Counter((finding.path, finding.kind) for finding in outcome.findings)
     table = Table(box=None, pad_edge=False)
@@ -104,6 +125,8 @@ def _as_json(plan: Plan, outcome: Outcome, directory: Path) -> dict[str, Any]:
         "committed": outcome.committed,
         "entries": outcome.entries,
         "handled": outcome.handled,
+        "restored": outcome.restored,
+        "gone": outcome.gone,
         "did": dict(outcome.did),
         "settled": outcome.settled,
         "seed": plan.seed,

@@ -13,15 +13,13 @@ from redis.retry import Retry
 from loadtest.proxy import TcpProxy
 from tests.support.direct import tap
 from tests.support.older import Older, older_redis
+from tests.support.sentinel import QUICK, SentinelServer
 from tests.support.subscriptions import KEY, add
 from tests.support.waiting import until, wait_until
 from zzol_relay import BrokerError, Settings, Stream
 from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed, LoopFailed
 from zzol_relay.embedded import RedisServer
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
-
-QUICK = {"repl-diskless-sync-delay": "0"}
-"""A primary that sends its data to a replica at once."""
 
 
 @pytest.fixture
@@ -142,34 +140,12 @@ async def test_a_failover_to_a_replica_that_was_behind(subscription, heard, fact
             await heard.wait(3)
             proxy.stall()
             add(new, 4, 5)
-            proxy._target = ("127.0.0.1", replica.port)
+            proxy.lead_to("127.0.0.1", replica.port)
             proxy.cut()
             proxy.heal()
             assert await heard.wait(5) == [1, 2, 3, 4, 5]
             (loss,) = facts.of(DataLossDetected)
             assert "gone" in loss.reason
-
-
-class SentinelServer(RedisServer):
-    """A Sentinel that watches one primary."""
-
-    def __init__(self, primary: RedisServer) -> None:
-        super().__init__()
-        self._primary = primary
-
-    def _prepare(self) -> list[str]:
-        binary, _ = super()._prepare()
-        file = self.directory / "sentinel.conf"
-        lines = (
-            f"port {self.port}",
-            "bind 127.0.0.1",
-            f'dir "{self.directory}"',
-            f"sentinel monitor main 127.0.0.1 {self._primary.port} 1",
-            "sentinel down-after-milliseconds main 1000",
-            "sentinel failover-timeout main 3000",
-        )
-        file.write_text("\n".join(lines) + "\n", encoding="utf-8")
-        return [binary, str(file), "--sentinel"]
 
 
 @pytest.fixture

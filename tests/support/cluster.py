@@ -1,7 +1,7 @@
 """A private Redis Cluster with three primaries, and optionally a replica for each."""
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import redis
@@ -44,12 +44,15 @@ class Cluster:
             found: Any = client.xrange(key)
         return list(found)
 
-    def move(self, key: str, to: RedisServer) -> None:
-        """Move the slot of ``key``, with its keys, to another primary."""
+    def move(self, key: str, to: RedisServer, halfway: Callable[[], None] = lambda: None) -> None:
+        """Move the slot of ``key``, with its keys, to another primary. ``halfway`` is called in between."""
         slot, source = slot_of(key), self.owner(key)
         ids = {node: self._ask(node, "CLUSTER", "MYID").decode() for node in (source, to)}
         self._ask(to, "CLUSTER", "SETSLOT", slot, "IMPORTING", ids[source])
         self._ask(source, "CLUSTER", "SETSLOT", slot, "MIGRATING", ids[to])
+        if keys := self._ask(source, "CLUSTER", "GETKEYSINSLOT", slot, 100_000)[::2]:
+            self._ask(source, "MIGRATE", "127.0.0.1", to.port, "", 0, 5000, "KEYS", *keys)
+        halfway()
         while keys := self._ask(source, "CLUSTER", "GETKEYSINSLOT", slot, 100):
             self._ask(source, "MIGRATE", "127.0.0.1", to.port, "", 0, 5000, "KEYS", *keys)
         for node in (to, source, *self.nodes[:_PRIMARIES]):
@@ -108,15 +111,15 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def start_cluster(*, replicas: bool = False) -> Iterator[Cluster]:
+def start_cluster(*, replicas: bool = False, down_after_ms: int = 1000) -> Iterator[Cluster]:
     """A running cluster. If a primary dies, its replica takes over within about two seconds."""
     with contextlib.ExitStack() as stack:
         nodes, buses = [], []
         for _ in range(_PRIMARIES * (2 if replicas else 1)):
             buses.append(free_port())
             config = {
-                "cluster-enabled": "yes", "cluster-port": str(buses[-1]), "cluster-node-timeout": "1000",
-                "cluster-replica-validity-factor": "0",
+                "cluster-enabled": "yes", "cluster-port": str(buses[-1]), "cluster-node-timeout": str(down_after_ms),
+                "cluster-replica-validity-factor": "0", "repl-diskless-sync-delay": "0",
             }  # fmt: skip
             nodes.append(stack.enter_context(RedisServer(config=config)))
         cluster = Cluster(nodes, buses)

@@ -1,0 +1,152 @@
+"""Redis with replicas, under Sentinel or as a cluster, and the ways in which another server becomes the primary."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import time
+from abc import ABC, abstractmethod
+from typing import Any
+
+import redis
+
+from loadtest.chaos.shared import CONSUMED
+from loadtest.proxy import HOST
+from tests.support.cluster import start_cluster
+from tests.support.sentinel import QUICK, SentinelServer
+from tests.support.waiting import wait_until
+from zzol_relay.embedded import RedisServer
+
+__all__ = ["ClusterRedis", "ReplicatedRedis", "SentinelRedis"]
+
+_PATIENCE = 60.0
+_DOWN_AFTER_MS = 2500
+"""With less, a busy machine causes failovers that nobody has planned."""
+
+
+class ReplicatedRedis(ABC):
+    """Each primary has one replica. A fault is over when that is true again."""
+
+    url: str
+    nodes: list[RedisServer]
+
+    def cut(self) -> None:
+        """Close the connections of all clients."""
+        for node in self.nodes:
+            _ask(node, "CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
+
+    def fail_over(self, behind: float) -> None:
+        """Kill a primary. Its replica lacks the last ``behind`` seconds, and takes over."""
+        old, new = self._choose()
+        _ask(new, "CONFIG", "SET", "masterauth", "wrong")
+        _ask(new, "CLIENT", "KILL", "TYPE", "master")
+        time.sleep(behind)
+        old.kill()
+        _ask(new, "CONFIG", "SET", "masterauth", "")
+        wait_until(lambda: self._leads(new), _PATIENCE)
+        old.start()
+        _wait_until_replica(old)
+
+    def freeze(self) -> None:
+        """Freeze a primary until its replica has taken over. It wakes up and still thinks that it is the primary."""
+        old, new = self._choose()
+        old.pause()
+        try:
+            wait_until(lambda: self._leads(new), _PATIENCE)
+        finally:
+            old.resume()
+        _wait_until_replica(old)
+
+    def switch_over(self) -> None:
+        """Ask for a failover, as before maintenance."""
+        old, new = self._choose()
+        self._ask_for_failover(new)
+        _wait_until_replica(old)
+
+    def _choose(self) -> tuple[RedisServer, RedisServer]:
+        primary = self._primary()
+        wait_until(lambda: "slave0" in _replication(primary), _PATIENCE)
+        return primary, next(node for node in self.nodes if node.port == _replication(primary)["slave0"]["port"])
+
+    def _leads(self, node: RedisServer) -> bool:
+        return bool(_replication(node).get("role") == "master")
+
+    @abstractmethod
+    def _primary(self) -> RedisServer:
+        """A primary that holds a shard."""
+
+    @abstractmethod
+    def _ask_for_failover(self, replica: RedisServer) -> None: ...
+
+
+class SentinelRedis(ReplicatedRedis):
+    """A primary, a replica and three Sentinels. They stop with ``exits``."""
+
+    def __init__(self, exits: contextlib.ExitStack) -> None:
+        primary, replica = self.nodes = [exits.enter_context(RedisServer(config=QUICK)) for _ in range(2)]
+        _ask(replica, "REPLICAOF", HOST, primary.port)
+        _wait_until_replica(replica)
+        self._sentinels = [exits.enter_context(SentinelServer(primary, 2, _DOWN_AFTER_MS)) for _ in range(3)]
+        wait_until(lambda: all(len(_ask(one, "SENTINEL", "SENTINELS", "main")) == 2 for one in self._sentinels), 60)
+        self.url = f"sentinel://{','.join(f'{HOST}:{one.port}' for one in self._sentinels)}/main"
+
+    def _primary(self) -> RedisServer:
+        _, port = _ask(self._sentinels[0], "SENTINEL", "GET-MASTER-ADDR-BY-NAME", "main")
+        return next(node for node in self.nodes if node.port == int(port))
+
+    def _leads(self, node: RedisServer) -> bool:
+        return self._primary() is node
+
+    def _ask_for_failover(self, replica: RedisServer) -> None:
+        def accepted() -> object:
+            # It refuses until it has seen that the replica is well.
+            with contextlib.suppress(redis.ResponseError):
+                return _ask(self._sentinels[0], "SENTINEL", "FAILOVER", "main")
+            return False
+
+        wait_until(accepted, _PATIENCE)
+
+
+class ClusterRedis(ReplicatedRedis):
+    """Three primaries and three replicas. They stop with ``exits``."""
+
+    def __init__(self, exits: contextlib.ExitStack, seed: int) -> None:
+        self._cluster = exits.enter_context(start_cluster(replicas=True, down_after_ms=_DOWN_AFTER_MS))
+        self._rng = random.Random(seed)
+        self.url, self.nodes = self._cluster.url, self._cluster.nodes
+
+    def move_slot(self, seconds: float) -> None:
+        """Move a shard to another primary. For ``seconds``, each of the two has a part of its keys."""
+        key = self._rng.choice(CONSUMED)
+        self.nodes.sort(key=self._leads, reverse=True)
+        others = [node for node in self.nodes if self._leads(node) and node is not self._cluster.owner(key)]
+        self._cluster.move(key, self._rng.choice(others), halfway=lambda: time.sleep(seconds))
+
+    def _primary(self) -> RedisServer:
+        return self._cluster.owner(self._rng.choice(CONSUMED))
+
+    def _ask_for_failover(self, replica: RedisServer) -> None:
+        # The cluster gives up after five seconds, for example if it has voted a moment ago.
+        for _ in range(5):
+            _ask(replica, "CLUSTER", "FAILOVER")
+            with contextlib.suppress(AssertionError):
+                return wait_until(lambda: self._leads(replica), 6)
+        raise RuntimeError("the cluster refuses the failover")
+
+
+def _wait_until_replica(node: RedisServer) -> None:
+    wait_until(lambda: _replication(node).get("master_link_status") == "up", _PATIENCE)
+
+
+def _replication(node: RedisServer) -> Any:
+    time.sleep(0.05)
+    try:
+        return _ask(node, "INFO", "replication")
+    except redis.ConnectionError:
+        # A server closes its connections when its role changes.
+        return {}
+
+
+def _ask(node: RedisServer, *command: object) -> Any:
+    with redis.Redis.from_url(node.url, socket_timeout=10, protocol=2) as client:
+        return client.execute_command(*command)
