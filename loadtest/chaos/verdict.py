@@ -30,8 +30,8 @@ class Entry:
 @dataclasses.dataclass(frozen=True, slots=True)
 class Handled:
     """What a consumer did. ``events`` are in the order in which they were committed, ``outcomes`` are those of its
-    inbox, and ``dead`` are its dead letters. ``reads`` are the keys of its streams. ``entry_ids`` says in which entry it
-    found each event."""
+    inbox, and ``dead`` are its dead letters. ``reads`` are the keys of its streams. ``entry_ids`` says in which entry
+    it found each event."""
 
     reads: Collection[str] = ()
     events: Sequence[str] = ()

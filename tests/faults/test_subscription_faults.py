@@ -16,7 +16,7 @@ from tests.support.older import Older, older_redis
 from tests.support.sentinel import QUICK, SentinelServer
 from tests.support.subscriptions import KEY, add
 from tests.support.waiting import until, wait_until
-from zzol_relay import BrokerError, Settings, Stream
+from zzol_relay import BrokerError, Event, Settings, Stream
 from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed, LoopFailed
 from zzol_relay.embedded import RedisServer
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
@@ -182,9 +182,6 @@ async def test_sentinel_leads_to_the_new_primary(replicated, publisher, subscrip
                     # NOGOODSLAVE: it has not heard of the replica, or of its state, yet.
                     await asyncio.sleep(0.1)
             await until(lambda: new.execute_command("ROLE")[0] == b"master")
-            # Lost with it, and heard all the same; Sentinel would take ten seconds to make it a replica.
-            await sender.publish(tap(2, data=2))
-            await heard.wait(2)
             await asyncio.to_thread(primary.kill)
             number = 3
             while new.xlen(KEY) < 5:
@@ -198,6 +195,49 @@ async def test_sentinel_leads_to_the_new_primary(replicated, publisher, subscrip
             await until(lambda: heard.numbers[-1] == found[-1])
             assert [number for number in heard.numbers if number in found] == found
         await sender.close()
+
+
+@pytest.mark.parametrize("way", ["publish", "publish_sync", "commit"])
+async def test_a_primary_that_sentinel_has_replaced_is_left_though_it_accepts_writes(
+    way, monkeypatch, sqlite_engine, make_relay, heard
+):
+    """Whatever is still written there is lost. If no Sentinel answers, the open connections go on."""
+    monkeypatch.setattr("zzol_relay.streams.sentinel._ASK_INTERVAL", 0.05)
+    monkeypatch.setattr("zzol_relay.streams.live_reader._BLOCK", 0.1)
+    with (
+        RedisServer() as old,
+        RedisServer() as new,
+        SentinelServer(old, down_after_ms=60_000) as sentinel,
+        redis.Redis.from_url(sentinel.url) as watch,
+        redis.Redis.from_url(new.url) as client,
+    ):
+        url = f"sentinel://127.0.0.1:{sentinel.port}/main"
+        relay = make_relay(sqlite_engine, [Stream(name="room")], start=False, redis_url=url, redis_timeout=10)
+
+        def commit(event: Event) -> None:
+            with relay.begin(sqlite_engine) as connection:
+                relay.record(connection, event)
+
+        async def send(number: int) -> None:
+            event = tap(data=number)
+            in_thread: Any = commit if way == "commit" else relay.publish_sync
+            await (relay.publish(event) if way == "publish" else asyncio.to_thread(in_thread, event))
+            await asyncio.sleep(0.02)
+
+        async with asyncio.timeout(40), relay, relay.subscribe("room", heard):
+            for _ in range(3):
+                await send(1)
+            together = watch.pipeline(transaction=False).execute_command("SENTINEL", "REMOVE", "main")
+            together.execute_command("SENTINEL", "MONITOR", "main", "127.0.0.1", new.port, 1).execute()
+            while not client.exists(KEY):
+                await send(2)
+            await send(3)
+            await until(lambda: 3 in heard.numbers)
+            if way != "commit":
+                sentinel.kill()
+                for _ in range(10):
+                    await send(4)
+                await until(lambda: heard.numbers.count(4) == 10)
 
 
 async def test_a_former_primary_is_left(redis_client, monkeypatch, subscription, heard, facts):

@@ -23,6 +23,7 @@ GOOD = Evidence(
     handled=Handled(reads=["room:0"], events=["a", "tap", "b", "tip"], outcomes={"a": "applied"}),
     direct=[[("tap", "acknowledged"), ("gone", "refused"), ("lost", "uncertain"), ("tip", "acknowledged")]],
 )
+HEARD = [(one.id, one.event_id) for one in GOOD.entries]
 
 
 def found(**changes: Any) -> list[tuple[str, str, str]]:
@@ -50,6 +51,10 @@ def test_a_good_run_has_no_findings():
         ({"direct": [[("tap", "refused"), ("tip", "acknowledged")]]}, ("direct", "invented", "tap")),
         ({"entries": [*GOOD.entries, entry("tap")]}, ("direct", "duplicated", "tap")),
         ({"direct": [[("tip", "acknowledged"), ("tap", "acknowledged")]]}, ("direct", "out_of_order", "tap")),
+        ({"heard": HEARD[:-1]}, ("subscription", "lost", "tip")),
+        ({"heard": [*HEARD, HEARD[0]]}, ("subscription", "duplicated", "a")),
+        ({"heard": [*HEARD[1:], HEARD[0]]}, ("subscription", "out_of_order", "a")),
+        ({"heard": [*HEARD, ("1-0", "x")]}, ("subscription", "invented", "x")),
         ({"handled": handled(["a", "tap", "b", "tip", "a"])}, ("consumer", "duplicated", "a")),
         ({"handled": handled(["a", "tap", "b", "tip", "x"])}, ("consumer", "invented", "x")),
         ({"handled": handled(["a", "b", "tap", "tip"])}, ("consumer", "out_of_order", "tap")),
@@ -60,6 +65,18 @@ def test_a_good_run_has_no_findings():
 )
 def test_each_kind_of_fault_is_found_once(changes, finding):
     assert found(**changes) == [finding]
+
+
+def test_a_failover_of_redis_excuses_only_direct_events_of_its_own_time():
+    gone = {
+        "direct": [[*GOOD.direct[0], ("x", "acknowledged")]],
+        "acknowledged_as": {"x": "5000-0"},
+        "heard": [*HEARD, ("5000-0", "x")],
+        "handled": handled([*GOOD.handled.events, "x"], entry_ids={"x": "5000-0"}),
+    }
+    assert found(**gone, lossy=[(4, 6)]) == []
+    assert [path for path, _, _ in found(**gone, lossy=[(6, 8)])] == ["direct", "consumer", "subscription"]
+    assert found(committed={"a", "b", "c"}, lossy=[(0, 9)]) == [("outbox", "lost", "c")]
 
 
 def test_events_of_one_channel_out_of_order_are_found():

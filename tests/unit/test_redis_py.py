@@ -5,7 +5,6 @@ import inspect
 import pytest
 import redis
 import redis.asyncio
-import redis.sentinel
 from redis.exceptions import ResponseError
 
 from zzol_relay.streams.redis_errors import is_outage
@@ -15,9 +14,8 @@ from zzol_relay.streams.redis_errors import is_outage
     ("owner", "names"),
     [
         # zzol_relay/streams/redis_client.py sends pipelines over connections of the pool.
-        (redis.ConnectionPool, ["get_connection", "owns_connection", "release"]),
+        (redis.ConnectionPool, ["get_connection", "release"]),
         (redis.Connection, ["on_connect", "send_command", "send_packed_command", "read_response", "disconnect"]),
-        (redis.sentinel.Sentinel, ["discover_master", "master_for"]),
         # zzol_relay/streams/connection.py lets redis-py read the URL.
         (redis.asyncio.ConnectionPool, ["from_url", "make_connection"]),
     ],

@@ -19,8 +19,9 @@ from redis.exceptions import InvalidResponse, RedisError, ResponseError
 
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.streams.cluster import ClusterNodes, cluster_url
-from zzol_relay.streams.redis_client import Address, check_url, sentinel_url
+from zzol_relay.streams.redis_client import Address, check_url
 from zzol_relay.streams.redis_errors import describe, is_moved, is_outage
+from zzol_relay.streams.sentinel import Primary, primary_of, sentinel_url
 
 __all__ = ["AsyncClient", "Command", "Connection", "Connector", "checked", "pack"]
 
@@ -38,11 +39,12 @@ class Connector:
     def __init__(self, url: str, *, timeout: float, key: str = "") -> None:
         self._timeout = timeout
         self._locate: Callable[[], Address] | None = None
+        self._primary: Primary | None = None
         sentinel, cluster = sentinel_url(url), cluster_url(url)
         login: dict[str, Any] = {}
         if sentinel is not None:
-            self._locate = functools.partial(sentinel.primary, timeout)
-            login = {"username": sentinel.username, "password": sentinel.password, "db": sentinel.db}
+            self._primary = primary_of(sentinel, timeout)
+            self._locate, login = self._primary.ask, sentinel.login
             url = "redis://"
         elif cluster is not None:
             nodes = ClusterNodes(cluster, timeout)
@@ -70,6 +72,8 @@ class Connector:
                 host, port = address or (options.host, options.port)
                 tls = options.ssl_context.get() if hasattr(options, "ssl_context") else None
                 transport, connection = await loop.create_connection(Connection, host, port, ssl=tls)
+                if self._primary is not None:
+                    connection.replaced = functools.partial(self._primary.has_left, (host, port))
                 if options.socket_keepalive:
                     _keep_alive(transport.get_extra_info("socket"), options.socket_keepalive_options)
             try:
@@ -84,6 +88,8 @@ class Connection(asyncio.Protocol):
     """One connection to one server. One exchange runs at a time. ``Connector.open`` makes it."""
 
     def __init__(self) -> None:
+        self.replaced: Callable[[], bool] = lambda: False
+        """Whether Sentinel has named another primary since the connection was opened."""
         self._reader = Reader(protocolError=InvalidResponse, replyError=ResponseError)
         self._on_reply: Callable[[Any], None] | None = None
         self._done: asyncio.Future[None] | None = None
@@ -92,8 +98,8 @@ class Connection(asyncio.Protocol):
 
     @property
     def failed(self) -> bool:
-        """Whether the connection cannot be used any more: it was closed, or got an unexpected reply."""
-        return self._failure is not None
+        """Whether the connection cannot be used any more: it was closed or replaced, or got an unexpected reply."""
+        return self._failure is not None or self.replaced()
 
     async def log_in(self, username: str | None, password: str | None, db: int | str, timeout: float) -> None:
         """Authenticate and choose the database. Raises ``ConnectionError`` (redis-py's) if Redis refuses."""

@@ -308,6 +308,8 @@ class _Reads:
     def on_replies(self, replies: list[Any]) -> bool:
         """Take the replies to a read, or to the question for its epochs. Returns whether more commands were sent."""
         checked(replies)
+        if self._connection.replaced():
+            raise RedisError("Sentinel has named another primary")
         self._answered()
         if self._rows:
             return self._deliver(dict(zip(self._rows, replies, strict=True)))

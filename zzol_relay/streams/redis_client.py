@@ -5,17 +5,15 @@ By default redis-py repeats a command whose reply was lost. So one ``xadd`` coul
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any
-from urllib.parse import parse_qs, unquote, urlsplit
+from urllib.parse import parse_qs, urlsplit
 
 import redis
-import redis.sentinel
 from hiredis import Reader, pack_command
 from redis.backoff import NoBackoff
 from redis.exceptions import ConnectionError as RedisConnectionError
@@ -26,17 +24,16 @@ from redis.retry import Retry
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.masking import mask_url
 from zzol_relay.streams.redis_errors import describe, error_code, is_moved
+from zzol_relay.streams.sentinel import SentinelConnection, primary_of, sentinel_url
 
 __all__ = [
     "Address",
     "NotConnectedError",
     "OnConnect",
     "OpenConnections",
-    "SentinelUrl",
     "check_url",
     "connect",
     "exchange",
-    "sentinel_url",
 ]
 
 Address = tuple[str, int]
@@ -55,34 +52,6 @@ class NotConnectedError(RedisConnectionError):
     """There was no connection, so nothing was sent."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class SentinelUrl:
-    """The parts of ``sentinel://[user:password@]host:port,host:port/service[/db]``."""
-
-    hosts: tuple[Address, ...]
-    service: str
-    username: str | None
-    password: str | None
-    db: int
-
-    def manager(self, timeout: float) -> redis.sentinel.Sentinel:
-        """redis-py's client for these Sentinels."""
-        # If one Sentinel is silent, there must be time left to ask the others and to connect to the primary.
-        share = timeout / (len(self.hosts) + 1)
-        options = {"socket_timeout": share, "socket_connect_timeout": share, "retry": _no_retry(), "protocol": 2}
-        return redis.sentinel.Sentinel(self.hosts, sentinel_kwargs=options)
-
-    def primary(self, timeout: float) -> Address:
-        """Ask the Sentinels for the primary. Raises ``RedisError`` if none knows it."""
-        manager = self.manager(timeout)
-        try:
-            host, port = manager.discover_master(self.service)
-            return str(host), int(port)
-        finally:
-            for sentinel in manager.sentinels:
-                sentinel.close()
-
-
 def connect(url: str, *, timeout: float, on_connect: OnConnect | None = None) -> redis.Redis:
     """A client for one server; it connects at the first command.
 
@@ -92,7 +61,7 @@ def connect(url: str, *, timeout: float, on_connect: OnConnect | None = None) ->
     options: dict[str, Any] = {
         "socket_timeout": timeout,
         "socket_connect_timeout": timeout,
-        "retry": _no_retry(),
+        "retry": Retry(NoBackoff(), 0),
         "decode_responses": True,
         "max_connections": MAX_CONNECTIONS + _MAX_OPEN,
         "protocol": 2,
@@ -101,9 +70,8 @@ def connect(url: str, *, timeout: float, on_connect: OnConnect | None = None) ->
         options["redis_connect_func"] = _after_handshake(on_connect)
     sentinel = sentinel_url(url)
     if sentinel is not None:
-        login = {"username": sentinel.username, "password": sentinel.password, "db": sentinel.db}
-        client: redis.Redis = sentinel.manager(timeout).master_for(sentinel.service, **login, **options)
-        return client
+        options |= {"connection_class": SentinelConnection, "primary": primary_of(sentinel, timeout), **sentinel.login}
+        url = "redis://"
     check_url(url)
     return redis.Redis.from_url(url, maint_notifications_config=MaintNotificationsConfig(enabled=False), **options)
 
@@ -132,7 +100,6 @@ class OpenConnections:
     def __init__(self, client: redis.Redis) -> None:
         self._pool = client.connection_pool
         self._free: deque[Any] = deque()
-        # These stay ours: after a Sentinel failover, the pool of redis-py 7 neither takes them back nor replaces them.
         self._closed: deque[Any] = deque()
         self._count = 0
 
@@ -170,8 +137,9 @@ class OpenConnections:
             except IndexError:
                 return None
             with suppress(RedisError, OSError):
-                # Sentinel's pool disowns connections to a former primary. What can be read now is the connection's end.
-                if connection._sock and self._pool.owns_connection(connection) and not connection.can_read():
+                replaced = isinstance(connection, SentinelConnection) and connection.replaced
+                # What can be read now is the connection's end.
+                if connection._sock and not replaced and not connection.can_read():
                     return connection
             self._drop(connection)
         return None
@@ -241,31 +209,6 @@ def check_url(url: str) -> None:
             except OSError as error:
                 message = f"redis_url {mask_url(url)!r}: {name} cannot be read: {error.strerror}"
                 raise ConfigurationError(message) from None
-
-
-def sentinel_url(url: str) -> SentinelUrl | None:
-    """The parts of a ``sentinel://`` URL; None for any other URL. Raises ``ConfigurationError``."""
-    if not url.startswith("sentinel://"):
-        return None
-    rest, _, query = url.removeprefix("sentinel://").partition("?")
-    authority, _, path = rest.partition("/")
-    userinfo, _, hosts = authority.rpartition("@")
-    username, _, password = userinfo.partition(":")
-    service, _, db = path.partition("/")
-    try:
-        addresses = tuple(
-            (host, int(port or 26379)) for host, _, port in (part.partition(":") for part in hosts.split(","))
-        )
-        database = int(db or parse_qs(query).get("db", ["0"])[0])
-    except ValueError:
-        raise ConfigurationError(f"redis_url {mask_url(url)!r}: a port or database is not a number") from None
-    if not service or not all(host for host, _ in addresses):
-        raise ConfigurationError(f"redis_url {mask_url(url)!r}: use sentinel://host:port,host:port/service[/db]")
-    return SentinelUrl(addresses, service, unquote(username) or None, unquote(password) or None, database)
-
-
-def _no_retry() -> Retry:
-    return Retry(NoBackoff(), 0)
 
 
 def _after_handshake(on_connect: OnConnect) -> OnConnect:
