@@ -14,12 +14,27 @@ from loadtest.bench import (
     memory,
     observers,
     publish,
+    shards,
     slow,
 )
 from loadtest.bench.benchmark import Benchmark
 
 __all__ = ["BENCHMARKS"]
 
-_MODULES = (commit, drain, contention, idle, cleanup, memory, observers, publish, consume, fanout, slow, dashboard)
+_MODULES = (
+    commit,
+    drain,
+    contention,
+    idle,
+    cleanup,
+    memory,
+    observers,
+    publish,
+    consume,
+    fanout,
+    shards,
+    slow,
+    dashboard,
+)
 
 BENCHMARKS: dict[str, Benchmark] = {module.BENCHMARK.name: module.BENCHMARK for module in _MODULES}
