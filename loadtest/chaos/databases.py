@@ -46,7 +46,9 @@ class DatabasePair:
         """The two change roles. Connections to the old primary stay open: they can read, but not write."""
         _run(self.primary, "SET GLOBAL read_only = ON")
         end = _run(self.primary, "SHOW MASTER STATUS")
-        self._promote(end["File"], end["Position"])
+        if not self._reaches(end["File"], end["Position"], 60):
+            raise RuntimeError(f"the replica does not catch up: {self._status()['Last_Error']}")
+        self._promote()
         self._replicate()
         self._open()
 
@@ -54,17 +56,21 @@ class DatabasePair:
         """Kill the primary. It does not come back, so this must be the last change."""
         self.primary.kill()
         wait_until(lambda: self._status()["Slave_IO_Running"] != "Yes", 60)
-        wait_until(lambda: "has read all relay log" in self._status()["Slave_SQL_Running_State"], 60)
+        got = self._status()
+        # It never comes this far if it got only a part of the last transaction.
+        if not self._reaches(got["Master_Log_File"], got["Read_Master_Log_Pos"], 3):
+            wait_until(lambda: "has read all relay log" in self._status()["Slave_SQL_Running_State"], 60)
         self._promote()
         self._open()
 
     def _status(self) -> dict[str, Any]:
         status = _run(self._replica, "SHOW REPLICA STATUS")
-        return {name.replace("Replica_", "Slave_"): value for name, value in status.items()}
+        return {name.replace("Replica_", "Slave_").replace("Source_", "Master_"): value for name, value in status.items()}
 
-    def _promote(self, file: str = "", position: int = 0) -> None:
-        if file and _run(self._replica, f"SELECT MASTER_POS_WAIT('{file}', {position}, 60) >= 0 AS ok")["ok"] != 1:
-            raise RuntimeError(f"the replica does not catch up: {self._status()['Last_Error']}")
+    def _reaches(self, file: str, position: int, seconds: int) -> bool:
+        return bool(_run(self._replica, f"SELECT MASTER_POS_WAIT('{file}', {position}, {seconds}) >= 0 AS ok")["ok"])
+
+    def _promote(self) -> None:
         _run(self._replica, "STOP REPLICA", "RESET REPLICA ALL")
         self.primary, self._replica = self._replica, self.primary
 

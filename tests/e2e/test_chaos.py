@@ -16,3 +16,11 @@ def test_a_short_chaos_run_finds_no_fault(tmp_path):
     found = json.loads(report.read_text())
     assert found["committed"] > 100
     assert found["did"]["deadlock caught, then committed"] > 0
+
+
+@pytest.mark.timeout(300)
+def test_a_short_chaos_run_with_replicas_finds_no_fault():
+    """With this seed: two slots move, Redis and the database switch over, and the database's primary is killed."""
+    options = "--seconds 10 --seed 49 --db-replica --redis cluster --patience 40 --without kill-worker"
+    ran = CliRunner().invoke(app, ["chaos", *options.split()])
+    assert ran.exit_code == 0, ran.output

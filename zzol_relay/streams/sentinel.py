@@ -119,7 +119,7 @@ class SentinelConnection(redis.Connection):
 
     def __init__(self, primary: Primary, **options: Any) -> None:
         self._primary = primary
-        super().__init__(**options)
+        super().__init__(**options)  # type: ignore[no-untyped-call]
 
     @property
     def replaced(self) -> bool:
@@ -129,10 +129,10 @@ class SentinelConnection(redis.Connection):
     def connect(self) -> None:
         """The pool calls this each time before it hands out the connection."""
         if self.replaced:
-            self.disconnect()
+            self.disconnect()  # type: ignore[no-untyped-call]
         if self._sock is None:
             self.host, self.port = self._primary.ask()
-        super().connect()
+        super().connect()  # type: ignore[no-untyped-call]
 
 
 @functools.lru_cache(maxsize=32)
