@@ -13,6 +13,7 @@ from sqlalchemy import create_engine
 from tests.support.databases import change_user, create_user
 from tests.support.redis_kinds import ON_VALKEY_TOO
 from tests.support.waiting import until
+from zzol_relay import BrokerUnavailableError
 from zzol_relay.database.errors import is_outage
 from zzol_relay.streams.connection import AsyncClient, Connection, Connector
 
@@ -86,3 +87,12 @@ def test_a_connection_that_breaks_while_its_isolation_level_is_set_is_an_outage(
         pooled.execution_options(isolation_level="READ COMMITTED").connect()
     pooled.dispose()
     assert is_outage(raised.value)
+
+
+async def test_a_blocking_read_that_a_failover_ends_is_an_outage(own_redis, own_client):
+    client = AsyncClient(own_redis.url, timeout=30)
+    read = asyncio.create_task(client.execute(("XREAD", "BLOCK", 0, "STREAMS", KEY, "$")))
+    await until(lambda: own_client.info("clients")["blocked_clients"])
+    own_client.execute_command("REPLICAOF", "127.0.0.1", "1")
+    with pytest.raises(BrokerUnavailableError, match="UNBLOCKED"):
+        await read

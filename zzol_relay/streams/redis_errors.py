@@ -12,7 +12,7 @@ __all__ = ["describe", "error_code", "is_moved", "is_outage"]
 
 _OUTAGE_CODES = frozenset({
     "LOADING", "READONLY", "CLUSTERDOWN", "MOVED", "ASK", "TRYAGAIN", "OOM", "NOAUTH", "WRONGPASS", "NOPERM",
-    "NOREPLICAS", "MISCONF", "BUSY", "MASTERDOWN", "UNKILLABLE", "NOTBUSY", "EXECABORT", "NOMASTERLINK",
+    "NOREPLICAS", "MISCONF", "BUSY", "MASTERDOWN", "UNKILLABLE", "NOTBUSY", "EXECABORT", "NOMASTERLINK", "UNBLOCKED",
 })  # fmt: skip
 
 _TLS_HINTS = {
@@ -36,7 +36,7 @@ def error_code(error: object) -> str:
 
 def is_moved(error: object) -> bool:
     """Whether another server is responsible now: after a failover, or because a cluster moved the slot."""
-    return error_code(error) in ("MOVED", "ASK", "READONLY")
+    return error_code(error) in ("MOVED", "ASK", "READONLY", "UNBLOCKED")
 
 
 def is_outage(error: object) -> bool:
