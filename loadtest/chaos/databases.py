@@ -65,7 +65,9 @@ class DatabasePair:
 
     def _status(self) -> dict[str, Any]:
         status = _run(self._replica, "SHOW REPLICA STATUS")
-        return {name.replace("Replica_", "Slave_").replace("Source_", "Master_"): value for name, value in status.items()}
+        return {
+            name.replace("Replica_", "Slave_").replace("Source_", "Master_"): value for name, value in status.items()
+        }
 
     def _reaches(self, file: str, position: int, seconds: int) -> bool:
         return bool(_run(self._replica, f"SELECT MASTER_POS_WAIT('{file}', {position}, {seconds}) >= 0 AS ok")["ok"])
