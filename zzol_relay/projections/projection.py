@@ -287,4 +287,4 @@ class Projection(Mapping[str, S]):
     def _failed(self, what: str, error: Exception) -> None:
         self.errors += 1
         self._feed.observe(ListenerFailed(self._feed.stream, repr(error)))
-        _log.error(what, exc_info=error, extra={"projection": self.name})
+        _log.error("a function of a projection failed", exc_info=error, extra={"projection": self.name, "reason": what})

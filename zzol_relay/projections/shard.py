@@ -200,9 +200,11 @@ class Shard(Generic[S]):
                 if page.gap:
                     if not accept_gap:
                         return False
-                    message = "entries were trimmed before a snapshot had them; the projection goes on without them"
-                    _log.error(message, extra={"key": self.key, "behind": states.position})
-                    context.observe(LoopFailed(f"projection {context.name}", message, 0.0))
+                    _log.error(
+                        "entries were trimmed before a snapshot had them; the projection goes on without them",
+                        extra={"key": self.key, "behind": states.position},
+                    )
+                    context.observe(LoopFailed(f"projection {context.name}", "entries were trimmed", 0.0))
                     basis = (*max(basis[:2], entry_order(states.position)), self.timers.clock.now())
                 for entry in page.entries:
                     states.apply(entry)
