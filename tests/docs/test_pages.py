@@ -69,3 +69,10 @@ async def test_sqlalchemy_core(page, engine, relay):
 async def test_projections(page, capsys, relay_tables):
     await page("projections.md").run()
     assert capsys.readouterr().out == "accepted 30\nsold for 30\n"
+
+
+async def test_scheduled_events(page, engine, relay):
+    scheduled = page("scheduled.md")
+    scheduled.names |= {"engine": engine, "relay": relay, "Session": Session}
+    await scheduled.run()
+    assert sorted(each.event_type for each in relay.events.of_channel("room:ABCD")) == ["round.ended", "round.started"]

@@ -100,6 +100,7 @@ def test_the_needed_privileges_depend_on_the_role(engine, migrated, durable_redi
         "inbox_dead_letter",
         "inbox_event",
         "outbox_event",
+        "outbox_scheduled",
         "relay_audit",
         "relay_failure",
         "relay_instance",

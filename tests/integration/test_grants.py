@@ -24,7 +24,7 @@ from tests.support.facts import Facts
 from tests.support.grants import PAGE, create_user, sql_statements
 from tests.support.hub import FakeConnection
 from tests.support.outbox import KEY, STREAMS, execute, record
-from zzol_relay import DeadLetterFilter, Relay, migrate
+from zzol_relay import DeadLetterFilter, Event, Relay, migrate
 from zzol_relay.core.privileges import NEEDS, Role
 from zzol_relay.core.telemetry import ConsumerDeadLettered, DataLossDetected, DeadLettered
 from zzol_relay.database.migrate import head_revision
@@ -121,9 +121,7 @@ class User:
         assert unused == set()
 
 
-FOR_CHECK = frozenset(
-    {"info", "SELECT outbox_channel ", "SELECT outbox_stream ", "SELECT outbox_scheduled ", "SELECT inbox_checkpoint "}
-)
+FOR_CHECK = frozenset({"info", "SELECT outbox_channel ", "SELECT outbox_stream ", "SELECT inbox_checkpoint "})
 """Some roles need these only for ``zzol-relay check``."""
 USES = {
     "SELECT": r"FROM zzol_{0}\b",
@@ -171,6 +169,11 @@ def prepare_work(engine: Engine, producer: Relay, client: redis.Redis) -> None:
     execute(engine, FAILURE, at="2020-01-01")
     for statement in OLD_ROWS.split(";"):
         execute(engine, statement)
+    with producer.begin(engine) as connection:
+        producer.record(connection, "room:old", "t", at=timedelta(0))
+        connection.exec_driver_sql("UPDATE zzol_outbox_scheduled SET due_at = NULL, ended_at = '2020-01-01'")
+        producer.record(connection, "room:due", "t", at=timedelta(0))
+        producer.record(connection, Event("room:refused", "t", event_id=poisoned.event_id), at=timedelta(0))
 
 
 def lose_data(engine: Engine, producer: Relay, client: redis.Redis, facts: Facts) -> None:
@@ -220,6 +223,8 @@ async def test_an_application(make_user, engine, producer, make_relay, redis_cli
         record(relay, user.engine)
         await asyncio.to_thread(lose_data, engine, producer, redis_client, facts)
         await asyncio.to_thread(facts.wait_for, ConsumerDeadLettered)
+        with relay.begin(user.engine) as connection:
+            relay.record(connection, "room:A", "t", at=timedelta(hours=1))
         execute(engine, "UPDATE zzol_inbox_dead_letter SET status = 'PENDING'")
         await asyncio.to_thread(user.check, "del", "zrem")
     user.check()
@@ -255,6 +260,8 @@ def test_an_operator(make_user, engine, producer, make_relay, redis_client):
     with served(relay.dashboard(password=PASSWORD)) as port:
         visitor = Visitor(port)
         visitor.log_in()
+        assert visitor.get("/scheduled").status == 200
+        assert visitor.post("/scheduled/cancel", {"id": str(events[0].event_id)}).status == 409
         for page in ("/", "/dead-letters", "/consumer-dead-letters", "/audit", f"/events/{events[3].event_id}"):
             assert visitor.get(page).status == 200, page
     user.check()

@@ -26,6 +26,8 @@ LOOPS = {
     "heartbeat",
     "poller",
     "poller-lease",
+    "scheduled",
+    "scheduled-busy",
     "recovery",
     "retries",
     "pauses",

@@ -85,6 +85,7 @@ COUNTED: list[tuple[Any, ...]] = [
     (t.EntriesTakenOver("c", 3), 'consumer_taken_over_total{consumer="c"} 3.0'),
     (t.GroupRestored("c", "k"), 'consumer_groups_restored_total{consumer="c"} 1.0'),
     (t.LoopSucceeded("poller", 0.5), 'loop_last_success_timestamp_seconds{loop="poller"} 1.8e+09'),
+    (t.ScheduledRecorded(3), "scheduled_recorded_total 3.0"),
     (t.LoopFailed("poller", "no", 1.0), 'loop_failures_total{loop="poller"} 1.0'),
 ]  # fmt: skip
 """Each telemetry event, and the samples that it changes."""

@@ -44,6 +44,7 @@ from zzol_relay.outbox.maintenance import Cleanup, recover_claims
 from zzol_relay.outbox.poller import Poller
 from zzol_relay.outbox.poller_lease import PollerLease
 from zzol_relay.outbox.recorder import Recorder
+from zzol_relay.outbox.scheduled_events import ScheduledEvents
 from zzol_relay.outbox.scheduler import DailyJob, Job, Scheduler
 from zzol_relay.outbox.watcher import Watcher
 from zzol_relay.settings import Settings, Stream, by_name
@@ -139,6 +140,9 @@ class RelayProcess:
         self._poller_lease = PollerLease(
             self._upkeep, self._claims, self._circuit, settings, self._id, observe, self.wake
         )
+        self._scheduled = ScheduledEvents(
+            self._database, self._streams, settings, observe, self._poller_lease, self._circuit, self._wake
+        )
         hybrid = settings.mode == "hybrid"
         self._recorder = Recorder(
             self._database,
@@ -162,6 +166,7 @@ class RelayProcess:
             jobs += [
                 Job("poller-lease", self._keep_poller_lease, settings.poller_lease / 4),
                 Job("poller", self._poll, settings.poll_interval),
+                *self._scheduled.jobs,
                 Job("recovery", self.recover, settings.recovery_interval),
                 Job("retries", self._end_finished_retries, settings.recovery_interval),
                 DailyJob(
@@ -174,9 +179,7 @@ class RelayProcess:
         intervals = {job.name: job.interval for job in jobs if isinstance(job, Job)}
         if settings.mode == "hybrid":
             intervals |= dict.fromkeys(("dispatcher", "settler"), settings.heartbeat_interval)
-        self._watcher = Watcher(
-            self._database, self._pauses, settings, self._observers, self._poller_lease, self._scheduler.wake
-        )
+        self._watcher = Watcher(self._database, self._pauses, settings, self._observers, self._poller_lease, self._wake)
         if self._runs_poller:
             intervals |= dict.fromkeys(self._watcher.loops, settings.heartbeat_interval)
         allowances = {loop: interval + settings.liveness_grace for loop, interval in intervals.items()}
@@ -260,8 +263,8 @@ class RelayProcess:
             if self._state == "stopped":
                 return
             started, self._state = self._state == "started", "stopped"
-        self._poller.stop()
-        self._cleanup.stop()
+        for part in (self._poller, self._scheduled, self._cleanup):
+            part.stop()
         if started:
             if self.settings.mode == "hybrid":
                 self._after_commit.stop(deadline)
@@ -316,8 +319,9 @@ class RelayProcess:
     # Running single steps
 
     def run_once(self) -> int:
-        """Publish all committed events now, on this thread. Returns how many. Works without ``start()``."""
+        """Publish all events that are due, on this thread. Returns how many. Works without ``start()``."""
         self._pauses.refresh()
+        self._scheduled.run_once(always=True)
         self._claims.search_from_start()
         return self._poller.run_once()
 
@@ -331,8 +335,11 @@ class RelayProcess:
 
     def wake(self) -> None:
         """Run the poller now on its own thread, if this is the process that polls."""
+        self._wake("poller" if self._poller_lease.held else "poller-lease")
+
+    def _wake(self, job: str) -> None:
         if self._state == "started":
-            self._scheduler.wake("poller" if self._poller_lease.held else "poller-lease")
+            self._scheduler.wake(job)
 
     def ping_redis(self) -> None:
         """Raise ``BrokerUnavailableError`` if Redis does not accept events."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from sqlalchemy import Connection, Engine
@@ -72,7 +73,15 @@ class Relay(RelayProcess):
 
     # Recording events in a transaction
 
-    def record(self, target: Target, channel: str | Event, type: str = "", data: Any = None) -> Event:
+    def record(
+        self,
+        target: Target,
+        channel: str | Event,
+        type: str = "",
+        data: Any = None,
+        *,
+        at: datetime | timedelta | None = None,
+    ) -> Event:
         """Record an event in the transaction of ``target``. It is published when the transaction commits.
 
         ::
@@ -85,8 +94,17 @@ class Relay(RelayProcess):
 
         If the transaction or its savepoint is rolled back, nothing is published. Raises ``EventError`` or
         ``RecordingError`` if the event cannot be recorded. You can then go on using the session.
+
+        ``at`` schedules the event for a time, or after a delay. It gets its sequence then.
         """
-        return self._recorder.record_all(target, (event_of(channel, type, data),))[0]
+        event = event_of(channel, type, data)
+        if at is not None:
+            return self._recorder.schedule(target, event, at)
+        return self._recorder.record_all(target, (event,))[0]
+
+    def cancel(self, target: Target, event_id: uuid.UUID | str) -> bool:
+        """Cancel a scheduled event in the transaction of ``target``. False if it does not wait any more."""
+        return self._recorder.cancel(target, event_id)
 
     def record_all(self, target: Target, events: Iterable[Event]) -> list[Event]:
         """Record several events, or none of them if one is invalid.

@@ -31,12 +31,12 @@ class Needs:
 
 # Only these columns may change. Nobody may update the event itself.
 _DELIVERED = ("status", "retry_count", "last_error", "due_at", "claim_token", "stream_entry_id", "published_by")
+_SCHEDULED = ("due_at", "ended_at", "last_error")
 _OPERATED = ("status", "retry_count", "due_at", "claim_token", "replays", "stream_entry_id")
 
 _READ: TableNeeds = {"SELECT": ()}
 _MAINTENANCE: dict[str, TableNeeds] = {
     "outbox_stream": _READ,
-    "outbox_scheduled": _READ,
     "relay_instance": EVERYTHING,
     "relay_duty": {"SELECT": (), "INSERT": (), "UPDATE": ()},
     "relay_audit": {"SELECT": (), "DELETE": ()},
@@ -73,6 +73,7 @@ NEEDS: dict[Role, Needs] = {
             "outbox_event": {"SELECT": (), "INSERT": (), "UPDATE": _DELIVERED, "DELETE": ()},
             # Not only of one column: MariaDB requires UPDATE on all columns for INSERT ... ON DUPLICATE KEY UPDATE.
             "outbox_channel": {"SELECT": (), "INSERT": (), "UPDATE": ()},
+            "outbox_scheduled": {"SELECT": (), "INSERT": (), "UPDATE": _SCHEDULED, "DELETE": ()},
             **_CONSUMED,
             **_MAINTENANCE,
         },
@@ -80,8 +81,10 @@ NEEDS: dict[Role, Needs] = {
     ),
     "worker": Needs(
         {
-            "outbox_event": {"SELECT": (), "UPDATE": _DELIVERED, "DELETE": ()},
-            "outbox_channel": _READ,
+            # It records scheduled events.
+            "outbox_event": {"SELECT": (), "INSERT": (), "UPDATE": _DELIVERED, "DELETE": ()},
+            "outbox_channel": {"SELECT": (), "INSERT": (), "UPDATE": ()},
+            "outbox_scheduled": {"SELECT": (), "UPDATE": _SCHEDULED, "DELETE": ()},
             **_INBOX_MAINTENANCE,
             **_MAINTENANCE,
         },
@@ -95,7 +98,7 @@ NEEDS: dict[Role, Needs] = {
             "inbox_checkpoint": _READ,
             "inbox_dead_letter": {"SELECT": (), "UPDATE": ("status", "replays", "updated_at")},
             "outbox_stream": _READ,
-            "outbox_scheduled": _READ,
+            "outbox_scheduled": {"SELECT": (), "UPDATE": ("due_at", "ended_at")},
             "relay_instance": _READ,
             "relay_duty": _READ,
             "relay_failure": {"SELECT": (), "UPDATE": ("next_at",)},

@@ -15,7 +15,7 @@ __all__ = [
     "EntriesTakenOver", "GroupRestored", "GuardFinished", "HubAttached", "HubDelivered", "HubDetached",
     "HubRefused", "HubRenderFailed", "LateAnswer", "ListenerFailed", "LoopFailed", "LoopSucceeded", "Observer",
     "PublishFailed", "PublishPath", "Published", "Recorded", "Recovered", "RequestAnswered", "RequestFailed",
-    "Restored", "Settled", "ShardUnusable", "SubscriptionRead", "TelemetryEvent",
+    "Restored", "ScheduledRecorded", "Settled", "ShardUnusable", "SubscriptionRead", "TelemetryEvent",
 ]  # fmt: skip
 
 PublishPath = Literal["after_commit", "poller"]
@@ -40,6 +40,12 @@ class Recorded(TelemetryEvent):
 
     event_ids: tuple[uuid.UUID, ...]
     waited: float
+
+
+class ScheduledRecorded(TelemetryEvent):
+    """Scheduled events were due, and are in the outbox now."""
+
+    count: int
 
 
 class Published(TelemetryEvent):

@@ -25,6 +25,7 @@ from zzol_relay.dashboard.login import Login
 from zzol_relay.dashboard.overview import OverviewPages
 from zzol_relay.dashboard.pages import Site
 from zzol_relay.dashboard.pauses import PausePages
+from zzol_relay.dashboard.scheduled import ScheduledPages
 from zzol_relay.database.errors import is_outage
 from zzol_relay.operations.deployment_state import Sampler
 from zzol_relay.operations.operator import Operator
@@ -94,6 +95,8 @@ def make_dashboard(
         Route("/events/{id}", site.page(events.event)),
         Route("/find", site.page(events.find)),
         Route("/audit", site.page(events.audit)),
+        Route("/scheduled", site.page(ScheduledPages(site).list)),
+        Route("/scheduled/cancel", site.action(ScheduledPages(site).cancel), methods=["POST"]),
         Mount("/static", _Static(packages=[("zzol_relay.dashboard", "static")])),
     ]
     errors = (HTTPException, SQLAlchemyError, SchemaError, ConfigurationError, InvalidEventError)

@@ -72,6 +72,11 @@ class MaintenanceStore:
         # A republish may send any event that the outbox still holds. Only the inbox knows who has applied it.
         return self._delete_old(t, t.c.processed_at, max(self._settings.inbox_retention, self._settings.retention))
 
+    def delete_scheduled(self) -> int:
+        """Delete up to ``cleanup_batch`` scheduled events that ended ``retention`` ago; returns the count."""
+        t = self._db.tables.scheduled
+        return self._delete_old(t, t.c.ended_at, self._settings.retention)
+
     def delete_failures(self) -> int:
         """Delete up to ``cleanup_batch`` notes of failed attempts older than ``inbox_retention``; returns the count."""
         t = self._db.tables.failure

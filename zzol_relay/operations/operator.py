@@ -21,6 +21,7 @@ from zzol_relay.database.losses import LossStore
 from zzol_relay.database.pauses import PauseStore
 from zzol_relay.database.republish import RepublishStore
 from zzol_relay.database.retries import RetryStore
+from zzol_relay.database.scheduled import ScheduledStore
 from zzol_relay.database.secret import read_secret
 from zzol_relay.database.statistics import StatisticsStore
 from zzol_relay.operations.dead_letters import DeadLetters
@@ -91,6 +92,7 @@ class DashboardTools(OperatorTools):
         settings = msgspec.structs.replace(settings, database_pool=_CONNECTIONS, database_timeout=timeout)
         self._database = Database(engine, settings)
         super().__init__(self._database, publisher, settings, wake)
+        self.scheduled = ScheduledStore(self._database)
         self.secret = functools.partial(read_secret, self._database)
         self.redis = Inspector(settings)
 

@@ -145,6 +145,7 @@ _PROGRESS: dict[type, Callable[[Any], tuple[str, ...]]] = {
         (telemetry.Claimed, telemetry.PublishFailed, telemetry.Settled, telemetry.Deferred, telemetry.ClaimLost),
         _poller,
     ),
+    telemetry.ScheduledRecorded: lambda event: ("scheduled",),
     telemetry.Recovered: lambda event: ("recovery",),
     # "cleanup" is the cleanup itself, which either the daily or the overdue run has started.
     telemetry.CleanedUp: lambda event: ("overdue-cleanup", "cleanup"),

@@ -71,6 +71,7 @@ class Cleanup:
         self._renewed = time.monotonic()
         for table, delete in (
             ("outbox_event", self._upkeep.delete_settled),
+            ("outbox_scheduled", self._upkeep.delete_scheduled),
             ("inbox_event", self._upkeep.delete_inbox),
             ("inbox_checkpoint", self._upkeep.delete_checkpoints),
             ("inbox_dead_letter", self._dead.delete_settled),

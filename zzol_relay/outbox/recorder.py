@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import time
+import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
+from datetime import datetime, timedelta
 from typing import NamedTuple
 from weakref import WeakSet
 
@@ -12,7 +14,7 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError, UnboundExecutionError
 from sqlalchemy.orm import Session, scoped_session
 
-from zzol_relay.core.errors import RecordingError, UnknownStreamError
+from zzol_relay.core.errors import InvalidEventError, RecordingError, UnknownStreamError
 from zzol_relay.core.events import Event, encode_data, validate
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.masking import mask_url
@@ -21,7 +23,9 @@ from zzol_relay.core.telemetry import Observer, Recorded
 from zzol_relay.database.connection import Database, database_identity, unsupported_driver
 from zzol_relay.database.errors import is_missing_table
 from zzol_relay.database.outbox import OutboxWriter
+from zzol_relay.database.scheduled import ScheduledStore
 from zzol_relay.outbox.after_commit import AfterCommit
+from zzol_relay.outbox.scheduled_events import occurring_at
 from zzol_relay.outbox.transactions import RecordedEvents, events_of
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams.keys import shard_of, stream_key
@@ -67,6 +71,7 @@ class Recorder:
     ) -> None:
         self._database = database
         self._writer = writer
+        self._scheduled = ScheduledStore(database)
         self._streams = dict(streams)
         self._settings = settings
         self._epoch = epoch
@@ -112,6 +117,32 @@ class Recorder:
         for listener in tuple(self.listeners):
             listener.recorded(completed)
         return completed
+
+    def schedule(self, target: Target, event: Event, at: datetime | timedelta) -> Event:
+        row = self._prepare(occurring_at(event, at))
+        with self._connection_of(target) as connection:
+            _refuse_character_set(connection, [event])
+            self._scheduled.add(connection, row, at)
+        return row.event
+
+    def cancel(self, target: Target, event_id: uuid.UUID | str) -> bool:
+        try:
+            parsed = uuid.UUID(str(event_id))
+        except ValueError:
+            raise InvalidEventError("event_id", "pass the UUID of a scheduled event") from None
+        with self._connection_of(target) as connection:
+            return self._scheduled.cancel(connection, parsed)
+
+    @contextmanager
+    def _connection_of(self, target: Target) -> Iterator[Connection]:
+        connection = self._transaction_of(target() if isinstance(target, scoped_session) else target).connection
+        _refuse_autocommit(connection)
+        try:
+            yield connection
+        except DBAPIError as error:
+            if is_missing_table(error):
+                raise self._database.not_migrated() from error
+            raise
 
     def _transaction_of(self, target: Session | Connection) -> RecordedEvents:
         if isinstance(target, Session):

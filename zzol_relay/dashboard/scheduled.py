@@ -1,0 +1,41 @@
+"""The page that lists scheduled events."""
+
+from __future__ import annotations
+
+import uuid
+from urllib.parse import urlencode
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import RedirectResponse, Response
+
+from zzol_relay.dashboard.auth import Viewer
+from zzol_relay.dashboard.formatting import parse_number
+from zzol_relay.dashboard.forms import Form
+from zzol_relay.dashboard.pages import Site, root
+from zzol_relay.operations.formatting import parse_event_id
+
+__all__ = ["ScheduledPages"]
+
+_PAGE = 50
+
+
+class ScheduledPages:
+    """The list leads to a page with one event, where an admin can cancel it."""
+
+    def __init__(self, site: Site) -> None:
+        self._site = site
+
+    async def list(self, request: Request, viewer: Viewer) -> Response:
+        search = request.query_params.get("q", "").strip()
+        offset = parse_number(request.query_params.get("from", "")) or 0
+        rows = await self._site.ask(self._site.parts.scheduled.waiting, search, offset, _PAGE + 1)
+        events = [(str(uuid.UUID(bytes=bytes(row.event_id))), row) for row in rows[:_PAGE]]
+        later = urlencode({"q": search, "from": offset + _PAGE}) if len(rows) > _PAGE else ""
+        return self._site.render(request, "scheduled.html", viewer, events=events, q=search, offset=offset, later=later)
+
+    async def cancel(self, request: Request, viewer: Viewer, form: Form) -> Response:
+        cancel, event_id = self._site.parts.scheduled.cancel_as, parse_event_id(form.get("id"))
+        if event_id is None or not await self._site.ask(cancel, f"{viewer.name} (dashboard)", event_id):
+            raise HTTPException(409, "This event does not wait any more. It was recorded, or cancelled before.")
+        return RedirectResponse(f"{root(request)}/scheduled", 303)

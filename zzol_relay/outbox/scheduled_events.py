@@ -1,0 +1,128 @@
+"""Records scheduled events when they are due. From then on they are ordinary events, and the poller publishes them."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+
+from sqlalchemy import Connection
+
+from zzol_relay.core.errors import InvalidEventError
+from zzol_relay.core.events import Event, validate
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.ordering import OutgoingEvent
+from zzol_relay.core.telemetry import LoopFailed, LoopSucceeded, Observer, ScheduledRecorded
+from zzol_relay.database.connection import Database
+from zzol_relay.database.outbox import OutboxWriter
+from zzol_relay.database.scheduled import BATCH, ScheduledEventError, ScheduledStore
+from zzol_relay.database.tables import UNCLAIMED
+from zzol_relay.outbox.circuit_breaker import CircuitBreaker
+from zzol_relay.outbox.poller_lease import PollerLease
+from zzol_relay.outbox.scheduler import Job
+from zzol_relay.settings import Settings, Stream
+from zzol_relay.streams.keys import shard_of, stream_key
+
+__all__ = ["ScheduledEvents", "occurring_at"]
+
+_log = get_logger("zzol_relay.worker")
+
+_RETRY = 60.0
+_LONGEST = timedelta(days=100 * 365)
+
+
+def occurring_at(event: Event, at: datetime | timedelta) -> Event:
+    """The event with ``at`` as its time, unless it has one. Raises ``InvalidEventError`` if it cannot be scheduled."""
+    validate(event)
+    if event.sequence is not None:
+        raise InvalidEventError("sequence", "a scheduled event gets its sequence when it is due")
+    now = datetime.now(UTC)
+    delay = at - now if isinstance(at, datetime) and at.utcoffset() is not None else at
+    if not isinstance(delay, timedelta) or abs(delay) > _LONGEST:
+        raise InvalidEventError("at", f"{at!r} is not a timedelta or a datetime with time zone, within 100 years")
+    return dataclasses.replace(event, occurred_at=event.occurred_at or now + delay)
+
+
+class ScheduledEvents:
+    """Two background ``jobs``. ``wake`` runs a job now. Several processes at the same time are safe."""
+
+    def __init__(
+        self,
+        database: Database,
+        streams: Mapping[str, Stream],
+        settings: Settings,
+        observe: Observer,
+        lease: PollerLease,
+        circuit: CircuitBreaker,
+        wake: Callable[[str], None],
+    ) -> None:
+        self._store = ScheduledStore(database)
+        self._writer = OutboxWriter(database.tables, UNCLAIMED, 0.0)
+        self._streams = streams
+        self._key_prefix = settings.key_prefix
+        self._observe = observe
+        self._lease = lease
+        self._circuit = circuit
+        self._stopping = False
+        self._wake = wake
+        self._busy: set[str] = set()
+        self.jobs = (
+            Job("scheduled", self.run_once, settings.poll_interval),
+            Job("scheduled-busy", self._wait_for_channels, settings.heartbeat_interval),
+        )
+
+    def stop(self) -> None:
+        """Stop after the current batch."""
+        self._stopping = True
+
+    def _on_duty(self) -> bool:
+        # While Redis is unavailable, nobody has the lease. Events should get their sequences on time all the same.
+        return not self._stopping and (self._lease.held or self._circuit.is_open)
+
+    def run_once(self, *, always: bool = False) -> None:
+        """Record all due events whose channels are free. With ``always``, also when off duty."""
+        busy: set[str] = set()
+        while always or self._on_duty():
+            with self._postponing():
+                count, skipped = self._store.record_due(self._record, busy)
+                self._report(count)
+                busy |= skipped
+                if count < BATCH and not skipped:
+                    break
+        self._busy = busy
+        if busy:
+            self._wake("scheduled-busy")
+
+    def _wait_for_channels(self) -> None:
+        """Queue for the other channels. One with many writers may never be free."""
+        for channel in self._busy:
+            if channel in self._busy and self._on_duty():
+                with self._postponing():
+                    self._report(self._store.record_when_free(self._record, channel))
+                self._observe(LoopSucceeded("scheduled-busy", 0.0))
+
+    def _record(self, connection: Connection, row: OutgoingEvent) -> None:
+        # The number of shards may have changed while the event waited.
+        if stream := self._streams.get(row.event.stream):
+            row.stream_key = stream_key(self._key_prefix, stream.name, shard_of(row.event.partition, stream.shards))
+        self._writer.insert(connection, row, leased=False)
+
+    def _report(self, count: int) -> None:
+        if count:
+            self._wake("poller")
+            self._observe(ScheduledRecorded(count))
+
+    @contextmanager
+    def _postponing(self) -> Iterator[None]:
+        """One event or channel in trouble must not hold up the others."""
+        try:
+            yield
+        except ScheduledEventError as error:
+            self._store.postpone(error, _RETRY)
+            extra = {"event_id": str(error.event_id), "error": str(error), "retry_in": _RETRY}
+            _log.error("could not record a scheduled event; remove the cause, or cancel it", extra=extra)
+            self._observe(LoopFailed("scheduled", str(error), _RETRY))
+        except TimeoutError as error:
+            _log.warning("scheduled events are late", extra={"error": str(error)})
+            self._observe(LoopFailed("scheduled-busy", str(error), 0.0))
