@@ -11,7 +11,7 @@ import pymysql
 import pytest
 from sqlalchemy import URL, Engine
 
-from tests.support.databases import ON_ONE_DATABASE
+from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.grants import create_user
 from tests.support.outbox import column, execute
 from tests.support.procedures import call, commit_one, connect, run
@@ -196,6 +196,7 @@ def only_the_probe(engine: Engine, caller: URL, make_relay: Any, monkeypatch: An
     return relay
 
 
+@ON_MYSQLDB_TOO
 def test_the_probe_wakes_the_poller(caller, only_the_probe, redis_client):
     for number in range(3):
         commit_one(caller, data=str(number))
@@ -210,3 +211,14 @@ def test_events_of_a_paused_stream_do_not_wake_the_poller(caller, only_the_probe
     facts.wait_for_beats("probe", 5)
     # It runs at the start, and when it gets the lease.
     assert sum(beat.loop == "poller" for beat in facts.of(LoopSucceeded)) <= 3
+
+
+@ON_ONE_DATABASE
+def test_an_event_behind_one_that_python_has_not_marked_yet_waits_briefly(engine, caller, make_worker):
+    commit_one(caller)
+    execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at + INTERVAL 1 HOUR, claim_token = 'another process'")
+    commit_one(caller)
+    worker = make_worker(predecessor_wait=600)
+    assert worker.run_once() == 0
+    execute(engine, "UPDATE zzol_outbox_event SET status = 'PUBLISHED' WHERE sequence = 1")
+    wait_until(worker.run_once)

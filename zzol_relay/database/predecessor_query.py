@@ -25,6 +25,8 @@ _RELEASED = 5000
 _IDS = 500
 _DELAY_STEP = 0.05
 """Delays are rounded up to steps of 50 ms, so that a few statements postpone many rows."""
+_SHORT_STEP = 0.005
+"""The same for delays below 50 ms."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -95,19 +97,24 @@ def postpone(
     short delay, rows behind a dead letter would be claimed and postponed five times a second.
     """
     delays: dict[Place, float] = {}
-    by_step: dict[int, list[int]] = {}
+    by_delay: dict[float, list[int]] = {}
     for row in rows:
         before = predecessors.get(row.id, _LOCKED)
-        delay = max(settings.predecessor_wait, delays.get(row.place_before, 0.0))
+        wait = settings.predecessor_wait
+        if before.status is Status.PENDING:
+            # The event before a new row is often published already, and will be marked in a moment.
+            wait = min(wait, max(_SHORT_STEP, row.age / 4))
+        delay = max(wait, delays.get(row.place_before, 0.0))
         if before.status is Status.DEAD_LETTER:
             delay = max(delay, settings.retry_delay_max)
         elif before.status is Status.PENDING and not before.owned:
             delay = max(delay, before.due_in)
         delays[row.place] = delay
-        by_step.setdefault(math.ceil(delay / _DELAY_STEP), []).append(row.id)
-    for step, ids in by_step.items():
+        step = _SHORT_STEP if delay < _DELAY_STEP else _DELAY_STEP
+        by_delay.setdefault(math.ceil(delay / step) * step, []).append(row.id)
+    for delay, ids in by_delay.items():
         waiting = update(outbox).where(outbox.c.id.in_(ids), outbox.c.status == Status.PENDING.value)
-        connection.execute(waiting.values(due_at=from_now(step * _DELAY_STEP)))
+        connection.execute(waiting.values(due_at=from_now(delay)))
 
 
 def release_followers(connection: Connection, outbox: Table, places: Collection[Place]) -> None:
