@@ -123,11 +123,12 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """A new event belongs to the process that recorded it for this long. Then the poller publishes it instead."""
     poll_interval: Seconds = 0.5
     """The poller pauses this long when there is nothing to publish."""
-    wake: Literal["probe", "off"] = "probe"
+    wake: Literal["probe", "binlog", "off"] = "probe"
     """How the poller notices events of ``CALL zzol_record`` and scheduled events early. ``probe`` runs a cheap query.
-    With ``off``, in the mode ``polling`` and on SQLite, they wait for the next poll."""
-    wake_interval: Annotated[float, Meta(ge=0.001, le=1, extra={"unit": "s"})] = 0.02
-    """The pause between two probes. Only the process that polls sends them."""
+    ``binlog`` (experimental) also reads the binary log. With ``off``, in the mode ``polling`` and on SQLite,
+    they wait for the next poll."""
+    wake_interval: Seconds = 0.025
+    """The pause between two probes. Only the process that polls sends them. Keep it below ``poll_interval``."""
     batch_rows: Annotated[int, Meta(ge=1, le=5000)] = 500
     """The poller claims at most this many events at a time."""
     batch_bytes: Bytes = 4 * 1024 * 1024
@@ -146,7 +147,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     retry_delay_max: Seconds = 60.0
     """The longest wait between two attempts."""
     predecessor_wait: Seconds = 0.2
-    """How long to wait before looking again, if an earlier event of the same channel is not published yet."""
+    """How long to wait before looking again, if an earlier event of the same channel is not published yet. New
+    events wait less."""
 
     retention: Seconds = 24 * 3600.0
     """Published and discarded events are deleted from the outbox after this time."""
@@ -195,7 +197,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     characters."""
 
     database_pool: Count = 4
-    """How many database connections the relay may use. They are separate from your engine's."""
+    """How many database connections the relay may use. They are separate from your engine's. The process that
+    polls has one more for the probe."""
     database_timeout: Seconds = 30.0
     """MySQL has to answer the relay within this time."""
     heartbeat_interval: Seconds = 5.0

@@ -30,14 +30,14 @@ class Services:
     """A private database server and a private Redis. Leaving the ``with`` block removes both."""
 
     def __init__(self, kind: str) -> None:
-        self._kind = cast(Literal["mariadb", "mysql"], kind)
+        self.kind = cast(Literal["mariadb", "mysql"], kind)
         self._exits = ExitStack()
         self.database_url = ""
         self.redis_url = ""
 
     def __enter__(self) -> Self:
         with ExitStack() as exits:
-            self.database_url = exits.enter_context(start_database(self._kind)).url
+            self.database_url = exits.enter_context(start_database(self.kind)).url
             self.redis_url = exits.enter_context(RedisServer()).url
             self._exits = exits.pop_all()
         return self
@@ -68,7 +68,7 @@ class Services:
         return {
             "zzol_relay": __version__,
             "python": platform.python_version(),
-            "database": f"{self._kind} {server}",
+            "database": f"{self.kind} {server}",
             "redis-server": redis_version,
             **{package: version(package) for package in _PACKAGES},
         }

@@ -29,11 +29,11 @@ HEAD = """
 
     def sessions(relay):
         # Every connection of the relay's pools: MySQL's session ids, Redis's clients by their ports.
-        entries = [entry for entry in relay._database._pool_entries if entry.dbapi_connection is not None]
+        connections = [entry.dbapi_connection for entry in relay._database._pool_entries]
         pool = relay._publisher.servers.single.connection_pool
         clients = [*pool._available_connections, *pool._in_use_connections]
         ports = [client._sock.getsockname()[1] for client in clients if client._sock is not None]
-        return {entry.dbapi_connection.thread_id() for entry in entries}, set(ports)
+        return {each.thread_id() for each in connections if each is not None}, set(ports)
 
     def open_sessions():
         # What the servers say is open.

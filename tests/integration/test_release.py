@@ -14,10 +14,11 @@ import redis
 from sqlalchemy import Engine, inspect, text
 
 from tests.support.databases import ON_ONE_DATABASE
+from tests.support.procedures import commit_one
 from tests.support.processes import ROOT, Child
 from tests.support.streams import check_order, entries, outbox_rows, statuses
 from tests.support.waiting import wait_until
-from zzol_relay import migrate
+from zzol_relay import Stream, migrate, sql_api
 from zzol_relay.embedded import RedisServer
 
 PEER = Path(__file__).with_name("release_peer.py")
@@ -94,14 +95,16 @@ def test_both_versions_share_events_across_a_migration(survivor, start, engine, 
     processes["old"].wait_for_line("done record", count=3)
     processes["new"].wait_for_line("done record", count=2)
     processes.pop("new" if survivor == "old" else "old").kill()
+    sql_api.install(engine, [Stream(name="room", shards=2)])
+    commit_one(engine.url, "room:1")
     own_redis.resume()
 
-    wait_until(lambda: statuses(engine) == {"PUBLISHED": 160}, timeout=30)
+    wait_until(lambda: statuses(engine) == {"PUBLISHED": 161}, timeout=30)
     with redis.Redis.from_url(own_redis.url, decode_responses=True) as client:
         found = entries(client, shards=2)
     check_order(found)
-    recorded = {entry.event_id for entry in found if entry.type == "recorded"}
-    assert len(recorded) == len(outbox_rows(engine)) == 160
+    recorded = {entry.event_id for entry in found if entry.type != "published"}
+    assert len(recorded) == len(outbox_rows(engine)) == 161
     assert Counter(entry.data["by"] for entry in found if entry.type == "published") == {"old": 50, "new": 50}
 
     def handled(reader: str) -> set[str]:

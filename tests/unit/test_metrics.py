@@ -86,6 +86,7 @@ COUNTED: list[tuple[Any, ...]] = [
     (t.GroupRestored("c", "k"), 'consumer_groups_restored_total{consumer="c"} 1.0'),
     (t.LoopSucceeded("poller", 0.5), 'loop_last_success_timestamp_seconds{loop="poller"} 1.8e+09'),
     (t.ScheduledRecorded(3), "scheduled_recorded_total 3.0"),
+    (t.BinlogChanged(True), "binlog_connected 1.0"),
     (t.LoopFailed("poller", "no", 1.0), 'loop_failures_total{loop="poller"} 1.0'),
 ]  # fmt: skip
 """Each telemetry event, and the samples that it changes."""

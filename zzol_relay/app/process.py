@@ -181,7 +181,7 @@ class RelayProcess:
             intervals |= dict.fromkeys(("dispatcher", "settler"), settings.heartbeat_interval)
         self._watcher = Watcher(self._database, self._pauses, settings, self._observers, self._poller_lease, self._wake)
         if self._runs_poller:
-            intervals |= dict.fromkeys(self._watcher.loops, settings.heartbeat_interval)
+            intervals |= dict.fromkeys(self._watcher.loops, settings.heartbeat_interval + settings.wake_interval)
         allowances = {loop: interval + settings.liveness_grace for loop, interval in intervals.items()}
         self._health = HealthMonitor(self._database, self._upkeep, self._id, allowances)
         self._observers.add(self._health.liveness)

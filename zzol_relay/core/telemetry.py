@@ -9,7 +9,7 @@ from typing import Literal
 import msgspec
 
 __all__ = [
-    "CircuitChanged", "ClaimLost", "Claimed", "CleanedUp", "ConsumerBehind", "ConsumerDeadLettered",
+    "BinlogChanged", "CircuitChanged", "ClaimLost", "Claimed", "CleanedUp", "ConsumerBehind", "ConsumerDeadLettered",
     "ConsumerFailed", "ConsumerHandled", "DataLossDetected", "DeadLettered", "DeadlockRetried", "Deferred",
     "DirectCircuitChanged", "DirectFailed", "DirectPublished", "DuplicatesSuppressed", "EntriesMissed",
     "EntriesTakenOver", "GroupRestored", "GuardFinished", "HubAttached", "HubDelivered", "HubDetached",
@@ -46,6 +46,12 @@ class ScheduledRecorded(TelemetryEvent):
     """Scheduled events were due, and are in the outbox now."""
 
     count: int
+
+
+class BinlogChanged(TelemetryEvent):
+    """With ``wake="binlog"``: whether this process reads the binary log now. Only the one that polls does."""
+
+    connected: bool
 
 
 class Published(TelemetryEvent):

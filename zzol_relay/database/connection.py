@@ -15,6 +15,7 @@ import socket
 import time
 import weakref
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import Any, TypeVar
 
@@ -71,6 +72,7 @@ class Database:
         self.source = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
         self._observe = observe
         self._pool_entries: weakref.WeakSet[ConnectionPoolEntry] = weakref.WeakSet()
+        self._dedicated: dict[Any, int] = {}
         url = make_url(self.source) if isinstance(self.source, str) else self.source.url
         self.is_sqlite = url.get_backend_name() == "sqlite"
         if not self.is_sqlite and url.get_backend_name() not in ("mysql", "mariadb"):
@@ -185,6 +187,19 @@ class Database:
         """The error to raise if a table is missing."""
         return SchemaError(f"the relay's tables are not in {mask_url(str(self.url))}; run 'zzol-relay migrate'")
 
+    def open_dedicated(self) -> Any:
+        """A connection of the bare driver, which does not count against the pool. End it with ``close_dedicated``."""
+        pooled = self.engine.raw_connection()
+        self._dedicated[pooled.dbapi_connection] = pooled.info["socket"]
+        pooled.detach()
+        return pooled.dbapi_connection
+
+    def close_dedicated(self, connection: Any) -> None:
+        if self._dedicated.pop(connection, None) is not None:
+            # The driver complains if an error has closed it already.
+            with suppress(connection.Error):
+                connection.close()
+
     def dispose(self) -> None:
         """Close the idle connections."""
         self.engine.dispose()
@@ -200,6 +215,8 @@ class Database:
                 if entry.dbapi_connection is not None:
                     # The driver says goodbye when Python collects the connection. That must not reach the server.
                     os.dup2(nowhere.fileno(), entry.info["socket"])
+            for number in self._dedicated.values():
+                os.dup2(nowhere.fileno(), number)
 
 
 def unsupported_driver(url: URL) -> str | None:

@@ -89,6 +89,7 @@ METRICS = (
     Metric("zzol_redis_lost_shards", "gauge", "Shards with lost events, until somebody republishes or dismisses them."),
     Metric("zzol_redis_shards_unusable", "counter", "How often one shard refused writes while Redis was up."),
     Metric("zzol_worker_heartbeat_age_seconds", "gauge", "Age of the newest heartbeat of any worker, or +Inf."),
+    Metric("zzol_binlog_connected", "gauge", "With wake=binlog: 1 while this process reads the binary log."),
     Metric("zzol_live", "gauge", "0 while a background loop of this process hangs, otherwise 1."),
     Metric("zzol_loop_last_success_timestamp_seconds", "gauge", "When a background loop last succeeded.", ("loop",)),
     Metric("zzol_loop_failures", "counter", "Failed rounds of a background loop. It goes on.", ("loop",)),

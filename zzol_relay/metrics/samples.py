@@ -18,6 +18,7 @@ _ONE, _NOW = "", "now"
 
 COUNTED: dict[type, dict[str, str]] = {
     telemetry.ScheduledRecorded: {"zzol_scheduled_recorded": "count"},
+    telemetry.BinlogChanged: {"zzol_binlog_connected": "connected"},
     telemetry.Recorded: {"zzol_outbox_recorded": "event_ids", "zzol_outbox_commit_wait_seconds": "waited"},
     telemetry.Published: {
         "zzol_outbox_published": "event_ids",

@@ -8,12 +8,14 @@ from __future__ import annotations
 import random
 import threading
 import time
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterator
 
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.pauses import KnownPauses
-from zzol_relay.core.retry_policy import backoff
-from zzol_relay.core.telemetry import LoopFailed, LoopSucceeded, Observer
+from zzol_relay.core.retry_policy import backoff, rest_after
+from zzol_relay.core.telemetry import BinlogChanged, LoopFailed, LoopSucceeded, Observer
+from zzol_relay.database.binlog import BinlogReader
 from zzol_relay.database.connection import Database
 from zzol_relay.database.errors import log_failure
 from zzol_relay.database.probe_query import ProbeQuery
@@ -26,12 +28,18 @@ _log = get_logger("zzol_relay.worker")
 
 _STANDBY = 0.1
 """Seconds between two looks at whether this process has become the one that polls."""
+_SHARE = 0.2
+"""The share of the time that probes may take."""
+_LONGEST_REST = 1.0
+_LOOKS = (0.004, 0.004, 0.008)
+"""Pauses before the probes after a sign in the binary log. A commit is in the log before others can see it."""
 
 
 class Watcher:
-    """Probes the database while this process polls, and calls ``wake`` with the name of the job that has work.
+    """While this process polls, it probes the database, and calls ``wake`` with the name of the job that has work.
 
-    It has a thread of its own, because a run of the scheduler would cost more than the probe itself.
+    It has a thread of its own, because a run of the scheduler would cost more than the probe itself. With
+    ``wake="binlog"``, a second thread reads the binary log.
     """
 
     def __init__(
@@ -50,11 +58,18 @@ class Watcher:
         self._lease = lease
         self._wake = wake
         self._stopping = threading.Event()
+        self._look_soon = threading.Event()
+        self._looks: Iterator[float] = iter(())
+        self._connected: bool | None = None
+        self._durations = deque([0.0], maxlen=5)
         self._threads: list[threading.Thread] = []
         self.loops: dict[str, Callable[[], None]] = {}
         # On SQLite, each probe would lock out all writers.
         if settings.mode == "hybrid" and settings.wake != "off" and not database.is_sqlite:
             self.loops["probe"] = self._probe
+            if settings.wake == "binlog":
+                self._binlog = BinlogReader(database)
+                self.loops["binlog"] = self._read_binlog
 
     def start(self) -> None:
         for loop in self.loops:
@@ -66,6 +81,7 @@ class Watcher:
         """End the threads. Waits up to ``timeout`` seconds for them."""
         deadline = time.monotonic() + timeout
         self._stopping.set()
+        self._look_soon.set()
         for thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))
 
@@ -87,14 +103,49 @@ class Watcher:
             if failures or started - reported >= self._settings.heartbeat_interval:
                 failures, reported = 0, started
                 self._observe(LoopSucceeded(loop, time.monotonic() - started))
+        if loop == "binlog":
+            self._set_connected(False)
+        else:
+            self._query.close()
 
     def _probe(self) -> None:
         if not self._lease.held:
+            self._query.close()
             self._stopping.wait(_STANDBY)
             return
+        started = time.monotonic()
         rows, scheduled = self._query.due(tuple(self._pauses.streams))
         if rows and not self._pauses.of("all"):
             self._wake("poller")
         if scheduled:
             self._wake("scheduled")
-        self._stopping.wait(self._settings.wake_interval)
+        # During a dump, probes can get slow. One slow answer alone means nothing.
+        self._durations.append(time.monotonic() - started)
+        rest = rest_after(min(self._durations), _SHARE, longest=_LONGEST_REST)
+        if self._look_soon.wait(max(rest, next(self._looks, self._settings.wake_interval))):
+            self._stopping.wait(max(_LOOKS[0], started + rest - time.monotonic()))
+            self._look_soon.clear()
+            self._looks = iter(_LOOKS[1:])
+
+    def _read_binlog(self) -> None:
+        if not self._lease.held:
+            self._set_connected(False)
+            self._stopping.wait(_STANDBY)
+            return
+        try:
+            is_event = self._binlog.read()
+        except Exception:
+            self._set_connected(False)
+            raise
+        if is_event == "yes" and not self._pauses.current:
+            self._wake("poller")
+        if is_event != "no":
+            self._look_soon.set()
+        self._set_connected(True)
+
+    def _set_connected(self, connected: bool) -> None:
+        if not connected:
+            self._binlog.close()
+        if connected != self._connected:
+            self._connected = connected
+            self._observe(BinlogChanged(connected))
