@@ -16,6 +16,7 @@ from loadtest.bench import (
     publish,
     shards,
     slow,
+    writers,
 )
 from loadtest.bench.benchmark import Benchmark
 
@@ -26,6 +27,7 @@ _MODULES = (
     drain,
     contention,
     idle,
+    writers,
     cleanup,
     memory,
     observers,
