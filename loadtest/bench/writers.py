@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import random
 import threading
 import time
@@ -29,6 +30,8 @@ _STREAMS = [Stream(name="writers")]
 
 def _work(pipe: Connection, _number: int, database_url: str, redis_url: str, wake: str) -> None:
     with Relay(database_url, _STREAMS, redis_url=redis_url, wake=wake), suppress(EOFError):
+        # A first full collection must not count as idle work.
+        gc.collect()
         pipe.send("started")
         pipe.recv()
 

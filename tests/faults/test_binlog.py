@@ -1,5 +1,7 @@
 """With ``wake="binlog"``, the binary log wakes the poller, whatever happens to the log and its connection."""
 
+from functools import partial
+
 import pytest
 from sqlalchemy import create_engine
 
@@ -38,12 +40,17 @@ def test_it_hears_every_format_and_survives_faults(database_server, make_relay, 
         def connected() -> bool:
             return facts.of(BinlogChanged)[-1:] == [BinlogChanged(True)]
 
+        def arrived_or_sent(data: str) -> bool:
+            if not (arrived := data in values(redis_client)):
+                commit_one(engine.url, data=f'"{data}"')
+            return arrived
+
         def hears(name: str) -> None:
             wait_until(connected, 60)
             # Nothing else wakes this poller, but the first event may profit from an earlier wake. On a busy machine,
             # a commit may become visible after the last look. The next commit then helps.
             for data in (f"{name} 1", f"{name} 2"):
-                wait_until(lambda: data in values(redis_client) or commit_one(engine.url, data=f'"{data}"'), 60)  # noqa: B023
+                wait_until(partial(arrived_or_sent, data), 60)
 
         for setting in ("binlog_format = MIXED", "binlog_format = ROW", COMPRESSED[server.kind]):
             execute(engine, f"SET GLOBAL {setting}")
