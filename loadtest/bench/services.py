@@ -30,14 +30,14 @@ class Services:
     """A private database server and a private Redis. Leaving the ``with`` block removes both."""
 
     def __init__(self, kind: str) -> None:
-        self._kind = cast(Literal["mariadb", "mysql"], kind)
+        self.kind = cast(Literal["mariadb", "mysql"], kind)
         self._exits = ExitStack()
         self.database_url = ""
         self.redis_url = ""
 
     def __enter__(self) -> Self:
         with ExitStack() as exits:
-            self.database_url = exits.enter_context(start_database(self._kind)).url
+            self.database_url = exits.enter_context(start_database(self.kind)).url
             self.redis_url = exits.enter_context(RedisServer()).url
             self._exits = exits.pop_all()
         return self
@@ -68,18 +68,18 @@ class Services:
         return {
             "zzol_relay": __version__,
             "python": platform.python_version(),
-            "database": f"{self._kind} {server}",
+            "database": f"{self.kind} {server}",
             "redis-server": redis_version,
             **{package: version(package) for package in _PACKAGES},
         }
 
 
-def start_database(kind: Literal["mariadb", "mysql"], *more_options: str) -> DatabaseServer:
+def start_database(kind: Literal["mariadb", "mysql"], *options: str) -> DatabaseServer:
     """A private server, which is not started yet. Raises ``EmbeddedServiceError`` if none is installed.
 
     Each of its commits reaches the disk, because a benchmark without that would favour whatever commits most.
     """
-    options = ("innodb_flush_log_at_trx_commit=1", *more_options)
+    options = ("innodb_flush_log_at_trx_commit=1", *options)
     try:
         return DatabaseServer(kind=kind, options=options)
     except EmbeddedServiceError:

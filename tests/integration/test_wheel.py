@@ -69,7 +69,8 @@ def test_it_has_the_files_of_the_package_and_no_others(wheel):
     info = f"{'-'.join(wheel.name.split('-')[:2])}.dist-info/"
     assert {name.partition("/")[0] + "/" for name in names} == {"zzol_relay/", info}
     package = [name for name in names if name.startswith("zzol_relay/")]
-    assert {Path(name).suffix for name in package} == {".py", ".typed", ".lua", ".mako", ".html", ".css", ".js", ".svg"}
+    suffixes = {Path(name).suffix for name in package}
+    assert suffixes == {".py", ".sql", ".typed", ".lua", ".mako", ".html", ".css", ".js", ".svg"}
     assert {name for name in package if not name.endswith(".py")} == {
         "zzol_relay/_migrations/script.py.mako",
         *(f"zzol_relay/dashboard/{path.relative_to(DASHBOARD)}" for path in DASHBOARD.glob("[st]*/*")),

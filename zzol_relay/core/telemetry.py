@@ -9,14 +9,14 @@ from typing import Literal
 import msgspec
 
 __all__ = [
-    "CircuitChanged", "ClaimLost", "Claimed", "CleanedUp", "ConsumerBehind", "ConsumerDeadLettered",
+    "BinlogChanged", "CircuitChanged", "ClaimLost", "Claimed", "CleanedUp", "ConsumerBehind", "ConsumerDeadLettered",
     "ConsumerFailed", "ConsumerHandled", "DataLossDetected", "DeadLettered", "DeadlockRetried", "Deferred",
     "DirectCircuitChanged", "DirectFailed", "DirectPublished", "DuplicatesSuppressed", "EntriesMissed",
     "EntriesTakenOver", "GroupRestored", "GuardFinished", "HubClosed", "HubConnected", "HubDelivered",
     "HubRefused", "HubRenderFailed", "HubSubscribed", "HubUnsubscribed",
     "LateAnswer", "ListenerFailed", "LoopFailed", "LoopSucceeded", "Observer",
     "PublishFailed", "PublishPath", "Published", "Recorded", "Recovered", "RequestAnswered", "RequestFailed",
-    "Restored", "Settled", "ShardUnusable", "SubscriptionRead", "TelemetryEvent",
+    "Restored", "ScheduledRecorded", "Settled", "ShardUnusable", "SubscriptionRead", "TelemetryEvent",
 ]  # fmt: skip
 
 PublishPath = Literal["after_commit", "poller"]
@@ -41,6 +41,18 @@ class Recorded(TelemetryEvent):
 
     event_ids: tuple[uuid.UUID, ...]
     waited: float
+
+
+class ScheduledRecorded(TelemetryEvent):
+    """Scheduled events were due, and are in the outbox now."""
+
+    count: int
+
+
+class BinlogChanged(TelemetryEvent):
+    """With ``wake="binlog"``: whether this process reads the binary log now. Only the one that polls does."""
+
+    connected: bool
 
 
 class Published(TelemetryEvent):

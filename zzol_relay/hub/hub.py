@@ -291,4 +291,4 @@ async def _try_to(what: str, step: Callable[[], Awaitable[None]]) -> None:
     try:
         await step()
     except BrokerError as error:
-        _log.warning("could not %s", what, extra={"error": str(error)})
+        _log.warning("the hub could not write to Redis", extra={"step": what, "error": str(error)})
