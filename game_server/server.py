@@ -117,14 +117,14 @@ class GameServer:
         room = await self.rooms.load(member.key, until=knows_player, timeout=3.0)
         if room is None or not knows_player(room):
             raise refusal("unavailable")
-        player = room.player(member.user)
-        if player is None or player.left:
-            raise refusal("not_in_room")
+        _check_player(room, member)
         self.races.add(room.code)
         return True
 
     def _welcome(self, member: Member) -> Snapshot:
         room, now = self.rooms[member.key], self.rooms.now(member.key)
+        # It may have been kicked since it was admitted.
+        _check_player(room, member)
         welcome = messages.Welcome(id=room.last_id, now=now, room=public_view(room, member.user, at=now))
         return Snapshot(welcome, id=self.rooms.position(member.key))
 
@@ -199,3 +199,9 @@ class GameServer:
                 self.task_failures += 1
                 _log.exception("%s failed", step.__name__)
                 await asyncio.sleep(1.0)
+
+
+def _check_player(room: Room, member: Member) -> None:
+    player = room.player(member.user)
+    if player is None or player.left:
+        raise refusal("not_in_room")
