@@ -257,6 +257,13 @@ async def test_history(serve, redis_client):
     assert await history(limit=9, since={"offset": offsets[5], "epoch": "old"}) == 112
 
 
+async def test_the_application_finds_what_it_has_just_published_in_the_history(serve, redis_client):
+    hub = (await serve()).hub
+    for count in range(3):
+        assert len((await hub.history("room:A", -1))["publications"]) == count
+        add(redis_client, "A", count)
+
+
 async def test_a_shard_is_read_only_while_it_has_rooms(serve, redis_client):
     server = await serve(replay_linger=0.01, ping_interval=0.2)
     peer = await server.peer("A")

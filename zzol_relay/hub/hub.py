@@ -11,7 +11,7 @@ from typing import Any, Self
 
 from websockets.asyncio.server import ServerConnection
 
-from zzol_relay.core.errors import BrokerError, ConfigurationError
+from zzol_relay.core.errors import BrokerError, BrokerUnavailableError, ConfigurationError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubClosed, HubConnected, HubDelivered, HubRefused, Observer
 from zzol_relay.hub import asgi, recovery
@@ -257,8 +257,14 @@ class Hub:
 
         There are at most ``Limits.replay_entries``; ``limit=-1`` gives all. ``since`` is an offset with its epoch.
         """
-        async with self._rooms.visit(channel) as room:
-            return await recovery.history(room, limit, since, reverse)
+        try:
+            async with asyncio.timeout(self.limits.command_timeout), self._rooms.visit(channel) as room:
+                # The caller may just have published an event.
+                await room.shard.catch_up()
+                recovery.check_not_lost(room, room.shard.epoch)
+                return await recovery.history(room, limit, since, reverse)
+        except TimeoutError:
+            raise BrokerUnavailableError(f"the history of {channel} could not be read in time; try again") from None
 
     async def position(self, channel: str, entry_id: str) -> tuple[int, str]:
         """The offset and the epoch that clients see for an entry."""

@@ -88,6 +88,10 @@ class Shard:
         while entry_order(self.position) < entry_order(entry_id) and losses == self.losses:
             await self._pause()
 
+    async def catch_up(self) -> None:
+        """Wait until the hub has read all that the shard has now."""
+        await self.wait_for(await self._history.end())
+
     async def history(self, room: str, after: str, until: str, *, partial: bool) -> History[Publication]:
         """See ``HistoryReader.read``. The answer begins behind the last entry that is not recoverable."""
         history = await self._history.read(room, after, until, partial=partial)

@@ -117,6 +117,11 @@ class HistoryReader(Generic[T]):
             if request in self._waiting:
                 self._waiting.remove(request)
 
+    async def end(self) -> str:
+        """The id at the end of the shard now. Raises ``BrokerError``."""
+        (last,) = await self._client.run(("XREVRANGE", self.key, "+", "-", "COUNT", 1))
+        return last[0][0].decode() if last else "0-0"
+
     async def note_quiet(self, epoch: str, since: Mapping[str, str], until: str) -> None:
         """Note that rooms got nothing from ``since`` to ``until``. Reads of all processes then skip this part, even
         after it was trimmed. Raises ``BrokerError``."""
