@@ -258,7 +258,7 @@ def test_nothing_that_an_event_holds_is_run(engine, make_relay, open_page):
         expect(page.locator("#instances")).to_contain_text("<img src=x")
         on_call.fits()
         for path in ("/dead-letters", f"/events/{event.event_id}", "/consumer-dead-letters",
-                     "/consumer-dead-letters/1", "/audit", "/pauses", "/websockets/room?channel=room:A",
+                     "/consumer-dead-letters/1", "/audit", "/pauses", f"/websockets/room?channel=room:{quote(evil)}",
                      f"/find?q={quote(evil)}", f"/dead-letters?error={quote(evil)}", f"/{quote(evil)}"):  # fmt: skip
             page.goto(f"{on_call.url}{path}")
             expect(page.locator("main")).to_contain_text("<img src=x" if path[1:4] != "%3C" else "no such page")
