@@ -1,6 +1,7 @@
 """Servers are killed, restarted and upgraded under load. Official clients get every event once and in order."""
 
 import contextlib
+import functools
 import json
 import random
 import re
@@ -75,7 +76,7 @@ class Load:
         for kind, n in wanted.items():
             for client in range(CLIENTS):
                 line = f"event {client} {CHANNELS[n % len(CHANNELS)]} {kind} {n}"
-                wait_until(lambda line=line: self._has(line), 90)  # type: ignore[misc]
+                wait_until(functools.partial(self._has, line), 90)
 
     def _has(self, line: str) -> bool:
         assert not [writer.result() for writer in self._writers if writer.done()]
