@@ -6,7 +6,9 @@ import time
 from typing import Any
 
 import pytest
+from sqlalchemy import event as sql_event
 from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.util import await_
 
 from tests.support.consumers import ORDERS, order
 from tests.support.databases import ON_ONE_DATABASE
@@ -72,3 +74,25 @@ async def test_a_relay_stops_in_time_while_a_handler_and_the_database_hang(engin
     finally:
         database_server.resume()
         let_go.set()
+
+
+@ON_ONE_DATABASE
+@pytest.mark.usefixtures("relay_tables")
+async def test_a_stop_lets_the_search_for_replays_give_its_connection_back(engine, make_relay):
+    theirs: Any = create_async_engine(engine.url.set(drivername="mysql+asyncmy"))
+    relay = make_relay(theirs, [ORDERS], start=False)
+    returning = asyncio.Event()
+
+    @sql_event.listens_for(theirs.sync_engine, "reset")
+    def slow_network(connection, record, state):
+        # The next step resets the isolation level. The stop comes while that takes its time.
+        record.finalize_callback.append(lambda _: await_(asyncio.sleep(0.3)))
+        returning.set()
+
+    @relay.consumer("billing", stream="orders")
+    async def write(session: Any, event: Any) -> None: ...
+
+    async with relay:
+        await asyncio.wait_for(returning.wait(), 30)
+    assert theirs.pool.checkedout() == 0
+    await theirs.dispose()

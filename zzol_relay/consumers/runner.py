@@ -262,7 +262,14 @@ class ConsumerRunner:
     async def _replay(self) -> None:
         while True:
             await self._wait_while_paused()
-            if self._stopping or not await self._execution.replay_next():
+            # So that stop() waits for it. A cancelled transaction may never give its connection back to the pool.
+            self._busy += 1
+            try:
+                replayed = not self._stopping and await self._execution.replay_next()
+            finally:
+                self._busy -= 1
+                self._batch_done.set()
+            if not replayed:
                 await asyncio.sleep(_REPLAY_INTERVAL)
 
     async def _retry_on_request(self) -> None:
