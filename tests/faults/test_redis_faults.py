@@ -139,14 +139,17 @@ def test_a_restart_without_data_is_detected_and_later_events_stay_in_order(
         producers.more(30)
         own_redis.kill()
         facts.wait_for(circuit_opened)
+        # The status of older rows says nothing: they may have been in the old Redis, and are marked a moment later.
+        last_before = max(row.id for row in outbox_rows(engine))
         producers.more(30)
-        unpublished = {UUID(bytes=row.event_id) for row in outbox_rows(engine) if row.status != "PUBLISHED"}
         own_redis.start()
         facts.wait_for(DataLossDetected)
         producers.more(30)
     wait_until_published(engine, facts, len(producers.committed))
     found = entries_in_order(own_client, shards=2)
-    assert unpublished <= {UUID(entry.event_id) for entry in found}
+    later = {UUID(bytes=row.event_id) for row in outbox_rows(engine) if row.id > last_before}
+    assert len(later) > 50
+    assert later <= {UUID(entry.event_id) for entry in found}
 
 
 def test_events_of_a_broken_shard_wait_while_other_shards_go_on(engine, make_relay, own_redis, facts, own_client):

@@ -141,6 +141,8 @@ def test_more_missed_than_the_limit_gives_no_partial_set(clients, start, port, a
 
     def miss(values):
         clients.check("toggle", "chat:A", 1)
+        # The clients do not wait for the hub to unsubscribe them. This refusal shows that it has.
+        clients.check("presence", "chat:A", gives={"error": 103})
         add("chat:A", values)
         add("chat:end", [len(values)])
         clients.wait(lambda client: len(values) in client.data("chat:end"))

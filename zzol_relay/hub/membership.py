@@ -127,9 +127,6 @@ class Membership:
             raise try_again("the client has not read the earlier messages yet")
         if room is not None and len(room.members) >= limits.room_connections:
             raise RefusedError("the room is full", ErrorCode.LIMIT_EXCEEDED, temporary=True)
-        if member.client.unsent > limits.max_buffered // 4:
-            # The answers for many channels would close the client as too slow, again after each reconnect.
-            raise RefusedError("too much is unsent; try again", ErrorCode.LIMIT_EXCEEDED, temporary=True)
 
     def _limit_connections_of_user(self, room: Room, user: str) -> None:
         """Close the oldest: if a client reconnects again and again, its older connections are most likely dead."""
