@@ -7,10 +7,11 @@ so a new statement is needed: the locking SELECT may have seen an older state.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
 from collections.abc import Collection, Mapping, Sequence
 
-from sqlalchemy import Connection, Table, bindparam, select, update
+from sqlalchemy import Connection, Executable, Table, bindparam, select, update
 
 from zzol_relay.core.lifecycle import SETTLED, Status
 from zzol_relay.core.ordering import OutgoingEvent, Place
@@ -57,13 +58,18 @@ def read_predecessors(connection: Connection, outbox: Table, ids: Sequence[int])
     """
     if not ids:
         return {}
+    found = connection.execute(_select_predecessors(outbox), {"ids": ids})
+    return {id_: Predecessor(Status(status), bool(owned), -float(since)) for id_, status, owned, since in found}
+
+
+@functools.lru_cache(16)
+def _select_predecessors(outbox: Table) -> Executable:
+    """Cached, because building this statement takes longer than running it."""
     row, before = outbox.alias("r"), outbox.alias("p")
     is_before = (before.c.channel == row.c.channel) & (before.c.sequence == row.c.prev_sequence)
     statement = select(row.c.id, before.c.status, before.c.claim_token != UNCLAIMED, seconds_since(before.c.due_at))
     statement = statement.select_from(row.join(before, is_before)).where(before.c.status.not_in(sorted(SETTLED)))
-    statement = statement.where(row.c.id.in_(bindparam("ids", expanding=True, literal_execute=True)))
-    found = connection.execute(statement, {"ids": ids})
-    return {id_: Predecessor(Status(status), bool(owned), -float(since)) for id_, status, owned, since in found}
+    return statement.where(row.c.id.in_(bindparam("ids", expanding=True, literal_execute=True)))
 
 
 def predecessors_of_locked(

@@ -10,6 +10,7 @@ line. Racers who are still running at the time limit are placed by this forecast
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import zip_longest
 from typing import Annotated, Any, ClassVar
 
 import msgspec
@@ -20,11 +21,10 @@ from game_server.rules.games.base import Move, Now
 __all__ = ["RaceSettings", "RaceState", "Racer", "RacingGame", "Tap"]
 
 _TICK = 100
-_WINDOW = 1_000
+_WINDOW = 10
+"""Ticks for which a tap counts."""
 _MIN_SPEED = 3
 _MAX_SPEED = 60
-
-_Taps = tuple[tuple[int, int], ...]
 
 
 class Tap(Move, frozen=True, kw_only=True, tag="tap"):
@@ -42,14 +42,14 @@ class RaceSettings(msgspec.Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Racer(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A racer when ``tick`` begins. ``taps`` are (ms after the start, count) and still count for the speed.
+    """A racer when ``tick`` begins. ``taps`` says how many taps count in this tick, in the next one, and so on.
 
     ``finish`` is the forecast, in microseconds after the start.
     """
 
     tick: int
     position: int
-    taps: tuple[tuple[int, int], ...]
+    taps: tuple[int, ...]
     finish: int
 
 
@@ -98,7 +98,10 @@ class RacingGame:
         if elapsed * 1_000 >= racer.finish:
             return state
         racer = _advance(racer, elapsed // _TICK)
-        racer = Racer(racer.tick, racer.position, (*racer.taps, (elapsed, move.count)), 0)
+        # Taps during a tick count from the next one on.
+        added = ([0] if elapsed % _TICK else []) + [move.count] * _WINDOW
+        taps = [old + new for old, new in zip_longest(racer.taps, added, fillvalue=0)]
+        racer = Racer(racer.tick, racer.position, tuple(taps), 0)
         return _with(state, {**state.racers, player: _forecast(racer, state.settings.length)})
 
     def elapsed(self, state: RaceState, now: Now) -> RaceState:
@@ -135,7 +138,7 @@ class RacingGame:
             return state.settings.length, 0, racer.finish // 1_000
         # If the clock is behind the last entry, show the racer where that entry left it.
         racer = _advance(racer, elapsed // _TICK)
-        speed = _speed(racer.taps, racer.tick)
+        speed = _speed(racer.taps[0] if racer.taps else 0)
         within = max(0, elapsed - racer.tick * _TICK)
         return min(racer.position + speed * within // _TICK, state.settings.length), speed, None
 
@@ -146,41 +149,29 @@ def _with(state: RaceState, racers: dict[str, Racer]) -> RaceState:
     return msgspec.structs.replace(state, racers=racers, ends=ends)
 
 
-def _speed(taps: _Taps, tick: int) -> int:
-    """The speed in a tick. ``taps`` must be of the last second. Taps during the tick count from the next one on."""
-    speed, begin = 0, tick * _TICK
-    for at, count in taps:
-        if at <= begin:
-            speed += count
-    return _MIN_SPEED if speed < _MIN_SPEED else min(speed, _MAX_SPEED)
-
-
-def _step(tick: int, position: int, taps: _Taps) -> tuple[int, int, _Taps]:
-    """Go one tick further. It uses plain values because it runs ten times for each tap and each frame."""
-    position += _speed(taps, tick)
-    tick += 1
-    oldest = tick * _TICK - _WINDOW
-    if taps[0][0] <= oldest:
-        taps = tuple(tap for tap in taps if tap[0] > oldest)
-    return tick, position, taps
+def _speed(taps: int) -> int:
+    return _MIN_SPEED if taps < _MIN_SPEED else _MAX_SPEED if taps > _MAX_SPEED else taps
 
 
 def _advance(racer: Racer, tick: int) -> Racer:
     """The racer when ``tick`` begins."""
-    number, position, taps = racer.tick, racer.position, racer.taps
-    while number < tick and taps:
-        number, position, taps = _step(number, position, taps)
-    if number < tick:
-        position += _MIN_SPEED * (tick - number)
-        number = tick
-    return Racer(number, position, taps, racer.finish)
+    ticks = tick - racer.tick
+    if ticks <= 0:
+        return racer
+    past = racer.taps[:ticks]
+    distance = sum(map(_speed, past)) + _MIN_SPEED * (ticks - len(past))
+    return Racer(tick, racer.position + distance, racer.taps[ticks:], racer.finish)
 
 
 def _forecast(racer: Racer, length: int) -> Racer:
     """The racer, with its finish if no other tap comes."""
-    tick, position, taps = racer.tick, racer.position, racer.taps
-    while taps and position + _speed(taps, tick) < length:
-        tick, position, taps = _step(tick, position, taps)
-    # The finish may be within a tick. Without taps all further ticks are the same.
-    finish = tick * _TICK * 1_000 + _TICK * 1_000 * (length - position) // _speed(taps, tick)
+    tick, left = racer.tick, length - racer.position
+    for speed in map(_speed, racer.taps):
+        if speed >= left:
+            break
+        tick, left = tick + 1, left - speed
+    else:
+        speed = _MIN_SPEED
+    # The finish may be within a tick.
+    finish = tick * _TICK * 1_000 + _TICK * 1_000 * left // speed
     return Racer(racer.tick, racer.position, racer.taps, finish)
