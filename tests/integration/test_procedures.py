@@ -70,7 +70,7 @@ def test_it_refuses_what_python_refuses_and_the_transaction_goes_on(engine, call
                 relay.record(python, channel, type_, data)
             with pytest.raises(pymysql.Error, match=r"1644.*zzol-relay: (channel|type|data|unknown stream)"):
                 call(connection, channel, type_, json.dumps(data))
-        for text in (None, "", "{", "NaN", "1.", "[1e]", "-", "01", "[1,]", "1 2", '"\\x"', '"\n"', '"\\ud800"'):
+        for text in (None, "", "{", "NaN", "1.", "[1e]", "-", "01", "[1,]", "1 2", "1\0", '"\\x"', '"\n"', '"\\ud800"'):
             with pytest.raises(pymysql.Error, match="zzol-relay: data"):
                 call(connection, data=text)
         for data in (largest, [0] * 87_000, "\n" * 130_000, {"🎲": [-1.5e-30, None, True, '\\"/']}):

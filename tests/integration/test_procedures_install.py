@@ -30,7 +30,7 @@ def test_a_changed_procedure_needs_a_new_version():
     source = (ROOT / "zzol_relay" / "database" / "procedures.sql").read_text(encoding="utf-8")
     public, inner = " ".join(re.sub("--.*", "", source).split()).encode().split(b"CREATE PROCEDURE $copy")
     assert zlib.crc32(public) == 2681151700
-    assert (procedures.VERSION, zlib.crc32(inner)) == (1, 693708979)
+    assert (procedures.VERSION, zlib.crc32(inner)) == (2, 784941604)
 
 
 def test_callers_do_not_notice_upgrades_and_older_releases_change_nothing(engine, monkeypatch):
@@ -58,7 +58,7 @@ def test_callers_do_not_notice_upgrades_and_older_releases_change_nothing(engine
     waiting = "SELECT id FROM information_schema.processlist WHERE db = DATABASE() AND state LIKE '%metadata lock'"
     with ThreadPoolExecutor(2) as pool, monkeypatch.context() as patch, connect(caller) as slow:
         patch.setattr(procedures.Procedures, "_execute", step_and_call)
-        patch.setattr(procedures, "VERSION", 2)
+        patch.setattr(procedures, "VERSION", procedures.VERSION + 1)
         assert sql_api.problems(owner) == ["the procedures are of an older release"]
         call(slow, "room:slow")
         calling = pool.submit(keep_calling)
@@ -80,7 +80,7 @@ def test_an_interrupted_upgrade_is_finished_by_the_owner(engine, owner, monkeypa
     sql_api.install(owner, STREAMS)
     execute(engine, "DROP PROCEDURE zzol_write")
     commit_one(create_user(engine, "caller"))
-    monkeypatch.setattr(procedures, "VERSION", 2)
+    monkeypatch.setattr(procedures, "VERSION", procedures.VERSION + 1)
     with pytest.raises(ConfigurationError, match="install them as that user"):
         sql_api.install(engine)
     assert sql_api.install(owner) == ["created zzol_write", "updated zzol_write_spare"]

@@ -68,6 +68,10 @@ def test_in_sql(relay, engine, redis_client):
         for wrong in ("record_at('room', 't', '0', NULL", "record_at('room', 't', '0', 'soon'", "cancel('7'"):
             with pytest.raises(pymysql.Error, match=r"zzol-relay: |Incorrect datetime"):
                 run(connection, f"CALL zzol_{wrong}, @result)")
+        run(connection, "SET sql_mode = 'ALLOW_INVALID_DATES'")
+        with pytest.raises(pymysql.Error, match="zzol-relay: at_utc"):
+            run(connection, "CALL zzol_record_at('room', 't', '0', '2021-02-29', @id)")
+        run(connection, "CALL zzol_record_at('room', 't', '0', '2400-02-29', @id)")
         connection.commit()
     assert relay.run_once() == 0
     an_hour_passes(engine)

@@ -19,7 +19,7 @@ from zzol_relay.database.tables import Tables
 
 __all__ = ["TOKEN", "VERSION", "Procedures", "StreamRow"]
 
-VERSION = 1
+VERSION = 2
 """Raise it when ``$copy`` in ``procedures.sql`` changes. The release before must be able to publish its rows."""
 TOKEN = b"zzol_record(sql)"
 """The ``claim_token`` of the procedure's rows. No process has it. The reader of the binary log searches for it."""

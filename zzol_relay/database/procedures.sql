@@ -92,9 +92,13 @@ BEGIN
     WHEN p_type IS NULL OR p_type NOT REGEXP '^[A-Za-z0-9][A-Za-z0-9._-]{0,127}\\z'
       THEN 'type: use 1 to 128 ASCII letters, digits, ".", "_" and "-", and begin with a letter or digit'
     WHEN v_stream_key IS NULL THEN CONCAT('unknown stream ', v_name, '. Run "zzol-relay sql-api install"')
+    -- With ALLOW_INVALID_DATES, the caller can pass February 31. The relay could not read such a row.
+    WHEN DAY(p_at) > DAY(LAST_DAY(CONCAT(YEAR(p_at), '-', MONTH(p_at), '-1'))) THEN 'at_utc: this day does not exist'
     WHEN p_data IS NULL THEN 'data: pass JSON, not NULL. For an event without data, pass the text null'
     WHEN LENGTH(p_data) > v_limit THEN CONCAT('data: ', LENGTH(p_data), ' bytes are over the limit of ', v_limit)
     WHEN NOT JSON_VALID(p_data) THEN 'data: not valid JSON, or nested too deeply'
+    -- MySQL stops reading JSON at a zero byte.
+    WHEN LOCATE(0x00, CAST(p_data AS BINARY)) THEN 'data: not valid JSON'
     -- MariaDB accepts numbers and escapes that browsers refuse, such as 1. and \x. So look at each token.
     WHEN $mariadb AND p_data NOT REGEXP CONCAT(
         '^(?:[\\[\\]{}:, \\t\\r\\n]++|true|false|null|-?[0-9]++(?:[.][0-9]++)?+(?:[eE][+-]?[0-9]++)?+(?!-)',
