@@ -19,6 +19,13 @@ groups:
         annotations:
           summary: Events are late; the oldest unpublished one is over a minute old.
           runbook: docs/operations.md#outboxstuck
+      - alert: ScheduledEventsLate
+        expr: max(zzol_scheduled_late_seconds) > 60
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: A scheduled event was due over a minute ago, and still waits.
+          runbook: docs/operations.md#scheduledeventslate
       - alert: OutboxNotWatched
         expr: absent(zzol_outbox_backlog{status="PENDING"})
         for: 5m

@@ -1,6 +1,7 @@
 """The alerts about workers, the outbox and Redis."""
 
 import threading
+from datetime import timedelta
 
 import pytest
 
@@ -76,6 +77,20 @@ def test_OutboxStuck(start, prometheus, runbook, engine, redis_client):
     app.dead_letters.replay([dead])
     wait_until_published(engine)
     prometheus.expect(after=6)
+
+
+def test_ScheduledEventsLate(start, prometheus, runbook, engine):
+    app = start()
+    with app.begin(engine) as connection:
+        for hours in (1, 2):
+            app.record(connection, "room:A", "round.ended", at=timedelta(hours=hours))
+    with app.begin(engine) as forgotten:
+        app.record(forgotten, "room:A", "tap")
+        execute(engine, "UPDATE zzol_outbox_scheduled SET due_at = due_at - INTERVAL 62 MINUTE")
+        prometheus.expect("ScheduledEventsLate", after=3)
+        assert "Scheduled events are late" in runbook.run()
+    wait_until(lambda: statuses(engine) == {"PUBLISHED": 2}, 60)
+    prometheus.expect(after=1)
 
 
 def test_OutboxNotWatched(start, prometheus, runbook, database_server):

@@ -105,6 +105,7 @@ READ = """
     outbox_last_published_timestamp_seconds 1.8e+09
     outbox_oldest_unpublished_age_seconds 7.5
     redis_lost_shards 2.0
+    scheduled_late_seconds 3.5
     subscription_deaf_readers 1.0
     subscription_lag_entries{stream_key="k"} 8.0
     subscription_lag_seconds{stream_key="k"} 9.0
@@ -148,6 +149,7 @@ def test_metrics_that_are_read_from_the_relay(tmp_path, monkeypatch):
         DataLoss(("a", "b"), now, now, 1.0),
         {"c": 8},
         2.5,
+        3.5,
     )
     reader = SubscriptionState("k", f"{NOW * 1000:.0f}-1", lag_entries=8, lag_ms=9000, silent_for=0.5, deaf=True)
     for name, value in (

@@ -38,7 +38,7 @@ class Backlog:
     A count of 100,001 means "more than 100,000"; the oldest row may then be older than ``oldest_unpublished_age``.
     ``data_loss`` says what Redis has lost, until an operator republishes or dismisses it.
     ``consumer_dead_letters`` counts by consumer. ``worker_beat_age`` is the age of the newest heartbeat of any worker,
-    None if all workers have signed off.
+    None if all workers have signed off. ``scheduled_late`` is how long the next scheduled event is overdue, or 0.
     """
 
     by_status: dict[str, int]
@@ -47,6 +47,7 @@ class Backlog:
     data_loss: DataLoss | None = None
     consumer_dead_letters: dict[str, int] = dataclasses.field(default_factory=dict)
     worker_beat_age: float | None = None
+    scheduled_late: float = 0.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -144,6 +145,7 @@ def _read_backlog(connection: Connection, tables: Tables, statuses: Iterable[Sta
     newest = select(t.c.due_at).where(t.c.status == Status.PUBLISHED.value)
     newest = newest.order_by(t.c.status.desc(), t.c.due_at.desc(), t.c.id.desc()).limit(1)
     published_at = connection.execute(newest).scalar()
+    late = connection.execute(select(seconds_since(func.min(tables.scheduled.c.due_at)))).scalar()
     dead = tables.inbox_dead_letter
     return Backlog(
         counts,
@@ -152,6 +154,7 @@ def _read_backlog(connection: Connection, tables: Tables, statuses: Iterable[Sta
         read_loss(connection, tables),
         _count_by_consumer(connection, dead, dead.c.status == "DEAD_LETTER", CAP),
         _read_worker_beat_age(connection, tables),
+        max(0.0, float(late or 0)),
     )
 
 

@@ -30,6 +30,7 @@ METRICS = (
     Metric("zzol_outbox_commit_to_publish_seconds", "histogram", "Time from recording to publishing.", ("path",)),
     Metric("zzol_outbox_commit_wait_seconds", "histogram", "How long commits waited for their events."),
     Metric("zzol_outbox_recorded", "counter", "Events that this process committed."),
+    Metric("zzol_scheduled_late_seconds", "gauge", "How long the next scheduled event is overdue, or 0."),
     Metric("zzol_scheduled_recorded", "counter", "Scheduled events that this process recorded when they were due."),
     Metric("zzol_outbox_published", "counter", "Events that Redis acknowledged.", ("path",)),
     Metric("zzol_outbox_duplicates_suppressed", "counter", "Events sent again that Redis already had.", ("path",)),

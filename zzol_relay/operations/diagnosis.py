@@ -205,6 +205,11 @@ def _events(sample: Sample) -> Iterator[Finding]:
             f"Events waiting for Redis: {format_count(sample.now.backlog)}, the oldest for {format_duration(age)}.",
             advice, "retries",
         )  # fmt: skip
+    if (late := overview.backlog.scheduled_late) > _LATE:
+        yield Finding(
+            "scheduled-late", "warning", f"Scheduled events are late, by up to {format_duration(late)}.",
+            "Check that a worker runs. Its log says if an open transaction holds up their channel.", "scheduled",
+        )  # fmt: skip
     dead = overview.backlog.by_status.get(Status.DEAD_LETTER.value, 0)
     if dead:
         yield Finding(
