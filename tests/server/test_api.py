@@ -26,6 +26,7 @@ room = {{shards = 2}}
 chat = {{subscribe = "user", publish = "user"}}
 news = {{subscribe = "anyone", publish = "user"}}
 audit = {{subscribe = "nobody"}}
+unread = {{}}
 """
 MESSAGE = {"channel": "room:A", "data": 1}
 
@@ -75,6 +76,18 @@ def test_publish_broadcast_and_history(server, api):
     wait_until(lambda: history("room:2", limit=9) == [2], 30)
     with pytest.raises(cent.CentApiResponseError, match="112"):
         history(limit=1, since=cent.StreamPosition(offset=first.offset, epoch="other"))
+
+
+def test_publishing_does_not_make_the_server_read_the_stream(server):
+    def reads():
+        lines = server.get("/metrics", **{"X-API-Key": API_KEY}).text.splitlines()
+        return any(line.startswith("zzol_subscription_silent") and "unread" in line for line in lines)
+
+    first, _ = (server.post("publish", {"channel": "unread:A", "data": n}).json()["result"] for n in (1, 2))
+    assert not reads()
+    with server.client(token(allow=["unread"])) as client:
+        missed = client.ask("subscribe", channel="unread:A", recover=True, **first)["subscribe"]["publications"]
+        assert ([each["data"] for each in missed], reads()) == ([2], True)
 
 
 def test_data_arrives_unchanged(server):

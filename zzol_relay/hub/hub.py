@@ -267,9 +267,12 @@ class Hub:
             raise BrokerUnavailableError(f"the history of {channel} could not be read in time; try again") from None
 
     async def position(self, channel: str, entry_id: str) -> tuple[int, str]:
-        """The offset and the epoch that clients see for an entry."""
-        async with self._rooms.visit(channel) as room:
-            return offset_of(entry_id), room.shard.epoch
+        """The offset and the epoch that clients see for an entry. Raises ``BrokerError``."""
+        try:
+            async with asyncio.timeout(self.limits.command_timeout):
+                return offset_of(entry_id), await self._rooms.shard_of(channel).ask_epoch()
+        except TimeoutError:
+            raise BrokerUnavailableError(f"the epoch of {channel} could not be read in time") from None
 
     async def disconnect(
         self,

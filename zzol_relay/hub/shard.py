@@ -40,6 +40,8 @@ class Shard:
         self._subscription = subscription
         self._incomplete_until = "0-0"
         self._gap_noticed_at = ""
+        self._asking = asyncio.Lock()
+        self._asked_epoch = ""
         self._history = HistoryReader(
             settings, key, render, max_entries=limits.history_entries, max_bytes=limits.history_bytes
         )
@@ -55,6 +57,13 @@ class Shard:
         """It changes when Redis loses entries."""
         return self._subscription.epoch(self.key)
 
+    async def ask_epoch(self) -> str:
+        """Like ``epoch``, also if the shard is not read. Then an answer of Redis serves until ``close_if_unused``."""
+        async with self._asking:
+            if not self.epoch and not self._asked_epoch:
+                self._asked_epoch = await self._history.epoch()
+            return self.epoch or self._asked_epoch
+
     async def open(self) -> None:
         """Read the shard, and wait until no entry is left out any more. Raises ``BrokerUnavailableError``."""
         if not self.position:
@@ -67,7 +76,9 @@ class Shard:
     def close_if_unused(self) -> None:
         if not self.users:
             self._subscription.close(self.key)
-            self._history.disconnect()
+            if not self._asked_epoch and not self._asking.locked():
+                self._history.disconnect()
+        self._asked_epoch = ""
 
     async def stop(self) -> None:
         await self._history.close()

@@ -16,6 +16,7 @@ from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.settings import Settings
 from zzol_relay.streams.connection import AsyncClient
 from zzol_relay.streams.entry import Entry
+from zzol_relay.streams.epochs import epoch_command
 from zzol_relay.streams.keys import ShardKeys
 from zzol_relay.streams.quiet_channels import quiet_until, read_note, write_notes
 from zzol_relay.streams.redis_errors import describe
@@ -121,6 +122,11 @@ class HistoryReader(Generic[T]):
         """The id at the end of the shard now. Raises ``BrokerError``."""
         (last,) = await self._client.run(("XREVRANGE", self.key, "+", "-", "COUNT", 1))
         return last[0][0].decode() if last else "0-0"
+
+    async def epoch(self) -> str:
+        """The shard's epoch. A new shard gets its first one. Raises ``BrokerError``."""
+        ((epoch, *_),) = await self._client.run(epoch_command(self.key, ""))
+        return str(epoch.decode())
 
     async def note_quiet(self, epoch: str, since: Mapping[str, str], until: str) -> None:
         """Note that rooms got nothing from ``since`` to ``until``. Reads of all processes then skip this part, even
