@@ -15,7 +15,7 @@ from tests.support.browser import launch_options
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.node import installed
 from tests.support.processes import ROOT, Child
-from tests.support.server import API_KEY, TOKEN_KEY, Server, line_with, program
+from tests.support.server import API_KEY, Server, line_with, program
 from tests.support.waiting import wait_until
 from zzol_relay.embedded.mysql import find_database
 
@@ -33,7 +33,7 @@ PATIENCE = 60_000
 @pytest.fixture(scope="module")
 def dev():
     find_database()
-    with Server("--dev", "--stream", "chat", "--api-key", API_KEY, "--token-key", TOKEN_KEY) as server:
+    with Server("--dev", "--stream", "chat", "--api-key", API_KEY, "--token-key", "secret") as server:
         server.wait_for_line("Open ")
         yield server
         private_servers = psutil.Process(server.pid).children()

@@ -91,7 +91,11 @@ def _validate(settings: Settings, dev: bool) -> None:
         finally:
             made.stop()
 
-    parts: list[Callable[[], object]] = [relay, lambda: tokens_of(settings), lambda: api_keys(settings, dev=dev)]
+    parts: list[Callable[[], object]] = [
+        relay,
+        lambda: tokens_of(settings, dev=dev),
+        lambda: api_keys(settings, dev=dev),
+    ]
     wrong = []
     for make in parts:
         try:

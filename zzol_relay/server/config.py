@@ -115,11 +115,12 @@ def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> C
     return config
 
 
-def tokens_of(settings: Settings) -> Tokens:
+def tokens_of(settings: Settings, *, dev: bool = False) -> Tokens:
     if not settings.token_key:
         raise ConfigurationError(f"there is no key for the clients' tokens: set ZZOL_TOKEN_KEY(_FILE); {_MAKE_ONE}")
     keys = {"token_key": settings.token_key, "second_token_key": settings.second_token_key}
-    return Tokens({name: key for name, key in keys.items() if key})
+    # With dev, a short secret is fine. HMAC itself fills a key up with zeros, so the signatures stay the same.
+    return Tokens({name: key.encode().ljust(64 if dev else 0, b"\0") for name, key in keys.items() if key})
 
 
 def api_keys(settings: Settings, *, dev: bool = False) -> list[str]:

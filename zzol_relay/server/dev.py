@@ -55,7 +55,7 @@ def private_servers(settings: Settings, config: Config) -> Iterator[Settings]:
         token_key=settings.token_key or secrets.token_hex(16),
     )
     # Refuse a wrong key before the servers have taken their time.
-    tokens_of(settings).issue("dev")
+    tokens_of(settings, dev=True).issue("dev")
     with RedisServer() as redis, start_database() as database:
         if database.kind == "sqlite":
             _log.warning("CALL zzol_record needs MariaDB or MySQL", extra={"database": database.description})
@@ -96,9 +96,10 @@ class DevPage:
 
     def _facts(self) -> dict[str, str]:
         settings = self._relay.settings
+        tokens = tokens_of(settings, dev=True)
         return {
             "WebSocket": f"ws{self._address.removeprefix('http')}{SOCKET_PATH}",
-            "Token": tokens_of(settings).issue("dev", allow=list(self._relay.streams), lifetime=_TOKEN_LIFETIME),
+            "Token": tokens.issue("dev", allow=list(self._relay.streams), lifetime=_TOKEN_LIFETIME),
             "Token key": settings.token_key,
             "API": f"{self._address}/api",
             "API key": settings.api_key,

@@ -56,7 +56,7 @@ async def _serve(settings: Settings, config: Config, dev: bool) -> None:
     stopping = _stop_on_signal()
     relay = Relay(settings.database_url, config.streams.values(), settings=settings)
     metrics = Metrics().attach(relay)
-    hub = _make_hub(relay, config)
+    hub = _make_hub(relay, config, dev)
     routes = _routes(relay, hub, config, dev)
     async with contextlib.AsyncExitStack() as stack:
         if config.probe_port is not None:
@@ -81,7 +81,7 @@ async def _serve(settings: Settings, config: Config, dev: bool) -> None:
             listener.should_exit = True
 
 
-def _make_hub(relay: Relay, config: Config) -> Hub:
+def _make_hub(relay: Relay, config: Config, dev: bool) -> Hub:
     def allows(rule: str, member: Member) -> bool:
         return {"nobody": False, "token": member.granted, "user": bool(member.user), "anyone": True}[rule]
 
@@ -96,7 +96,7 @@ def _make_hub(relay: Relay, config: Config) -> Hub:
 
     return relay.hub(
         *config.streams,
-        tokens=tokens_of(relay.settings),
+        tokens=tokens_of(relay.settings, dev=dev),
         anonymous=any(stream.subscribe == "anyone" for stream in config.streams.values()),
         origins=config.origins,
         subscribe=subscribe,
