@@ -14,7 +14,7 @@ data:
     subscribe = "token"
 ---
 # Run it again for each new version and each new stream. The secret "zzol-relay-migrator" has a ZZOL_DATABASE_URL whose
-# user may create tables and procedures.
+# user has the privileges of zzol_migrate and zzol_procedures (docs/grants.md). Keep it: the procedures run as this user.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -24,16 +24,22 @@ spec:
   template:
     spec:
       restartPolicy: OnFailure
+      volumes:
+        - {name: config, configMap: {name: zzol-relay}}
       initContainers:
         - name: tables
           image: zzol-relay
-          args: [migrate]
+          args: [--config=/etc/zzol-relay/relay.toml, migrate]
+          volumeMounts:
+            - {name: config, mountPath: /etc/zzol-relay, readOnly: true}
           envFrom:
             - secretRef: {name: zzol-relay-migrator}
       containers:
         - name: procedures
           image: zzol-relay
-          args: [sql-api, install, --stream, room]
+          args: [--config=/etc/zzol-relay/relay.toml, sql-api, install]
+          volumeMounts:
+            - {name: config, mountPath: /etc/zzol-relay, readOnly: true}
           envFrom:
             - secretRef: {name: zzol-relay-migrator}
 ---

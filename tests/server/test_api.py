@@ -9,7 +9,7 @@ import cent
 import pytest
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
-from tests.support.server import API_KEY, KEYS, TOKEN_KEY, Server, token
+from tests.support.server import API_KEY, KEYS, TOKEN_KEY, Server, line_with, token
 from tests.support.waiting import wait_until
 from zzol_relay.embedded import RedisServer, sqlite_url
 
@@ -133,6 +133,7 @@ def test_what_a_stranger_sees(server):
         pass
     with pytest.raises(InvalidStatus, match="403"), server.client(token(), origin="http://localhost:1"):
         pass
+    assert "http://localhost:1" in line_with(server, "add it to origins")
 
 
 @pytest.mark.parametrize(

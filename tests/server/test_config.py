@@ -38,6 +38,8 @@ NO_DATABASE = "mysql+pymysql://app:hunter2@127.0.0.1:1/game"
         ('api_key = "hunter2"' + ROOM, "at least 20 characters"),
         ('token_key = "hunter2"' + ROOM, "32"),
         ('database_url = "jdbc:mysql://x/y?password=hunter2"', "write mysql://"),
+        ('database_url = "mysql://app:p@hunter2@127.0.0.1/game"', "%40"),
+        ('database_url = "mysql://app:hunter2@127.0.0.1/game?ssl_ca=x&useSSL=false"', "remove useSSL"),
         (f'database_url = "{NO_DATABASE}"\ndashboard_password = "hunter2"' + ROOM, "fewer than 8"),
         (ROOM, "ZZOL_DATABASE_URL_FILE. Also, there is no key"),
     ],
@@ -77,6 +79,15 @@ def test_the_configurations_in_the_documentation_are_valid(tmp_path):
     assert settings.api_key == "api_key"
 
 
+def test_kubernetes_sets_the_database_up_with_the_configuration_of_the_servers():
+    _, job, servers, _ = yaml.safe_load_all((ROOT / "docs/deploy/kubernetes-serve.yml").read_text())
+    job, servers = (each["spec"]["template"]["spec"] for each in (job, servers))
+    assert job["volumes"] == servers["volumes"]
+    for step in job["initContainers"] + job["containers"]:
+        assert step["args"][0] == "--config=" + servers["containers"][0]["args"][-1]
+        assert step["volumeMounts"] == servers["containers"][0]["volumeMounts"]
+
+
 @ON_ONE_DATABASE
 def test_the_database_must_fit(server_env, database_url, tmp_path):
     path = tmp_path / "relay.toml"
@@ -100,6 +111,7 @@ def test_the_database_must_fit(server_env, database_url, tmp_path):
     refused("Access denied", 3, ZZOL_DATABASE_URL=make_url(database_url).set(password="x").render_as_string(False))
     path.write_text(ROOM + "shards = 3")
     refused("shards=2, not 3")
+    assert "sql-api install --change" in run("serve", "--migrate").err
 
 
 def test_it_starts_without_its_servers_and_without_an_api_key(tmp_path):

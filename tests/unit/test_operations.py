@@ -41,7 +41,7 @@ def test_every_command_exists(words):
     while hasattr(command, "commands"):
         # Global options come before the command.
         while words[0].startswith("--"):
-            assert words[0] in {option for parameter in command.params for option in parameter.opts}
+            assert words[0].partition("=")[0] in {option for parameter in command.params for option in parameter.opts}
             words = words[1:]
         command, words = command.commands[words[0]], words[1:]
     command.make_context(command.name, list(words))

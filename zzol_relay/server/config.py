@@ -91,8 +91,7 @@ def load_settings(file: Mapping[str, Any], options: Mapping[str, Any]) -> Settin
     unset = {name for name, origin in origins(os.environ).items() if origin == "default"}
     settings = Settings.load(**{**{name: file[name] for name in file.keys() & unset}, **options})
     url = settings.database_url
-    if url.startswith("jdbc:"):
-        raise ConfigurationError("database_url is a JDBC URL; write mysql://user:password@host:3306/database")
+    _check_database_url(url)
     # SQLAlchemy's default driver is not one of our dependencies.
     if importlib.util.find_spec("MySQLdb") is None:
         url = re.sub(r"^(mysql|mariadb)://", r"\1+pymysql://", url)
@@ -133,6 +132,17 @@ def api_keys(settings: Settings, *, dev: bool = False) -> list[str]:
 
 def has_dashboard(settings: Settings) -> bool:
     return bool(settings.dashboard_password or settings.dashboard_readonly_password or settings.dashboard_token)
+
+
+def _check_database_url(url: str) -> None:
+    if url.startswith("jdbc:"):
+        raise ConfigurationError("database_url is a JDBC URL; write mysql://user:password@host:3306/database")
+    # The rest of the password would count as the host, and appear in error messages.
+    if re.match(r"[\w+]+://[^:/]*:[^@]*@[^/?]*@", url):
+        raise ConfigurationError("database_url: write each @ in the password as %40")
+    # Options of JDBC are in camel case. Those of our drivers never are.
+    if options := re.findall(r"[?&]([a-z]+[A-Z]\w*)=", url.rpartition("@")[2]):
+        raise ConfigurationError(f"database_url takes no options of JDBC; remove {', '.join(options)}")
 
 
 def _read(path: Path) -> str:

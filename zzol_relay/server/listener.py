@@ -11,6 +11,7 @@ import contextlib
 import functools
 import re
 import socket
+import time
 from collections.abc import Iterator
 from http import HTTPStatus
 from typing import Any, cast
@@ -36,6 +37,7 @@ _log = get_logger("zzol_relay.server")
 SOCKET_PATH = "/connection/websocket"
 
 _LOCAL_ORIGIN = re.compile(r"https?://(localhost|127\.0\.0\.1|\[::1\])(:\d+)?")
+_LOG_INTERVAL = 10.0
 _KEEP_ALIVE = 75
 """Longer than the 60 s of most load balancers, so that they do not send a call into a closing connection."""
 
@@ -109,6 +111,7 @@ class _WebSockets:
     def __init__(self, hub: Hub, local_pages: bool) -> None:
         self._hub = hub
         self._local_pages = local_pages
+        self._next_log = 0.0
         self._options = hub.websocket_options
         self.handler_tasks: set[asyncio.Task[Any] | None] = set()
 
@@ -123,7 +126,13 @@ class _WebSockets:
             return connection.respond(HTTPStatus.NOT_FOUND, f"the WebSocket is at {SOCKET_PATH}\n")
         if self._local_pages and _LOCAL_ORIGIN.fullmatch(",".join(request.headers.get_all("Origin"))):
             del request.headers["Origin"]
-        return cast("Response | None", self._options["process_request"](connection, request))
+        refusal: Response | None = self._options["process_request"](connection, request)
+        # Browsers do not show the reason. Not each time: everybody who can reach the port could fill the log.
+        if refusal and refusal.status_code == HTTPStatus.FORBIDDEN and time.monotonic() >= self._next_log:
+            self._next_log = time.monotonic() + _LOG_INTERVAL
+            origin = ",".join(request.headers.get_all("Origin"))[:200].encode("ascii", "replace").decode()
+            _log.warning("refused a web page; if it is yours, add it to origins (--origin)", extra={"origin": origin})
+        return refusal
 
     # A connection calls the following methods of its server.
 
