@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import random
 import time
 from collections.abc import Callable, Sequence
@@ -13,7 +14,9 @@ from typing import Any, NamedTuple
 import msgspec
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.asyncio.connection import broadcast
-from websockets.exceptions import ConnectionClosed, InvalidHandshake
+from websockets.exceptions import InvalidHandshake
+from websockets.frames import Frame, Opcode
+from websockets.protocol import Event
 
 from game_server.messages import VERSION
 from game_server.streams import channel_of
@@ -25,7 +28,8 @@ UNKNOWN = "unknown"
 _ANSWER_TIMEOUT = 15.0
 _FIRST_PAUSE = 0.05
 _MAX_PAUSE = 8.0
-_DECODER = msgspec.json.Decoder()
+_decode = functools.lru_cache(256)(msgspec.json.Decoder().decode_lines)
+"""All bots of a room get the same bytes, and none changes a message. So they share the work."""
 _HUB_ERRORS = {100: "uncertain", 103: "token", 109: "token", 111: "rate"}
 
 
@@ -60,6 +64,22 @@ class Request:
     entry: str = ""
 
 
+class _Connection(ClientConnection):
+    """Passes each message on as it arrives. With a thousand bots, a queue and a task for each would cost too much."""
+
+    def __init__(self, *args: Any, receive: Callable[[dict[str, Any]], None], **options: Any) -> None:
+        super().__init__(*args, **options)
+        self._receive = receive
+
+    def process_event(self, event: Event) -> None:
+        # The hub never splits a message into fragments.
+        if isinstance(event, Frame) and event.opcode is Opcode.TEXT:
+            for reply in _decode(bytes(event.data)):
+                self._receive(reply)
+        else:
+            super().process_event(event)
+
+
 class Bot:
     """One player. It connects to the first of ``urls``. When a connection ends, it goes on at the next one.
 
@@ -89,7 +109,7 @@ class Bot:
         self.closes: list[int] = []
         self.byes: list[str] = []
         self._socket: ClientConnection | None = None
-        self._reader: asyncio.Task[None] | None = None
+        self._watcher: asyncio.Task[None] | None = None
         self._answers: dict[int, asyncio.Future[dict[str, Any]]] = {}
         self._ref = 0
         self._shard: int | None = None
@@ -109,8 +129,12 @@ class Bot:
         When the connection ends, the bot opens another one and goes back to its room.
         """
         url = self.urls[0] if self._shard is None else f"{self.urls[0]}?shard={self._shard}"
+        create: Any = functools.partial(_Connection, receive=self._receive)
         try:
-            self._socket = await connect(url, compression=None, proxy=None, max_queue=None, close_timeout=1)
+            # Like a browser, it sends no pings of its own.
+            self._socket = await connect(
+                url, create_connection=create, compression=None, proxy=None, ping_interval=None, close_timeout=1
+            )
         except (OSError, TimeoutError):
             self._next_server()
             raise
@@ -122,18 +146,18 @@ class Bot:
         self.connected = True
         self.subscribe()
         self._connected_at = time.monotonic()
-        if self._reader is None:
-            self._reader = asyncio.create_task(self._read(), name=f"bot {self.name}")
+        if self._watcher is None:
+            self._watcher = asyncio.create_task(self._watch_connection(), name=f"bot {self.name}")
 
     async def close(self) -> None:
         """Close the connection, without leaving the room."""
         self.reconnects = False
         if self._socket is not None:
             await self._socket.close()
-        if self._reader is not None:
-            self._reader.cancel()
-            await asyncio.gather(self._reader, return_exceptions=True)
-            self._reader = None
+        if self._watcher is not None:
+            self._watcher.cancel()
+            await asyncio.gather(self._watcher, return_exceptions=True)
+            self._watcher = None
         self.connected, self._subscribed, self._subscribe_ref = False, False, 0
 
     async def cut(self) -> None:
@@ -159,12 +183,11 @@ class Bot:
         await self._sit(await self.ask(op="join", v=VERSION, code=code, name=self.name))
 
     async def _move_to(self, shard: int | None) -> None:
-        """Connect to the server of this shard, as a load balancer would."""
+        """Connect to the server of this shard."""
         if shard is not None and shard != self._shard:
             await self.close()
             self._shard, self.reconnects = shard, True
-            urls, first = sorted(self.urls), shard % len(self.urls)
-            self.urls = [*urls[first:], *urls[:first]]
+            self._choose_server()
             try:
                 await self.connect()
             except (OSError, TimeoutError):
@@ -222,7 +245,7 @@ class Bot:
 
     def _send(self, message: dict[str, Any]) -> None:
         assert self._socket is not None
-        # This does not wait. If the connection has ended, _read() notices.
+        # This does not wait. If the connection has ended, _watch_connection() notices.
         if not self._socket.transport.is_closing():
             broadcast((self._socket,), msgspec.json.encode(message).decode())
 
@@ -293,13 +316,10 @@ class Bot:
 
     # Messages from the server
 
-    async def _read(self) -> None:
+    async def _watch_connection(self) -> None:
         while True:
             assert self._socket is not None
-            with contextlib.suppress(ConnectionClosed):
-                async for frame in self._socket:
-                    for reply in _DECODER.decode_lines(frame):
-                        self._receive(reply)
+            await self._socket.wait_closed()
             self.connected, self._subscribed, self._subscribe_ref = False, False, 0
             self.closes.append(self._socket.close_code or 1006)
             for answer in self._answers.values():
@@ -317,8 +337,16 @@ class Bot:
     def _next_server(self) -> None:
         self.urls.append(self.urls.pop(0))
 
+    def _choose_server(self) -> None:
+        """As a load balancer would: the server of the bot's shard, or else the next one."""
+        if self._shard is None:
+            self._next_server()
+        else:
+            urls, first = sorted(self.urls), self._shard % len(self.urls)
+            self.urls = [*urls[first:], *urls[:first]]
+
     async def _reconnect(self) -> None:
-        self._next_server()
+        self._choose_server()
         if time.monotonic() - self._connected_at > _MAX_PAUSE:
             self._attempts = 0
         while True:

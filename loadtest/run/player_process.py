@@ -11,7 +11,7 @@ import time
 from collections.abc import Sequence
 from multiprocessing.connection import Connection
 
-from game_server.runtime import GC_THRESHOLDS, event_loop_factory
+from game_server.runtime import event_loop_factory
 from loadtest.run.plan import Plan
 from loadtest.run.player import Player, PlayerLog, SharedRoom
 from loadtest.run.samples import Samples
@@ -67,9 +67,8 @@ class _PlayerProcess:
     async def run(self) -> None:
         self._pipe.send("ready")
         await asyncio.to_thread(self._pipe.recv)
-        # A full garbage collection would stop all players for a quarter of a second, and the server would seem slow.
-        gc.freeze()
-        gc.set_threshold(*GC_THRESHOLDS)
+        # A garbage collection stops all players, and the server would seem slow.
+        gc.disable()
         tables = range(self._number, self._plan.rooms, self._processes)
         tasks = [asyncio.create_task(self._play_at(table)) for table in tables]
         if self._plan.creations:
