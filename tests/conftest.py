@@ -5,6 +5,7 @@ If a server is not installed, its tests are skipped; with ``CI=true`` they fail.
 
 # ruff: noqa: E402
 
+import gc
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
@@ -38,7 +39,7 @@ from zzol_relay.database.connection import Database
 from zzol_relay.database.tables import Tables
 from zzol_relay.embedded import DatabaseServer, RedisServer
 from zzol_relay.embedded import sqlite_url as make_sqlite_url
-from zzol_relay.outbox import poller
+from zzol_relay.outbox import poller, scheduler
 from zzol_relay.settings import ENV_PREFIX
 
 _MYSQL_ROOT = Path(os.environ.get("TEST_MYSQL_ROOT", DEFAULT_ROOT))
@@ -54,14 +55,21 @@ FAST: dict[str, Any] = {
     "heartbeat_interval": 0.5,
 }
 """Settings of ``make_relay``, with short pauses."""
-# Not a setting, but also too long for tests.
+# Not settings, but also too long for tests.
 poller.SHARD_RETRY = 0.2
+scheduler._RETRY_DELAY_MAX = 2.0
 
 
 def pytest_configure(config: pytest.Config) -> None:
     # The developer's own settings must not change the tests.
     for name in [name for name in os.environ if name.startswith(ENV_PREFIX)]:
         del os.environ[name]
+
+
+def pytest_collection_finish() -> None:
+    # Otherwise each full garbage collection reads all modules and tests, and stops every thread for 0.2 s or more.
+    gc.collect()
+    gc.freeze()
 
 
 def _missing(reason: str) -> NoReturn:

@@ -16,7 +16,9 @@ def test_full_collections_wait_until_the_server_is_idle_but_not_for_ever(seconds
     assert is_gc_due(seconds, idle) is due
 
 
-async def test_python_starts_no_full_collection_while_the_server_schedules_them():
+async def test_python_starts_no_full_collection_while_the_server_schedules_them(request):
+    gc.unfreeze()
+    request.addfinalizer(gc.freeze)
     before = gc.get_threshold()
     async with scheduled_gc(lambda: True):
         assert gc.get_threshold()[2] > 1_000_000
