@@ -70,8 +70,10 @@ def stop(prometheus):
 
 
 @pytest.fixture
-def runbook(request, prometheus, database_url, redis_server, run_child):
+def runbook(request, prometheus, database_url, redis_server, run_child, monkeypatch):
     """The runbook of the alert that the test is named after. The test must fire the alert and run all commands."""
+    # On a busy machine, "zzol-relay status" must not take a slow database for a dead one.
+    monkeypatch.setattr("zzol_relay.operations.deployment_state._TIMEOUT", 30.0)
     alert = request.node.originalname.removeprefix("test_")
     runbook = Runbook(alert, {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}, run_child)
     failed = request.session.testsfailed

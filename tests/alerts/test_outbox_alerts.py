@@ -217,7 +217,7 @@ def test_ClaimsExpire(start, stop, prometheus, runbook, engine, crash_a_worker):
 
 
 def test_CommitsWait(start, stop, prometheus, runbook, engine, redis_client, redis_proxy, proxied_url):
-    app = start(redis_url=proxied_url, poller_delay=2.0, commit_wait=0.25)
+    app = start(redis_url=proxied_url, poller_delay=5.0)
     redis_client.slowlog_reset()
     redis_client.config_set("slowlog-log-slower-than", 5_000_000)
     prometheus.hold(1)

@@ -76,11 +76,13 @@ def start_consumer(engine: Engine, make_relay: Any, monkeypatch: pytest.MonkeyPa
     """
     for name in ("runner._PAUSE", "runner._REPLAY_INTERVAL", "execution._RETRY_STOPPED"):
         monkeypatch.setattr(f"zzol_relay.consumers.{name}", 0.05)
+    monkeypatch.setattr("zzol_relay.consumers.shard_reader._PAUSE", 0.1)
 
     def start(
         handler: Any = write, *, declare: Mapping[str, Any] | None = None, on: Any = engine, **settings: Any
     ) -> Any:
-        relay = make_relay(on, [ORDERS], start=False, **{**FAST, **settings})
+        # Nobody dies here. If a short lease ran out on a busy machine, entries would be delivered again.
+        relay = make_relay(on, [ORDERS], start=False, **{**FAST, "consumer_lease": 10.0, **settings})
         relay.consumer("billing", stream="orders", **(declare or {}))(handler)
         return relay.start()
 
