@@ -32,7 +32,9 @@ def reach(point: str) -> None:
 
 
 def produce() -> None:
-    relay = Relay(engine, STREAMS, redis_url=REDIS_URL, worker=False, claim_lease=1.0)
+    relay = Relay(engine, STREAMS, redis_url=REDIS_URL, worker=False, claim_lease=1.0, commit_wait=1.8)
+    # Redis learns the script. Otherwise the dispatcher would send the two events, perhaps one by one.
+    relay.ping_redis()
     when(relay, Published, lambda: reach("after_xadd"))
     with relay, before_sending(lambda events: reach("after_commit")), Session(engine) as session:
         for n in range(2):

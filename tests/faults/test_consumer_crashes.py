@@ -64,6 +64,8 @@ def test_five_thousand_entries_while_members_are_killed_at_random(member, effect
             kills += 1
             members.append(member("run"))
     for child in members:
+        # The newest one may not handle signals yet.
+        child.wait_for_line("READY")
         child.kill(signal.SIGTERM)
         assert child.wait() == 0, child.errors
     assert kills >= 2

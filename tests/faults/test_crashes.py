@@ -94,7 +94,7 @@ def test_the_claims_of_a_killed_poller_are_recovered(reach, engine, survivor, re
     assert len(found) == 6
     assert point == "holding" or found == before
     assert {row.stream_entry_id for row in outbox_rows(engine)} == {entry.entry_id for entry in found}
-    assert sum(fact.count for fact in facts.of(Recovered)) == 6
+    assert sum(fact.count for fact in facts.wait_for(Recovered)) == 6
     assert {row.retry_count for row in outbox_rows(engine)} == {1}
 
 

@@ -39,13 +39,12 @@ async def test_the_circuit_breaker_refuses_at_once_and_closes_by_itself(away, pu
     (opened,) = sender.facts.of(DirectCircuitChanged)
     assert opened.open
     assert opened.reason
-    began = time.monotonic()
     for n in range(200):
         with pytest.raises(BrokerUnavailableError, match="Redis is unavailable"):
-            await sender.publish(tap(n))
+            # It raises in its first step, before it waits for anything.
+            sender.publish(tap(n)).send(None)
     with pytest.raises(BrokerUnavailableError):
         sender.publish_soon(tap(9))
-    assert time.monotonic() - began < 0.3, "nobody waited"
     assert sum(fact.count for fact in sender.facts.of(DirectFailed) if fact.reason == "circuit") == 201
     await asyncio.to_thread(own_redis.start if away == "killed" else own_redis.resume)
     await sender.available()

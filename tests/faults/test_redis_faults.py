@@ -1,5 +1,6 @@
 """Redis fails in many ways. No event is lost, becomes a dead letter or gets out of order."""
 
+import itertools
 import threading
 from typing import Self
 from uuid import UUID
@@ -47,8 +48,9 @@ class Producers:
 
     def _run(self) -> None:
         try:
-            for n in range(3000):
-                if self._stop.is_set():
+            for n in itertools.count():
+                # A fast machine must neither run out of events nor pile up too many.
+                if self._stop.wait(0.01 if n > 400 else 0):
                     return
                 (event,) = record(self._relay, self._engine, ROOMS[n % 6])
                 with self._grown:
@@ -154,15 +156,18 @@ def test_a_restart_without_data_is_detected_and_later_events_stay_in_order(
 
 def test_events_of_a_broken_shard_wait_while_other_shards_go_on(engine, make_relay, own_redis, facts, own_client):
     """No attempt is counted, and the circuit breaker stays closed."""
-    relay: Relay = make_relay(engine, STREAMS, redis_url=own_redis.url, poller_delay=0.5, max_attempts=2)
+    relay: Relay = make_relay(engine, STREAMS, redis_url=own_redis.url, max_attempts=2)
     own_client.set("zzol:{room:0}", "not a stream")
     with Producers(relay, engine) as producers:
         producers.more(60)
     facts.wait_for(ShardUnusable, count=3)
     facts.wait_for_beats("poller", 20)
-    rows = outbox_rows(engine)
-    assert {row.status for row in rows if row.stream_key == "zzol:{room:1.36}"} == {"PUBLISHED"}
-    assert {row.status for row in rows if row.stream_key == "zzol:{room:0}"} <= {"PENDING", "IN_PROGRESS"}
+
+    def statuses_of(shard: str) -> set[str]:
+        return {row.status for row in outbox_rows(engine) if row.stream_key == shard}
+
+    facts.wait_until(lambda: statuses_of("zzol:{room:1.36}") == {"PUBLISHED"})
+    assert statuses_of("zzol:{room:0}") <= {"PENDING", "IN_PROGRESS"}
     own_client.delete("zzol:{room:0}")
     check(engine, own_client, facts, producers.committed)
     assert facts.of(CircuitChanged) == []
