@@ -102,8 +102,9 @@ def test_members_of_a_group_share_the_shards_and_keep_the_order(engine, make_rel
     for channel in channels:
         assert effects.of(channel) == list(range(1, 31))
     assert inbox(engine) == {"applied": 360}
-    holders = {redis_client.get(f"{key}:group:billing:turn") for key in keys}
-    assert len(holders) == 2, "one process reads all shards"
+    # The first process hands its shards over when their blocking reads end. A turn is "<process>:<number>".
+    turns = [f"{key}:group:billing:turn" for key in keys]
+    wait_until(lambda: len({turn.partition(":")[0] for turn in redis_client.mget(turns) if turn}) == 2)
 
 
 @ON_ONE_DATABASE
@@ -269,9 +270,12 @@ def test_a_graceful_stop_finishes_what_is_being_handled(engine, start_consumer, 
     with gate:
         record(first, engine, [order("A", n) for n in range(1, 11)])
         assert gate.entered.wait(10)
+        wait_until(lambda: len(pending(redis_client)) == 10)
+        (runner,) = first._consumers._running
         stopping = threading.Thread(target=first.stop)
         stopping.start()
-        time.sleep(0.1)
+        wait_until(lambda: runner._stopping)
+        stopping.join(0.1)
         assert stopping.is_alive()
     stopping.join(10)
     assert not stopping.is_alive()

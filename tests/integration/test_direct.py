@@ -14,6 +14,7 @@ import pytest
 from tests.support.direct import AsyncPublisher, SyncPublisher, tap
 from tests.support.redis_kinds import ON_VALKEY_TOO
 from tests.support.streams import entries, entries_in_order
+from tests.support.waiting import wait_until
 from zzol_relay import (
     BrokerError,
     BrokerUnavailableError,
@@ -374,11 +375,10 @@ def test_stop_finishes_running_calls_and_refuses_later_ones(
 ):
     slow = make_relay(sqlite_engine, worker=False, redis_url=proxied_url, redis_timeout=5.0)
     slow.publish_sync(tap(0))
-    sent = redis_proxy.client_bytes
     redis_proxy.delay(0.3)
     with ThreadPoolExecutor(1) as pool:
         under_way = pool.submit(slow.publish_sync, tap(1))
-        redis_proxy.wait_for(lambda proxy: proxy.client_bytes > sent)
+        wait_until(lambda: len(entries(redis_client)) == 2)
         slow.stop()
         assert under_way.result(10) == entries(redis_client)[1].entry_id
     with pytest.raises(BrokerUnavailableError, match="closed"):

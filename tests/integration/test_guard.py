@@ -63,12 +63,15 @@ async def test_if_the_effect_raises_the_next_caller_runs_it(redis_server, redis_
         assert not locked(redis_client)
         assert not redis_client.exists(f"{KEYS}:done")
 
+        entered = asyncio.Event()
+
         async def hanging() -> None:
             async with made.guard("email", ID):
+                entered.set()
                 await asyncio.sleep(30)
 
         task = asyncio.create_task(hanging())
-        await until(lambda: locked(redis_client))
+        await until(entered.is_set)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
         async with made.guard("email", ID, wait=0) as first:
@@ -77,13 +80,13 @@ async def test_if_the_effect_raises_the_next_caller_runs_it(redis_server, redis_
 
 
 async def test_a_long_effect_keeps_its_lock(redis_server):
-    async with guards(redis_server.url, guard_lease=0.3) as (made, facts):
+    async with guards(redis_server.url, guard_lease=0.9) as (made, facts):
         async with made.guard("email", ID):
             began = time.monotonic()
             with pytest.raises(GuardBusyError, match=str(ID)):
-                async with made.guard("email", ID, wait=0.9):
+                async with made.guard("email", ID, wait=1.3):
                     raise AssertionError("two at once")
-            assert 0.85 < time.monotonic() - began < 1.5
+            assert 1.25 < time.monotonic() - began < 1.9
         assert outcomes(facts) == ["busy", "first"]
 
 

@@ -80,8 +80,8 @@ def test_only_a_running_cleanup_can_hang(sqlite_engine, make_relay, monkeypatch)
     go_on = threading.Event()
     monkeypatch.setattr(Cleanup, "run_once", lambda self, **options: go_on.wait(20))
     relay: Relay = make_relay(sqlite_engine, liveness_grace=1.0)
-    wait_until(lambda: not relay.health().live)
-    assert [reason.split()[1] for reason in relay.health().reasons] == ["cleanup"]
+    wait_until(lambda: [reason.split()[1] for reason in relay.health().reasons] == ["cleanup"])
+    assert not relay.health().live
     go_on.set()
     wait_until(lambda: relay.health().live)
     assert set(relay.health().loops) == LOOPS
@@ -186,10 +186,12 @@ def test_a_hanging_call_runs_once_and_callers_time_out():
     for _ in range(3):
         with pytest.raises(TimeoutError):
             in_time(0.01)
+    wait_until(lambda: asked)
     assert len(asked) == 1
     go_on.set()
-    assert in_time(10.0) == 1
-    assert in_time(10.0) == 2
+    # The hanging call may have ended already. Then this is a new one.
+    answer = in_time(10.0)
+    assert (answer, in_time(10.0)) in ((1, 2), (2, 3))
 
     def fail() -> None:
         raise ValueError("no")

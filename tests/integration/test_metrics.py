@@ -14,9 +14,9 @@ from tests.integration.test_plans import rows_read
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import add, serving
 from tests.support.outbox import KEY, STREAMS, execute, record
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_until
 from zzol_relay import Event, InboundEvent, RejectedError, Relay, Stream
-from zzol_relay.core.telemetry import EntriesTakenOver, SubscriptionRead
+from zzol_relay.core.telemetry import SubscriptionRead
 from zzol_relay.database.statistics import StatisticsStore
 from zzol_relay.metrics import METRICS, Metrics
 
@@ -56,8 +56,9 @@ def test_commits(engine, relay_tables, make_relay, facts):
     assert total is not None
     assert 0.0001 < total < 3.0, "it includes the time that Redis took"
     assert began - 5 < value("outbox_last_published_timestamp_seconds") < time.time() + 5
-    facts.wait_for_beats("poller", 1)
-    for loop in ("poller", "settler", "dispatcher", "heartbeat"):
+    loops = ("poller", "settler", "dispatcher", "heartbeat")
+    wait_until(lambda: all(value("loop_last_success_timestamp_seconds", loop=loop) for loop in loops))
+    for loop in loops:
         assert began - 1 < value("loop_last_success_timestamp_seconds", loop=loop) <= time.time(), loop
 
 
@@ -145,8 +146,7 @@ def test_a_consumer(engine, relay_tables, make_relay, facts, redis_client):
     redis_client.xgroup_create("zzol:{orders:0}", "billing", "0")
     redis_client.xreadgroup("billing", "dead", {"zzol:{orders:0}": ">"})
     relay.start()
-    facts.wait_for(EntriesTakenOver)
-    assert value("consumer_taken_over", consumer="billing") == 1
+    wait_until(lambda: value("consumer_taken_over", consumer="billing") == 1)
     for type, sequence in (("good", 3), ("good", 2), ("no", 4), ("strange", 5)):
         relay.publish_sync(Event("orders:A", type, sequence=sequence))
     relay.publish_sync(first)

@@ -16,7 +16,6 @@ from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 from tests.support.outbox import KEY, column, execute, record
-from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter, Relay
 from zzol_relay.operations.operator import DashboardTools
 
@@ -106,15 +105,18 @@ def test_each_query_reads_only_the_rows_that_it_needs(engine, producer, worker, 
 
 
 def pages_read(engine: Engine, action: Callable[[], object]) -> int:
-    """Pages that the whole server reads during ``action``."""
+    """Pages that the server reads during ``action``. The least of three runs, because its own threads read too."""
 
     def read() -> int:
         with engine.connect() as connection:
             return int(connection.execute(text("SHOW GLOBAL STATUS LIKE 'Innodb_buffer_pool_read_requests'")).one()[1])
 
-    before = read()
-    action()
-    return read() - before
+    counts = []
+    for _ in range(3):
+        before = read()
+        action()
+        counts.append(read() - before)
+    return min(counts)
 
 
 @contextmanager
@@ -158,11 +160,12 @@ def test_cleanup_stays_cheap_during_a_long_transaction(engine, worker, digits):
 def test_the_next_full_search_finds_rows_of_slow_transactions(engine, producer, worker):
     poll = worker._poller.run_once
     assert poll() == 0
-    worker._claims._due_rows._next_full_search = time.monotonic() + 1.0
+    worker._claims._due_rows._next_full_search = time.monotonic() + 600
     record(producer, engine)
     execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 1 HOUR")
     assert poll() == 0
-    wait_until(lambda: poll() == 1)
+    worker._claims._due_rows._next_full_search -= 600
+    assert poll() == 1
 
 
 def test_an_open_claim_does_not_block_new_events(engine, producer, worker):

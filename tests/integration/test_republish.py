@@ -200,7 +200,7 @@ def test_events_are_sent_again_in_sequence_order(relay, lose_all, engine, redis_
     """The rows may have been marked as published in a different order."""
     monkeypatch.setattr("zzol_relay.operations.republish._BATCH", 2)
     lose_all(6)
-    execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL id SECOND")
+    execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL sequence SECOND")
     assert republish(relay).restored == 6
     assert [entry.sequence for entry in entries(redis_client)] == [1, 2, 3, 4, 5, 6]
 

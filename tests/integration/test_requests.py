@@ -200,7 +200,7 @@ async def test_stopping_the_relay_ends_waiting_requests(relays):
 @pytest.mark.parametrize("data", ["kept", "lost"])
 async def test_a_request_survives_a_restart_of_redis(data, relays):
     """It is sent when Redis is back. If Redis lost it, it is sent again under the same id."""
-    with RedisServer(config={"appendonly": "yes" if data == "kept" else "no"}) as server:
+    with RedisServer(config={"appendonly": "yes" if data == "kept" else "no", "appendfsync": "always"}) as server:
         asking, answering = relays(redis_url=server.url, redis_timeout=0.5)
         listener = Answering(answering)
         listener.silent = True

@@ -202,9 +202,11 @@ async def test_a_new_subscription_gets_nothing_from_before_its_start(
 
 async def test_a_cancelled_start_leaves_nothing_running(redis_proxy, proxied_url, subscription):
     redis_proxy.stall()
-    reader = subscription(proxied_url)
+    reader = subscription(proxied_url, redis_timeout=10)
+    starting = asyncio.create_task(reader.start())
+    await until(lambda: redis_proxy.open)
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(reader.start(), 0.1)
+        await asyncio.wait_for(starting, 0.05)
     assert len(asyncio.all_tasks()) == 1
     assert reader.feed.shards == {}
     redis_proxy.heal()

@@ -192,8 +192,9 @@ def test_run_relay_once_returns_the_new_entries(relay, engine, outside):
 
 def test_run_relay_once_waits_for_rows_that_belong_to_a_started_relay(relay, engine, make_relay):
     record(relay, engine)
-    execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) + INTERVAL 300000 MICROSECOND")
+    execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) + INTERVAL 1 HOUR")
     assert relay.run_once() == 0
+    execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) + INTERVAL 300000 MICROSECOND")
     assert len(run_relay_once(relay)) == 1
 
 

@@ -149,6 +149,8 @@ def test_a_poller_that_has_lost_its_claim_changes_nothing(producer, worker, engi
 @pytest.mark.parametrize("path", ["poller", "after_commit"])
 def test_only_events_that_were_marked_are_reported(path, engine, make_relay, facts):
     relay: Relay = make_relay(engine, STREAMS, worker=False, mode="polling" if path == "poller" else "hybrid")
+    # Redis learns the script, so the three events are sent together.
+    relay.ping_redis()
     when(relay, Published, lambda: take_over(engine, sequence=2))
     events = record(relay, engine, "A", 3)
     if path == "poller":
