@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from sqlalchemy import Connection, delete, func, select
+from sqlalchemy import BindParameter, Connection, bindparam, delete, func, select
 from sqlalchemy.dialects import mysql, sqlite
 
 from zzol_relay.core.error_report import MAX_ERROR
@@ -67,37 +67,40 @@ class Inbox:
         self._inbox = tables.inbox
         self._checkpoint = tables.checkpoint
         self._dead = tables.inbox_dead_letter
+        # Each event needs these. Building a statement takes about as long as running it.
+        c, i = self._checkpoint.c, self._inbox.c
+        of_lane = (c.consumer == consumer, c.channel == bindparam("lane"))
+        ids: BindParameter[bytes] = bindparam("ids", expanding=True)
+        self._lock = select(c.last_sequence).where(*of_lane).with_for_update()
+        self._outcomes = select(i.event_id, i.outcome).where(i.consumer == consumer, i.event_id.in_(ids))
+        self._insert = self._inbox.insert().values(consumer=consumer, processed_at=utc_now())
+        self._advance = self._checkpoint.update().where(*of_lane).values(updated_at=utc_now())
 
     @contextmanager
     def enter(self, connection: Connection, lane: str, event_ids: Sequence[uuid.UUID]) -> Iterator[Progress]:
         """Lock the lane until the transaction ends, and read what was done in it. Write what the block adds."""
-        c = self._checkpoint.c
-        locked = select(c.last_sequence).where(c.consumer == self._consumer, c.channel == lane).with_for_update()
-        last = connection.execute(locked).scalar_one_or_none()
+        last = connection.execute(self._lock, {"lane": lane}).scalar_one_or_none()
         if last is None:
             # A locking read of a missing row locks nothing, so insert it.
             connection.execute(self._new_checkpoint(connection, lane))
-            last = connection.execute(locked).scalar_one()
+            last = connection.execute(self._lock, {"lane": lane}).scalar_one()
         # Read after the lock, so that the rows of another process are committed.
-        i = self._inbox.c
-        ids = [id_.bytes for id_ in event_ids]
-        asked = select(i.event_id, i.outcome).where(i.consumer == self._consumer, i.event_id.in_(ids))
-        outcomes = {uuid.UUID(bytes=bytes(id_)): outcome for id_, outcome in connection.execute(asked)}
+        found = connection.execute(self._outcomes, {"ids": [id_.bytes for id_ in event_ids]})
+        outcomes = {uuid.UUID(bytes=bytes(id_)): outcome for id_, outcome in found}
         progress = Progress(last, dict(outcomes), self._blocked_at(connection, lane) if self._blocks else None)
 
         yield progress
 
         if again := [id_.bytes for id_ in progress.rows if id_ in outcomes]:
+            i = self._inbox.c
             # Never delete "applied": SQLite has no row locks that would keep two transactions from applying an event.
             # Nor "discarded", which an operator may have written while the handler ran.
             replaced = (i.consumer == self._consumer, i.event_id.in_(again), i.outcome.not_in(("applied", "discarded")))
             connection.execute(delete(self._inbox).where(*replaced))
         if progress.rows:
-            insert = self._inbox.insert().values(consumer=self._consumer, processed_at=utc_now())
-            connection.execute(insert, list(progress.rows.values()))
+            connection.execute(self._insert, list(progress.rows.values()))
         if progress.last != last:
-            moved = self._checkpoint.update().where(c.consumer == self._consumer, c.channel == lane)
-            connection.execute(moved.values(last_sequence=progress.last, updated_at=utc_now()))
+            connection.execute(self._advance, {"lane": lane, "last_sequence": progress.last})
 
     def _new_checkpoint(self, connection: Connection, lane: str) -> Any:
         t = self._checkpoint

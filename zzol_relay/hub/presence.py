@@ -26,8 +26,8 @@ PresenceListener = Callable[[str, bool, ClientInfo], object]
 """Called with the channel, whether the client has joined (or else left), and who it is."""
 
 _HEARTBEAT = 1.0
-_GATHER = 0.01
-"""Changes within so many seconds are written together."""
+_GATHER = 0.1
+"""The pause after a write. Changes meanwhile are written together, because each write wakes all hubs."""
 _BATCH = 200
 _MAX_CHANGED = 100_000
 """If Redis is away for more changes than this, they are forgotten, and everything is compared when it is back."""

@@ -62,7 +62,10 @@ class Clock:
 
 
 class Timers:
-    """The timers of one shard, with one task for each channel that has any. ``failed`` logs and counts an error."""
+    """The timers of one shard. ``failed`` logs and counts an error.
+
+    Most timers are replaced before they are due. So a channel gets its task only when the time has come.
+    """
 
     def __init__(
         self, name: str, stream: str, publish: Callable[..., Awaitable[str]], failed: Callable[[str, Exception], None]
@@ -73,7 +76,7 @@ class Timers:
         self._stream = stream
         self._publish = publish
         self._failed = failed
-        self._running: dict[str, tuple[tuple[Timer, ...], asyncio.Task[None]]] = {}
+        self._running: dict[str, tuple[tuple[Timer, ...], asyncio.TimerHandle | asyncio.Task[None]]] = {}
 
     def set(self, key: str, timers: tuple[Timer, ...]) -> None:
         """Replace the timers of a channel."""
@@ -82,8 +85,8 @@ class Timers:
                 return
             self._running.pop(key)[1].cancel()
         if timers:
-            ordered = sorted(timers, key=lambda timer: timer.at)
-            self._running[key] = timers, asyncio.create_task(self._run(key, ordered), name="zzol-relay-timer")
+            left = min(min(timer.at for timer in timers) - self.clock.now(), _MAX_SLEEP)
+            self._running[key] = timers, asyncio.get_running_loop().call_later(left / 1000, self._start, key, timers)
 
     def clear(self) -> None:
         """Forget all timers."""
@@ -92,8 +95,13 @@ class Timers:
 
     async def stop(self) -> None:
         """Forget all timers, and wait until their tasks have ended."""
-        running, self._running = self._running, {}
-        await end_tasks([task for _, task in running.values()])
+        tasks = [each for _, each in self._running.values() if isinstance(each, asyncio.Task)]
+        self.clear()
+        await end_tasks(tasks)
+
+    def _start(self, key: str, timers: tuple[Timer, ...]) -> None:
+        ordered = sorted(timers, key=lambda timer: timer.at)
+        self._running[key] = timers, asyncio.create_task(self._run(key, ordered), name="zzol-relay-timer")
 
     async def _run(self, key: str, timers: list[Timer]) -> None:
         due = [timer.at for timer in timers]

@@ -190,9 +190,11 @@ class DirectPipeline:
         sent = False
         try:
             packed = self._pack(batch)
-            # Counted from the first call, which may have waited for an earlier pipeline that failed.
-            async with asyncio.timeout_at(batch[0].since + self._timeout):
-                connection = await self._connected()
+            connection = self._connection
+            if connection is None or connection.failed:
+                # Counted from the first call, which may have waited for an earlier pipeline that failed.
+                async with asyncio.timeout_at(batch[0].since + self._timeout):
+                    connection = await self._reconnect()
             sent = True
             await connection.exchange(packed, len(batch), replies, self._timeout)
         except BaseException as error:
@@ -211,10 +213,9 @@ class DirectPipeline:
         else:
             self._settle(batch, replies)
 
-    async def _connected(self) -> Connection:
-        if self._connection is None or self._connection.failed:
-            self._disconnect()
-            self._connection = await self._connector.open()
+    async def _reconnect(self) -> Connection:
+        self._disconnect()
+        self._connection = await self._connector.open()
         return self._connection
 
     def _disconnect(self) -> None:
@@ -240,9 +241,8 @@ class DirectPipeline:
 
     async def _probe(self) -> None:
         """Connect anew, to a new primary if there is one, and try to write. Raises if that fails."""
-        self._disconnect()
         try:
-            connection = await self._connected()
+            connection = await self._reconnect()
             # This checks everything that publishing needs and writes nothing, because there is no such stream.
             command = ("XADD", f"{ShardKeys(self._failed_key).probe}:direct", "NOMKSTREAM", "*", "probe", "1")
             checked(await connection.ask([command], self._timeout))

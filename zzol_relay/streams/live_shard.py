@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import time
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
@@ -83,7 +84,7 @@ class DeliveredEntries:
     def __init__(self, limit: int = _REMEMBERED) -> None:
         self.floor = ""
         self._limit = limit
-        self._marks: dict[str, object] = {}
+        self._marks: OrderedDict[str, object] = OrderedDict()
         self._read_again_until = ""
         self._skip_until = ""
 
@@ -113,8 +114,7 @@ class DeliveredEntries:
         for entry in entries:
             marks[entry.id] = entry.mark
         while len(marks) > self._limit:
-            oldest = next(iter(marks))
-            del marks[oldest]
+            oldest, _ = marks.popitem(last=False)
             self.floor = max(self.floor, oldest, key=entry_order)
         return entries
 
