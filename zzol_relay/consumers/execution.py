@@ -197,6 +197,8 @@ class Execution:
             if batch.alone and first.deliveries > self._settings.max_attempts:
                 error = f"delivered {first.deliveries - 1} times and never finished: does its handler end the process?"
                 result = transaction.dead_letter(batch, error)
+                about = {"consumer": self._consumer.name, "entry_id": first.id, "stream_key": first.key}
+                _log.error("entry is a dead letter", extra={**about, "error": error})
             else:
                 result = transaction.handle(batch, _RETRY_STOPPED)
             now = time.monotonic()
