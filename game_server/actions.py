@@ -24,6 +24,7 @@ from game_server.messages import refusal
 from game_server.rules import events
 from game_server.rules.effects import Refused
 from game_server.rules.games.base import Move
+from game_server.rules.games.registry import GAMES
 from game_server.rules.join_codes import parse_code, random_code
 from game_server.rules.names import clean_name
 from game_server.rules.settings import Rules
@@ -38,6 +39,7 @@ __all__ = ["Actions"]
 
 _log = logging.getLogger("game_server")
 
+_FREQUENT_MOVES = {move for game in GAMES.values() for move in game.unannounced}
 _CODE_ATTEMPTS = 8
 _MAX_CREATIONS = 200
 """Rooms that may wait for the database at a time. Further ones are refused."""
@@ -58,6 +60,7 @@ class Actions:
         self._numbers = itertools.count(1)
         # Emptied fifty times a second. The hub limits how much a client can send meanwhile.
         self._moves: list[tuple[Member, str, Move]] = []
+        self._moves_due = asyncio.Event()
         # Threads of their own: if the database hangs, asyncio still needs its threads to look up Redis.
         self._threads = ThreadPoolExecutor(8, thread_name_prefix="game-create")
         self._creations = asyncio.Semaphore(_MAX_CREATIONS)
@@ -85,6 +88,9 @@ class Actions:
                     return await self._join(parse_code(request.code), _name(request.name))
             if member is None:
                 raise refusal("not_joined")
+            if method in _FREQUENT_MOVES:
+                # It shares the round trip of the moves that want no answer, and does not overtake them.
+                await self._moves_due.wait()
             return messages.Done(id=await self._publish(member.key, *self._event(member, method, request)))
         except PublishUncertainError as error:
             raise refusal("uncertain") from error
@@ -101,6 +107,8 @@ class Actions:
 
     async def publish_moves(self) -> None:
         """Publish what ``send`` has collected, in one round trip. If Redis is away, these moves are dropped."""
+        self._moves_due.set()
+        self._moves_due.clear()
         moves, self._moves = self._moves, []
         for member, method, move in moves:
             type_, event = self._event(member, method, move)

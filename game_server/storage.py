@@ -6,11 +6,11 @@ server calls it in threads.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import Any, cast
 
 import msgspec
-from sqlalchemy import CursorResult, Engine, insert, update
+from sqlalchemy import Connection, Engine, insert, update
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
@@ -32,11 +32,12 @@ def create_room(engine: Engine, relay: Relay, created: Created) -> bool:
     """
     now = _datetime(created.at)
     expires = now + timedelta(milliseconds=created.rules.lifetime)
-    with Session(engine) as session, session.begin():
-        if not _reserve_code(session, created, now, expires):
+    with relay.begin(engine) as connection:
+        if not _reserve_code(connection, created, now, expires):
             return False
-        session.add(RoomRow(id=created.room, code=created.code, host=created.name, created_at=now))
-        relay.record(session, room_event("room.created", created.code, created))
+        room = {"id": created.room, "code": created.code, "host": created.name, "created_at": now}
+        connection.execute(insert(RoomRow), room)
+        relay.record(connection, room_event("room.created", created.code, created))
     return True
 
 
@@ -95,21 +96,14 @@ def _write_payer(session: Session, result: RouletteFinished) -> int | None:
     return 0
 
 
-def _reserve_code(session: Session, created: Created, now: datetime, expires: datetime) -> bool:
-    try:
-        # INSERT first: an UPDATE that finds no row locks the gap, and two such transactions would deadlock.
-        with session.begin_nested():
-            session.execute(insert(CodeRow).values(code=created.code, room=created.room, expires_at=expires))
+def _reserve_code(connection: Connection, created: Created, now: datetime, expires: datetime) -> bool:
+    # INSERT first: an UPDATE that finds no row locks the gap, and two such transactions would deadlock.
+    # If the code is taken, MySQL and SQLite undo only this statement, so it needs no savepoint.
+    with suppress(IntegrityError):
+        connection.execute(insert(CodeRow), {"code": created.code, "room": created.room, "expires_at": expires})
         return True
-    except IntegrityError:
-        pass
-    reuse = (
-        update(CodeRow)
-        .where(CodeRow.code == created.code, CodeRow.expires_at <= now)
-        .values(room=created.room, expires_at=expires)
-        .execution_options(synchronize_session=False)
-    )
-    return cast("CursorResult[Any]", session.execute(reuse)).rowcount == 1
+    expired = update(CodeRow).where(CodeRow.code == created.code, CodeRow.expires_at <= now)
+    return connection.execute(expired.values(room=created.room, expires_at=expires)).rowcount == 1
 
 
 def _datetime(milliseconds: int) -> datetime:

@@ -21,6 +21,7 @@ __all__ = ["qr_code", "static_file", "with_pages"]
 
 _SOCKET_PATH = "/ws"
 _HOST = re.compile(r"[A-Za-z0-9.\-\[\]:]{1,255}")
+_SHARD = re.compile(r"shard=[0-9]{1,5}")
 _CONTENT_TYPES = {
     "html": "text/html; charset=utf-8",
     "js": "text/javascript; charset=utf-8",
@@ -52,7 +53,8 @@ def with_pages(hub: Hub, relay: Relay) -> dict[str, Any]:
             return ask_hub(connection, request)
         if path in ("/live", "/ready"):
             return _probe(path[1:], relay, hub.draining)
-        return static_file(path) or qr_code(path, request.headers) or _text(HTTPStatus.NOT_FOUND, "no such page")
+        page = static_file(path) or qr_code(request.path, request.headers)
+        return page or _text(HTTPStatus.NOT_FOUND, "no such page")
 
     return options | {"process_request": answer}
 
@@ -72,15 +74,18 @@ def static_file(path: str) -> Response | None:
     return None if found is None else _response(HTTPStatus.OK, *found)
 
 
-def qr_code(path: str, headers: Headers) -> Response | None:
+def qr_code(url: str, headers: Headers) -> Response | None:
     """``/qr/ABCD.svg``: the join link of a room, for the phones of friends. None for any other path."""
+    path, _, query = url.partition("?")
+    shard = f"?{query}" if _SHARD.fullmatch(query) else ""
     code = parse_code(path.removeprefix("/qr/").removesuffix(".svg"))
     host = headers.get("Host", "")
     if not path.startswith("/qr/") or code is None or not _HOST.fullmatch(host):
         return None
     scheme = "https" if headers.get("X-Forwarded-Proto") == "https" else "http"
     picture = io.BytesIO()
-    segno.make(f"{scheme}://{host}/{code}", error="m").save(picture, kind="svg", scale=4, border=1, xmldecl=False)
+    link = f"{scheme}://{host}/{code}{shard}"
+    segno.make(link, error="m").save(picture, kind="svg", scale=4, border=1, xmldecl=False)
     return _response(HTTPStatus.OK, _CONTENT_TYPES["svg"], picture.getvalue())
 
 

@@ -149,6 +149,12 @@ class Bot:
         if self._watcher is None:
             self._watcher = asyncio.create_task(self._watch_connection(), name=f"bot {self.name}")
 
+    def follow_link(self, host: Bot) -> None:
+        """Call this before ``connect``. A join link names the shard of the host's room, if servers are routed."""
+        if host._shard is not None:
+            self._shard = host._shard
+            self._choose_server()
+
     async def close(self) -> None:
         """Close the connection, without leaving the room."""
         self.reconnects = False

@@ -209,7 +209,7 @@ def remove(room: Room, player_id: str, why: Literal["left", "kicked", "away"], e
 def change_player(room: Room, player: Player, **changes: Any) -> Room:
     """The room with a changed player."""
     changed = replace(player, **changes)
-    return replace(room, players=tuple(changed if other.id == player.id else other for other in room.players))
+    return replace(room, players=tuple([changed if other.id == player.id else other for other in room.players]))
 
 
 def _player(room: Room, event: events.PlayerEvent) -> Player:

@@ -19,12 +19,11 @@ _BYTES = 8
 class Randomness:
     """A sequence of random numbers. It costs nothing until you ask for the first one."""
 
-    __slots__ = ("_block", "_buffer", "_key", "_label")
+    __slots__ = ("_block", "_buffer", "_key", "_labels")
 
     def __init__(self, key: bytes, *labels: str) -> None:
         self._key = key
-        # With the length of each label, because ("a", "bc") and ("ab", "c") must differ.
-        self._label = b"".join(len(raw).to_bytes(4, "big") + raw for raw in (label.encode() for label in labels))
+        self._labels = labels
         self._block = 0
         self._buffer = b""
 
@@ -50,7 +49,9 @@ class Randomness:
 
     def _take(self, count: int) -> bytes:
         while len(self._buffer) < count:
-            self._buffer += hmac.digest(self._key, self._block.to_bytes(8, "big") + self._label, "sha256")
+            # With the length of each label, because ("a", "bc") and ("ab", "c") must differ.
+            labels = b"".join(len(raw).to_bytes(4, "big") + raw for raw in map(str.encode, self._labels))
+            self._buffer += hmac.digest(self._key, self._block.to_bytes(8, "big") + labels, "sha256")
             self._block += 1
         taken, self._buffer = self._buffer[:count], self._buffer[count:]
         return taken

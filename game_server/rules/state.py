@@ -94,7 +94,10 @@ class Room(msgspec.Struct, frozen=True, gc=False, kw_only=True):
 
     def player(self, player_id: str) -> Player | None:
         """The player with this id, or None."""
-        return next((player for player in self.players if player.id == player_id), None)
+        for player in self.players:
+            if player.id == player_id:
+                return player
+        return None
 
     @property
     def last_id(self) -> str:

@@ -15,7 +15,7 @@ export function lobby(game) {
   const share = h("button", {
     type: "button",
     onclick: async () => {
-      const link = `${location.origin}/${game.room.code}`;
+      const link = `${location.origin}/${game.room.code}${game.connection.query}`;
       try {
         if (navigator.share && matchMedia("(pointer: coarse)").matches) await navigator.share({ title: "ZZOL", url: link });
         else { await navigator.clipboard.writeText(link); toast(say("copied")); }
@@ -42,7 +42,7 @@ export function lobby(game) {
   function update(room) {
     const me = game.player(game.me);
     big.textContent = room.code;
-    if (!qr.src.endsWith(`/${room.code}.svg`)) qr.src = `/qr/${room.code}.svg`;
+    if (!qr.src.includes(`/${room.code}.svg`)) qr.src = `/qr/${room.code}.svg${game.connection.query}`;
     count.textContent = `${room.players.length}/${SEATS}`;
     swap(players, room.players.map((player) => seat(room, player)), room.players.length < SEATS && h("li.empty", { "aria-hidden": "true" }, h("span.cup"), h("span.vacant", null, say("free"))));
     if (!game.isHost || picked === game.me || !game.player(picked)) picked = null;

@@ -4,6 +4,8 @@ import { Connection } from "/connection.js";
 
 const VERSION = 2;
 const KEY = "zzol.seat";
+/** A join link names the shard of its room, so that a guest's first connection already goes to the right server. */
+const LINKED_SHARD = /^\?shard=\d+$/.test(location.search) ? Number(location.search.split("=")[1]) : null;
 
 /** The game's errors begin with their name. Others come from the hub. */
 const nameOf = ({ code, message, temporary }) => (code === 111 ? "rate" : /^\w+(?=:)/.exec(message)?.[0] ?? (temporary ? "unavailable" : "internal"));
@@ -11,15 +13,18 @@ const nameOf = ({ code, message, temporary }) => (code === 111 ? "rate" : /^\w+(
 /** Emits "state", "waiting", "welcome", "event", "live" and "gone". */
 export class GameConnection extends EventTarget {
   seat = load();
-  #offset = 0; #stalled = false; #timer; #shard = this.seat?.shard ?? null;
+  #offset = 0; #stalled = false; #timer; #shard = this.seat?.shard ?? LINKED_SHARD;
   #hub = new Connection(
-    () => `${location.origin.replace("http", "ws")}/ws${this.#shard === null ? "" : `?shard=${this.#shard}`}`,
+    () => `${location.origin.replace("http", "ws")}/ws${this.query}`,
     { onState: () => { this.#emit("state"); this.#askTime(); } });
 
   constructor() { super(); if (this.seat) this.#subscribe(); }
 
   /** That of the connection, or "stalled": the server is there, but it waits for Redis, and so does the game. */
   get state() { return this.#stalled && this.#hub.state === "open" ? "stalled" : this.#hub.state; }
+
+  /** The end of each URL that should lead to the room's server. */
+  get query() { return this.#shard === null ? "" : `?shard=${this.#shard}`; }
 
   /** The server's time in Unix milliseconds. */
   now() { return Date.now() + this.#offset; }

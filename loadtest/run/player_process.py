@@ -114,7 +114,7 @@ class _PlayerProcess:
         over = False
         try:
             if await host.enter(None, self._stop):
-                entered = await asyncio.gather(*(self._enter(guest, host.code, rng.random()) for guest in guests))
+                entered = await asyncio.gather(*(self._enter(guest, host, rng.random()) for guest in guests))
                 shared.players = 1 + sum(entered)
                 if shared.players > 1:
                     self._log.begun += 1
@@ -135,9 +135,10 @@ class _PlayerProcess:
             self._log.players += [player.report() for player in players if player.code]
             self._players.difference_update(players)
 
-    async def _enter(self, guest: Player, code: str, pause: float) -> bool:
+    async def _enter(self, guest: Player, host: Player, pause: float) -> bool:
         await asyncio.sleep(pause)
-        return await guest.enter(code, self._stop)
+        guest.follow_link(host)
+        return await guest.enter(host.code, self._stop)
 
     async def _wait_until_over(self, playing: Sequence[asyncio.Task[None]]) -> bool:
         """Returns False if the room is not over when the test has ended and ``drain`` seconds have passed."""

@@ -162,3 +162,6 @@ async def test_with_routing_only_one_server_holds_a_room(sqlite_engine, redis_se
         await bob.join(ann.code)
         expected = {(2, True), (0, False)}
         await until(lambda: {(len(server.hub), ann.code in server.rooms) for server in (one, two)} == expected)
+        await bob.cut()
+        await bob.until(lambda room: len(bob.welcomes) == 2)
+        await until(lambda: {(len(server.hub), ann.code in server.rooms) for server in (one, two)} == expected)
