@@ -101,3 +101,18 @@ def test_a_daily_job_does_not_run_at_the_start(start, run):
 def test_when_a_daily_job_runs_next(now, timezone, hours):
     job = DailyJob("cleanup", lambda: None, "04:00", timezone)
     assert job.next_run(now) - now == timedelta(hours=hours)
+
+
+def test_a_process_that_exits_without_a_stop_prints_no_traceback(run_child):
+    child = run_child("""
+        import atexit, logging, threading
+        from zzol_relay.outbox.scheduler import Job, Scheduler
+
+        logged, handler = threading.Event(), logging.Handler()
+        handler.emit = lambda record: logged.set()
+        logging.basicConfig(handlers=[logging.StreamHandler(), handler])
+        atexit.register(logged.wait, 10)
+        Scheduler([Job("often", lambda: None, 0.01)], lambda event: None).start()
+    """)
+    assert child.wait(60) == 0
+    assert ("Traceback" in child.errors, "relay.stop()" in child.errors) == (False, True), child.errors

@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 from apscheduler.executors.pool import ThreadPoolExecutor
 from apscheduler.schedulers.background import BackgroundScheduler
@@ -56,6 +57,17 @@ class DailyJob:
         return after
 
 
+class _Threads(ThreadPoolExecutor):  # type: ignore[misc]
+    def submit_job(self, job: Any, run_times: Any) -> None:
+        try:
+            super().submit_job(job, run_times)
+        except RuntimeError as error:
+            # Python closes all thread pools when the main thread ends. APScheduler would log a traceback.
+            if "shutdown" not in str(error):
+                raise
+            _log.warning("a loop ends with the main thread; call relay.stop() before", extra={"loop": job.id})
+
+
 class Scheduler:
     """Runs jobs on threads of its own until ``stop()``. If a job raises, it is logged and runs again after a while."""
 
@@ -74,7 +86,7 @@ class Scheduler:
                 logging.getLogger(name).setLevel(logging.WARNING)
         self._scheduler = BackgroundScheduler(
             logger=logging.getLogger("apscheduler.scheduler.zzol_relay"),
-            executors={_EXECUTOR: ThreadPoolExecutor(max(1, len(self._jobs)))},
+            executors={_EXECUTOR: _Threads(max(1, len(self._jobs)))},
             timezone=UTC,
             daemon=True,
         )
