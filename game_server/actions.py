@@ -143,6 +143,9 @@ class Actions:
             raise refusal("database") from error
 
     async def _join(self, code: str | None, name: str) -> messages.Seat:
+        if code and self._rooms.available:
+            # On a busy server, loading the shard may take longer than the moment below.
+            await self._rooms.load(code)
         # Wait a moment: another process may have created the room just now.
         room = await self._rooms.load(code, until=bool, timeout=1.0) if code else None
         if room is None:
