@@ -113,7 +113,7 @@ class _Demo:
         self.console.print(report.heading(f"Redis is killed for {seconds:g} s; rooms go on being created"))
         await asyncio.to_thread(self.redis.kill)
         playing = asyncio.create_task(self._watch(seconds))
-        while not playing.done():
+        while not playing.done() or len(self.outage_hosts) < 3:
             self.outage_hosts.append(await self.runner.add_host())
             await asyncio.wait((playing,), timeout=0.25)
         await playing
@@ -266,8 +266,8 @@ async def _run(arguments: argparse.Namespace, console: Console) -> int:
     assert task is not None
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
-    # Like any Redis that keeps its data, it must have all acknowledged entries after the kill.
-    redis = RedisServer(config={"appendonly": "yes"})
+    # It must have all acknowledged entries after the kill. With "everysec", a busy disk keeps some in the process.
+    redis = RedisServer(config={"appendonly": "yes", "appendfsync": "no"})
     await asyncio.to_thread(redis.start)
     database = await asyncio.to_thread(start_database, "sqlite" if arguments.db == "sqlite" else None)
     with database:

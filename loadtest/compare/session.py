@@ -18,6 +18,7 @@ from loadtest.compare.backend import TABLE, WAYS, Requests, Way, create_rooms
 from loadtest.compare.clients import listen
 from loadtest.measuring import percentile
 from loadtest.processes import Processes
+from loadtest.run.stack import DURABLE
 from zzol_relay import Settings, migrate
 from zzol_relay.embedded import DatabaseServer, RedisServer
 
@@ -83,7 +84,7 @@ def _run(way: Way, schedule: Schedule, database: DatabaseServer) -> Outcome:
     with engine.begin() as connection:
         connection.execute(text(f"CREATE TABLE {TABLE} (id BIGINT AUTO_INCREMENT PRIMARY KEY, event_id BINARY(16))"))
     with (
-        RedisServer(config={"appendonly": "yes"}) as server,
+        RedisServer(config=DURABLE) as server,
         Processes() as hub,
         Processes() as clients,
         Processes() as backend,

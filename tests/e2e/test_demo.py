@@ -15,7 +15,8 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", "game_server.demo", *short, *arguments],
         cwd=ROOT,
-        env=environment,
+        # A host learns of the outage only if its commit waits until Redis has failed.
+        env=environment | {"ZZOL_COMMIT_WAIT": "1.9", "ZZOL_REDIS_TIMEOUT": "5"},
         capture_output=True,
         text=True,
         timeout=110,
