@@ -66,6 +66,8 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
             time.sleep(min(0.5, left))
         progress("waiting until everything is published and handled")
         faults.finish()
+        if "deadlocks" not in plan.without:
+            _wait_for_a_deadlock(directory)
         troubles = stop_all(stack.producers)
         # A replica is always a little behind.
         lossy = [(one.began - 1.0, one.over) for one in faults.occurrences if plan.loses_entries(one.fault.kind)]
@@ -91,6 +93,13 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
         settled=settled,
         findings=[*(Finding("process", "stuck", "", trouble) for trouble in troubles), *judge(evidence)],
     )
+
+
+def _wait_for_a_deadlock(directory: Path) -> None:
+    """Deadlocks happen by chance. In a short run on a slow machine, the producers may need more time for one."""
+    deadline = time.monotonic() + 60.0
+    while not count_actions(directory)["deadlock caught, then committed"] and time.monotonic() < deadline:
+        time.sleep(0.2)
 
 
 def _republish_if_told(stack: Stack) -> None:
