@@ -26,8 +26,8 @@ def _run(services: Services, options: Options) -> Findings:
     with redis.Redis.from_url(services.redis_url) as admin:
         variants = {
             # This one is only for comparison, so half the time is enough.
-            "calm": _measure(services, admin, readers, 0, seconds / 2),
-            "slow": _measure(services, admin, readers, _DEAF, seconds),
+            "calm": _measure(services, admin, readers, 0, seconds / 2, options.quick),
+            "slow": _measure(services, admin, readers, _DEAF, seconds, options.quick),
         }
     calm, slow = variants["calm"], variants["slow"]
     return Findings(
@@ -45,7 +45,9 @@ def _run(services: Services, options: Options) -> Findings:
     )  # fmt: skip
 
 
-def _measure(services: Services, admin: redis.Redis, readers: int, deaf: int, seconds: float) -> dict[str, float]:
+def _measure(
+    services: Services, admin: redis.Redis, readers: int, deaf: int, seconds: float, quick: bool
+) -> dict[str, float]:
     admin.flushall()
     with Processes() as server, Processes() as reading, Processes() as ignoring:
         server.start(1, hub_server, services.database_url, services.redis_url)
@@ -58,12 +60,20 @@ def _measure(services: Services, admin: redis.Redis, readers: int, deaf: int, se
         time.sleep(0.5)
         messages = int(_RATE * seconds)
         usages = [server_usage(server)]
-        publisher = threading.Thread(target=publish, args=(admin, messages, 1, _RATE, _SIZE))
-        publisher.start()
-        while publisher.is_alive():
-            publisher.join(0.1)
-            usages.append(server_usage(server))
+        # In a quick run the publisher waits for the readers. On a busy machine they would be closed as slow too.
+        step = 250 if quick else messages
+        for sent in range(0, messages, step):
+            deadline = time.monotonic() + 30.0
+            while sum(reading.ask("count")) < sent * readers and time.monotonic() < deadline:
+                time.sleep(0.01)
+            publisher = threading.Thread(target=publish, args=(admin, min(step, messages - sent), 1, _RATE, _SIZE))
+            publisher.start()
+            while publisher.is_alive():
+                publisher.join(0.1)
+                usages.append(server_usage(server))
         received = receive_all(reading, messages * readers, 30.0)
+        # The server may have been behind the publisher until now.
+        usages.append(server_usage(server))
     if received.count < messages * readers:
         raise RuntimeError(f"{received.count} messages were delivered instead of {messages * readers}")
     return {
