@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import time
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,7 +15,7 @@ from tests.support.hub import TOKENS, add
 from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError, Event, InvalidEventError, PublishUncertainError
 from zzol_relay.core.telemetry import HubRenderFailed
-from zzol_relay.hub import CloseCode, RefusedError
+from zzol_relay.hub import CloseCode, RefusedError, maintenance
 from zzol_relay.hub.protobuf import PROTOBUF
 from zzol_relay.hub.protocol import JSON
 
@@ -62,26 +64,30 @@ async def test_a_new_token_may_allow_less_but_cannot_change_the_user(serve):
     assert await peer.ask("refresh", token=TOKENS.issue("bob")) == {"closed": CloseCode.INVALID_TOKEN}
 
 
-async def test_tokens_that_are_not_refreshed_end_what_they_allowed(serve):
-    server = await serve(refresh_grace=0.01)
+async def test_tokens_that_are_not_refreshed_end_what_they_allowed(serve, monkeypatch):
+    server = await serve()
     lazy, busy = await server.peer(), await server.peer()
-    await busy.ask("refresh", token=TOKENS.issue("ann", lifetime=3))
+    await busy.ask("refresh", token=TOKENS.issue("ann", lifetime=600))
     await busy.ask("refresh", token=TOKENS.issue("ann"))
-    await busy.subscribe("A", token=TOKENS.issue("ann", channel="room:A", lifetime=3))
+    await busy.subscribe("A", token=TOKENS.issue("ann", channel="room:A", lifetime=600))
     await busy.ask("sub_refresh", channel="room:A", token=TOKENS.issue("ann", channel="room:A"))
-    await busy.subscribe("B", token=TOKENS.issue("ann", channel="room:B", lifetime=3))
-    await lazy.ask("refresh", token=TOKENS.issue("ann", lifetime=3))
+    await busy.subscribe("B", token=TOKENS.issue("ann", channel="room:B", lifetime=600))
+    await lazy.ask("refresh", token=TOKENS.issue("ann", lifetime=600))
+    monkeypatch.setattr(maintenance, "time", SimpleNamespace(time=lambda: time.time() + 700, monotonic=time.monotonic))
     assert await lazy.closed() == CloseCode.EXPIRED
     assert (await busy.push())["unsubscribe"]["code"] == 2501
     assert (len(server.hub.members("room:A")), len(server.hub.members("room:B"))) == (1, 0)
 
 
-async def test_silent_clients_are_closed(serve):
-    server = await serve(ping_interval=0.1, ping_timeout=3, handshake_timeout=3)
+async def test_silent_clients_are_closed(serve, monkeypatch):
+    server = await serve(ping_interval=0.1, ping_timeout=600, handshake_timeout=600)
     good, silent, stale = await server.peer(), await server.peer(), await server.open()
-    silent.answers_pings = False
+    silent.answers_pings, good.pings = False, 0
+    # With each ping, half a minute passes for the hub.
+    clock = SimpleNamespace(time=time.time, monotonic=lambda: time.monotonic() + 30 * good.pings)
+    monkeypatch.setattr(maintenance, "time", clock)
     assert (await silent.closed(), await stale.closed()) == (CloseCode.NO_PONG, CloseCode.STALE)
-    assert good.pings > 1
+    assert good.pings > 15
     assert "epoch" in await good.subscribe()
 
 

@@ -105,11 +105,13 @@ def test_quick_subscribes_and_unsubscribes_leave_the_right_state(clients, start,
     clients.connect(port, "chat:in", "chat:out")
     clients.check("toggle", "chat:in", 40)
     clients.check("toggle", "chat:out", 41)
+    # The clients do not wait for the hub. It answers these questions after their earlier commands for the channel.
+    clients.wait(lambda client: Clients([client]).do("presence_stats", "chat:in"), [[12, 12]])
+    clients.wait(lambda client: Clients([client]).do("presence_stats", "chat:out"), [{"error": 103}])
     record("chat:out", 1)
     record("chat:in", 1, 2)
     clients.wait(lambda client: (client.data("chat:in"), client.data("chat:out")), ([1, 2], []))
     clients.wait(lambda client: Clients([client]).do("rpc", "channels", {}), [["chat:in"]])
-    clients.wait(lambda client: Clients([client]).do("presence_stats", "chat:in"), [[12, 12]])
     clients.wait(lambda client: len(client.seen("connected")), 1)
 
 
