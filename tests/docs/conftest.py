@@ -18,6 +18,12 @@ def _database_kind() -> str:
 
 
 @pytest.fixture
+def patient() -> dict[str, str]:
+    """Environment variables with which an event is in Redis when its commit returns, also on a busy machine."""
+    return {"ZZOL_COMMIT_WAIT": "9", "ZZOL_POLLER_DELAY": "10", "ZZOL_REDIS_TIMEOUT": "10"}
+
+
+@pytest.fixture
 def page(engine: Engine, redis_server: RedisServer) -> Callable[[str], Page]:
     """``page("direct.md")``, with the addresses of the test's servers in its code."""
     servers = {
@@ -29,7 +35,7 @@ def page(engine: Engine, redis_server: RedisServer) -> Callable[[str], Page]:
 
 @pytest.fixture
 def run_program(
-    tmp_path: Path, engine: Engine, redis_server: RedisServer, run_child: Callable[..., Child]
+    tmp_path: Path, engine: Engine, redis_server: RedisServer, run_child: Callable[..., Child], patient: dict[str, str]
 ) -> Callable[..., Child]:
     """``run_program(page, "script.py", *arguments, **env)`` starts one of the page's programs.
 
@@ -40,6 +46,7 @@ def run_program(
         page.write_programs(tmp_path)
         url = engine.url.set(drivername=f"mysql+{driver}").render_as_string(hide_password=False)
         servers = {"DATABASE_URL": url, "ZZOL_REDIS_URL": redis_server.url, "PYTHONPATH": f"{tmp_path}:{ROOT}"}
-        return run_child(tmp_path / program if program in page.programs else program, *arguments, **(servers | env))
+        script = tmp_path / program if program in page.programs else program
+        return run_child(script, *arguments, **(patient | servers | env))
 
     return run

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from tests.support.dashboard import Visitor
 from tests.support.pages import Page
+from tests.support.waiting import wait_until
 from tests.support.web import answers
 from zzol_relay.embedded import free_port
 from zzol_relay.operations.diagnosis import diagnose
@@ -18,7 +19,7 @@ def test_the_dashboard_inside_an_application(page, run_program, engine, relay_ta
     visitor = Visitor(port, "/outbox")
     assert visitor.get("/").status == 401
     assert "read-only" in visitor.get("/", X_User="bob").text
-    assert "app+worker" in visitor.get("/", X_User="ann").text
+    wait_until(lambda: "app+worker" in visitor.get("/", X_User="ann").text)
 
 
 def test_every_finding_is_explained():

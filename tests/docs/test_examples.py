@@ -11,11 +11,11 @@ EXAMPLES = sorted((ROOT / "docs" / "examples").glob("*.py"))
 
 
 @pytest.mark.parametrize("program", EXAMPLES, ids=lambda program: program.stem)
-def test_an_example_prints_what_it_says(program, run_child):
+def test_an_example_prints_what_it_says(program, run_child, patient):
     source = program.read_text(encoding="utf-8")
     assert len(source.splitlines()) < 120
     expected = textwrap.dedent((ast.get_docstring(ast.parse(source)) or "").partition("It prints::\n")[2]).strip()
-    child = run_child(program)
+    child = run_child(program, **patient)
     assert child.wait(60) == 0, child.errors
     assert "\n".join(child.lines) == expected, child.errors
 

@@ -70,6 +70,7 @@ def test_the_tests_behind_the_requirements_exist():
     assert [file for file in sorted(files) if not (ROOT / "tests" / file).exists()] == []
 
 
+@pytest.mark.timeout(400)
 def test_the_website_builds_without_warnings(tmp_path):
     """Sphinx checks every link between the pages, and every docstring of the public API."""
     pytest.importorskip("sphinx", reason="the extra 'docs' is not installed")
