@@ -64,6 +64,7 @@ class OnCall:
 
     def fits(self) -> None:
         """Check that the page does not scroll sideways on a phone."""
+        self.page.wait_for_load_state()
         self.page.set_viewport_size(SIZES["phone"])  # type: ignore[arg-type]
         width = self.page.evaluate("document.documentElement.scrollWidth")
         assert width <= 360, width
@@ -217,6 +218,8 @@ def test_a_reader_sees_no_buttons_and_is_asked_again_when_the_session_ends(engin
     expect(page.locator(".role")).to_have_text("read-only")
     expect(page.get_by_role("button", name="Replay")).to_have_count(0)
     expect(page.locator("input[type=checkbox]")).to_have_count(0)
+    # The script that takes the keys comes after the text.
+    page.wait_for_load_state()
     page.keyboard.press("g")
     page.keyboard.press("o")
     expect(page.get_by_role("heading", name="Overview")).to_be_visible()

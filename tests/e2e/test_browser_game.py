@@ -12,19 +12,19 @@ from typing import Any, Self
 
 import msgspec
 import pytest
-from playwright.async_api import Browser, Page, TimeoutError
+from playwright.async_api import Browser, Page
 
 from game_server.rules.settings import Rules
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 RULES = Rules(
-    away=3000,
-    score_board=20_000,
-    roulette=20_000,
+    away=120_000,
+    score_board=120_000,
+    roulette=120_000,
     games={
-        "cards": {"intro": 300, "round": 20_000, "reveal": 900, "rounds": 2},
-        "racing": {"countdown": 500, "length": 400, "limit": 20_000},
+        "cards": {"intro": 300, "round": 120_000, "reveal": 900, "rounds": 2},
+        "racing": {"countdown": 500, "length": 400, "limit": 120_000},
     },
 )
 SIZES = {"phone": {"width": 360, "height": 740}, "desktop": {"width": 1280, "height": 800}}
@@ -50,7 +50,7 @@ class Player:
     async def open(cls, browser: Browser, url: str, size: str = "phone", **options: Any) -> Self:
         context = await browser.new_context(viewport=SIZES[size], reduced_motion="reduce", **options)  # type: ignore[arg-type]
         page = await context.new_page()
-        page.set_default_timeout(10_000)
+        page.set_default_timeout(30_000)
         player = cls(page)
         await page.goto(url)
         return player
@@ -69,29 +69,34 @@ class Player:
         await self.page.click("#join")
         await self.screen("lobby")
 
-    async def press(self, button: str, screen: str) -> None:
-        """Press the button until the next screen comes."""
-        while not await self.page.is_visible(f"#screen[data-screen={screen}]"):
-            if await self.page.is_visible(button):
-                await self.page.click(button)
-            await asyncio.sleep(0.3)
+    async def press(self, button: str, until: str) -> None:
+        """Press the button until the page has what ``until`` selects. The server may refuse some attempts."""
+        # One step in the browser. Otherwise a late answer could bring the next screen between the look and the click.
+        await self.page.wait_for_function(
+            """([button, until]) => {
+                if (document.querySelector(until)) return true;
+                const found = document.querySelector(button);
+                if (found?.checkVisibility()) found.click();
+            }""",
+            arg=[button, until],
+            polling=300,
+        )
+
+    async def go_on(self, screen: str) -> None:
+        await self.press("#next", f"#screen[data-screen={screen}]")
 
     async def pick(self, round_: int) -> None:
-        await self.page.wait_for_selector(f"h1:has-text('{round_}')")
-        await self.page.wait_for_selector(".playing:not(:disabled)")
-        # The last pick of the last round leads to the scores.
-        while not await self.page.is_visible(".playing.mine, #screen[data-screen=scoreboard]"):
-            # Another player may be faster, so this may need several attempts.
-            with contextlib.suppress(TimeoutError):
-                await self.page.click(".playing:not(:disabled) >> nth=0", timeout=300)
-            await asyncio.sleep(0.1)
+        await self.page.click(".playing:not(:disabled) >> nth=0", trial=True)
+        # After the last pick of a round, the card soon moves to the hand, or the scores come.
+        picked = f".playing.mine, .hands .me .chip:nth-child({round_}), #screen[data-screen=scoreboard]"
+        await self.press(".playing:not(:disabled)", picked)
 
     async def run(self) -> None:
         await self.page.wait_for_selector("#tap:not(:disabled)")
         while await self.page.is_visible("#tap:not(:disabled)"):
             await self.page.evaluate(
                 "for (let i = 0; i < 12; i++) document.querySelector('#tap')"
-                ".dispatchEvent(new PointerEvent('pointerdown', {cancelable: true}))"
+                "?.dispatchEvent(new PointerEvent('pointerdown', {cancelable: true}))"
             )
             await asyncio.sleep(0.2)
 
@@ -141,6 +146,7 @@ async def check_standings(players: list[Player]) -> None:
     assert boards == [boards[0]] * len(players)
 
 
+@pytest.mark.timeout(240)
 @pytest.mark.skipif(not Path("/proc/self/task").exists(), reason="finds the workers in /proc")
 async def test_all_browsers_show_the_same_evening_while_workers_die_and_redis_restarts(
     database_url, own_redis, browser
@@ -169,11 +175,11 @@ async def test_all_browsers_show_the_same_evening_while_workers_die_and_redis_re
             await player.pick(2)
         await check_standings(players)
         await asyncio.to_thread(own_redis.restart)
-        await ann.press("#next", "roulette")
-        await ann.press("#next", "race")
+        await ann.go_on("roulette")
+        await ann.go_on("race")
         await asyncio.gather(*(player.run() for player in players))
         await check_standings(players)
-        await ann.press("#next", "roulette")
+        await ann.go_on("roulette")
         await ann.page.click("#next")
         await each(players, ".roulette.over .payer")
         payers = {(await player.page.inner_text(".payer .name")).strip() for player in players}

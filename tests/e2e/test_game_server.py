@@ -17,7 +17,7 @@ from game_server.__main__ import main
 from tests.support.dashboard import Visitor
 from tests.support.game import SHORT, all_recorded, evening, playing, prepare, serving
 from tests.support.processes import Child
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_until
 from zzol_relay.embedded import RedisServer, free_port
 
 KEY = "0123456789abcdef0123456789abcdef"
@@ -107,6 +107,7 @@ def test_probes_and_metrics(start):
     port = free_port()
     _, url = start("--probe-port", str(port))
     game, probes = Visitor(urlsplit(url).port), Visitor(port)
+    wait_until(lambda: probes.get("/ready").status == 200)
     for path in ("/live", "/ready"):
         assert (game.get(path).status, probes.get(path).status) == (200, 200)
     shown = probes.get("/metrics").text

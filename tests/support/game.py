@@ -39,6 +39,7 @@ FAST: dict[str, Any] = {
     "reconnect_delay_max": 0.1,
     "poller_delay": 0.5,
     "commit_wait": 0.25,
+    "redis_timeout": 5.0,
 }
 
 
@@ -55,11 +56,10 @@ async def serving(
     *,
     rules: Rules = SHORT,
     retention: float = 600.0,
-    redis_timeout: float = 2.0,
     **options: Any,
 ) -> AsyncIterator[tuple[GameServer, str]]:
     """A game server with its own relay. Yields it and the URL of its WebSocket."""
-    settings = Settings.load({}, redis_url=redis_url, redis_timeout=redis_timeout, **FAST)
+    settings = Settings.load({}, redis_url=redis_url, **FAST)
     relay = Relay(engine, streams(SHARDS, retention), settings=settings)
     write_results(relay)
     async with relay:

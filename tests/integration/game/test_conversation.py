@@ -10,6 +10,7 @@ import pytest
 
 from game_server.demo.bots import Bot, RefusedError
 from game_server.messages import CALLS
+from game_server.rules.settings import Rules
 from tests.support.game import TOKENS, all_recorded, play_to_the_end, playing, serving, verdict_of
 from tests.support.waiting import until
 from zzol_relay.hub import Tokens
@@ -23,7 +24,7 @@ async def refused(action: Any) -> str:
 
 async def test_refusals_have_a_code(sqlite_engine, redis_server):
     names = ["host", *(f"p{n}" for n in range(9)), "HOST", "\u202e", "late"]
-    async with serving(sqlite_engine, redis_server.url) as (_, url), playing([url], *names) as players:
+    async with serving(sqlite_engine, redis_server.url, rules=Rules()) as (_, url), playing([url], *names) as players:
         host, *others, twin, invisible, late = players
         assert await refused(late.ask(op="ready")) == "not_joined"
         assert await refused(invisible.create()) == "name_invalid"
@@ -123,7 +124,8 @@ async def test_random_messages_disturb_nobody(seed, sqlite_engine, redis_server)
         sending = [asyncio.create_task(send_nonsense(bot)) for bot in mad]
         await until(lambda: sum(len(bot.errors) for bot in mad) > 20)
         for bot in mad[:2]:
-            if not bot.byes and bot.player in {seat["id"] for seat in good[0].room["players"]}:
+            # It may have left by itself.
+            with contextlib.suppress(RefusedError):
                 await good[0].ask(op="kick", player=bot.player)
         await play_to_the_end(good)
         for task in sending:

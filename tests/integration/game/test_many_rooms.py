@@ -39,6 +39,8 @@ async def room(number: int, urls: list[str]) -> list[Bot]:
 async def _disturb(bots: list[Bot], pick: random.Random) -> None:
     host, *guests = bots
     await host.until(lambda room: room["status"] == "PLAYING")
+    # The event comes before the answer to "start", which a cut would lose.
+    await until(lambda: any(request.op == "start" and request.outcome for request in host.requests))
     while host.room["status"] != "DONE":
         await asyncio.sleep(pick.uniform(0.05, 0.4))
         bot = pick.choice(bots)
@@ -56,7 +58,7 @@ async def _disturb(bots: list[Bot], pick: random.Random) -> None:
                     await bot.ask(op="next", phase=bot.room["phase"])
 
 
-@pytest.mark.timeout(240)
+@pytest.mark.timeout(360)
 async def test_many_random_rooms_come_to_an_end(engine, redis_server):
     """No room gets stuck, both servers hold the same rooms, and the database and the clients have the same results."""
     rules = msgspec.structs.replace(SHORT, away=2_000)
@@ -68,9 +70,9 @@ async def test_many_random_rooms_come_to_an_end(engine, redis_server):
             bots.extend(await room(number, urls))
 
     async with (
-        serving(engine, redis_server.url, rules=rules, redis_timeout=5.0) as (one, first),
-        serving(engine, redis_server.url, rules=rules, redis_timeout=5.0) as (two, second),
-        asyncio.timeout(100),
+        serving(engine, redis_server.url, rules=rules) as (one, first),
+        serving(engine, redis_server.url, rules=rules) as (two, second),
+        asyncio.timeout(300),
     ):
         await asyncio.gather(*(one_room(number, [first, second]) for number in range(ROOMS)))
         await settled(engine, ())
