@@ -86,6 +86,18 @@ def test_an_entry_that_is_not_a_valid_event_is_not_tried_again(fields, start_con
 
 
 @ON_ONE_DATABASE
+def test_an_event_that_has_ended_too_many_processes_is_not_tried_again(start_consumer, effects, redis_client, caplog):
+    first, _ = add_numbers(redis_client, "A", [1, 2])
+    redis_client.xgroup_create(KEY, "billing", first)
+    redis_client.xclaim(KEY, "billing", "killed", 0, [first], retrycount=3, force=True)
+    relay = start_consumer(max_attempts=3)
+    wait_until(lambda: effects.of("A") == [2])
+    (dead,) = relay.consumer_dead_letters.list()
+    assert "delivered 3 times and never finished" in dead.last_error
+    assert "entry is a dead letter" in caplog.text
+
+
+@ON_ONE_DATABASE
 @pytest.mark.parametrize(("action", "expected"), [("replay", [1, 2]), ("discard", [2])])
 def test_with_block_the_channel_goes_on_after_the_operator_acts(
     action, expected, start_consumer, effects, redis_client

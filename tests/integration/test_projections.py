@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import dataclasses
+import json
 from typing import Any
 
 import pytest
@@ -13,7 +14,7 @@ from tests.support.cluster import start_cluster
 from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError, ConfigurationError, InvalidEventError, Stream, stream_keys
 from zzol_relay.core.telemetry import ListenerFailed, LoopFailed
-from zzol_relay.projections import Timer, shard, timers
+from zzol_relay.projections import Timer, projection, shard, timers
 
 (KEY,) = stream_keys("zzol", "room", 1)
 SNAPSHOT = f"{KEY}:projection:logs:1"
@@ -77,6 +78,21 @@ async def test_processes_agree_whenever_they_start(process):
     assert len(seen) == 6 * rounds + 1
     await until(lambda: all(other.result() == one for other in others))
     assert await process(shards=2, version=2) == one
+
+
+async def test_a_snapshot_has_the_states_of_one_moment(process, monkeypatch, redis_client):
+    """It is encoded in parts, and entries are applied between them."""
+    monkeypatch.setattr(shard, "_ENCODED_AT_ONCE", 1)
+    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL", 0.0)
+    one = await process()
+    await asyncio.gather(*(one.publish(f"room:{key}", "a") for key in range(200)))
+    snapshots: dict[str, int] = {}
+    while len(snapshots) < 4:
+        await one.publish("room:199", "a")
+        header, states = redis_client.hmget(SNAPSHOT, "header", "states")
+        if header:
+            snapshots[json.loads(header)["position"]] = states.count('"a"')
+    assert snapshots == {position: len(redis_client.xrange(KEY, "-", position)) for position in snapshots}
 
 
 async def test_a_snapshot_outlives_the_entries(process, redis_client, facts):

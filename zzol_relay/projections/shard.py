@@ -39,6 +39,7 @@ _RETRY = 0.25
 _LEASE = 4.0
 _LINGER = 10.0
 """Seconds for which a channel counts as used after it was asked for."""
+_ENCODED_AT_ONCE = 50
 _GAP_WAIT = 2.5
 """Seconds to wait for a newer snapshot if entries behind the present one were trimmed."""
 
@@ -186,7 +187,7 @@ class Shard(Generic[S]):
             if not newer or abs(lease.now - old.saved) < interval * 1000:
                 return True
         header = Header(self._epoch, self._basis, states.position, lease.now)
-        return await self._context.store.save(self.key, header, msgspec.json.encode(states.by_key), replaces=old)
+        return await self._context.store.save(self.key, header, await _encode(states.by_key), replaces=old)
 
     async def _load(self, *, accept_gap: bool) -> bool:
         """Read the snapshot and the entries behind it. Returns False if it stopped at a gap."""
@@ -226,3 +227,13 @@ class Shard(Generic[S]):
             self.timers.set(key, context.timers(state))
         context.loaded()
         return True
+
+
+async def _encode(by_key: dict[str, S]) -> bytes:
+    """The states of this moment as a JSON object. Between its parts, the event loop goes on delivering."""
+    states, parts = list(by_key.items()), []
+    for first in range(0, len(states), _ENCODED_AT_ONCE):
+        part = msgspec.json.encode(dict(states[first : first + _ENCODED_AT_ONCE]))
+        parts.append(part.removeprefix(b"{").removesuffix(b"}"))
+        await asyncio.sleep(0)
+    return b"{%b}" % b",".join(parts)

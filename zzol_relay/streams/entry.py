@@ -19,11 +19,12 @@ class Entry:
     Other programs may write entries too. If one is not an event of ours, the attributes are empty or have defaults.
     """
 
-    __slots__ = ("_by_name", "_raw", "id")
+    __slots__ = ("_by_name", "_channel", "_raw", "id")
 
     def __init__(self, id: str, raw: Sequence[bytes]) -> None:
         self.id = id
         self._raw = raw
+        self._channel = ""
         self._by_name: dict[bytes, bytes] | None = None
 
     @property
@@ -49,7 +50,9 @@ class Entry:
     @property
     def channel(self) -> str:
         """The event's channel, such as ``room:ABCD``."""
-        return self._text(b"subject")
+        # Hubs and projections ask several times.
+        self._channel = self._channel or self._text(b"subject")
+        return self._channel
 
     @property
     def key(self) -> str | None:
