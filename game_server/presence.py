@@ -54,7 +54,10 @@ class Presence:
         room = self._rooms.get(code)
         if room is None:
             return {}
-        here = {info.user for info in await self._hub.presence(channel_of(code))}
+        here = {member.user for member in self._hub.members(channel_of(code))}
+        if any(player.id not in here and not player.left for player in room.players):
+            # They may be at another process.
+            here = {info.user for info in await self._hub.presence(channel_of(code))}
         now, missing = time.monotonic(), {}
         for player in room.players:
             if player.connection is None and player.id in here and not player.left:

@@ -14,12 +14,12 @@ import time
 from collections.abc import AsyncIterator, Callable
 from importlib.util import find_spec
 
-__all__ = ["GC_THRESHOLDS", "event_loop_factory", "is_gc_due", "scheduled_gc"]
+__all__ = ["event_loop_factory", "is_gc_due", "scheduled_gc"]
 
 _log = logging.getLogger("game_server")
 
-GC_THRESHOLDS = (500, 3, 1_000_000_000)
-"""Python collects young objects in small steps, and never starts a full collection by itself (before Python 3.14)."""
+_GC_THRESHOLDS = (500, 1_000_000_000, 1_000_000_000)
+"""Python looks at each new object once, and never starts a full collection by itself (before Python 3.14)."""
 _CHECK_INTERVAL = 1.0
 _WHEN_IDLE = 60.0
 _AT_THE_LATEST = 600.0
@@ -46,7 +46,7 @@ async def scheduled_gc(is_idle: Callable[[], bool]) -> AsyncIterator[None]:
     thresholds = gc.get_threshold()
     gc.collect()
     gc.freeze()
-    gc.set_threshold(*GC_THRESHOLDS)
+    gc.set_threshold(*_GC_THRESHOLDS)
     task = asyncio.create_task(_collect(is_idle), name="game-gc")
     try:
         yield

@@ -178,11 +178,12 @@ class Player(Bot):
             return await self._tap(phase)
         action = self._next_action(room, phase, moved_in)
         if action is None:
-            return 1.0
+            # The room's next event ends this wait.
+            return min(self._next_emote - time.monotonic(), 60.0)
         due = self._due.setdefault((status, phase), time.monotonic() + self.random.uniform(*self._pace.think))
         wait = due - time.monotonic()
         if wait > 0:
-            return min(wait, 1.0)
+            return min(wait, self._next_emote - time.monotonic())
         # If this is refused, think again before the next attempt.
         self._due[status, phase] = time.monotonic() + self.random.uniform(0.2, 0.5)
         if action == "pick":

@@ -36,6 +36,8 @@ class Player:
     def __init__(self, page: Page) -> None:
         self.page = page
         self.problems: list[str] = []
+        self.sockets: list[str] = []
+        page.on("websocket", lambda socket: self.sockets.append(socket.url))
         page.on("pageerror", lambda error: self.problems.append(str(error)))
         page.on(
             "console",
@@ -155,8 +157,10 @@ async def test_all_browsers_show_the_same_evening_while_workers_die_and_redis_re
     async with workers(database_url, own_redis.url) as (parent, url):
         ann = await Player.open(browser, url)
         code = await ann.create("Ann <b>")
-        bob = await Player.open(browser, f"{url}/{code}", "desktop")
+        shard = str(await ann.page.get_attribute(".qr", "src")).partition("?shard=")[2]
+        bob = await Player.open(browser, f"{url}/{code}?shard={shard}", "desktop")
         await bob.join("Bób")
+        assert {socket.partition("/ws")[2] for socket in bob.sockets} == {f"?shard={shard}"}
         cid = await Player.open(browser, f"{url}/{code.lower()}", locale="ko-KR")
         await cid.join("커피콩")
         players = [ann, bob, cid]

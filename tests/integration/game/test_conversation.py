@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import random
 from typing import Any
 
@@ -9,9 +10,12 @@ import msgspec
 import pytest
 
 from game_server.demo.bots import Bot, RefusedError
-from game_server.messages import CALLS
+from game_server.demo.evidence import read_stream
+from game_server.messages import CALLS, VERSION
 from game_server.rules.settings import Rules
-from tests.support.game import TOKENS, all_recorded, play_to_the_end, playing, serving, verdict_of
+from tests.support.game import SHARDS, TOKENS, all_recorded, play_to_the_end, playing, serving, verdict_of
+from tests.support.outbox import column, execute
+from tests.support.streams import outbox_rows
 from tests.support.waiting import until
 from zzol_relay.hub import Tokens
 
@@ -167,3 +171,25 @@ async def test_with_routing_only_one_server_holds_a_room(sqlite_engine, redis_se
         await bob.cut()
         await bob.until(lambda room: len(bob.welcomes) == 2)
         await until(lambda: {(len(server.hub), ann.code in server.rooms) for server in (one, two)} == expected)
+
+
+@pytest.mark.parametrize("database", ["engine", "sqlite_engine"])
+async def test_a_join_code_is_taken_until_its_room_has_expired(database, request, redis_server, monkeypatch):
+    engine = request.getfixturevalue(database)
+    monkeypatch.setattr("game_server.actions.random_code", lambda seed, attempt: ["ABCD", "FGHJ"][attempt % 2])
+    async with serving(engine, redis_server.url) as (_, url), playing([url], "ann") as (ann,):
+        create = functools.partial(ann.ask, op="create", v=VERSION, name="ann")
+        assert [(await create())["code"] for _ in range(2)] == ["ABCD", "FGHJ"]
+        assert await refused(create()) == "code_taken"
+        execute(engine, "UPDATE game_code SET expires_at = '2000-01-01' WHERE code = 'FGHJ'")
+        assert (await create())["code"] == "FGHJ"
+    assert column(engine, "SELECT COUNT(*) FROM game_room") == [len(outbox_rows(engine))] == [3]
+
+
+async def test_a_tap_that_wants_an_answer_does_not_overtake_others(sqlite_engine, redis_server):
+    async with serving(sqlite_engine, redis_server.url) as (_, url), playing([url], "ann") as (ann,):
+        await ann.create()
+        ann.post(op="tap", phase=0, count=2)
+        await refused(ann.ask(op="tap", phase=0, count=3))
+        taps = [entry.data for entry in read_stream(redis_server.url, SHARDS) if entry.type == "game.tap"]
+    assert [msgspec.json.decode(tap)["move"]["count"] for tap in taps] == [2, 3]
