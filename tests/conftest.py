@@ -9,6 +9,7 @@ import gc
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -117,32 +118,21 @@ def database_server(_database_kind: str, _databases: Databases) -> DatabaseServe
         pytest.skip(str(error))
 
 
-class _Relays:
-    """The relays of a test. They stop before their engines are disposed."""
-
-    def __init__(self) -> None:
-        self.made: list[Relay] = []
-
-    def stop(self) -> None:
-        while self.made:
-            self.made.pop().stop()
-
-
 @pytest.fixture
-def _relays() -> Iterator[_Relays]:
-    relays = _Relays()
-    yield relays
-    relays.stop()
+def _relays() -> Iterator[ExitStack]:
+    """Closing it stops the relays of the test. They stop before their engines are disposed."""
+    with ExitStack() as relays:
+        yield relays
 
 
 @pytest.fixture
 def database_url(
-    request: pytest.FixtureRequest, database_server: DatabaseServer, _databases: Databases, _relays: _Relays
+    request: pytest.FixtureRequest, database_server: DatabaseServer, _databases: Databases, _relays: ExitStack
 ) -> Iterator[str]:
     """A database for this test alone. It is empty, or has the relay's tables if the test uses ``relay_tables``."""
     with _databases.database(database_server, with_tables="relay_tables" in request.fixturenames) as url:
         yield url
-        _relays.stop()
+        _relays.close()
 
 
 @pytest.fixture
@@ -155,11 +145,11 @@ def engine_driver(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def engine(database_url: str, engine_driver: str, _relays: _Relays) -> Iterator[Engine]:
+def engine(database_url: str, engine_driver: str, _relays: ExitStack) -> Iterator[Engine]:
     """An engine on the test's database, like that of an application."""
     engine = create_engine(database_url.replace("pymysql", engine_driver, 1), pool_pre_ping=True)
     yield engine
-    _relays.stop()
+    _relays.close()
     engine.dispose()
 
 
@@ -177,12 +167,12 @@ def sqlite_url(tmp_path: Path) -> str:
 
 
 @pytest.fixture
-def sqlite_engine(sqlite_url: str, _relays: _Relays) -> Iterator[Engine]:
+def sqlite_engine(sqlite_url: str, _relays: ExitStack) -> Iterator[Engine]:
     """An engine on a SQLite file, with the relay's tables."""
     engine = create_engine(sqlite_url, poolclass=NullPool)
     TABLES.metadata.create_all(engine)
     yield engine
-    _relays.stop()
+    _relays.close()
     engine.dispose()
 
 
@@ -303,7 +293,7 @@ def facts() -> Facts:
 
 
 @pytest.fixture
-def make_relay(redis_server: RedisServer, _relays: _Relays, facts: Facts) -> Callable[..., RelayUnderTest]:
+def make_relay(redis_server: RedisServer, _relays: ExitStack, facts: Facts) -> Callable[..., RelayUnderTest]:
     """``make_relay(engine, streams=…, start=True, **options)`` makes a relay that stops at the end of the test.
 
     ``options`` are settings, or ``worker``, ``name`` and ``observers`` of ``Relay``. By default there is one stream
@@ -329,7 +319,7 @@ def make_relay(redis_server: RedisServer, _relays: _Relays, facts: Facts) -> Cal
             engine, streams, settings=settings, observers=(own, facts, *observers), worker=worker, name=name
         )
         relay.facts = own
-        _relays.made.append(relay)
+        _relays.callback(relay.stop)
         if start:
             relay.start()
         return relay
@@ -380,13 +370,5 @@ def run_child() -> Iterator[Callable[..., Child]]:
 
     ``env`` are environment variables, such as ``ZZOL_DATABASE_URL=database_url``.
     """
-    children: list[Child] = []
-
-    def run(script: str | Path, *arguments: str, **env: str) -> Child:
-        child = Child(script, *arguments, env={**os.environ, **env})
-        children.append(child)
-        return child
-
-    yield run
-    for child in children:
-        child.close()
+    with ExitStack() as children:
+        yield lambda *command, **env: children.enter_context(Child(*command, env={**os.environ, **env}))

@@ -51,18 +51,13 @@ class Facts:
         def found() -> list[Any]:
             return [fact for fact in self._facts if accepts(fact)]
 
-        deadline = time.monotonic() + timeout
         with self._news:
-            while len(matching := found()) < count:
-                left = deadline - time.monotonic()
-                if left <= 0:
-                    heard = "\n".join(f"  {fact}" for fact in self._facts[-20:]) or "  nothing"
-                    name = getattr(wanted, "__name__", wanted)
-                    raise AssertionError(
-                        f"{len(matching)} of {count} facts {name!r} within {timeout:g} s; the last facts:\n{heard}"
-                    )
-                self._news.wait(left)
-        return matching
+            arrived = self._news.wait_for(lambda: len(found()) >= count, timeout)
+            assert arrived, f"{len(found())} of {count} facts {wanted!r} within {timeout:g} s; {self._last()}"
+            return found()
+
+    def _last(self) -> str:
+        return "the last facts:" + "".join(f"\n  {fact}" for fact in self._facts[-20:])
 
     async def until(self, wanted: Any, count: int = 1) -> list[Any]:
         """Like ``wait_for``, for asyncio."""
@@ -79,9 +74,7 @@ class Facts:
             with self._news:
                 while len(self._facts) == heard and (left := deadline - time.monotonic()) > 0:
                     self._news.wait(left)
-                if time.monotonic() >= deadline:
-                    last = "\n".join(f"  {fact}" for fact in self._facts[-20:])
-                    raise AssertionError(f"not within {timeout:g} s; the last facts:\n{last}")
+                assert time.monotonic() < deadline, f"not within {timeout:g} s; {self._last()}"
 
     def wait_for_beats(self, loop: str, count: int) -> None:
         """Wait until a loop has finished ``count`` more rounds."""

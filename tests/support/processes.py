@@ -104,6 +104,11 @@ class Child:
         self._reader.join()
         return code
 
+    def output(self, timeout: float = 30.0) -> list[str]:
+        """Wait for its end; returns its lines. Fails the test unless the exit code is 0."""
+        assert self.wait(timeout) == 0, self.errors
+        return self.lines
+
     def close(self) -> None:
         """Kill it and the processes that it has started. Safe to call twice."""
         self._child.end()

@@ -97,10 +97,10 @@ class Play:
     def due(self) -> Deadline:
         return next_deadline(self.state)
 
-    def wait(self) -> list[Effect]:
-        """Do nothing until the next deadline."""
+    def wait(self, late: int = 0) -> list[Effect]:
+        """Do nothing until the next deadline. Its entry comes ``late`` by so many milliseconds."""
         due = self.due()
-        return self.append(due.type, due.data, after=max(0, due.at - self.now))
+        return self.append(due.type, due.data, after=max(0, due.at - self.now) + late)
 
     def wait_for(self, status: Status) -> None:
         for _ in range(100):
