@@ -16,8 +16,7 @@ def test_an_example_prints_what_it_says(program, run_child, patient):
     assert len(source.splitlines()) < 120
     expected = textwrap.dedent((ast.get_docstring(ast.parse(source)) or "").partition("It prints::\n")[2]).strip()
     child = run_child(program, **patient)
-    assert child.wait(60) == 0, child.errors
-    assert "\n".join(child.lines) == expected, child.errors
+    assert "\n".join(child.output(60)) == expected, child.errors
 
 
 def test_the_readme_shows_the_quick_start():

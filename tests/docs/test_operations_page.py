@@ -2,10 +2,8 @@
 
 import re
 import shlex
-from typing import Any
 
 import pytest
-from sqlalchemy import Engine
 
 from tests.support.cli import run_cli
 from tests.support.pages import Page
@@ -16,19 +14,11 @@ OUTSIDE_OF_ALERTS = re.sub(r"\n## Alerts\n.*?\n## ", "", PAGE.text, flags=re.S)
 COMMANDS = [command for command in PAGE.commands if f"```sh\n{command}```" in OUTSIDE_OF_ALERTS]
 
 
-@pytest.fixture
-def deployment(engine: Engine, redis_server: Any, make_relay: Any) -> dict[str, str]:
-    """The environment for the commands. A worker runs."""
-    migrate(engine)
-    make_relay(engine).beat()
-    return {
-        "ZZOL_DATABASE_URL": engine.url.render_as_string(hide_password=False),
-        "ZZOL_REDIS_URL": redis_server.url,
-    }
-
-
 @pytest.mark.parametrize("command", COMMANDS, ids=range(len(COMMANDS)))
-def test_commands(command, deployment):
+def test_commands(command, engine, database_url, redis_server, make_relay):
+    migrate(engine)
+    make_relay(engine).beat()  # a worker runs
+    deployment = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}
     for line in command.splitlines():
         assert any(_succeeds(attempt, deployment) for attempt in line.split(" || ")), line
 

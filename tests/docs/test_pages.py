@@ -6,6 +6,7 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
+from tests.support.outbox import column, execute
 from tests.support.streams import entries
 from zzol_relay import Event, InvalidEventError, Relay, Stream
 from zzol_relay.streams.entry import Entry
@@ -57,13 +58,11 @@ async def test_state_machine(page, capsys):
 
 
 async def test_sqlalchemy_core(page, engine, relay):
-    with engine.begin() as connection:
-        connection.execute(text("CREATE TABLE room (code VARCHAR(8))"))
+    execute(engine, "CREATE TABLE room (code VARCHAR(8))")
     core = page("embedding.md")
     core.names |= {"engine": engine, "relay": relay, "text": text}
     await core.run()
-    with engine.connect() as connection:
-        assert connection.execute(text("SELECT channel FROM zzol_outbox_event")).scalars().all() == ["room:CORE"]
+    assert column(engine, "SELECT channel FROM zzol_outbox_event") == ["room:CORE"]
 
 
 async def test_projections(page, capsys, relay_tables):

@@ -8,11 +8,9 @@ import uuid
 from pathlib import Path
 
 import pytest
-import redis
-from sqlalchemy import text
 
 from tests.support.hub import Peer
-from tests.support.outbox import execute
+from tests.support.outbox import column, execute
 from tests.support.streams import check_order, entries, outbox_rows, statuses
 from tests.support.waiting import wait_until
 from tests.support.web import answers, request
@@ -32,14 +30,9 @@ def embedding(page, engine, relay_tables):
     return page("embedding.md")
 
 
-def output(child):
-    assert child.wait(30) == 0, child.errors
-    return child.lines
-
-
 def test_script(embedding, run_program, engine, redis_client):
     execute(engine, "INSERT INTO room VALUES ('ABCD')")
-    output(run_program(embedding, "script.py"))
+    run_program(embedding, "script.py").output()
     assert [(entry.type, entry.data) for entry in entries(redis_client, shards=4)] == [("closed", {"by": "cron"})]
     assert statuses(engine) == {"PUBLISHED": 1}
     assert execute(engine, "DELETE FROM room") == 0
@@ -47,8 +40,7 @@ def test_script(embedding, run_program, engine, redis_client):
 
 def instances(engine):
     """The processes that run a relay."""
-    with engine.connect() as connection:
-        return set(connection.execute(text("SELECT name FROM zzol_relay_instance")).scalars())
+    return set(column(engine, "SELECT name FROM zzol_relay_instance"))
 
 
 def create_rooms(port, engine, client, processes, *, taps=True):
@@ -69,13 +61,14 @@ def create_rooms(port, engine, client, processes, *, taps=True):
     wait_until(lambda: len(instances(engine)) == processes)
 
 
-def stop(server, engine):
+def stop(server, engine, still_listed=0):
     """SIGTERM must end the server, with no row left behind."""
     server.kill(signal.SIGTERM)
     # uvicorn shuts down, and then ends by the signal that it got.
     assert server.wait(20) in (0, -signal.SIGTERM), server.errors
     assert statuses(engine) == {"PUBLISHED": len(ROOMS)}
     assert "Traceback" not in server.errors, server.errors
+    assert len(instances(engine)) == still_listed
 
 
 def test_fastapi_with_several_workers(embedding, run_program, engine, redis_client):
@@ -88,7 +81,6 @@ def test_fastapi_with_several_workers(embedding, run_program, engine, redis_clie
     wait_until(lambda: request(port, "/health/ready", "GET")[0] == 200)
     create_rooms(port, engine, redis_client, 2)
     stop(server, engine)
-    assert instances(engine) == set()
 
 
 @pytest.mark.parametrize("driver", ["aiomysql", "asyncmy"])
@@ -100,7 +92,6 @@ def test_fastapi_with_async_session(driver, embedding, run_program, engine, redi
     answers(server, port)
     create_rooms(port, engine, redis_client, 1, taps=False)
     stop(server, engine)
-    assert instances(engine) == set()
 
 
 @pytest.mark.parametrize("start", ["workers load the application", "preloaded", "relay started before the fork"])
@@ -120,9 +111,8 @@ def test_flask_under_gunicorn(start, embedding, run_program, tmp_path, engine, r
     answers(server, port)
     before_fork = start == "relay started before the fork"
     create_rooms(port, engine, redis_client, 3 if before_fork else 2)
-    stop(server, engine)
     # Nobody stops the relay of the master process. Its entry is forgotten after a day.
-    assert len(instances(engine)) == (1 if before_fork else 0)
+    stop(server, engine, still_listed=1 if before_fork else 0)
 
 
 def test_flask_development_server(embedding, run_program, redis_client):
@@ -136,35 +126,32 @@ def test_flask_development_server(embedding, run_program, redis_client):
         flask.Flask.run = serve
         runpy.run_module("flask_app", run_name="__main__")
     """
-    assert output(run_program(embedding, program)) == ["201 202"]
+    assert run_program(embedding, program).output() == ["201 202"]
     assert [entry.type for entry in entries(redis_client, shards=4)] == ["created", "tap"]
 
 
-def test_several_relays(embedding, run_program, engine, redis_client, own_redis):
-    output(run_program(embedding, "two_relays.py", BILLING_REDIS_URL=own_redis.url))
+def test_several_relays(embedding, run_program, engine, redis_client, own_redis, own_client):
+    run_program(embedding, "two_relays.py", BILLING_REDIS_URL=own_redis.url).output()
     assert [entry.type for entry in entries(redis_client)] == ["bought"]
-    with redis.Redis.from_url(own_redis.url, decode_responses=True) as client:
-        assert [entry.type for entry in entries(client, "invoice", prefix="billing")] == ["sold"]
-        assert list(client.scan_iter("zzol*")) == []
+    assert [entry.type for entry in entries(own_client, "invoice", prefix="billing")] == ["sold"]
+    assert list(own_client.scan_iter("zzol*")) == []
     assert list(redis_client.scan_iter("billing*")) == []
     for prefix in ("zzol_", "billing_"):
-        with engine.connect() as connection:
-            rows = connection.execute(text(f"SELECT status FROM {prefix}outbox_event")).scalars().all()
-        assert rows == ["PUBLISHED"]
+        assert column(engine, f"SELECT status FROM {prefix}outbox_event") == ["PUBLISHED"]
 
 
 def test_changing_passwords(embedding, run_program, tmp_path, engine):
     token = tmp_path / "token"
     token.write_text(f"{engine.url.password}\n")
     without = engine.url.set(password="").render_as_string(hide_password=False)
-    (line,) = output(run_program(embedding, "tokens.py", DATABASE_URL=without, TOKEN_FILE=str(token)))
+    (line,) = run_program(embedding, "tokens.py", DATABASE_URL=without, TOKEN_FILE=str(token)).output()
     assert line.startswith("Backlog(")
 
 
 def test_settings(embedding, run_program, tmp_path, engine):
     secret = tmp_path / "database-url"
     secret.write_text(f"{engine.url.render_as_string(hide_password=False)}\n")
-    (line,) = output(run_program(embedding, "settings.py", ZZOL_DATABASE_URL_FILE=str(secret)))
+    (line,) = run_program(embedding, "settings.py", ZZOL_DATABASE_URL_FILE=str(secret)).output()
     assert "cleanup_timezone='Asia/Seoul'" in line
     assert ":***@" in line
     assert str(engine.url.password) not in line
@@ -176,8 +163,7 @@ def test_consumer(page, run_program, engine, redis_server, redis_client, relay_t
     execute(engine, "INSERT INTO player VALUES ('ann', 0)")
 
     def wins_are(expected):
-        with engine.connect() as connection:
-            return connection.execute(text("SELECT wins FROM player")).scalar_one() == expected
+        return column(engine, "SELECT wins FROM player") == [expected]
 
     results = Stream(name="results", groups=True)
     sender = Relay(engine, [results], settings=Settings.load({}, redis_url=redis_server.url))

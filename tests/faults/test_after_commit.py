@@ -1,7 +1,5 @@
 """Commits succeed in time while Redis is down, hangs or loses replies."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable
@@ -28,10 +26,6 @@ from zzol_relay.outbox.after_commit import AfterCommit
 pytestmark = pytest.mark.usefixtures("relay_tables")
 
 
-def created(code: str, data: Any = None) -> Event:
-    return Event(f"room:{code}", "room.created", data)
-
-
 BOUND = 1.5
 """``commit_wait`` where the wait is what is tested, in seconds."""
 REDIS_TIMEOUT = 4.0
@@ -45,7 +39,7 @@ NOT_WAITED = BOUND
 def commit(relay: Relay, engine: Engine, code: str, data: Any = None) -> None:
     """Record one event and commit."""
     with Session(engine) as session:
-        relay.record(session, created(code, data))
+        relay.record(session, f"room:{code}", "t", data)
         session.commit()
 
 
@@ -94,7 +88,7 @@ def test_a_stalled_redis_bounds_the_wait_and_takes_no_connection_hostage(engine,
 
     def commit_while_stalled() -> None:
         with Session(small) as session:
-            relay.record(session, created("A"))
+            relay.record(session, "room:A", "t")
             recorded.set()
             session.commit()
 
@@ -106,7 +100,6 @@ def test_a_stalled_redis_bounds_the_wait_and_takes_no_connection_hostage(engine,
         with small.connect() as connection:
             assert connection.execute(text("SELECT 1")).scalar() == 1
             queries += 1
-    thread.join()
     assert NOT_WAITED <= waits(facts)[-1] < WAITED
     assert queries > 3
     facts.wait_for(circuit_opened)
@@ -169,7 +162,7 @@ def test_two_threads_on_one_channel_each_find_their_event_in_the_stream(engine, 
     def work(name: str) -> None:
         for n in range(30):
             with Session(engine) as session:
-                event = relay.record(session, created("HOT", [name, n]))
+                event = relay.record(session, "room:HOT", "t", [name, n])
                 session.commit()
             if redis_client.exists(f"zzol:{{room:0}}:seen:{event.event_id}") == 0:
                 missing.append(str(event.sequence))
@@ -245,7 +238,7 @@ def test_events_that_overflow_the_queue_are_left_to_the_poller(
     relay: Relay = make_relay(engine, STREAMS, redis_url=proxied_url, worker=False)
     redis_proxy.stall()
     with Session(engine) as session, session.begin():
-        relay.record_all(session, [created(str(n)) for n in range(4)])
+        relay.record_all(session, [Event(f"room:{n}", "t") for n in range(4)])
     assert facts.of(Deferred)[0].reason == "overflow"
     assert waits(facts)[0] < NOT_WAITED
 
@@ -274,12 +267,12 @@ async def test_an_async_session_waits_without_blocking_the_loop(
     async_engine = create_async_engine(engine.url.set(drivername=f"mysql+{driver}"))
     relay = behind_proxy(async_engine)
     async with AsyncSession(async_engine) as session:
-        await session.run_sync(relay.record, created("A", 1))
+        await session.run_sync(relay.record, "room:A", "t", 1)
         await session.commit()
         assert values(redis_client) == [1]
 
         redis_proxy.stall()
-        await session.run_sync(relay.record, created("A", 2))
+        await session.run_sync(relay.record, "room:A", "t", 2)
         waiting = asyncio.create_task(session.commit())
         ticks = 0
         while not waiting.done():
@@ -292,7 +285,7 @@ async def test_an_async_session_waits_without_blocking_the_loop(
 
         # Cancelled while it waits: the commit is done, and the session stays usable.
         redis_proxy.stall()
-        await session.run_sync(relay.record, created("B", 3))
+        await session.run_sync(relay.record, "room:B", "t", 3)
         sending = threading.Event()
         with before_sending(lambda events: sending.set()):
             cancelled = asyncio.create_task(session.commit())

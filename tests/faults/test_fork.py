@@ -93,7 +93,6 @@ def test_a_relay_can_be_made_before_the_fork_and_started_in_each_child(fork, eng
     os.close(end)
     for pid in pids:
         join(pid)
-    print("DONE", flush=True)
     """)
     child.wait_for_line("CHILD", count=3)
     told = [line.split() for line in child.lines if line.startswith("CHILD")]
@@ -101,8 +100,7 @@ def test_a_relay_can_be_made_before_the_fork_and_started_in_each_child(fork, eng
     assert max(int(line[2]) for line in told) == 3, "each has its own heartbeat"
     assert sorted(e.data for e in entries(redis_client)) == sorted(int(line[1].split(":")[1]) for line in told)
     child.send("go")
-    child.wait_for_line("DONE")
-    assert child.wait() == 0
+    child.output()
     check_order(entries(redis_client))
 
 
@@ -139,13 +137,9 @@ def test_a_relay_can_be_started_before_the_fork(fork, engine, redis_client):
         time.sleep(0.02)
     print("INSTANCES", len(relay.status().instances), flush=True)
     relay.stop()
-    print("DONE", flush=True)
     """)
-    child.wait_for_line("DONE")
-    assert child.wait() == 0
-    assert {e.data for e in entries(redis_client)} == {
-        "parent before", "child, not started", "child, started", "parent after",
-    }  # fmt: skip
+    child.output()
+    assert set(values(redis_client)) == {"parent before", "child, not started", "child, started", "parent after"}
     check_order(entries(redis_client))
     assert statuses(engine) == {"PUBLISHED": 4}
     # The child signed off its own row, not the parent's.
@@ -156,10 +150,9 @@ def test_events_of_a_child_need_not_wait_for_poller_delay(fork, engine):
     child = fork("""
     relay = Relay(engine, streams, worker=False, poller_delay=600, claim_lease=30, dedup_window=700, **options).start()
     join(in_child(lambda: record(relay, 1)))
-    print("DONE", flush=True)
     os._exit(0)
     """)
-    child.wait_for_line("DONE")
+    child.output()
     (row,) = outbox_rows(engine, "status, due_at <= UTC_TIMESTAMP(6) AS due")
     assert (row.status, row.due) == ("PENDING", 1)
 
@@ -183,10 +176,9 @@ def test_locks_of_other_threads_do_not_block_the_child(fork, engine):
             record(relay, 2)
 
     join(in_child(work))
-    print("DONE", flush=True)
     os._exit(0)
     """)
-    child.wait_for_line("DONE")
+    child.output()
     assert len(outbox_rows(engine)) == 2
 
 
@@ -206,9 +198,8 @@ def test_a_child_of_multiprocessing(fork, redis_client):
     assert process.exitcode == 0
     record(relay, "parent again")
     relay.stop()
-    print("DONE", flush=True)
     """)
-    child.wait_for_line("DONE")
+    child.output()
     assert values(redis_client) == ["parent", "child", "parent again"]
 
 
@@ -282,7 +273,6 @@ def test_subscriptions_of_the_parent_go_on(fork, redis_client):
             await relay.publish(tap)
             await asyncio.wait_for(heard.get(), 5)
             await tail.stop()
-            print("HEARD", flush=True)
 
     async def in_its_own_loop():
         # What the child's relay no longer holds is collected while a loop runs, where it would be closed properly.
@@ -292,8 +282,7 @@ def test_subscriptions_of_the_parent_go_on(fork, redis_client):
 
     asyncio.run(main())
     """)
-    child.wait_for_line("HEARD")
-    assert child.wait() == 0
+    child.output()
     assert values(redis_client) == ["tap", "child", "tap"]
 
 

@@ -1,12 +1,9 @@
 """One process at a time runs the poller. Another one takes over when it stops, dies, or cannot reach Redis."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest
 
-from loadtest.proxy import TcpProxy
 from tests.support.outbox import STREAMS, execute, record, when
 from tests.support.streams import entries_in_order, outbox_rows, statuses
 from tests.support.waiting import wait_until
@@ -50,23 +47,21 @@ def test_the_events_of_a_killed_poller_need_not_wait_for_their_claims(
     standby = make_relay(engine, [], poller_lease=0.4)
     child.kill()
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 30})
-    found = entries_in_order(redis_client)
-    assert len(found) == 30
+    assert len(entries_in_order(redis_client)) == 30
     assert sum(fact.count for fact in standby.facts.of(Recovered)) > 0
     assert max(row.retry_count for row in outbox_rows(engine)) == 1
 
 
-def test_a_process_that_cannot_reach_redis_lets_another_one_poll(producer, engine, make_relay, redis_server):
-    with TcpProxy("127.0.0.1", redis_server.port) as proxy:
-        cut_off = make_relay(engine, [], poller_lease=LONG, redis_url=f"redis://127.0.0.1:{proxy.port}/0")
-        cut_off.facts.wait_for(has_asked_for_the_lease)
-        make_relay(engine, [], poller_lease=0.4)
-        proxy.refuse()
-        proxy.cut()
-        cut_off._circuit.open("the connection was cut")
-        record(producer, engine)
-        cut_off._poller_lease.run_once()
-        wait_until(lambda: statuses(engine) == {"PUBLISHED": 1})
+def test_a_process_without_redis_lets_another_one_poll(producer, engine, make_relay, redis_proxy, proxied_url):
+    cut_off = make_relay(engine, [], poller_lease=LONG, redis_url=proxied_url)
+    cut_off.facts.wait_for(has_asked_for_the_lease)
+    make_relay(engine, [], poller_lease=0.4)
+    redis_proxy.refuse()
+    redis_proxy.cut()
+    cut_off._circuit.open("the connection was cut")
+    record(producer, engine)
+    cut_off._poller_lease.run_once()
+    wait_until(lambda: statuses(engine) == {"PUBLISHED": 1})
 
 
 def test_taking_over_does_not_cost_an_event_its_last_attempt(producer, engine, database):

@@ -1,7 +1,5 @@
 """Publishing after the commit and claiming ahead keep their promises when a fault comes at a rare moment."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
@@ -11,7 +9,7 @@ from sqlalchemy import event, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from tests.support.outbox import KEY, execute, record
+from tests.support.outbox import KEY, execute, record, when
 from tests.support.streams import entries, statuses
 from tests.support.waiting import wait_until
 from zzol_relay.core.telemetry import CircuitChanged, Claimed, Published, Recorded
@@ -115,7 +113,7 @@ def test_a_successor_polls_only_after_it_has_freed_the_old_claims(engine, make_r
     polls = []
     old = make_relay(engine, mode="polling", start=False)
     new = make_relay(engine, start=False, poller_lease=60)
-    new._observers.add(lambda _: polls.append(new._poller_lease.held))
+    new.observe(lambda _: polls.append(new._poller_lease.held))
     record(old, engine)
     old._upkeep.take_duty("poller", old._id, 0)
     old._claims.claim()
@@ -127,7 +125,7 @@ def test_a_poller_that_stops_leaves_its_events_in_front(engine, make_relay):
     old = make_relay(engine, mode="polling", start=False, batch_rows=2)
     old._learn_epochs()
     record(old, engine, "A", 6)
-    old._observers.add(lambda fact: isinstance(fact, Claimed) and old._poller.stop())
+    when(old, Claimed, old._poller.stop)
     old.run_once()
     assert [row.event.sequence for row in old._claims.claim().rows] == [1, 2]
 
@@ -146,12 +144,8 @@ def test_the_server_frees_the_rows_of_a_process_that_froze_in_a_transaction(engi
 def test_a_poller_that_hangs_lets_another_one_poll(engine, relay_tables, make_relay):
     """The rest of its process still works, and could renew the lease for ever."""
     released = threading.Event()
-
-    def hang(fact: object) -> None:
-        if isinstance(fact, Claimed):
-            released.wait(60)
-
-    hanging = make_relay(engine, mode="polling", observers=[hang], claim_lease=1.0, poller_lease=0.4, redis_timeout=0.2)
+    hanging = make_relay(engine, mode="polling", claim_lease=1.0, poller_lease=0.4, redis_timeout=0.2)
+    when(hanging, Claimed, lambda: released.wait(60))
     try:
         record(hanging, engine)
         hanging.facts.wait_for(Claimed)

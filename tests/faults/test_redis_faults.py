@@ -2,7 +2,9 @@
 
 import itertools
 import threading
-from typing import Self
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from uuid import UUID
 
 import pytest
@@ -13,6 +15,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.facts import Facts, circuit_closed, circuit_opened
 from tests.support.outbox import record
 from tests.support.streams import entries_in_order, outbox_rows, statuses
+from tests.support.waiting import wait_until
 from zzol_relay import Relay, Stream
 from zzol_relay.core.telemetry import CircuitChanged, DataLossDetected, ShardUnusable
 from zzol_relay.embedded import RedisServer
@@ -23,48 +26,32 @@ STREAMS = [Stream(name="room", shards=2, retention=0)]
 ROOMS = "ABCDEF"
 
 
-class Producers:
-    """Threads that commit events of six channels until the ``with`` block ends. ``committed`` has their ids."""
+@contextmanager
+def producing(relay: Relay, engine: Engine) -> Iterator[tuple[Callable[[int], None], list[str]]]:
+    """Two threads commit events of six channels. Yields ``wait_for_more(count)``, and the ids of the events."""
+    committed: list[str] = []
+    stop = threading.Event()
 
-    def __init__(self, relay: Relay, engine: Engine) -> None:
-        self._relay = relay
-        self._engine = engine
-        self._stop = threading.Event()
-        self._grown = threading.Condition()
-        self.committed: list[str] = []
-        self.errors: list[BaseException] = []
-        self._threads = [threading.Thread(target=self._run) for _ in range(2)]
+    def produce() -> None:
+        for n in itertools.count():
+            # A fast machine must neither run out of events nor pile up too many.
+            if stop.wait(0.01 if n > 400 else 0):
+                return
+            (event,) = record(relay, engine, ROOMS[n % 6])
+            committed.append(str(event.event_id))
 
-    def __enter__(self) -> Self:
-        for thread in self._threads:
-            thread.start()
-        return self
+    def wait_for_more(count: int) -> None:
+        target = len(committed) + count
+        wait_until(lambda: len(committed) >= target, 30)
 
-    def __exit__(self, *exc_info: object) -> None:
-        self._stop.set()
-        for thread in self._threads:
-            thread.join(30)
-        assert self.errors == []
-
-    def _run(self) -> None:
+    with ThreadPoolExecutor(2) as threads:
+        producers = [threads.submit(produce) for _ in range(2)]
         try:
-            for n in itertools.count():
-                # A fast machine must neither run out of events nor pile up too many.
-                if self._stop.wait(0.01 if n > 400 else 0):
-                    return
-                (event,) = record(self._relay, self._engine, ROOMS[n % 6])
-                with self._grown:
-                    self.committed.append(str(event.event_id))
-                    self._grown.notify_all()
-        except BaseException as error:
-            self.errors.append(error)
-
-    def more(self, count: int) -> None:
-        """Wait until so many more events are committed."""
-        with self._grown:
-            target = len(self.committed) + count
-            assert self._grown.wait_for(lambda: len(self.committed) >= target or self.errors, 30)
-        assert self.errors == []
+            yield wait_for_more, committed
+        finally:
+            stop.set()
+            for producer in producers:
+                producer.result(30)
 
 
 def wait_until_published(engine: Engine, facts: Facts, count: int) -> None:
@@ -96,39 +83,37 @@ NO_PASSWORD = ["CONFIG SET requirepass secret", "AUTH secret", "CLIENT KILL TYPE
 def test_errors_that_concern_all_events_are_an_outage(
     engine, make_relay, own_redis, facts, break_it, repair, own_client
 ):
-    relay: Relay = make_relay(engine, STREAMS, redis_url=own_redis.url, poller_delay=0.5, max_attempts=2)
-    with Producers(relay, engine) as producers:
-        producers.more(20)
+    relay = make_relay(engine, STREAMS, redis_url=own_redis.url, poller_delay=0.5, max_attempts=2)
+    with producing(relay, engine) as (wait_for_more, committed):
+        wait_for_more(20)
         for command in break_it:
             own_client.execute_command(*command.split())
         facts.wait_for(circuit_opened)
-        producers.more(40)
+        wait_for_more(40)
         facts.wait_for_beats("poller", 10)
         # The probe does the same as publishing, so it does not succeed too early.
         assert len(facts.of(CircuitChanged)) == 1
         own_client.execute_command(*repair.split())
         facts.wait_for(circuit_closed)
-        producers.more(20)
-    check(engine, own_client, facts, producers.committed)
+        wait_for_more(20)
+    check(engine, own_client, facts, committed)
 
 
 def test_a_restart_with_data_loses_and_repeats_nothing(engine, make_relay, facts):
     """However long the outage is."""
     with RedisServer(config={"appendonly": "yes", "appendfsync": "always"}) as server:
-        relay: Relay = make_relay(
-            engine, STREAMS, redis_url=server.url, poller_delay=0.5, poll_interval=0.01, max_attempts=2
-        )
-        with Producers(relay, engine) as producers:
-            producers.more(30)
+        relay = make_relay(engine, STREAMS, redis_url=server.url, poller_delay=0.5, poll_interval=0.01, max_attempts=2)
+        with producing(relay, engine) as (wait_for_more, committed):
+            wait_for_more(30)
             for polls in (1, 180):
                 server.kill()
-                producers.more(30)
+                wait_for_more(30)
                 # By default, there are 180 polls in 90 seconds.
                 facts.wait_for_beats("poller", polls)
                 server.start()
-                producers.more(30)
+                wait_for_more(30)
         with redis.Redis.from_url(server.url, decode_responses=True) as client:
-            check(engine, client, facts, producers.committed)
+            check(engine, client, facts, committed)
         relay.stop()
     assert facts.of(DataLossDetected) == []
 
@@ -136,18 +121,18 @@ def test_a_restart_with_data_loses_and_repeats_nothing(engine, make_relay, facts
 def test_a_restart_without_data_is_detected_and_later_events_stay_in_order(
     engine, make_relay, own_redis, facts, own_client
 ):
-    relay: Relay = make_relay(engine, STREAMS, redis_url=own_redis.url, poller_delay=0.5)
-    with Producers(relay, engine) as producers:
-        producers.more(30)
+    relay = make_relay(engine, STREAMS, redis_url=own_redis.url, poller_delay=0.5)
+    with producing(relay, engine) as (wait_for_more, committed):
+        wait_for_more(30)
         own_redis.kill()
         facts.wait_for(circuit_opened)
         # The status of older rows says nothing: they may have been in the old Redis, and are marked a moment later.
         last_before = max(row.id for row in outbox_rows(engine))
-        producers.more(30)
+        wait_for_more(30)
         own_redis.start()
         facts.wait_for(DataLossDetected)
-        producers.more(30)
-    wait_until_published(engine, facts, len(producers.committed))
+        wait_for_more(30)
+    wait_until_published(engine, facts, len(committed))
     found = entries_in_order(own_client, shards=2)
     later = {UUID(bytes=row.event_id) for row in outbox_rows(engine) if row.id > last_before}
     assert len(later) > 50
@@ -156,10 +141,10 @@ def test_a_restart_without_data_is_detected_and_later_events_stay_in_order(
 
 def test_events_of_a_broken_shard_wait_while_other_shards_go_on(engine, make_relay, own_redis, facts, own_client):
     """No attempt is counted, and the circuit breaker stays closed."""
-    relay: Relay = make_relay(engine, STREAMS, redis_url=own_redis.url, max_attempts=2)
+    relay = make_relay(engine, STREAMS, redis_url=own_redis.url, max_attempts=2)
     own_client.set("zzol:{room:0}", "not a stream")
-    with Producers(relay, engine) as producers:
-        producers.more(60)
+    with producing(relay, engine) as (wait_for_more, committed):
+        wait_for_more(60)
     facts.wait_for(ShardUnusable, count=3)
     facts.wait_for_beats("poller", 20)
 
@@ -169,7 +154,7 @@ def test_events_of_a_broken_shard_wait_while_other_shards_go_on(engine, make_rel
     facts.wait_until(lambda: statuses_of("zzol:{room:1.36}") == {"PUBLISHED"})
     assert statuses_of("zzol:{room:0}") <= {"PENDING", "IN_PROGRESS"}
     own_client.delete("zzol:{room:0}")
-    check(engine, own_client, facts, producers.committed)
+    check(engine, own_client, facts, committed)
     assert facts.of(CircuitChanged) == []
 
 
@@ -188,9 +173,9 @@ def test_a_network_fault_in_the_middle_of_a_batch(
     engine, make_relay, redis_proxy, proxied_url, redis_client, facts, fault
 ):
     """Redis may have executed any part of the batch."""
-    producer: Relay = make_relay(engine, STREAMS, worker=False, mode="polling")
+    producer = make_relay(engine, STREAMS, worker=False, mode="polling")
     committed = [str(event.event_id) for room in ROOMS for event in record(producer, engine, room, 20)]
-    worker: Relay = make_relay(engine, STREAMS, worker=False, redis_url=proxied_url, redis_timeout=0.5)
+    worker = make_relay(engine, STREAMS, worker=False, redis_url=proxied_url, redis_timeout=0.5)
     fault(redis_proxy)
     worker.run_once()
     redis_proxy.heal()
@@ -201,13 +186,13 @@ def test_a_network_fault_in_the_middle_of_a_batch(
 def test_stalls_of_two_seconds_lose_and_reorder_nothing(
     engine, make_relay, redis_proxy, proxied_url, redis_client, facts
 ):
-    relay: Relay = make_relay(engine, STREAMS, redis_url=proxied_url, poller_delay=0.5)
-    with Producers(relay, engine) as producers:
-        producers.more(20)
+    relay = make_relay(engine, STREAMS, redis_url=proxied_url, poller_delay=0.5)
+    with producing(relay, engine) as (wait_for_more, committed):
+        wait_for_more(20)
         redis_proxy.stall()
         resuming = threading.Timer(2.0, redis_proxy.resume)
         resuming.start()
-        producers.more(10)
+        wait_for_more(10)
         resuming.join()
-        producers.more(20)
-    check(engine, redis_client, facts, producers.committed)
+        wait_for_more(20)
+    check(engine, redis_client, facts, committed)

@@ -34,9 +34,9 @@ def client(older: Older) -> Iterator[redis.Redis]:
         yield connected
 
 
-def learn(url: str, observe: Any = lambda fact: None) -> OutboxPublisher:
+def learn(url: str) -> OutboxPublisher:
     """Give the shard an epoch, as every relay does when it connects."""
-    publisher = OutboxPublisher(Settings.load({}, redis_url=url), [Stream(name="room", retention=0)], observe)
+    publisher = OutboxPublisher(Settings.load({}, redis_url=url), [Stream(name="room", retention=0)], lambda fact: None)
     publisher.learn()
     return publisher
 
@@ -44,28 +44,27 @@ def learn(url: str, observe: Any = lambda fact: None) -> OutboxPublisher:
 @pytest.mark.parametrize("clock", ["ahead", "behind"])
 @pytest.mark.parametrize("with_epoch", [True, False], ids=["epoch", "no epoch"])
 async def test_a_redis_restored_from_an_older_copy_repeats_and_hides_nothing(
-    clock, with_epoch, older, subscription, heard, facts
+    clock, with_epoch, older, client, subscription, heard, facts
 ):
     """New entries come even if their ids are not above the last one read."""
-    with older.client() as client:
-        add(client, 1, id="1000-0")
-        if with_epoch:
-            learn(older.server.url).close()
-        async with subscription(older.server.url):
-            add(client, 2, id="2000-0")
-            add(client, 3, id="3000-0")
-            await heard.wait(2)
-            await asyncio.to_thread(older.save)
-            add(client, 4, id="4000-0")
-            add(client, 5, id="5000-0")
-            await heard.wait(4)
-            await asyncio.to_thread(older.come_back)
-            # Another event under an id that was given before.
-            add(client, 6, id="4000-0" if clock == "behind" else "*")
-            await facts.until(DataLossDetected)
-            assert await heard.wait(5) == [2, 3, 4, 5, 6]
-            add(client, 7)
-            assert await heard.wait(6) == [2, 3, 4, 5, 6, 7]
+    add(client, 1, id="1000-0")
+    if with_epoch:
+        learn(older.server.url).close()
+    async with subscription(older.server.url):
+        add(client, 2, id="2000-0")
+        add(client, 3, id="3000-0")
+        await heard.wait(2)
+        await asyncio.to_thread(older.save)
+        add(client, 4, id="4000-0")
+        add(client, 5, id="5000-0")
+        await heard.wait(4)
+        await asyncio.to_thread(older.come_back)
+        # Another event under an id that was given before.
+        add(client, 6, id="4000-0" if clock == "behind" else "*")
+        await facts.until(DataLossDetected)
+        assert await heard.wait(5) == [2, 3, 4, 5, 6]
+        add(client, 7)
+        assert await heard.wait(6) == [2, 3, 4, 5, 6, 7]
     (loss,) = facts.of(DataLossDetected)
     assert loss.stream_key == KEY
 
@@ -91,33 +90,32 @@ async def test_an_older_copy_from_before_the_start_delivers_nothing_old(older, s
         assert await heard.wait(3) == [3, 4, 5]
 
 
-async def test_each_loss_is_reported_once(older, subscription, heard, facts, monkeypatch):
+async def test_each_loss_is_reported_once(older, client, subscription, heard, facts, monkeypatch):
     """Either the subscription or a publisher notices it first."""
     monkeypatch.setattr("zzol_relay.streams.live_reader._BLOCK", 0.1)
     publisher = await asyncio.to_thread(learn, older.server.url)
-    with older.client() as client:
-        async with subscription(older.server.url):
-            add(client, 1)
-            await heard.wait(1)
-            await asyncio.to_thread(older.save)
-            add(client, 2)
-            await heard.wait(2)
-            await asyncio.to_thread(older.come_back)
-            await facts.until(DataLossDetected)
-            last = heard.entries[-1].id
-            await asyncio.to_thread(publisher.learn, (), {KEY: last})
-            # A new connection looks again.
-            client.client_kill_filter(_type="normal", skipme=True)
-            await asyncio.to_thread(facts.wait_for_beats, f"subscription {KEY}", 1)
-            add(client, 3)
-            assert await heard.wait(3) == [1, 2, 3]
-            assert len(facts.of(DataLossDetected)) == 1
-            # The next loss is another.
-            client.hset(f"{KEY}:shard", "epoch", "third")
-            client.client_kill_filter(_type="normal", skipme=True)
-            await facts.until(DataLossDetected, count=2)
-            add(client, 4)
-            assert await heard.wait(4) == [1, 2, 3, 4]
+    async with subscription(older.server.url):
+        add(client, 1)
+        await heard.wait(1)
+        await asyncio.to_thread(older.save)
+        add(client, 2)
+        await heard.wait(2)
+        await asyncio.to_thread(older.come_back)
+        await facts.until(DataLossDetected)
+        last = heard.entries[-1].id
+        await asyncio.to_thread(publisher.learn, (), {KEY: last})
+        # A new connection looks again.
+        client.client_kill_filter(_type="normal", skipme=True)
+        await asyncio.to_thread(facts.wait_for_beats, f"subscription {KEY}", 1)
+        add(client, 3)
+        assert await heard.wait(3) == [1, 2, 3]
+        assert len(facts.of(DataLossDetected)) == 1
+        # The next loss is another.
+        client.hset(f"{KEY}:shard", "epoch", "third")
+        client.client_kill_filter(_type="normal", skipme=True)
+        await facts.until(DataLossDetected, count=2)
+        add(client, 4)
+        assert await heard.wait(4) == [1, 2, 3, 4]
     publisher.close()
 
 

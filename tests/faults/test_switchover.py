@@ -9,11 +9,11 @@ from sqlalchemy import Engine, create_engine, event
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 
 from tests.support.consumers import FAST, ORDERS, Effects, order, write
+from tests.support.databases import TABLES
 from tests.support.outbox import execute, record
 from tests.support.streams import entries, statuses
 from tests.support.waiting import wait_until
 from zzol_relay import InboundEvent
-from zzol_relay.database.tables import Tables
 from zzol_relay.embedded import DatabaseServer
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
@@ -46,10 +46,9 @@ def old_primary(database_server: DatabaseServer) -> Iterator[str]:
     """The name of a database that knows nothing of later events, and refuses writes as a read-only server does."""
     name = "old_primary"
     engine = create_engine(database_server.create_database(name))
-    metadata = Tables("zzol_", None).metadata
-    metadata.create_all(engine)
+    TABLES.metadata.create_all(engine)
     refuse = "SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1290, MESSAGE_TEXT = 'running with the --read-only option'"
-    for table in metadata.tables:
+    for table in TABLES.metadata.tables:
         execute(engine, f"CREATE TRIGGER no_{table} BEFORE INSERT ON {table} FOR EACH ROW {refuse}")
     engine.dispose()
     yield name
