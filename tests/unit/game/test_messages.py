@@ -1,15 +1,12 @@
 """The WebSocket messages, and the page that describes them."""
 
-from pathlib import Path
-
 import pytest
 
 from game_server.messages import ERRORS, decode
 from game_server.rules.refusals import Refusal
+from tests.support.processes import ROOT
 from tests.support.protocol_page import render
 from zzol_relay.hub import RefusedError
-
-ROOT = Path(__file__).resolve().parents[3]
 
 
 def test_docs_protocol_md_is_up_to_date():

@@ -29,20 +29,22 @@ def card_round(**rules):
     return play
 
 
-def test_a_deck_has_seven_additions_and_two_factors():
-    seen = set()
+def test_a_deck_has_seven_additions_and_two_factors_and_is_drawn_when_its_round_begins():
+    """It depends on the id of the entry that begins the round, which nobody can know before."""
+    decks = set()
     for number in range(60):
         play = started("cards", max_players=9 - number % 2)
-        due = play.due()
-        play.append(due.type, due.data, after=due.at - play.now + number)
+        assert play.state.game.deck == ()
+        play.wait(late=number)
         deck = play.state.game.deck
         additions = [card.value for card in deck if card.kind == "add"]
         factors = [card.value for card in deck if card.kind == "times"]
         assert (len(additions), len(set(additions)), len(factors), len(set(factors))) == (7, 7, 2, 2)
         assert set(additions) <= set(range(-40, 41, 5))
         assert set(factors) <= {4, 2, -1}
-        seen.update(deck)
-    assert len(seen) == 20
+        decks.add(deck)
+    assert len(decks) == 60
+    assert len({card for deck in decks for card in deck}) == 20
 
 
 @pytest.mark.parametrize(
@@ -245,18 +247,6 @@ def test_effects_and_views_do_not_contain_the_secret_or_the_deck():
         assert b"secret" not in told
         assert b"deck" not in told
         play.wait()
-
-
-def test_cards_are_drawn_when_their_round_begins():
-    """They depend on the id of the entry that begins the round, which nobody can know before."""
-    decks = set()
-    for late in range(5):
-        play = started("cards")
-        assert play.state.game.deck == ()
-        due = play.due()
-        play.append(due.type, due.data, after=due.at - play.now + late)
-        decks.add(play.state.game.deck)
-    assert len(decks) == 5
 
 
 def test_who_pays_depends_on_the_entry_that_spins_the_wheel():

@@ -1,12 +1,8 @@
 """To add a minigame, write one file and add one line to the registry. This test does it in a copy of the package."""
 
-import os
 import shutil
-import subprocess
-import sys
-from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[3]
+from tests.support.processes import ROOT
 
 GUESSING = '''
 """Like the card game, with another name for its move."""
@@ -50,7 +46,7 @@ assert "`game.guess` | direct" in render()
 """
 
 
-def test_a_new_minigame_needs_one_file_and_one_line(tmp_path):
+def test_a_new_minigame_needs_one_file_and_one_line(tmp_path, run_child):
     copy = tmp_path / "game_server"
     shutil.copytree(ROOT / "game_server", copy, ignore=shutil.ignore_patterns("__pycache__"))
     (copy / "rules" / "games" / "guessing.py").write_text(GUESSING)
@@ -60,13 +56,6 @@ def test_a_new_minigame_needs_one_file_and_one_line(tmp_path):
     text = text.replace("(CardGame(), RacingGame())", "(CardGame(), RacingGame(), GuessingGame())")
     line = "from game_server.rules.games.racing import RacingGame\n"
     registry.write_text(text.replace(line, f"{line}from game_server.rules.games.guessing import GuessingGame\n"))
-    found = subprocess.run(
-        [sys.executable, "-c", EVENING],
-        env={**os.environ, "PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}"},
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    assert found.returncode == 0, found.stderr[-3000:]
+    # Python finds the copy first, because it is beside the program.
+    (tmp_path / "evening.py").write_text(EVENING)
+    run_child(tmp_path / "evening.py").output(60)

@@ -135,7 +135,6 @@ def test_random_evenings_reach_all_states():
         play = evening(chance, 200)
         entries += len(play.log)
         noisy += len(with_noise(play.log, chance))
-        reached.add(play.state.status)
         reached |= {Status(state) for state in play.passed}
         picked += any(entry.type == "game.pick" for entry in play.log)
         tapped += any(result.game == "racing" for result in play.state.results)
@@ -189,15 +188,6 @@ def test_every_room_ends_even_if_nobody_does_anything_any_more(number, steps):
         assert len(play.state.results) == play.state.settings.rounds
         expected.append("roulette.finished")
     assert types == expected
-
-
-def test_an_evening_without_any_move_takes_the_time_of_its_phases():
-    play = started("cards", "racing")
-    began = play.now
-    play.wait_for(Status.DONE)
-    cards = 4_000 + 2 * (10_250 + 4_000)
-    racing = 4_000 + 60_250
-    assert play.now - began == cards + racing + 2 * (8_000 + 12_000)
 
 
 FIELDS = ["player", "source", "number", "phase", "move", "room", "target", "games", "ready", "op", "card"]

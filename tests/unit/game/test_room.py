@@ -21,6 +21,7 @@ def player_ids(play):
 
 def test_an_evening_has_two_games_and_then_somebody_pays():
     play = started("cards", "racing", count=4)
+    began = play.now
     passed = [play.state.status]
     while play.state.status is not Status.DONE:
         play.wait()
@@ -37,6 +38,8 @@ def test_an_evening_has_two_games_and_then_somebody_pays():
     assert sum(roulette.probabilities.values()) == 10_000
     assert play.state.ended == "played"
     assert play.due().type == "room.closed"
+    cards, racing = 4_000 + 2 * (10_250 + 4_000), 4_000 + 60_250
+    assert play.now - began == cards + racing + 2 * (8_000 + 12_000), "without moves, each phase takes its full time"
 
 
 def test_the_host_can_go_on_early_and_a_double_click_counts_once():
@@ -170,6 +173,7 @@ def test_a_player_who_is_away_from_the_lobby_for_15_seconds_loses_the_seat():
     play.act("player.connected", "p1", after=0, source="c2")
     play.append(first.type, first.data, after=1)
     assert "p1" in player_ids(play), "back in time"
+    assert play.refusal(play.act("room.started", "p0", phase=0)) == "not_ready", "back, but no longer ready"
     play.act("player.disconnected", "p1", source="c2")
     play.append(first.type, first.data, after=15_000)
     assert "p1" in player_ids(play), "this was the deadline of the first absence"
@@ -184,13 +188,6 @@ def test_a_player_who_is_away_during_the_game_keeps_the_seat():
     play.wait_for(Status.DONE)
     assert player_ids(play) == ["p0", "p1", "p2"]
     assert not play.state.players[1].left
-
-
-def test_a_player_who_was_away_is_not_ready():
-    play = lobby(2)
-    play.act("player.disconnected", "p1")
-    play.act("player.connected", "p1", source="c2")
-    assert play.refusal(play.act("room.started", "p0", phase=0)) == "not_ready"
 
 
 def test_with_two_tabs_a_player_is_away_when_the_newest_one_is_closed():
@@ -305,28 +302,20 @@ def test_an_invalid_room_is_not_created(change):
     assert play.room is None
 
 
-def test_players_learn_once_that_a_result_was_recorded():
-    play = started("cards")
-    play.wait_for(Status.DONE)
-    assert play.append("minigame.recorded", {"room": ROOM_ID, "game": 1}) == [
-        Announced("minigame.recorded", {"game": 1})
-    ]
-    assert play.append("minigame.recorded", {"room": ROOM_ID, "game": 1}) == []
-    assert play.append("roulette.recorded", {"room": str(uuid.uuid4()), "game": 0}) == []
-    play.append("roulette.recorded", {"room": ROOM_ID, "game": 0}, after=3_600_000)
-    assert play.state.recorded == (1, 0)
-
-
-def test_any_process_can_find_the_results_that_were_not_recorded():
+def test_any_process_finds_unrecorded_results_and_players_learn_once_of_recorded_ones():
     """The process that saw the game end may have died before it published the result."""
     play = started("cards", "racing")
     play.wait_for(Status.DONE)
     finished = tuple(effect for effect in play.effects if isinstance(effect, Finished))
     assert len(finished) == 3
     assert unrecorded_results(from_snapshot(play.state)) == finished
-    play.append("minigame.recorded", {"room": ROOM_ID, "game": 1})
+    first = {"room": ROOM_ID, "game": 1}
+    assert play.append("minigame.recorded", first) == [Announced("minigame.recorded", {"game": 1})]
+    assert play.append("minigame.recorded", first) == []
+    assert play.append("roulette.recorded", {"room": str(uuid.uuid4()), "game": 0}) == []
     assert unrecorded_results(play.state) == finished[1:]
-    play.append("roulette.recorded", {"room": ROOM_ID, "game": 0})
+    play.append("roulette.recorded", {"room": ROOM_ID, "game": 0}, after=3_600_000)
+    assert play.state.recorded == (1, 0)
     assert unrecorded_results(play.state) == finished[1:2]
 
 

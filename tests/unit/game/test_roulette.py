@@ -1,6 +1,7 @@
 """Places, probabilities to pay, the wheel, and random numbers. The expected numbers are the game's requirements."""
 
 import collections
+from unittest import mock
 
 import pytest
 from hypothesis import given, seed, settings
@@ -61,19 +62,11 @@ def test_games_change_the_probabilities_even_with_ten_rounds(count):
     assert roulette.step(count, 10, 70) > 0
 
 
-class Fixed(Randomness):
-    def __init__(self, value):
-        super().__init__(b"")
-        self.value = value
-
-    def below(self, limit):
-        assert limit == 10_000
-        return self.value
-
-
 @pytest.mark.parametrize(("point", "seat"), [(0, 0), (749, 0), (750, 1), (2374, 1), (2375, 3), (9999, 3)])
 def test_the_wheel_never_stops_at_a_player_with_probability_zero(point, seat):
-    assert roulette.winner((750, 1625, 0, 7625), Fixed(point)) == seat
+    fixed = mock.Mock(below=mock.Mock(return_value=point))
+    assert roulette.winner((750, 1625, 0, 7625), fixed) == seat
+    fixed.below.assert_called_once_with(10_000)
 
 
 def test_the_wheel_stops_at_each_player_as_often_as_the_probabilities_say():

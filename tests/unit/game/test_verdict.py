@@ -1,5 +1,6 @@
 """The verdict finds every kind of fault. A verdict that always says "0 lost" would be worth nothing."""
 
+from operator import attrgetter
 from types import SimpleNamespace
 from typing import Any
 
@@ -84,11 +85,7 @@ def test_each_fault_is_found_in_rows_entries_and_client_logs(changes, fault):
     rows = Rows(given["rows"], given["codes"], given["results"], given["payers"])
     verdict = judge(rows, given["entries"], [host])
     assert verdict.ok == (fault is None), verdict
-    if fault is not None:
-        found: Any = verdict
-        for name in fault.split("."):
-            found = getattr(found, name)
-        assert found > 0, verdict
+    assert fault is None or attrgetter(fault)(verdict) > 0, verdict
 
 
 EVENTS = [("5-0", "player.ready"), ("6-0", "game.pick"), ("7-0", "game.pick"), ("8-0", "player.emoted")]
