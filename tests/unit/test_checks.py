@@ -1,7 +1,6 @@
 """The rules of ``zzol-relay check``."""
 
 import dataclasses
-from typing import Any
 
 import pytest
 
@@ -14,14 +13,6 @@ DATABASE = DatabaseFacts(
 REDIS = RedisFacts(version="7.0.15", role="master", policy="noeviction", aof=True, rdb=True)
 
 
-def on_database(**changes: Any) -> list[Check]:
-    return judge_database(dataclasses.replace(DATABASE, **changes), max_payload_bytes=256 * 1024)
-
-
-def on_redis(**changes: Any) -> list[Check]:
-    return judge_redis({"": dataclasses.replace(REDIS, **changes)})
-
-
 def bad(findings: list[Check]) -> dict[str, str]:
     """The verdicts that are not ok, by name. Each must say what to do."""
     assert all(finding.fix for finding in findings if finding.verdict != "ok")
@@ -29,14 +20,10 @@ def bad(findings: list[Check]) -> dict[str, str]:
     return {finding.name: finding.verdict for finding in findings if finding.verdict != "ok"}
 
 
-def test_good_servers_are_ok():
-    assert bad(on_database()) == {}
-    assert bad(on_redis()) == {}
-
-
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
+        ({}, {}),
         ({"version": "5.7.44"}, {"database version": "fail"}),
         ({"version": "9.7.4"}, {}),
         ({"version": "10.6.0-MariaDB"}, {}),
@@ -67,12 +54,13 @@ def test_good_servers_are_ok():
     ids=str,
 )
 def test_database_problems_are_found(changes, expected):
-    assert bad(on_database(**changes)) == expected
+    assert bad(judge_database(dataclasses.replace(DATABASE, **changes), max_payload_bytes=256 * 1024)) == expected
 
 
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
+        ({}, {}),
         ({"version": "6.2.14"}, {"redis version": "fail"}),
         ({"version": "8.2.1"}, {}),
         ({"version": "7.2.0", "valkey": True}, {}),
@@ -93,4 +81,4 @@ def test_database_problems_are_found(changes, expected):
     ids=str,
 )
 def test_redis_problems_are_found(changes, expected):
-    assert bad(on_redis(**changes)) == expected
+    assert bad(judge_redis({"": dataclasses.replace(REDIS, **changes)})) == expected

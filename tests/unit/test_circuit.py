@@ -2,6 +2,7 @@
 
 import threading
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -9,7 +10,7 @@ from zzol_relay.core.telemetry import CircuitChanged
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 
 
-def test_the_circuit_breaker_stays_closed_if_its_probe_cannot_start(monkeypatch):
+def test_the_circuit_breaker_stays_closed_if_its_probe_cannot_start():
     """Without its probe it would stay open until the process ends."""
     heard: list[Any] = []
     back, closed = threading.Event(), threading.Event()
@@ -18,14 +19,9 @@ def test_the_circuit_breaker_stays_closed_if_its_probe_cannot_start(monkeypatch)
         assert back.wait(10)
 
     circuit = CircuitBreaker(probe, base=0.001, cap=0.001, observe=heard.append, on_close=closed.set)
-
-    def no_more_threads(thread: threading.Thread) -> None:
-        raise RuntimeError("can't start new thread")
-
-    with monkeypatch.context() as patch:
-        patch.setattr(threading.Thread, "start", no_more_threads)
-        with pytest.raises(RuntimeError):
-            circuit.open("away")
+    no_more_threads = RuntimeError("can't start new thread")
+    with mock.patch.object(threading.Thread, "start", side_effect=no_more_threads), pytest.raises(RuntimeError):
+        circuit.open("away")
     assert not circuit.is_open
     assert heard == []
     circuit.open("away")

@@ -2,32 +2,18 @@
 
 import json
 import logging
-import sys
 import uuid
-from typing import Any
 
 import pytest
 
 from zzol_relay.cli.logs import JsonFormatter, TextFormatter
-from zzol_relay.core.log import Message, get_logger
+from zzol_relay.core.log import get_logger
 
 
-def record(message: str | Message, *, failed: bool = False, **extra: Any) -> logging.LogRecord:
-    exc_info = None
-    if failed:
-        try:
-            raise ValueError("cannot reach redis://:s3cret@host")
-        except ValueError:
-            exc_info = sys.exc_info()
-    return logging.getLogger("zzol_relay.x").makeRecord(
-        "zzol_relay.x", logging.WARNING, "f.py", 1, message, (), exc_info, extra=extra
-    )
-
-
-def test_json_lines_carry_the_extra_fields():
+def test_json_lines_carry_the_extra_fields(caplog):
     event_id = uuid.uuid4()
-    extra: dict[str, Any] = {"event_id": event_id, "retry_count": 3}
-    line = json.loads(JsonFormatter().format(record(Message("publishing failed", extra), **extra)))
+    get_logger("zzol_relay.x").warning("publishing failed", extra={"event_id": event_id, "retry_count": 3})
+    line = json.loads(JsonFormatter().format(caplog.records[-1]))
     assert line.pop("time").endswith("+00:00")
     assert line == {
         "level": "WARNING",
@@ -48,12 +34,13 @@ def test_every_formatter_shows_the_extra_fields(caplog):
 
 
 @pytest.mark.parametrize("formatter", [JsonFormatter(), TextFormatter()], ids=["json", "text"])
-def test_passwords_in_urls_are_masked_even_in_tracebacks(formatter):
-    text = formatter.format(record("x", failed=True, url="mysql://u:s3cret@h/d"))
+def test_passwords_in_urls_are_masked_even_in_tracebacks(formatter, caplog):
+    try:
+        raise ValueError("cannot reach redis://:s3cret@host")
+    except ValueError:
+        logging.getLogger("zzol_relay.x").exception("a\nb", extra={"url": "mysql://u:s3cret@h/d"})
+    text = formatter.format(caplog.records[-1])
+    assert isinstance(formatter, TextFormatter) or "\n" not in text, "a JSON line is one line"
     assert "s3cret" not in text
     assert "redis://:***@host" in text
     assert "Traceback" in text
-
-
-def test_a_json_line_is_one_line():
-    assert "\n" not in JsonFormatter().format(record("a\nb", failed=True))

@@ -59,15 +59,9 @@ def test_wrong_usage_ends_with_2(arguments, sqlite_url):
     assert "Traceback" not in answer.err
 
 
-def test_a_database_url_is_required():
+def test_a_missing_unknown_or_wrong_setting_is_named(sqlite_url):
     check_error(run_cli("status"), 2, "no database URL: use --database-url, ZZOL_DATABASE_URL")
-
-
-def test_an_unknown_setting_is_refused_with_a_suggestion(sqlite_url):
     check_error(run_cli("status", ZZOL_DATABSE_URL=sqlite_url), 2, "did you mean 'database_url'?")
-
-
-def test_a_value_out_of_range_names_its_setting(sqlite_url):
     check_error(run_cli("--database-url", sqlite_url, "--table-prefix", "A-", "status"), 2, "table_prefix")
 
 

@@ -5,14 +5,15 @@ import signal
 from typing import Any
 
 import pytest
-import redis
 from sqlalchemy import Engine
 
 from tests.support.cli import WORKER, run_cli_process
-from tests.support.outbox import KEY, STREAMS, record
+from tests.support.outbox import STREAMS, record
 from tests.support.processes import Child
+from tests.support.streams import entries
+from tests.support.waiting import wait_until
 from zzol_relay import Event, migrate
-from zzol_relay.embedded import RedisServer, free_port
+from zzol_relay.embedded import free_port
 
 
 @pytest.fixture
@@ -23,9 +24,9 @@ def event(sqlite_url: str, sqlite_engine: Engine, make_relay: Any) -> Event:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_it_publishes_until_a_signal(number, event, cli_env, redis_server, run_child):
+def test_it_publishes_until_a_signal(number, event, cli_env, redis_client, run_child):
     child = run_child(WORKER, "--log-json", "worker", **cli_env)
-    assert str(event.event_id) in first_entry(redis_server)
+    wait_until(lambda: [entry.event_id for entry in entries(redis_client)] == [str(event.event_id)], 20)
     child.kill(number)
     assert child.wait(10) == 0
     lines = [json.loads(line) for line in child.lines]
@@ -70,14 +71,6 @@ def test_it_ends_even_if_the_database_hangs(signals, code, sqlite_engine, cli_en
         if signals == 2:
             child.kill(signal.SIGTERM)
         assert child.wait() == code
-
-
-def first_entry(server: RedisServer) -> str:
-    """Wait for the first entry of the stream ``room``."""
-    with redis.Redis.from_url(server.url, socket_timeout=30) as client:
-        reply = client.xread({KEY: "0"}, block=20_000)
-    assert reply, "no entry came"
-    return str(reply)
 
 
 def wait_for_text(child: Child, text: str) -> None:

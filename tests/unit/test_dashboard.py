@@ -4,6 +4,7 @@ import asyncio
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from starlette.exceptions import HTTPException
@@ -123,17 +124,12 @@ def test_a_filter_keeps_what_was_typed():
 
 
 async def test_all_viewers_share_one_sample_and_without_viewers_none_is_taken():
-    taken: list[Any] = []
-
-    def look() -> Any:
-        taken.append(SimpleNamespace(took=0.0))
-        return taken[-1]
-
+    look = mock.Mock(side_effect=lambda: SimpleNamespace(took=0.0))
     live = Live(look, interval=0.01, most=2)
     one, two = live.watch(), live.watch()
     first = await anext(one)
     assert await anext(two) is first
-    assert len(taken) == 1
+    assert look.call_count == 1
     with pytest.raises(Crowded):
         await anext(live.watch())
     assert await anext(one) is not first
@@ -148,14 +144,7 @@ async def test_all_viewers_share_one_sample_and_without_viewers_none_is_taken():
 
 async def test_a_failed_sample_is_taken_again():
     sample: Any = SimpleNamespace(took=0.0)
-    outcomes = [RuntimeError("no"), sample]
-
-    def look() -> Any:
-        outcome = outcomes.pop(0)
-        if isinstance(outcome, Exception):
-            raise outcome
-        return outcome
-
+    look = mock.Mock(side_effect=[RuntimeError("no"), sample])
     watching = Live(look, interval=0.01).watch()
     assert await anext(watching) is sample
     await watching.aclose()

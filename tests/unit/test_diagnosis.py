@@ -130,12 +130,8 @@ def test_rates_come_from_the_last_two_heartbeats():
     trends = Trends()
 
     def beat(now: float, published: int, retried: int, ages: list[int]) -> None:
-        counters: dict[str, Any] = {
-            "published_after_commit": published,
-            "retried": retried,
-            "ages": {"after_commit": ages},
-        }
-        trends.feed(now, [instance(age=0.5, **counters)])
+        heartbeat = instance(age=0.5, published_after_commit=published, retried=retried, ages={"after_commit": ages})
+        trends.feed(now, [heartbeat])
 
     zero = [0] * (len(AGE_BOUNDS) + 1)
     beat(100.0, 1000, 3, [10, *zero[1:]])

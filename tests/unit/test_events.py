@@ -13,15 +13,7 @@ from hypothesis import strategies as st
 
 from zzol_relay.core.errors import InvalidEventError, PayloadTooLargeError
 from zzol_relay.core.event_defaults import RANDOM_BITS, uuid7
-from zzol_relay.core.events import (
-    MAX_KEY,
-    MAX_NAME,
-    MAX_SEQUENCE,
-    Event,
-    encode_data,
-    entry_fields,
-    validate,
-)
+from zzol_relay.core.events import MAX_KEY, MAX_NAME, MAX_SEQUENCE, Event, encode_data, entry_fields, validate
 
 GOOD = Event("room:방-1", "room.created", {"n": 1})
 
@@ -63,25 +55,21 @@ def test_a_sequence_needs_a_key():
         validate(Event("room", "t", sequence=1))
 
 
-@pytest.mark.parametrize("value", [float("nan"), float("inf"), -float("inf")])
-@pytest.mark.parametrize("wrap", [lambda v: v, lambda v: {"a": [1, {"b": v}]}, lambda v: [None, (v,)]])
-def test_nan_is_refused_although_orjson_would_write_null(value, wrap):
-    with pytest.raises(InvalidEventError, match="NaN"):
-        encode_data(wrap(value), 1000)
+@dataclasses.dataclass
+class Score:
+    value: Any
 
 
-def test_nan_in_a_dataclass_or_an_enum_is_refused():
-    @dataclasses.dataclass
-    class Score:
-        value: Any
+class Limit(enum.Enum):
+    NONE = float("nan")
+    SOME = 1.5
 
-    class Limit(enum.Enum):
-        NONE = float("nan")
-        SOME = 1.5
 
-    for value in (float("nan"), Limit.NONE, [Limit.NONE]):
+@pytest.mark.parametrize("value", [float("nan"), float("inf"), -float("inf"), Limit.NONE])
+def test_nan_is_refused_although_orjson_would_write_null(value):
+    for data in (value, {"a": [1, {"b": value}]}, [None, (value,)], Score(value), Score([value])):
         with pytest.raises(InvalidEventError, match="NaN"):
-            encode_data(Score(value), 1000)
+            encode_data(data, 1000)
     assert encode_data([Score(1.5), Limit.SOME, None], 1000) == b'[{"value":1.5},1.5,null]'
 
 
@@ -117,15 +105,12 @@ def test_a_payload_may_reach_the_limit_but_not_exceed_it():
     assert (caught.value.size, caught.value.limit) == (101, 100)
 
 
+texts = st.text(st.characters(exclude_categories=["Cs"]))
 json_values = st.recursive(
-    st.none() | st.booleans() | st.integers(-(2**63), 2**63) | st.floats(allow_nan=False, allow_infinity=False)
-    | st.text(st.characters(exclude_categories=["Cs"])),
-    lambda inner: (
-        st.lists(inner, max_size=4)
-        | st.dictionaries(st.text(st.characters(exclude_categories=["Cs"])), inner, max_size=4)
-    ),
+    st.none() | st.booleans() | st.integers(-(2**63), 2**63) | st.floats(allow_nan=False, allow_infinity=False) | texts,
+    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(texts, inner, max_size=4),
     max_leaves=20,
-)  # fmt: skip
+)
 
 
 @given(json_values)

@@ -5,13 +5,7 @@ from datetime import UTC, datetime
 import pytest
 
 from zzol_relay import ConfigurationError
-from zzol_relay.operations.formatting import (
-    format_count,
-    format_duration,
-    format_time,
-    parse_duration,
-    parse_time,
-)
+from zzol_relay.operations.formatting import format_count, format_duration, format_time, parse_duration, parse_time
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,6 @@ import dataclasses
 import re
 import shlex
 from collections import Counter
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,17 +20,10 @@ from loadtest.run.faults import Occurrence, recovered_after
 from loadtest.run.plan import FAULTS, Fault, Pace, Plan, PlanError, Thresholds, parse_fault
 from loadtest.run.player import PlayerLog
 from loadtest.run.player_process import ProcessLog
-from loadtest.run.result import (
-    Judgement,
-    Result,
-    add_commit_samples,
-    check_thresholds,
-    judgement_of,
-    recoveries,
-)
+from loadtest.run.result import Judgement, Result, add_commit_samples, check_thresholds, judgement_of, recoveries
 from loadtest.run.samples import COMMIT, INPUT, MOVE, Samples
+from tests.support.processes import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 FAULT = Fault("redis-down", 10.0, 5.0)
 
 
@@ -160,14 +152,8 @@ def outcome(plan: Plan, p99: float) -> Result:
 def test_capacity_raises_the_load_until_a_threshold_breaks_and_then_refines():
     plan = Plan(rooms=10, thresholds=Thresholds(input_p99=25.0))
     steps = list(find_capacity(plan, lambda wanted: outcome(wanted, wanted.rooms)))
-    assert [(step.rooms, step.held) for step in steps] == [
-        (10, True),
-        (15, True),
-        (22, True),
-        (33, False),
-        (27, False),
-        (24, True),
-    ]
+    assert [step.rooms for step in steps] == [10, 15, 22, 33, 27, 24]
+    assert [step.rooms for step in steps if not step.held] == [33, 27]
     assert "limit" not in steps[0].limit
     assert [step.rooms for step in find_capacity(plan, lambda wanted: outcome(wanted, 1.0), most=20)] == [10, 15]
 

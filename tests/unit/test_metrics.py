@@ -1,12 +1,10 @@
 """Each metric has the right value, and docs/metrics.md lists them all."""
 
 import re
-import subprocess
 import sys
-import textwrap
-import threading
 import time
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from typing import Any
 
@@ -17,7 +15,7 @@ from prometheus_client import CollectorRegistry, Histogram, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support.processes import ROOT
-from zzol_relay import Backlog, Pause, Relay, Stream, SubscriptionState
+from zzol_relay import Backlog, ConfigurationError, Pause, Relay, Stream, SubscriptionState
 from zzol_relay.core import telemetry as t
 from zzol_relay.database.instances import Failing
 from zzol_relay.database.losses import DataLoss
@@ -142,15 +140,8 @@ def test_metrics_that_are_read_from_the_relay(tmp_path, monkeypatch):
     before = samples(registry)
     Metrics(registry).attach(relay)
     now = datetime.fromtimestamp(NOW, UTC).replace(tzinfo=None)
-    backlog = Backlog(
-        {"PENDING": 4, "IN_PROGRESS": 5, "DEAD_LETTER": 6, "PUBLISHED": 9},
-        7.5,
-        now,
-        DataLoss(("a", "b"), now, now, 1.0),
-        {"c": 8},
-        2.5,
-        3.5,
-    )
+    by_status = {"PENDING": 4, "IN_PROGRESS": 5, "DEAD_LETTER": 6, "PUBLISHED": 9}
+    backlog = Backlog(by_status, 7.5, now, DataLoss(("a", "b"), now, now, 1.0), {"c": 8}, 2.5, 3.5)
     reader = SubscriptionState("k", f"{NOW * 1000:.0f}-1", lag_entries=8, lag_ms=9000, silent_for=0.5, deaf=True)
     for name, value in (
         ("errors", {"observer": 1, "hook": 2}),
@@ -227,28 +218,14 @@ def test_no_count_is_lost_between_threads():
         for _ in range(2000):
             metrics(fact)
 
-    threads = [threading.Thread(target=count) for _ in range(4)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    with ThreadPoolExecutor(4) as threads:
+        for _ in range(4):
+            threads.submit(count)
     assert registry.get_sample_value("zzol_outbox_recorded_total") == 8000
     assert registry.get_sample_value("zzol_outbox_commit_wait_seconds_count") == 8000
 
 
-def test_without_prometheus_client_the_error_says_what_to_install():
-    script = """
-        import sys
-        sys.modules["prometheus_client"] = None
-        from zzol_relay import ConfigurationError
-        from zzol_relay.metrics import Metrics
-        try:
-            Metrics()
-        except ConfigurationError as error:
-            print(error)
-    """
-    done = subprocess.run(
-        [sys.executable, "-c", textwrap.dedent(script)],
-        capture_output=True, text=True, check=True, timeout=30, cwd=ROOT,
-    )  # fmt: skip
-    assert "zzol-relay[metrics]" in done.stdout
+def test_without_prometheus_client_the_error_says_what_to_install(monkeypatch):
+    monkeypatch.setitem(sys.modules, "prometheus_client", None)
+    with pytest.raises(ConfigurationError, match=re.escape("zzol-relay[metrics]")):
+        Metrics()

@@ -1,25 +1,14 @@
 """Which claimed events may be published now, so that each channel stays in order."""
 
 import functools
-from collections.abc import Collection
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from zzol_relay.core.events import Event
 from zzol_relay.core.lifecycle import Status
-from zzol_relay.core.ordering import (
-    DeadLetterPolicy,
-    Mode,
-    OutgoingEvent,
-    Place,
-    Plan,
-    plan_batch,
-    predecessor_done,
-)
+from zzol_relay.core.ordering import Mode, OutgoingEvent, Plan, plan_batch, predecessor_done
 from zzol_relay.core.retry_policy import batch_limit
-
-BIG = 1 << 30
 
 
 def row(
@@ -31,15 +20,7 @@ def row(
     return OutgoingEvent(id_, event, b"1", "zzol:{room:0}", before, retry_count, replays, size, 0.0)
 
 
-def plan_for(
-    rows: list[OutgoingEvent],
-    predecessors: dict[int, Status],
-    policy: DeadLetterPolicy,
-    *,
-    max_bytes: int = BIG,
-    batch_rows: int = 500,
-    in_delivery: Collection[Place] = (),
-) -> Plan:
+def plan_for(rows, predecessors, policy, *, max_bytes=1 << 30, batch_rows=500, in_delivery=()) -> Plan:
     limit = functools.partial(batch_limit, batch_rows=batch_rows, max_attempts=10)
     return plan_batch(rows, predecessors, policy, max_bytes=max_bytes, limit=limit, in_delivery=in_delivery)
 
@@ -66,18 +47,11 @@ def test_sequences_may_have_gaps_because_each_row_names_the_one_before_it():
     assert sent(plan_for(rows, {2: Status.PENDING}, "skip")) == [(1, "head"), (2, "next")]
 
 
-def test_events_behind_a_dead_letter_go_on_or_wait_as_configured():
-    rows = [row(2, 2)]
-    assert sent(plan_for(rows, {2: Status.DEAD_LETTER}, "skip")) == [(2, "head")]
-    assert sent(plan_for(rows, {2: Status.DEAD_LETTER}, "block")) == []
-
-
-def test_an_event_may_go_if_the_one_before_it_is_settled_or_deleted():
-    assert predecessor_done(None, "block")
-    assert predecessor_done(Status.PUBLISHED, "block")
-    assert predecessor_done(Status.DISCARDED, "block")
-    assert not predecessor_done(Status.PENDING, "skip")
-    assert not predecessor_done(Status.IN_PROGRESS, "skip")
+def test_an_event_may_go_if_the_one_before_it_is_settled_deleted_or_a_dead_letter_to_skip():
+    for policy, skipped in (("block", ()), ("skip", (Status.DEAD_LETTER,))):
+        for before in (None, *Status):
+            done = before in (None, Status.PUBLISHED, Status.DISCARDED, *skipped)
+            assert sent(plan_for([row(2, 2)], {2: before}, policy)) == ([(2, "head")] if done else [])
 
 
 def test_events_that_have_failed_go_in_ever_smaller_batches():
@@ -144,23 +118,15 @@ def batches(draw: st.DrawFn) -> tuple[list[OutgoingEvent], dict[int, Status]]:
     rows: list[OutgoingEvent] = []
     statuses: dict[int, Status] = {}
     next_id = 1
+    seldom = st.sampled_from([0, 0, 0, 1])
     for channel in draw(st.lists(st.sampled_from(["room:A", "room:B", "room:C"]), unique=True, min_size=1)):
         sequence = 0
         present_before = None
         for _ in range(draw(st.integers(1, 5))):
             prev, sequence = sequence, sequence + draw(st.integers(1, 3))
             if draw(st.booleans()):
-                rows.append(
-                    row(
-                        next_id,
-                        sequence,
-                        channel,
-                        prev=prev,
-                        retry_count=draw(st.sampled_from([0, 0, 0, 1])),
-                        replays=draw(st.sampled_from([0, 0, 0, 1])),
-                        size=draw(st.integers(1, 60)),
-                    )
-                )
+                failed, replays, size = draw(seldom), draw(seldom), draw(st.integers(1, 60))
+                rows.append(row(next_id, sequence, channel, prev=prev, retry_count=failed, replays=replays, size=size))
                 if prev:
                     if present_before == prev:
                         statuses[next_id] = Status.PENDING

@@ -2,9 +2,6 @@
 
 import importlib
 import pkgutil
-import subprocess
-import sys
-import textwrap
 from pathlib import Path
 
 import pytest
@@ -51,13 +48,10 @@ def test_every_module_says_what_it_is_and_what_it_offers(name):
         assert [each for each in module.__all__ if not hasattr(module, each)] == []
 
 
-def test_importing_the_library_imports_neither_the_command_line_nor_migrations():
+def test_importing_the_library_imports_neither_the_command_line_nor_migrations(run_child):
     """An application pays for what it uses: alembic, typer and rich are the operator's."""
     script = "import sys, zzol_relay; print(*sorted(m for m in ('alembic', 'typer', 'rich') if m in sys.modules))"
-    done = subprocess.run(
-        [sys.executable, "-c", script], capture_output=True, text=True, check=True, cwd=ROOT.parent, timeout=30
-    )
-    assert done.stdout.strip() == ""
+    assert run_child(script).output() == [""]
 
 
 def test_files_stay_small():
@@ -70,7 +64,7 @@ def test_files_stay_small():
     assert long == {}
 
 
-def test_the_package_needs_nothing_but_its_dependencies():
+def test_the_package_needs_nothing_but_its_dependencies(run_child):
     """What extras bring is imported where it is needed, never when a module is loaded."""
     script = """
         import importlib, sys
@@ -82,8 +76,4 @@ def test_the_package_needs_nothing_but_its_dependencies():
     """
     extras = ("zzol_relay.testing.plugin", "zzol_relay.dashboard", "zzol_relay.server")
     needed = [name for name in MODULES if not name.startswith(extras)]
-    done = subprocess.run(
-        [sys.executable, "-c", textwrap.dedent(script), *needed],
-        capture_output=True, text=True, check=False, cwd=ROOT.parent, timeout=30,
-    )  # fmt: skip
-    assert done.returncode == 0, done.stderr
+    run_child(script, *needed).output()

@@ -3,6 +3,7 @@
 import threading
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
+from unittest import mock
 
 import pytest
 
@@ -62,22 +63,10 @@ def test_a_job_that_is_woken_during_a_run_runs_once_more(start, run):
     assert not run.began.acquire(timeout=0.05)
 
 
-def test_a_job_that_raises_runs_again(start):
-    events: list[TelemetryEvent] = []
-    works = threading.Event()
-
-    def observe(event: TelemetryEvent) -> None:
-        events.append(event)
-        if isinstance(event, LoopSucceeded):
-            works.set()
-
-    def fail_once() -> None:
-        if not events:
-            raise ValueError
-
-    start(Job("poller", fail_once, 3600.0), observe)
-    assert works.wait(_PATIENCE)
-    assert [type(event) for event in events] == [LoopFailed, LoopSucceeded]
+def test_a_job_that_raises_runs_again(start, facts):
+    start(Job("poller", mock.Mock(side_effect=[ValueError, None]), 3600.0), facts)
+    facts.wait_for(LoopSucceeded, _PATIENCE)
+    assert [type(event) for event in facts.all()] == [LoopFailed, LoopSucceeded]
 
 
 def test_a_daily_job_does_not_run_at_the_start(start, run):

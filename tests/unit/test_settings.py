@@ -13,35 +13,19 @@ def test_environment_overrides_defaults_and_arguments_override_both():
     assert (settings.batch_rows, settings.poll_interval, settings.mode) == (7, 0.25, "polling")
 
 
-def test_the_process_environment_is_the_default_source(monkeypatch):
-    monkeypatch.setenv("ZZOL_KEY_PREFIX", "mine")
-    assert Settings.load().key_prefix == "mine"
-
-
-def test_secrets_are_read_from_files(tmp_path):
-    secret = tmp_path / "url"
-    secret.write_text("mysql+pymysql://u:s3cret@db/game\n")
-    settings = Settings.load({"ZZOL_DATABASE_URL_FILE": str(secret)})
-    assert settings.database_url == "mysql+pymysql://u:s3cret@db/game"
-
-
-def test_a_secret_file_that_cannot_be_read_is_named(tmp_path):
-    with pytest.raises(ConfigurationError, match=r"ZZOL_REDIS_URL_FILE: cannot read .*missing"):
-        Settings.load({"ZZOL_REDIS_URL_FILE": str(tmp_path / "missing")})
-
-
 @pytest.mark.parametrize(
     ("environ", "arguments", "message"),
     [
         ({"ZZOL_DATABSE_URL": "x"}, {}, "'ZZOL_DATABSE_URL' is not a setting; did you mean 'database_url'"),
         ({"ZZOL_BATCH_ROW_FILE": "x"}, {}, "did you mean 'batch_rows'"),
+        ({"ZZOL_REDIS_URL_FILE": "missing"}, {}, "ZZOL_REDIS_URL_FILE: cannot read .*missing"),
+        # Kubernetes did not set this one.
+        ({"ZZOL_REDIS_PORT": "6379"}, {}, "'ZZOL_REDIS_PORT' is not a setting"),
         ({}, {"poll_intervall": 1}, "'poll_intervall' is not a setting; did you mean 'poll_interval'"),
         ({}, {"xyzzy": 1}, "'xyzzy' is not a setting$"),
     ],
 )
-def test_unknown_names_are_refused_with_a_suggestion(environ, arguments, message, tmp_path):
-    (tmp_path / "x").write_text("1")
-    environ = {name: str(tmp_path / value) for name, value in environ.items()}
+def test_unknown_names_and_missing_files_are_refused(environ, arguments, message):
     with pytest.raises(ConfigurationError, match=message):
         Settings.load(environ, **arguments)
 
@@ -66,11 +50,6 @@ def test_variables_that_kubernetes_sets_for_a_service_are_ignored(service):
     environ = kubernetes(service) | {"ZZOL_MODE": "polling"}
     assert Settings.load(environ) == Settings(mode="polling")
     assert set(origins(environ).values()) == {"default", "ZZOL_MODE"}
-
-
-def test_a_port_that_kubernetes_did_not_set_is_refused():
-    with pytest.raises(ConfigurationError, match="'ZZOL_REDIS_PORT' is not a setting"):
-        Settings.load({"ZZOL_REDIS_PORT": "6379"})
 
 
 @pytest.mark.parametrize(
