@@ -1,11 +1,14 @@
-"""A dashboard, and certificates."""
+"""Sessions, more engines, a dashboard, and certificates."""
 
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
+from sqlalchemy import Engine, create_engine
+from sqlalchemy.orm import Session
 
+from tests.support.consumers import FAST, ORDERS
 from tests.support.dashboard import PASSWORD, READONLY, TOKEN, Visitor, served
 from tests.support.tls import Authority
 from zzol_relay import Relay
@@ -34,3 +37,27 @@ def admin(visit: Callable[..., Visitor]) -> Visitor:
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     return Authority(tmp_path_factory.mktemp("tls"))
+
+
+@pytest.fixture
+def session(engine: Engine) -> Iterator[Session]:
+    with Session(engine) as session:
+        yield session
+
+
+@pytest.fixture
+def make_engine(request: pytest.FixtureRequest) -> Callable[..., Engine]:
+    """``create_engine``, whose engines are disposed of at the end of the test."""
+
+    def make(url: Any, **options: Any) -> Engine:
+        engine = create_engine(url, **options)
+        request.addfinalizer(engine.dispose)
+        return engine
+
+    return make
+
+
+@pytest.fixture
+def make_shop(engine: Engine, make_relay: Any) -> Callable[..., Relay]:
+    """``make_shop(stream=ORDERS, on=engine, **settings)`` makes a relay. Declare your consumers, and start it."""
+    return lambda stream=ORDERS, on=engine, **settings: make_relay(on, [stream], start=False, **FAST | settings)

@@ -18,9 +18,9 @@ from zzol_relay.database.connection import Database
 from zzol_relay.embedded import DatabaseServer, RedisServer, free_port
 
 
-def check(database: str | URL, redis_url: str, **env: str) -> Answer:
+def check(database: str | URL, redis_url: str, *arguments: str, **env: str) -> Answer:
     database_url = make_url(database).render_as_string(hide_password=False)
-    return run_cli("check", "--json", ZZOL_DATABASE_URL=database_url, ZZOL_REDIS_URL=redis_url, **env)
+    return run_cli("check", "--json", *arguments, ZZOL_DATABASE_URL=database_url, ZZOL_REDIS_URL=redis_url, **env)
 
 
 def bad(answer: Answer) -> dict[str, str]:
@@ -87,31 +87,22 @@ def test_the_needed_privileges_depend_on_the_role(engine, migrated, durable_redi
     with redis.Redis.from_url(durable_redis.url) as client:
         allowed = ["+@read", "+@write", "+@scripting", "+info", "+time", "+config|get", "-xread", "-ping"]
         client.acl_setuser("relay", enabled=True, passwords=["+pw"], keys=["zzol:*"], commands=allowed)
-    env = {
-        "ZZOL_DATABASE_URL": create_user(engine, "SELECT, INSERT, UPDATE").render_as_string(hide_password=False),
-        "ZZOL_REDIS_URL": durable_redis.url.replace("redis://", "redis://relay:pw@"),
-    }
+    urls = create_user(engine, "SELECT, INSERT, UPDATE"), durable_redis.url.replace("redis://", "redis://relay:pw@")
     denied = {}
     for role in ("app", "worker", "operator"):
-        answer = run_cli("check", "--role", role, "--json", **env)
+        answer = check(*urls, "--role", role)
         denied[role] = (found(answer, "privileges").split(" | ")[0], found(answer, "redis commands").split(" | ")[0])
     tables = (
-        "inbox_checkpoint",
-        "inbox_dead_letter",
-        "inbox_event",
-        "outbox_event",
-        "outbox_scheduled",
-        "relay_audit",
-        "relay_failure",
-        "relay_instance",
-    )
+        "inbox_checkpoint", "inbox_dead_letter", "inbox_event", "outbox_event", "outbox_scheduled",
+        "relay_audit", "relay_failure", "relay_instance",
+    )  # fmt: skip
     deletes = "denied: " + ", ".join(f"DELETE on zzol_{table}" for table in tables)
     assert denied == {
         "app": (deletes, "denied: XREAD"),
         "worker": (deletes, "denied: PING"),
         "operator": ("denied: DELETE on zzol_relay_pause", "denied: PING"),
     }
-    assert run_cli("check", "--role", "somebody", **env).code == 2
+    assert check(*urls, "--role", "somebody").code == 2
 
 
 def test_a_read_only_database_fails(engine, migrated, durable_redis):

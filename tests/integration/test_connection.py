@@ -3,7 +3,7 @@
 import asyncio
 import gc
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -16,55 +16,48 @@ from tests.support.redis_kinds import ON_VALKEY_TOO
 from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError
 from zzol_relay.database.errors import is_outage
+from zzol_relay.embedded import RedisServer
 from zzol_relay.streams.connection import AsyncClient, Connection, Connector
 
 KEY = "room"
 
 
-@asynccontextmanager
-async def connected(url: str) -> AsyncIterator[Connection]:
-    connection = await Connector(url, timeout=5).open()
-    try:
-        yield connection
-    finally:
-        connection.close()
+@pytest.fixture
+async def connection(redis_server: RedisServer) -> AsyncIterator[Connection]:
+    with closing(await Connector(redis_server.url, timeout=5).open()) as opened:
+        yield opened
 
 
 @ON_VALKEY_TOO
-async def test_each_command_gets_its_reply_or_error(redis_server):
-    async with connected(redis_server.url) as connection:
-        first, second, third = await connection.ask([("SET", "a", "1"), ("INCR", "a"), ("LPUSH", "a", "x")], 5)
-        assert (first, second) == (b"OK", 2)
-        assert isinstance(third, ResponseError)
-        assert await connection.ask([("GET", "a")], 5) == [b"2"], "an error reply leaves the connection in step"
+async def test_each_command_gets_its_reply_or_error(connection):
+    first, second, third = await connection.ask([("SET", "a", "1"), ("INCR", "a"), ("LPUSH", "a", "x")], 5)
+    assert (first, second) == (b"OK", 2)
+    assert isinstance(third, ResponseError)
+    assert await connection.ask([("GET", "a")], 5) == [b"2"], "an error reply leaves the connection in step"
 
 
-async def test_an_exception_in_the_callback_ends_follow(redis_server):
-    async with connected(redis_server.url) as connection:
+async def test_an_exception_in_the_callback_ends_follow(connection):
+    def listen(reply: Any) -> bool:
+        raise LookupError(f"cannot use {reply!r}")
 
-        def listen(reply: Any) -> bool:
-            raise LookupError(f"cannot use {reply!r}")
-
-        with pytest.raises(LookupError, match="PONG"):
-            await connection.follow([("PING",)], listen, 5)
+    with pytest.raises(LookupError, match="PONG"):
+        await connection.follow([("PING",)], listen, 5)
 
 
-async def test_after_an_unexpected_reply_the_connection_cannot_be_used(redis_server):
+async def test_after_an_unexpected_reply_the_connection_cannot_be_used(connection):
     """The next command would take it for its own reply."""
-    async with connected(redis_server.url) as connection:
-        assert await connection.ask([("PING",)], 5) == [b"PONG"]
-        assert not connection.failed
-        connection.send([("PING",)])
-        await until(lambda: connection.failed)
-        with pytest.raises(RedisConnectionError, match="unexpected reply"):
-            await connection.ask([("PING",)], 5)
+    assert await connection.ask([("PING",)], 5) == [b"PONG"]
+    assert not connection.failed
+    connection.send([("PING",)])
+    await until(lambda: connection.failed)
+    with pytest.raises(RedisConnectionError, match="unexpected reply"):
+        await connection.ask([("PING",)], 5)
 
 
-async def test_replies_that_came_before_a_timeout_are_kept(redis_server):
+async def test_replies_that_came_before_a_timeout_are_kept(connection):
     replies: list[Any] = []
-    async with connected(redis_server.url) as connection:
-        with pytest.raises(TimeoutError):
-            await connection.exchange(b"PING\r\nPING\r\n", 3, replies, 0.3)
+    with pytest.raises(TimeoutError):
+        await connection.exchange(b"PING\r\nPING\r\n", 3, replies, 0.3)
     assert replies == [b"PONG", b"PONG"]
 
 

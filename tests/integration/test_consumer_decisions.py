@@ -10,17 +10,7 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
-from tests.support.consumers import (
-    FAST,
-    ORDERS,
-    WRITE,
-    add_entry,
-    add_numbers,
-    group_is_done,
-    inbox,
-    pending,
-    write,
-)
+from tests.support.consumers import FAST, ORDERS, WRITE, add_entry, add_numbers, group_is_done, inbox, pending, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
@@ -84,9 +74,9 @@ def test_late_events_are_ignored_and_gaps_are_marked(engine, start_consumer, red
 
 
 @ON_ONE_DATABASE
-def test_unknown_types_and_newer_versions(engine, make_relay, redis_client, effects):
+def test_unknown_types_and_newer_versions(engine, redis_client, effects, make_shop):
     """They are acknowledged and counted, or kept for a newer release while the channel waits."""
-    relay = make_relay(engine, [ORDERS], start=False, **FAST)
+    relay = make_shop()
     known = {"types": ["order.paid"], "versions": {"order.paid": 2}}
 
     def upcast(event: InboundEvent) -> InboundEvent:
@@ -108,9 +98,9 @@ def test_unknown_types_and_newer_versions(engine, make_relay, redis_client, effe
 
 
 @pytest.mark.parametrize("driver", ["aiomysql", "asyncmy"])
-async def test_async_handlers_get_an_async_session(driver, engine, make_relay, redis_client, effects):
+async def test_async_handlers_get_an_async_session(driver, engine, redis_client, effects, make_shop):
     async_engine = create_async_engine(engine.url.set(drivername=f"mysql+{driver}"))
-    relay = make_relay(async_engine, [ORDERS], start=False, **FAST)
+    relay = make_shop(on=async_engine)
 
     @relay.consumer("billing", stream="orders")
     async def handle(session: Any, event: InboundEvent) -> None:

@@ -9,19 +9,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from tests.support.cli import run_cli
-from tests.support.consumers import (
-    FAST,
-    ORDERS,
-    WRITE,
-    add_entry,
-    add_numbers,
-    group_is_done,
-    inbox,
-    order,
-    pending,
-    record,
-    write,
-)
+from tests.support.consumers import WRITE, add_entry, add_numbers, group_is_done, inbox, order, pending, record, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
@@ -43,19 +31,19 @@ def consume(relay: Relay, *names: str) -> None:
 
 @ON_ONE_DATABASE
 def test_after_a_loss_consumers_apply_what_they_missed_and_ignore_the_rest(
-    engine, make_relay, redis_client, redis_server, effects, database_url
+    engine, redis_client, redis_server, effects, database_url, make_shop
 ):
     """This is the runbook "RedisLostData". One consumer had handled everything, the other had not."""
     both, one = ("billing", "shipping"), ("billing",)
     for names, numbers in ((both, (1, 2)), (one, (3, 4, 5))):
-        relay: Relay = make_relay(engine, [ORDERS], start=False, **FAST)
+        relay: Relay = make_shop()
         consume(relay, *names)
         with relay:
             record(relay, engine, [order("A", number) for number in numbers])
             for name in names:
                 wait_until(partial(group_is_done, redis_client, name))
     redis_client.flushall()
-    relay = make_relay(engine, [ORDERS], start=False, **FAST)
+    relay = make_shop()
     consume(relay, *both)
     relay.start()
     record(relay, engine, [order("A", 6)])

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.consumers import KEY, ORDERS, add_numbers, entry_ids
+from tests.support.consumers import KEY, ORDERS, add_numbers, entry_ids, write
 from tests.support.facts import Facts
 from tests.support.redis_kinds import ON_EACH
 from tests.support.waiting import until
@@ -20,10 +20,6 @@ from zzol_relay.streams.consumer_group import Group, Received
 
 TURN = f"{KEY}:group:billing:turn"
 MEMBERS = f"{KEY}:group:billing:members"
-
-
-def handle(session: Any, event: Any) -> None:
-    raise AssertionError("nothing is handled here")
 
 
 class RecordedLanes(Lanes):
@@ -85,7 +81,7 @@ async def test_a_process_that_slept_takes_over_the_entries_of_others_before_it_r
     first = add_numbers(redis_client, "A", range(3))
     ours, theirs = (Group(settings, KEY, "billing", "0") for _ in range(2))
     lanes, facts = RecordedLanes(), Facts()
-    consumer = Consumer(name="billing", stream=ORDERS, handler=handle)
+    consumer = Consumer(name="billing", stream=ORDERS, handler=write)
     keeper, reader, is_waiting = asyncio.Event(), asyncio.Event(), asyncio.Event()
     keeper.set()
     reader.set()

@@ -3,20 +3,20 @@
 import logging
 import threading
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 import redis
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
 from tests.support.cli import run_cli
 from tests.support.consumers import KEY, entry_ids, order, record
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.facts import Facts
-from tests.support.outbox import column, execute
+from tests.support.outbox import add_consumer_dead_letter, column, execute
 from tests.support.redis_kinds import ON_EACH
 from tests.support.waiting import wait_until
 from zzol_relay import Event, InboundEvent, Relay, Republished, Settings, Stream
@@ -113,14 +113,10 @@ def runner_trims(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zzol_relay.consumers.shard_reader._TRIM_INTERVAL", 0.0)
 
 
-def handle(session: Session, event: InboundEvent) -> None:
-    session.execute(text("SELECT 1"))
-
-
 def consume(make_relay: Any, engine: Engine, **options: Any) -> Relay:
     given = {"worker": False, "consumer_idle": 0.1, "mode": "polling", **options}
     relay: Relay = make_relay(engine, [given.pop("stream", ORDERS)], start=False, **given)
-    relay.consumer("billing", stream="orders")(handle)
+    relay.consumer("billing", stream="orders")(lambda session, event: None)
     return relay
 
 
@@ -137,10 +133,9 @@ def test_republish_does_not_send_trimmed_events_again(sqlite_engine, make_relay,
     record(relay, sqlite_engine, [order("A", n) for n in range(3)])
     assert relay.run_once() == 3
     facts.wait_until(lambda: done(facts, 3))
-    pending: Any = exact.xpending(KEY, "billing")
     wait_until(lambda: exact.xpending(KEY, "billing")["pending"] == 0)
     facts.wait_for_beats(f"consumer billing {KEY}", 1)
-    assert len(entry_ids(exact)) == 3, f"another group has yet to read them: {pending}"
+    assert len(entry_ids(exact)) == 3, "another group has yet to read them"
     exact.xgroup_destroy(KEY, "elsewhere")
     wait_until(lambda: entry_ids(exact) == [])
     (lost,) = record(relay, sqlite_engine, [order("A", 3)])
@@ -186,12 +181,6 @@ CHECKPOINT = """
     INSERT INTO zzol_inbox_checkpoint (consumer, channel, last_sequence, updated_at)
     VALUES ('c', :days, 1, UTC_TIMESTAMP(6) - INTERVAL :days DAY)
 """
-DEAD_LETTER = """
-    INSERT INTO zzol_inbox_dead_letter (consumer, stream_key, entry_id, channel, fields, status, deliveries, replays,
-        created_at, updated_at)
-    VALUES ('c', 's', CONCAT(:status, :days), 's', '', :status, 1, 0, '2020-01-01',
-        UTC_TIMESTAMP(6) - INTERVAL :days DAY)
-"""
 
 
 @pytest.mark.usefixtures("relay_tables")
@@ -210,8 +199,10 @@ def test_cleanup_deletes_old_inbox_rows(engine, facts, make_worker):
         execute(engine, INBOX_EVENT, id=bytes([days]) * 16, days=days)
     for days in (0, 89, 91, 92, 93):
         execute(engine, CHECKPOINT, days=days)
-    for status, days in (("DONE", 0), ("DONE", 2), ("DISCARDED", 2), ("DEAD_LETTER", 2), ("PENDING", 2)):
-        execute(engine, DEAD_LETTER, status=status, days=days)
+    letters = [("DONE", 0), ("DONE", 2), ("DISCARDED", 2), ("DEAD_LETTER", 2), ("PENDING", 2)]
+    for number, (status, days) in enumerate(letters, 1):
+        changed = datetime.now(UTC).replace(tzinfo=None) - timedelta(days=days)
+        add_consumer_dead_letter(engine, number, status=status, created_at=datetime(2020, 1, 1), updated_at=changed)
     assert relay.cleanup() == 3 + 3 + 2
     batches = [(fact.table, fact.count) for fact in facts.of(CleanedUp) if fact.table.startswith("inbox_")]
     assert batches == [
@@ -220,22 +211,13 @@ def test_cleanup_deletes_old_inbox_rows(engine, facts, make_worker):
     ]  # fmt: skip
     assert column(engine, "SELECT event_id FROM zzol_inbox_event ORDER BY 1") == [bytes(16), b"\x06" * 16]
     assert column(engine, "SELECT channel FROM zzol_inbox_checkpoint ORDER BY 1") == ["0", "89"]
-    assert column(engine, "SELECT entry_id FROM zzol_inbox_dead_letter ORDER BY 1") == [
-        "DEAD_LETTER2",
-        "DONE0",
-        "PENDING2",
-    ]
+    assert column(engine, "SELECT id FROM zzol_inbox_dead_letter ORDER BY 1") == [1, 4, 5]
     assert relay.cleanup() == 0
 
 
-@pytest.fixture
-def gate() -> Iterator[threading.Event]:
-    opened = threading.Event()
-    yield opened
-    opened.set()
-
-
-def test_a_consumer_that_hangs_is_not_live_and_one_that_waits_is(sqlite_engine, make_relay, facts, monkeypatch, gate):
+def test_a_consumer_that_hangs_is_not_live_and_one_that_waits_is(
+    sqlite_engine, make_relay, facts, monkeypatch, request
+):
     """A handler that waits for the database must not cause a restart of every process."""
     monkeypatch.setattr("zzol_relay.app.consumers._ROUND", 1.2)
     go_on = threading.Event()
@@ -249,7 +231,8 @@ def test_a_consumer_that_hangs_is_not_live_and_one_that_waits_is(sqlite_engine, 
     relay: Relay = make_relay(sqlite_engine, [ORDERS], start=False, worker=False, mode="polling", liveness_grace=0.3,
                               consumer_capacity=1, heartbeat_interval=60.0, observers=[hold_up])  # fmt: skip
     loop = f"consumer billing {KEY}"
-    began = threading.Event()
+    began, gate = threading.Event(), threading.Event()
+    request.addfinalizer(gate.set)
 
     @relay.consumer("billing", stream="orders")
     def wait(session: Session, event: InboundEvent) -> None:

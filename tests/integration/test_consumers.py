@@ -9,19 +9,7 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
-from tests.support.consumers import (
-    FAST,
-    KEY,
-    ORDERS,
-    add_entry,
-    add_numbers,
-    group_is_done,
-    inbox,
-    order,
-    pending,
-    record,
-    write,
-)
+from tests.support.consumers import KEY, add_entry, add_numbers, group_is_done, inbox, order, pending, record, write
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE, change_user, create_user
 from tests.support.facts import failure_of
 from tests.support.outbox import column, execute
@@ -62,15 +50,14 @@ def test_each_event_once_and_in_order(engine, start_consumer, redis_client, effe
     wait_until(lambda: effects.count() == 60 and group_is_done(redis_client))
     assert effects.of("A") == effects.of("B") == list(range(1, 21))
     assert inbox(engine) == {"applied": 60}
-    with engine.connect() as connection:
-        rows = connection.execute(text("SELECT channel, last_sequence FROM zzol_inbox_checkpoint")).all()
-    assert {("orders:A", 20), ("orders:B", 20)} <= {tuple(row) for row in rows}
+    checkpoints = column(engine, "SELECT CONCAT(channel, ' ', last_sequence) FROM zzol_inbox_checkpoint")
+    assert {"orders:A 20", "orders:B 20"} <= set(checkpoints)
 
 
 @ON_ONE_DATABASE
-def test_each_consumer_gets_every_event(engine, make_relay, redis_client, effects):
+def test_each_consumer_gets_every_event(engine, redis_client, effects, make_shop):
     """And a slow consumer does not delay the others."""
-    relay = make_relay(engine, [ORDERS], start=False, **FAST)
+    relay = make_shop()
     gate = Gate("A")
     relay.consumer("billing", stream="orders")(write)
     relay.consumer("shipping", stream="orders", types=["order.paid"])(gate)
@@ -87,10 +74,10 @@ def test_each_consumer_gets_every_event(engine, make_relay, redis_client, effect
 
 
 @ON_ONE_DATABASE
-def test_members_of_a_group_share_the_shards_and_keep_the_order(engine, make_relay, redis_client, effects):
+def test_members_of_a_group_share_the_shards_and_keep_the_order(engine, redis_client, effects, make_shop):
     """Each process reads some shards. If both read the same one, entries would be handled out of order."""
     stream = Stream(name="orders", shards=4, groups=True)
-    relays = [make_relay(engine, [stream], start=False, **FAST, consumer_name=name) for name in ("one", "two")]
+    relays = [make_shop(stream, consumer_name=name) for name in ("one", "two")]
     for relay in relays:
         relay.consumer("billing", stream="orders")(write)
         relay.start()

@@ -45,35 +45,15 @@ def room_event(data: Any = None, code: str = AWKWARD) -> Event:
     return Event(f"room:{code}", "t", data)
 
 
-@pytest.fixture
-def make_engine() -> Iterator[Callable[..., Engine]]:
-    """``create_engine``, whose engines are disposed of at the end of the test."""
-    engines: list[Engine] = []
-
-    def make(url: Any, **options: Any) -> Engine:
-        engines.append(create_engine(url, **options))
-        return engines[-1]
-
-    yield make
-    for engine in engines:
-        engine.dispose()
-
-
 @pytest.mark.usefixtures("relay_tables")
 def test_the_application_may_use_any_session_settings(engine, database_server, make_relay, redis_client, make_engine):
     """Recorded in a session of any sql_mode, time zone and isolation level; published and settled by our own."""
-    modes = [mode for mode in MODES if database_server.kind == "mariadb" or "ORACLE" not in mode]
-    modes += MARIADB_MODES if database_server.kind == "mariadb" else []
+    modes = MODES + MARIADB_MODES if database_server.kind == "mariadb" else MODES
     zones = ["+09:00", "-11:00"]
     levels: list[Any] = ["SERIALIZABLE", "READ UNCOMMITTED", "REPEATABLE READ", "READ COMMITTED"]
     for number, mode in enumerate(modes):
-        theirs = make_engine(
-            engine.url,
-            connect_args={
-                "init_command": f"SET sql_mode='{mode}', time_zone='{zones[number % 2]}', sql_safe_updates=1"
-            },
-            isolation_level=levels[number % 4],
-        )
+        init = f"SET sql_mode='{mode}', time_zone='{zones[number % 2]}', sql_safe_updates=1"
+        theirs = make_engine(engine.url, connect_args={"init_command": init}, isolation_level=levels[number % 4])
         relay = make_relay(theirs, worker=False)
         with Session(theirs) as session, session.begin():
             relay.record(session, room_event([mode, AWKWARD]))
@@ -183,13 +163,9 @@ class Rotating:
         change_user(self._admin, self.url, f"IDENTIFIED BY '{self.password}'")
 
 
-@pytest.fixture
-def rotating(engine: Engine) -> Rotating:
-    return Rotating(engine)
-
-
 @pytest.mark.usefixtures("relay_tables")
-def test_listeners_of_the_engine_provide_the_current_password(engine, rotating, make_relay, redis_client, make_engine):
+def test_listeners_of_the_engine_provide_the_current_password(engine, make_relay, redis_client, make_engine):
+    rotating = Rotating(engine)
     theirs = make_engine(rotating.url, pool_pre_ping=True)
     relay = make_relay(theirs, start=False)
     # The relay also uses listeners that were added after it was made.
@@ -204,7 +180,8 @@ def test_listeners_of_the_engine_provide_the_current_password(engine, rotating, 
 
 @pytest.mark.usefixtures("relay_tables")
 @pytest.mark.parametrize("driver", ["aiomysql", "asyncmy"])
-async def test_an_asyncio_engine_lends_its_arguments_and_listeners(driver, engine, rotating, make_relay, redis_client):
+async def test_an_asyncio_engine_lends_its_arguments_and_listeners(driver, engine, make_relay, redis_client):
+    rotating = Rotating(engine)
     url = rotating.url.set(drivername=f"mysql+{driver}")
     theirs = create_async_engine(url, connect_args={"init_command": "SET time_zone='+05:00'"})
     relay = make_relay(theirs, start=False)
@@ -249,20 +226,17 @@ def tls_url(tls_admin: Engine) -> URL:
     return create_user(tls_admin, require="SSL")
 
 
-def trusting(ca: Path) -> dict[str, Any]:
-    """Arguments of a connection that accepts only certificates of this authority."""
-    return {"ssl": ssl.create_default_context(cafile=str(ca))}
+def trusting(ca: Path, url: URL, driver: str) -> Any:
+    """An engine that accepts only certificates of this authority."""
+    if driver == "pymysql, by URL":
+        return create_engine(url.set(query={"ssl_ca": str(ca)}))
+    make = create_engine if driver == "pymysql" else create_async_engine
+    return make(url.set(drivername=f"mysql+{driver}"), connect_args={"ssl": ssl.create_default_context(cafile=ca)})
 
 
 @pytest.mark.parametrize("driver", ["pymysql", "pymysql, by URL", "aiomysql", "asyncmy"])
 def test_the_relay_uses_tls_like_the_engine(driver, tls_admin, tls_url, authority, make_relay, redis_client):
-    theirs: Any
-    if driver == "pymysql, by URL":
-        theirs = create_engine(tls_url.set(query={"ssl_ca": str(authority.ca)}))
-    else:
-        make: Any = create_engine if driver == "pymysql" else create_async_engine
-        theirs = make(tls_url.set(drivername=f"mysql+{driver}"), connect_args=trusting(authority.ca))
-    relay = make_relay(theirs, start=False, mode="polling")
+    relay = make_relay(trusting(authority.ca, tls_url, driver), start=False, mode="polling")
     record(relay, tls_admin)
     assert relay.run_once() == 1
     assert len(entries(redis_client)) == 1
@@ -270,9 +244,7 @@ def test_the_relay_uses_tls_like_the_engine(driver, tls_admin, tls_url, authorit
 
 @pytest.mark.parametrize("driver", ["pymysql", "aiomysql", "asyncmy"])
 def test_a_foreign_certificate_is_not_accepted(driver, tls_url, tmp_path, make_relay):
-    make = create_engine if driver == "pymysql" else create_async_engine
-    theirs = make(tls_url.set(drivername=f"mysql+{driver}"), connect_args=trusting(Authority(tmp_path, "another").ca))
-    relay = make_relay(theirs, start=False)
+    relay = make_relay(trusting(Authority(tmp_path, "another").ca, tls_url, driver), start=False)
     with pytest.raises(OperationalError, match=r"(?i)certificate") as caught:
         relay.run_once()
     assert str(tls_url.password) not in str(caught.value)

@@ -192,11 +192,8 @@ async def test_entries_look_like_those_of_the_outbox(publisher, redis_client):
     given, plain, loose = (fields for _, fields in redis_client.xrange("zzol:{room:0}"))
     assert given["sequence"] == "00000000000000000007"
     assert "sequence" not in plain
-    assert plain["subject"] == "room:A"
-    assert plain["source"] == "here"
-    assert plain["correlationid"] == "c"
-    assert plain["id"] == str(completed.event_id)
-    assert plain["specversion"] == "1.0"
+    assert (plain["subject"], plain["source"], plain["correlationid"]) == ("room:A", "here", "c")
+    assert (plain["id"], plain["specversion"]) == (str(completed.event_id), "1.0")
     assert loose["subject"] == "room"
 
 
@@ -367,7 +364,7 @@ def test_too_many_threads_are_refused_within_the_timeout(
         held.wait()
         assert all(call.result(10) for call in under_way)
     assert redis_proxy.open <= 2
-    assert sorted(entry.data["n"] for entry in entries(redis_client)) == [0, 1]
+    assert sorted(numbers(redis_client)) == [0, 1]
 
 
 def test_stop_finishes_running_calls_and_refuses_later_ones(

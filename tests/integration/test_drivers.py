@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
-from tests.support.consumers import FAST, ORDERS, Effects, group_is_done, order, record, write
+from tests.support.consumers import group_is_done, order, record
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, Event, RecordingError, Relay, Settings, Stream
 from zzol_relay.database.connection import Database
@@ -49,14 +49,10 @@ async def test_an_asyncio_engine_in_autocommit_is_refused(driver, database_url, 
     await engine.dispose()
 
 
-@pytest.mark.usefixtures("relay_tables")
 @pytest.mark.parametrize("driver", ["aiomysql", "asyncmy"])
-def test_consumers_run_with_the_url_of_an_asyncio_driver(driver, engine, database_url, make_relay, redis_client):
+def test_consumers_run_with_the_url_of_an_asyncio_driver(driver, engine, redis_client, start_consumer, effects):
     """A URL gives a consumer a synchronous engine: that of an asyncio driver ended in MissingGreenlet."""
-    effects = Effects(engine)
-    relay = make_relay(database_url.replace("pymysql", driver), [ORDERS], start=False, **FAST)
-    relay.consumer("billing", stream="orders")(write)
-    relay.start()
+    relay = start_consumer(on=engine.url.set(drivername=f"mysql+{driver}").render_as_string(hide_password=False))
     record(relay, engine, [order("A", 1)])
     wait_until(lambda: effects.all() == [("A", 1)] and group_is_done(redis_client))
 

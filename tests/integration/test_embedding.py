@@ -8,11 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from sqlalchemy import Delete, Engine, Insert, String, Update, create_engine, select, text
+from sqlalchemy import Delete, Engine, Insert, String, Update, select, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 from sqlalchemy.pool import Pool
 
-from tests.support.outbox import STREAMS, execute, record
+from tests.support.outbox import STREAMS, column, execute, record
 from tests.support.streams import check_order, entries, entries_in_order, outbox_rows, statuses, values
 from zzol_relay import Event, RecordingError, Relay, Stream
 from zzol_relay.core.telemetry import Published
@@ -72,43 +72,37 @@ def test_relays_add_no_listeners_of_their_own(engine, make_relay):
     assert class_listeners() == before
 
 
-def test_two_relays_share_a_transaction_and_nothing_else(engine, make_relay, redis_client, own_redis, own_client):
+def test_two_relays_share_a_transaction_and_nothing_else(
+    engine, make_relay, redis_client, own_redis, own_client, session
+):
     """Two prefixes, two Redis servers, one engine: every event arrives once, each where it belongs."""
     Tables("billing_", None).metadata.create_all(engine)
     game: Any = make_relay(engine, STREAMS)
-    billing: Any = make_relay(
-        engine,
-        [Stream(name="invoice", retention=0)],
-        table_prefix="billing_",
-        key_prefix="billing",
-        redis_url=own_redis.url,
-    )
-    with Session(engine) as session:
-        for n in range(5):
-            game.record(session, joined(n))
-            billing.record(session, joined(n, stream="invoice"))
-            savepoint = session.begin_nested()
-            game.record(session, joined("undone"))
-            billing.record(session, joined("undone", stream="invoice"))
-            savepoint.rollback()
-            session.commit()
-        game.record(session, joined("never"))
-        billing.record(session, joined("never", stream="invoice"))
-        session.rollback()
+    invoices = [Stream(name="invoice", retention=0)]
+    billing = make_relay(engine, invoices, table_prefix="billing_", key_prefix="billing", redis_url=own_redis.url)
+    for n in range(5):
+        game.record(session, joined(n))
+        billing.record(session, joined(n, stream="invoice"))
+        savepoint = session.begin_nested()
+        game.record(session, joined("undone"))
+        billing.record(session, joined("undone", stream="invoice"))
+        savepoint.rollback()
+        session.commit()
+    game.record(session, joined("never"))
+    billing.record(session, joined("never", stream="invoice"))
+    session.rollback()
     # One stops; the other goes on, in a session that has recorded with both.
-    with Session(engine) as session:
-        game.record(session, joined(5))
-        billing.record(session, joined(5, stream="invoice"))
-        session.commit()
-        game.stop()
-        billing.record(session, joined(6, stream="invoice"))
-        session.commit()
+    game.record(session, joined(5))
+    billing.record(session, joined(5, stream="invoice"))
+    session.commit()
+    game.stop()
+    billing.record(session, joined(6, stream="invoice"))
+    session.commit()
     billing.facts.wait_for(Published, count=1)
-    mine = entries(redis_client)
+    mine = entries_in_order(redis_client)
     theirs = entries(own_client, "invoice", prefix="billing")
     assert [entry.data for entry in mine] == [0, 1, 2, 3, 4, 5]
     assert [entry.data for entry in theirs] == [0, 1, 2, 3, 4, 5, 6]
-    check_order(mine)
     check_order(theirs)
     assert {id for fact in game.facts.of(Published) for id in fact.event_ids}.isdisjoint(
         {id for fact in billing.facts.of(Published) for id in fact.event_ids}
@@ -212,18 +206,16 @@ def test_tenants_by_schema_share_one_outbox(relay, engine, redis_client):
             relay.record(session, joined(1))
         with relay.begin(theirs) as connection:
             relay.record(connection, joined(2))
-        with engine.connect() as connection:
-            count = text(f"SELECT COUNT(*) FROM `{tenant}`.business_player")
-            assert connection.execute(count).scalar() == 1
+        assert column(engine, f"SELECT COUNT(*) FROM `{tenant}`.business_player") == [1]
     finally:
         execute(engine, f"DROP DATABASE `{tenant}`")
     assert len(outbox_rows(engine)) == 2
     assert values(redis_client) == [1, 2]
 
 
-def test_sessions_that_route_reads_to_a_replica(relay, engine, redis_client):
+def test_sessions_that_route_reads_to_a_replica(relay, engine, redis_client, make_engine):
     """Recording is a write, so it goes to the primary."""
-    replica = create_engine(engine.url.set(host="localhost"))
+    replica = make_engine(engine.url.set(host="localhost"))
     writes: tuple[type, ...] = (Insert, Update, Delete)
 
     class RoutingSession(Session):
@@ -238,22 +230,20 @@ def test_sessions_that_route_reads_to_a_replica(relay, engine, redis_client):
     writes = ()
     with RoutingSession() as session, pytest.raises(RecordingError, match="same transaction"):
         relay.record(session, joined(2))
-    replica.dispose()
     assert values(redis_client) == [1]
     assert len(outbox_rows(engine)) == 1
 
 
-def test_a_session_can_be_used_after_a_failed_commit(relay, engine, redis_client):
+def test_a_session_can_be_used_after_a_failed_commit(relay, engine, redis_client, session):
     """What the failed transaction had recorded is not published with the next."""
-    with Session(engine) as session:
-        session.add(Player(id=1, name="ann"))
+    session.add(Player(id=1, name="ann"))
+    session.commit()
+    relay.record(session, joined("lost"))
+    session.add(Player(id=1, name="eve"))
+    with pytest.raises(Exception, match="Duplicate entry"):
         session.commit()
-        relay.record(session, joined("lost"))
-        session.add(Player(id=1, name="eve"))
-        with pytest.raises(Exception, match="Duplicate entry"):
-            session.commit()
-        session.rollback()
-        relay.record(session, joined("kept"))
-        session.commit()
+    session.rollback()
+    relay.record(session, joined("kept"))
+    session.commit()
     assert values(redis_client) == ["kept"]
     assert record(relay, engine)[0].sequence == 2

@@ -23,7 +23,7 @@ from tests.support.dashboard import PASSWORD, Visitor, served
 from tests.support.facts import Facts
 from tests.support.grants import PAGE, create_user, sql_statements
 from tests.support.hub import serving
-from tests.support.outbox import KEY, STREAMS, execute, record
+from tests.support.outbox import KEY, STREAMS, add_consumer_dead_letter, execute, record
 from tests.support.waiting import until
 from zzol_relay import DeadLetterFilter, Event, Relay, migrate
 from zzol_relay.core.privileges import NEEDS, Role
@@ -49,10 +49,6 @@ OLD_ROWS = """
     UPDATE zzol_outbox_event SET status = 'IN_PROGRESS', due_at = '2020-01-01' WHERE sequence = 2
 """
 """For the cleanup: old rows. For the recovery: an event whose worker has died."""
-DEAD_LETTER = """
-    INSERT INTO zzol_inbox_dead_letter (consumer, stream_key, entry_id, channel, fields, status, deliveries, replays,
-        created_at, updated_at) VALUES ('c', 'k', '1-1', 's:A', '', :status, 1, 0, '2020-01-01', '2020-01-01')
-"""
 FAILURE = """
     INSERT INTO zzol_relay_failure (event_id, consumer, stream_key, channel, event_type, status, attempts,
         attempt_times, last_error, location, traceback, first_at, last_at, next_at)
@@ -137,8 +133,7 @@ USES = {
 def producer(engine: Engine, relay_tables: Any, make_relay: Any) -> Relay:
     """It records events as an administrator, and publishes none."""
     migrate(engine)
-    relay: Relay = make_relay(engine, STREAMS, mode="polling", start=False)
-    return relay
+    return make_relay(engine, STREAMS, mode="polling", start=False)
 
 
 @pytest.fixture
@@ -166,7 +161,7 @@ def prepare_work(engine: Engine, producer: Relay, client: redis.Redis) -> None:
     """Events that a worker publishes, gives up, recovers and deletes."""
     *_, poisoned = record(producer, engine, count=4)
     client.lpush(f"{KEY}:seen:{poisoned.event_id}", "of the wrong type")
-    execute(engine, DEAD_LETTER, status="DONE")
+    add_consumer_dead_letter(engine, 1, consumer="c", status="DONE", updated_at=datetime(2020, 1, 1))
     execute(engine, FAILURE, at="2020-01-01")
     for statement in OLD_ROWS.split(";"):
         execute(engine, statement)
@@ -237,7 +232,7 @@ def test_an_operator(make_user, engine, producer, make_relay, redis_client):
     events = record(producer, engine, count=4, correlation_id="c")
     execute(engine, "UPDATE zzol_outbox_event SET status = IF(sequence < 3, 'DEAD_LETTER', 'PUBLISHED'),"
                     " stream_entry_id = '1-1'")  # fmt: skip
-    execute(engine, DEAD_LETTER, status="DEAD_LETTER")
+    add_consumer_dead_letter(engine, 1, consumer="c", updated_at=datetime(2020, 1, 1))
     # A replayed event fails again.
     execute(engine, FAILURE, at="2020-01-02")
     execute(engine, "INSERT INTO zzol_inbox_event (consumer, event_id, channel, outcome, processed_at)"

@@ -3,7 +3,7 @@
 import asyncio
 import time
 import uuid
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -13,7 +13,6 @@ from tests.support.facts import Facts
 from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError, GuardBusyError, InvalidEventError, Settings
 from zzol_relay.core.telemetry import GuardFinished
-from zzol_relay.embedded import RedisServer
 from zzol_relay.streams.guard import Guards
 
 ID = uuid.UUID(int=1)
@@ -33,6 +32,12 @@ def locked(client: Any, keys: str = KEYS) -> bool:
     return bool(client.get(f"{keys}:lock"))
 
 
+async def is_first(guard: Any) -> bool:
+    """Enter a guard and leave it. Returns whether this caller had to run the effect."""
+    async with guard as first:
+        return first
+
+
 def outcomes(facts: Facts) -> list[str]:
     return [fact.outcome for fact in facts.of(GuardFinished)]
 
@@ -43,11 +48,9 @@ async def test_only_the_first_caller_runs_the_effect(redis_server, redis_client)
             assert first
             assert 4000 < redis_client.pttl(f"{KEYS}:lock") <= 5000
         for _ in range(2):
-            async with made.guard("email", str(ID)) as again:
-                assert not again
+            assert not await is_first(made.guard("email", str(ID)))
         # A guard with another name is another effect of the same event.
-        async with made.guard("push", ID) as other:
-            assert other
+        assert await is_first(made.guard("push", ID))
         assert outcomes(facts) == ["first", "done", "done", "first"]
     assert 299_000 < redis_client.pttl(f"{KEYS}:done") <= 300_000
     assert not locked(redis_client)
@@ -74,8 +77,7 @@ async def test_if_the_effect_raises_the_next_caller_runs_it(redis_server, redis_
         await until(entered.is_set)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-        async with made.guard("email", ID, wait=0) as first:
-            assert first
+        assert await is_first(made.guard("email", ID, wait=0))
         assert outcomes(facts) == ["released", "released", "first"]
 
 
@@ -84,8 +86,7 @@ async def test_a_long_effect_keeps_its_lock(redis_server):
         async with made.guard("email", ID):
             began = time.monotonic()
             with pytest.raises(GuardBusyError, match=str(ID)):
-                async with made.guard("email", ID, wait=1.3):
-                    raise AssertionError("two at once")
+                await is_first(made.guard("email", ID, wait=1.3))
             assert 1.25 < time.monotonic() - began < 1.9
         assert outcomes(facts) == ["busy", "first"]
 
@@ -114,25 +115,20 @@ async def test_without_redis_no_effect_starts_and_no_finished_effect_raises(own_
         assert outcomes(facts) == ["unmarked"]
         began = time.monotonic()
         with pytest.raises(BrokerUnavailableError):
-            async with made.guard("email", ID):
-                raise AssertionError("unguarded")
+            await is_first(made.guard("email", ID))
         assert time.monotonic() - began < 0.6
         await asyncio.to_thread(own_redis.start)
-        async with made.guard("email", ID) as first:
-            assert first
+        assert await is_first(made.guard("email", ID))
 
 
 async def test_a_lock_is_freed_if_its_caller_never_learned_of_it(redis_proxy, proxied_url, redis_client):
     """Redis gave the lock, but the reply was lost or the caller was cancelled."""
     async with guards(proxied_url, redis_timeout=0.5) as (made, _):
-        async with made.guard("push", ID):
-            pass
+        await is_first(made.guard("push", ID))
         redis_proxy.drop_replies()
         with pytest.raises(BrokerUnavailableError):
-            async with made.guard("email", ID):
-                raise AssertionError("unguarded")
-        async with made.guard("email", ID, wait=1.0) as first:
-            assert first
+            await is_first(made.guard("email", ID))
+        assert await is_first(made.guard("email", ID, wait=1.0))
         redis_proxy.stall("server")
         task = asyncio.create_task(made.guard("other", ID).__aenter__())
         await until(lambda: redis_client.keys("*other*"))
@@ -171,16 +167,8 @@ asyncio.run(main())
 """
 
 
-@pytest.fixture
-def child(run_child: Callable[..., Any], redis_server: RedisServer) -> Callable[..., Any]:
-    def run(how: str, lock: float, count: int) -> Any:
-        return run_child(CHILD, how, str(lock), str(count), ZZOL_REDIS_URL=redis_server.url)
-
-    return run
-
-
-def test_two_processes_run_each_of_many_effects_once(child):
-    children = [child("race", 5, 200) for _ in range(2)]
+def test_two_processes_run_each_of_many_effects_once(run_child, redis_server):
+    children = [run_child(CHILD, "race", "5", "200", ZZOL_REDIS_URL=redis_server.url) for _ in range(2)]
     for each in children:
         each.wait_for_line("ready")
     for each in children:
@@ -191,9 +179,9 @@ def test_two_processes_run_each_of_many_effects_once(child):
     assert sorted(firsts) == sorted(f"first {n}" for n in range(200))
 
 
-def test_after_a_kill_the_next_caller_runs_the_effect(child, redis_client):
+def test_after_a_kill_the_next_caller_runs_the_effect(redis_client, run_child, redis_server):
     """Nobody knows whether the effect happened, so it runs again when the lock has expired."""
-    holder, follower = child("hang", 0.6, 1), child("race", 0.6, 1)
+    holder, follower = (run_child(CHILD, how, "0.6", "1", ZZOL_REDIS_URL=redis_server.url) for how in ("hang", "race"))
     for each in (holder, follower):
         each.wait_for_line("ready")
     holder.send("go")

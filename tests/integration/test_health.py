@@ -23,18 +23,9 @@ from zzol_relay.outbox.maintenance import Cleanup
 from zzol_relay.probes import serve_probes
 
 LOOPS = {
-    "heartbeat",
-    "poller",
-    "poller-lease",
-    "scheduled",
-    "scheduled-busy",
-    "recovery",
-    "retries",
-    "pauses",
-    "overdue-cleanup",
-    "dispatcher",
-    "settler",
-}
+    "heartbeat", "poller", "poller-lease", "scheduled", "scheduled-busy", "recovery", "retries", "pauses",
+    "overdue-cleanup", "dispatcher", "settler",
+}  # fmt: skip
 
 
 def test_ready_from_the_start_to_the_stop(sqlite_engine, make_relay, monkeypatch):
@@ -193,20 +184,13 @@ def test_a_hanging_call_runs_once_and_callers_time_out():
     answer = in_time(10.0)
     assert (answer, in_time(10.0)) in ((1, 2), (2, 3))
 
-    def fail() -> None:
-        raise ValueError("no")
-
-    with pytest.raises(ValueError, match="no"):
-        SingleFlight(fail, "test")(10.0)
+    with pytest.raises(ZeroDivisionError):
+        SingleFlight(lambda: 1 / 0, "test")(10.0)
 
 
-@pytest.fixture
-def registry() -> CollectorRegistry:
-    return CollectorRegistry()
-
-
-def test_probes_over_http(sqlite_engine, make_relay, registry, facts):
+def test_probes_over_http(sqlite_engine, make_relay, facts):
     relay: Relay = make_relay(sqlite_engine, start=False)
+    registry = CollectorRegistry()
     Metrics(registry).attach(relay)
     with serve_probes(relay, 0, registry=registry) as server:
         assert request(server.port, "/live", "GET") == (200, {"live": True, "reasons": []})
@@ -240,8 +224,9 @@ def test_probes_over_http(sqlite_engine, make_relay, registry, facts):
 
 
 @ON_ONE_DATABASE
-def test_probes_answer_while_the_database_hangs(engine, relay_tables, make_relay, database_server, registry):
+def test_probes_answer_while_the_database_hangs(engine, relay_tables, make_relay, database_server):
     relay: Relay = make_relay(engine, liveness_grace=0.5)
+    registry = CollectorRegistry()
     Metrics(registry).attach(relay)
     with serve_probes(relay, 0, registry=registry) as server:
         wait_until(lambda: request(server.port, "/ready", "GET")[0] == 200)

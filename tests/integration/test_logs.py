@@ -5,22 +5,22 @@ import asyncio
 import logging
 import traceback
 import uuid
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
 import pytest
 import redis
-from sqlalchemy import Engine, create_engine, make_url, text
+from sqlalchemy import Engine, make_url, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 import zzol_relay
 from tests.support.databases import create_user
 from tests.support.facts import circuit_closed, circuit_opened, failure_of
-from tests.support.outbox import STREAMS, when
+from tests.support.outbox import KEY, STREAMS, execute, when
 from zzol_relay import (
+    BrokerError,
     ConfigurationError,
     Event,
     InvalidEventError,
@@ -29,16 +29,8 @@ from zzol_relay import (
     SchemaError,
     Settings,
 )
-from zzol_relay.core.telemetry import (
-    DataLossDetected,
-    DeadLettered,
-    LoopFailed,
-    Published,
-    PublishFailed,
-    Settled,
-)
+from zzol_relay.core.telemetry import DataLossDetected, DeadLettered, LoopFailed, Published, PublishFailed, Settled
 
-KEY = "zzol:{room:0}"
 PAYLOAD = "card-4111-1111"
 DATABASE_PASSWORD = "db/p@ss#Word%1"
 REDIS_PASSWORD = "rd/p@ss#Word%2"
@@ -87,16 +79,13 @@ def check(shown: str) -> None:
 
 
 @pytest.fixture
-def secret_engine(engine: Engine) -> Iterator[Engine]:
+def secret_engine(engine: Engine, make_engine: Any) -> Engine:
     """The test's database, under a user whose password is hard to mask."""
-    leaky = create_engine(create_user(engine, password=DATABASE_PASSWORD))
-    yield leaky
-    leaky.dispose()
+    return make_engine(create_user(engine, password=DATABASE_PASSWORD))
 
 
 def redis_url_of(server: Any) -> str:
-    url: str = server.url
-    return url.replace("redis://", f"redis://:{quote(REDIS_PASSWORD, safe='')}@")
+    return server.url.replace("redis://", f"redis://:{quote(REDIS_PASSWORD, safe='')}@")
 
 
 def lock(server: Any) -> redis.Redis:
@@ -169,31 +158,26 @@ def test_errors_of_redis(secret_engine, make_relay, own_redis, facts, caplog):
 async def test_errors_of_publish_and_subscribe(secret_engine, make_relay, own_redis, caplog):
     client = lock(own_redis)
     relay: Relay = make_relay(secret_engine, STREAMS, redis_url=redis_url_of(own_redis), worker=False, start=False)
-    errors: list[BaseException] = []
 
     def listener(stream: str, entries: Any) -> None:
         raise ValueError("the listener's own text")
 
     async def fail() -> None:
-        try:
+        with pytest.raises(BrokerError) as failed:
             await relay.publish(secret())
-        except Exception as error:
-            errors.append(error)
+        check(text_of(failed.value))
 
     async with relay, relay.subscribe("room", listener):
         await relay.publish(secret())
         client.execute_command("ACL", "SETUSER", "default", "-xadd")
         await fail()
         client.execute_command("ACL", "SETUSER", "default", "+@all")
-        client.set("zzol:{room:0}", PAYLOAD)
+        client.set(KEY, PAYLOAD)
         await fail()
         own_redis.kill()
         await fail()
         relay.publish_soon(secret())
         await asyncio.sleep(0.1)
-    assert len(errors) == 3
-    for error in errors:
-        check(text_of(error))
     shown = logged(caplog)
     assert "were not acknowledged" in shown
     check(shown)
@@ -217,10 +201,8 @@ def test_errors_of_the_database(secret_engine, make_relay, database_server, fact
     # The connection breaks under the INSERT itself, whose parameters hold the payload.
     with Session(secret_engine) as session:
         relay.record(session, secret(4))
-        session.execute(text("SET @me = CONNECTION_ID()"))
         me = session.execute(text("SELECT CONNECTION_ID()")).scalar_one()
-        with secret_engine.connect() as other:
-            other.execute(text(f"KILL {int(me)}"))
+        execute(secret_engine, f"KILL {me}")
         with pytest.raises(DBAPIError) as broken:
             relay.record(session, secret(5, channel="room"))
     check(text_of(broken.value))
@@ -286,19 +268,14 @@ def test_log_messages_are_constant_and_put_values_into_extra():
     """So that log systems can group messages and read their fields. Every logger comes from ``get_logger``."""
     root = Path(zzol_relay.__file__).parent
     standard = set(logging.LogRecord("", 0, "", 0, "", (), None).__dict__) | {"message", "asctime"}
+    logging_calls = {f"_log.{level}" for level in ("debug", "info", "warning", "error", "exception", "critical")}
     wrong = []
     for path in sorted(root.rglob("*.py")):
         source = path.read_text(encoding="utf-8")
         if "_log = logging.getLogger" in source:
             wrong.append(f"{path.name}: get_logger")
         for node in ast.walk(ast.parse(source)):
-            if not (
-                isinstance(node, ast.Call)
-                and isinstance(node.func, ast.Attribute)
-                and isinstance(node.func.value, ast.Name)
-                and node.func.value.id == "_log"
-                and node.func.attr in ("debug", "info", "warning", "error", "exception", "critical")
-            ):
+            if not isinstance(node, ast.Call) or ast.unparse(node.func) not in logging_calls:
                 continue
             constant = len(node.args) == 1 and isinstance(node.args[0], ast.Constant)
             extras = [keyword.value for keyword in node.keywords if keyword.arg == "extra"]

@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import Engine
 
 from tests.support.cli import run_cli
-from tests.support.dashboard import PASSWORD, READONLY, Visitor, served
+from tests.support.dashboard import READONLY, Visitor
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.older import older_redis
 from tests.support.outbox import execute, record
@@ -53,48 +53,46 @@ def lossy(deploy: Callable[[], Relay], engine: Engine, own_redis: RedisServer) -
     return relay
 
 
-def test_a_loss_is_reported_until_it_is_republished(lossy, deploy, database_url, own_redis):
+def test_a_loss_is_reported_until_it_is_republished(lossy, deploy, database_url, own_redis, visit):
     relay = deploy()
-    with served(relay.dashboard(password=PASSWORD)) as port:
-        visitor = Visitor(port)
-        visitor.log_in()
-        assert "Redis lost events" in visitor.get("/").text
-        loss = relay.status().backlog.data_loss
-        assert loss is not None
-        assert loss.remedy in visitor.get("/").text
-        assert loss.remedy in visitor.get("/loss").text
+    visitor = visit(relay)
+    visitor.log_in()
+    assert "Redis lost events" in visitor.get("/").text
+    loss = relay.status().backlog.data_loss
+    assert loss is not None
+    assert loss.remedy in visitor.get("/").text
+    assert loss.remedy in visitor.get("/loss").text
 
-        env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": own_redis.url}
-        told = run_cli("status", **env)
-        assert loss.remedy in told.out
-        told = run_cli("status", "--health", "--json", **env)
-        assert (told.code, len(told.json["backlog"]["data_loss"]["stream_keys"])) == (1, 2)
+    env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": own_redis.url}
+    told = run_cli("status", **env)
+    assert loss.remedy in told.out
+    told = run_cli("status", "--health", "--json", **env)
+    assert (told.code, len(told.json["backlog"]["data_loss"]["stream_keys"])) == (1, 2)
 
-        sent = run_cli(*shlex.split(loss.remedy)[1:], "--yes", **env)
-        assert "restored\t5" in sent.out
-        assert relay.status().backlog.data_loss is None
-        assert run_cli("status", "--health", **env).code == 0
-        assert run_cli("dismiss-loss", "--yes", **env).code == 1
-        wait_until(lambda: "Redis lost events" not in visitor.get("/").text)
+    sent = run_cli(*shlex.split(loss.remedy)[1:], "--yes", **env)
+    assert "restored\t5" in sent.out
+    assert relay.status().backlog.data_loss is None
+    assert run_cli("status", "--health", **env).code == 0
+    assert run_cli("dismiss-loss", "--yes", **env).code == 1
+    wait_until(lambda: "Redis lost events" not in visitor.get("/").text)
 
 
-def test_a_loss_can_be_dismissed(lossy, engine, own_redis, database_url):
-    seen = lossy.republish.loss()
-    assert seen is not None
-    with served(lossy.dashboard(password=PASSWORD, readonly_password=READONLY)) as port:
-        reader, admin = Visitor(port), Visitor(port)
-        reader.log_in(READONLY)
-        admin.log_in()
-        form = {"found_at": seen.found_at.isoformat()}
-        assert "Dismiss" not in reader.get("/loss").text
-        assert reader.post("/loss/dismiss", form).status == 403
-        assert form["found_at"] in admin.get("/loss").text
-        assert admin.post("/loss/dismiss", {"found_at": "soon"}).status == 400
-        assert lossy.republish.loss() is not None
-        assert admin.post("/loss/dismiss", form).place == "/loss"
-        assert lossy.republish.loss() is None
-        assert "No loss is reported" in admin.get("/loss").text
-        assert "dismiss-loss" in admin.get("/audit").text
+def test_a_loss_can_be_dismissed(lossy, engine, own_redis, database_url, visit):
+    seen = loss_of(lossy)
+    admin = visit(lossy)
+    reader = Visitor(admin.port)
+    reader.log_in(READONLY)
+    admin.log_in()
+    form = {"found_at": seen.found_at.isoformat()}
+    assert "Dismiss" not in reader.get("/loss").text
+    assert reader.post("/loss/dismiss", form).status == 403
+    assert form["found_at"] in admin.get("/loss").text
+    assert admin.post("/loss/dismiss", {"found_at": "soon"}).status == 400
+    assert lossy.republish.loss() is not None
+    assert admin.post("/loss/dismiss", form).place == "/loss"
+    assert lossy.republish.loss() is None
+    assert "No loss is reported" in admin.get("/loss").text
+    assert "dismiss-loss" in admin.get("/audit").text
     (entry,) = lossy.dead_letters.audit()
     assert (entry.actor, entry.action, entry.affected) == ("ann (dashboard)", "dismiss-loss", 2)
 

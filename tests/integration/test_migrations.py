@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
-from sqlalchemy import Connection, Engine, create_engine, inspect, text
+from sqlalchemy import Engine, create_engine, inspect, text
 from sqlalchemy.pool import NullPool
 
 from tests.support.cli import run_cli_process
@@ -41,8 +41,9 @@ def differences(engine: Engine, prefix: str) -> list[object]:
         return list(compare_metadata(context, tables.metadata))
 
 
-def definitions(connection: Connection, names: list[str]) -> list[str]:
-    found = [str(connection.execute(text(f"SHOW CREATE TABLE `{name}`")).one()[1]) for name in names]
+def definitions(engine: Engine, names: list[str]) -> list[str]:
+    with engine.connect() as connection:
+        found = [str(connection.execute(text(f"SHOW CREATE TABLE `{name}`")).one()[1]) for name in names]
     # A table's indexes are created in no particular order.
     return ["\n".join(sorted(line.rstrip(",") for line in each.splitlines())) for each in found]
 
@@ -63,12 +64,10 @@ def test_migrations_equal_the_tables_on_a_server(prefix, engine):
     names = table_names(tables)
     migrate.upgrade(engine, settings(table_prefix=prefix))
     assert differences(engine, prefix) == []
-    with engine.connect() as connection:
-        migrated = definitions(connection, names)
+    migrated = definitions(engine, names)
     tables.metadata.drop_all(engine)
     tables.metadata.create_all(engine)
-    with engine.connect() as connection:
-        assert definitions(connection, names) == migrated
+    assert definitions(engine, names) == migrated
 
 
 def test_tables_may_be_in_another_schema(engine, make_relay, redis_client):
@@ -112,8 +111,7 @@ def test_an_interrupted_migration_can_run_again(made, engine):
     tables = Tables("zzol_", None)
     for table in list(tables.metadata.sorted_tables)[:made]:
         # Interrupted after CREATE TABLE, before CREATE INDEX.
-        for index in list(table.indexes):
-            table.indexes.discard(index)
+        table.indexes.clear()
         table.create(engine)
     assert migrate.upgrade(engine, settings()) == REVISIONS
     assert differences(engine, "zzol_") == []

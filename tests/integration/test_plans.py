@@ -16,7 +16,8 @@ from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 from tests.support.outbox import KEY, column, execute, record
-from zzol_relay import DeadLetterFilter, Relay
+from zzol_relay import DeadLetterFilter, Relay, Settings
+from zzol_relay.database.maintenance import MaintenanceStore
 from zzol_relay.operations.operator import DashboardTools
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.timeout(180)]
@@ -58,14 +59,6 @@ def digits(engine: Engine) -> None:
 
 
 @pytest.fixture
-def large_outbox(engine: Engine, digits: None) -> None:
-    """Many rows that wait for a retry in an hour, and many published ones."""
-    execute(engine, FILL, status="PENDING", due=3600, rows=ROWS)
-    execute(engine, FILL, status="PUBLISHED", due=-60, rows=ROWS)
-    column(engine, "ANALYZE TABLE zzol_outbox_event")
-
-
-@pytest.fixture
 def worker(engine: Engine, make_relay: Any) -> Relay:
     relay: Relay = make_relay(engine, [], worker=False, database_pool=1, start=False)
     relay._publisher.learn(["zzol:{room:0}"])
@@ -88,7 +81,11 @@ def rows_read(relay: Any, action: Callable[[], object]) -> int:
     return read() - before - overhead
 
 
-def test_each_query_reads_only_the_rows_that_it_needs(engine, producer, worker, redis_client, large_outbox):
+def test_each_query_reads_only_the_rows_that_it_needs(engine, producer, worker, redis_client, digits):
+    """Among many rows that wait for a retry in an hour, and many published ones."""
+    execute(engine, FILL, status="PENDING", due=3600, rows=ROWS)
+    execute(engine, FILL, status="PUBLISHED", due=-60, rows=ROWS)
+    column(engine, "ANALYZE TABLE zzol_outbox_event")
     assert rows_read(worker, worker.run_once) <= 10
     assert rows_read(worker, worker.recover) <= 10
     assert rows_read(worker, worker._upkeep.delete_settled) <= 10
@@ -147,14 +144,15 @@ def test_an_empty_poll_stays_cheap_during_a_long_transaction(way, writes, engine
         assert pages_read(engine, worker.recover) < 2_000
 
 
-def test_cleanup_stays_cheap_during_a_long_transaction(engine, worker, digits):
+def test_cleanup_stays_cheap_during_a_long_transaction(engine, database, digits):
+    delete = MaintenanceStore(database, Settings()).delete_settled
     execute(engine, FILL, status="PUBLISHED", due=-3 * 86400, rows=20_000)
     with long_transaction(engine, writes=True):
-        assert worker._upkeep.delete_settled() == 200
-        first = pages_read(engine, worker._upkeep.delete_settled)
+        assert delete() == 200
+        first = pages_read(engine, delete)
         for _ in range(50):
-            assert worker._upkeep.delete_settled() == 200
-        assert pages_read(engine, worker._upkeep.delete_settled) < 2 * first
+            assert delete() == 200
+        assert pages_read(engine, delete) < 2 * first
 
 
 def test_the_next_full_search_finds_rows_of_slow_transactions(engine, producer, worker):
@@ -188,8 +186,7 @@ def tools(engine: Engine, digits: None, make_relay: Any) -> DashboardTools:
         execute(engine, FILL, status=status, due=-60, rows=rows)
     execute(engine, FILL_CONSUMERS, rows=CONSUMERS)
     column(engine, "ANALYZE TABLE zzol_outbox_event, zzol_inbox_dead_letter")
-    relay: Relay = make_relay(engine, [], worker=False, start=False)
-    return relay._operator.parts
+    return make_relay(engine, [], worker=False, start=False)._operator.parts
 
 
 def check(tools: Any, limits: dict[str, tuple[int, Callable[[], object]]]) -> None:

@@ -2,13 +2,15 @@
 
 import threading
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
 from datetime import UTC, datetime
 from typing import Any
 
 import pytest
-import redis
 
+from tests.support.facts import Facts
+from tests.support.outbox import KEY
 from tests.support.redis_kinds import ON_EACH
 from tests.support.streams import entries, values
 from zzol_relay import Event, Settings, Stream
@@ -19,27 +21,21 @@ from zzol_relay.streams.outcome import Outcome, OutcomeKind
 
 pytestmark = ON_EACH
 
-KEY = "zzol:{room:0}"
 ROOMS = Stream(name="room", retention=0)
 
 
 @pytest.fixture
-def heard() -> list[Any]:
-    return []
-
-
-@pytest.fixture
-def publisher(redis_server: Any, redis_client: redis.Redis, heard: list[Any]) -> Iterator[OutboxPublisher]:
-    made = OutboxPublisher(Settings.load({}, redis_url=redis_server.url), [ROOMS], heard.append)
-    made.learn()
-    yield made
-    made.close()
+def make_publisher(redis_server: Any, facts: Facts) -> Iterator[Callable[..., OutboxPublisher]]:
+    settings = Settings.load({}, redis_url=redis_server.url)
+    with ExitStack() as stack:
+        yield lambda stream=ROOMS: stack.enter_context(closing(OutboxPublisher(settings, [stream], facts)))
 
 
 class Sender:
     """Sends events of one channel by sequence number, and remembers their ids."""
 
     def __init__(self, publisher: OutboxPublisher) -> None:
+        publisher.learn()
         self.publisher = publisher
         self.ids: dict[int, str] = {}
 
@@ -54,8 +50,8 @@ class Sender:
 
 
 @pytest.fixture
-def send(publisher: OutboxPublisher) -> Sender:
-    return Sender(publisher)
+def send(make_publisher: Any) -> Sender:
+    return Sender(make_publisher())
 
 
 def kinds(outcomes: list[Outcome]) -> list[str]:
@@ -162,16 +158,13 @@ def test_sequences_may_have_gaps_and_large_ones_stay_exact(send):
     assert send(top - 2, Mode.HEAD) == Outcome(OutcomeKind.PAST, str(top))
 
 
-def test_the_stream_is_trimmed_by_time(redis_server, redis_client):
-    publisher = OutboxPublisher(Settings.load({}, redis_url=redis_server.url), [Stream(name="room", retention=60)])
-    publisher.learn()
+def test_the_stream_is_trimmed_by_time(redis_client, make_publisher):
+    send = Sender(make_publisher(Stream(name="room", retention=60)))
     for n in range(300):
         redis_client.xadd(KEY, {"old": n}, id=f"{1000 + n}-0")
-    send = Sender(publisher)
     assert send(1, Mode.NEXT).kind is OutcomeKind.PUBLISHED
     # "~" lets Redis keep a part of the last 100 old entries.
     assert redis_client.xlen(KEY) <= 101
-    publisher.close()
 
 
 def test_a_flushed_script_is_sent_again(send, redis_client):
@@ -182,14 +175,13 @@ def test_a_flushed_script_is_sent_again(send, redis_client):
     assert values(redis_client) == [1, 2, 3, 4]
 
 
-def test_scripts_flushed_all_the_time_are_no_outage(send, redis_server):
+def test_scripts_flushed_all_the_time_are_no_outage(send, redis_client):
     """NOSCRIPT means that nothing was written, so the event is sent again with the script itself."""
     ended = threading.Event()
 
     def flush() -> None:
-        with redis.Redis.from_url(redis_server.url) as client:
-            while not ended.is_set():
-                client.script_flush("SYNC")
+        while not ended.is_set():
+            redis_client.script_flush("SYNC")
 
     flushing = threading.Thread(target=flush)
     flushing.start()
@@ -210,18 +202,18 @@ def test_a_failing_event_stops_only_the_later_ones_of_its_channel(send, redis_cl
     assert "WRONGTYPE" in outcomes[0].detail
 
 
-def test_a_stream_behind_an_acknowledged_entry_begins_a_new_epoch(send, redis_client, heard):
+def test_a_stream_behind_an_acknowledged_entry_begins_a_new_epoch(send, redis_client, facts):
     """A Redis restored from an older dump still has its epoch. Only the last entry id shows the loss."""
     send(1, Mode.NEXT)
     send.publisher.learn()
-    assert heard == []
+    assert facts.all() == []
     send.publisher.learn((), {KEY: "99999999999999-0"})
-    assert [fact.reason for fact in heard] == ["the stream is older than an acknowledged entry"]
+    assert [fact.reason for fact in facts.all()] == ["the stream is older than an acknowledged entry"]
     send.publisher.learn()
-    assert len(heard) == 1
+    assert len(facts.all()) == 1
 
 
-def test_one_loss_begins_one_epoch(send, redis_server, redis_client, heard):
+def test_one_loss_begins_one_epoch(send, redis_client, facts, make_publisher):
     """Each process has seen other entries when Redis loses them all. A second epoch would make every client reload
     again."""
     first, second = (send(number, Mode.NEXT).detail for number in (1, 2))
@@ -229,15 +221,14 @@ def test_one_loss_begins_one_epoch(send, redis_server, redis_client, heard):
     redis_client.flushall()
     epochs = set()
     for known in (first, second, ""):
-        publisher = OutboxPublisher(Settings.load({}, redis_url=redis_server.url), [ROOMS], heard.append)
+        publisher = make_publisher()
         publisher.learn((), {KEY: known} if known else {})
         epochs.add(publisher.epoch(KEY))
-        publisher.close()
     assert len(epochs - {before}) == len(epochs) == 1
-    assert [type(fact) for fact in heard] == [DataLossDetected]
+    assert [type(fact) for fact in facts.all()] == [DataLossDetected]
 
 
-def test_each_new_connection_checks_the_epoch_first(send, redis_client, heard):
+def test_each_new_connection_checks_the_epoch_first(send, redis_client, facts):
     send(1, Mode.NEXT)
     proven_before = send.command(2, Mode.HEAD)
     redis_client.flushall()
@@ -246,4 +237,4 @@ def test_each_new_connection_checks_the_epoch_first(send, redis_client, heard):
     assert kinds(send.publisher.publish([proven_before]))[0] in ("EPOCH", "UNAVAILABLE")
     assert kinds(send.publisher.publish([proven_before])) == ["EPOCH"]
     assert entries(redis_client) == []
-    assert len(heard) == 1
+    assert len(facts.all()) == 1

@@ -6,12 +6,12 @@ from datetime import UTC, datetime
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, String, create_engine, event, text
+from sqlalchemy import Engine, String, event, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from tests.support.databases import ON_MYSQLDB_TOO
-from tests.support.outbox import column, execute, room_event
+from tests.support.outbox import KEY, column, execute, room_event
 from tests.support.streams import check_order, entries, outbox_rows, statuses
 from zzol_relay import (
     Event,
@@ -48,15 +48,14 @@ def relay(engine: Engine, make_relay: Any) -> Relay:
 
 
 @ON_MYSQLDB_TOO
-def test_the_event_is_in_the_stream_when_commit_returns_and_is_then_marked(relay, engine, redis_client, facts):
-    with Session(engine) as session:
-        session.add(Room(name="A"))
-        data = {"code": "A"}
-        recorded = relay.record(session, room_event(data=data))
-        data["code"] = "changed later"
-        assert entries(redis_client) == []
-        session.commit()
-        found = entries(redis_client)
+def test_the_event_is_in_the_stream_when_commit_returns_and_is_then_marked(relay, engine, redis_client, facts, session):
+    session.add(Room(name="A"))
+    data = {"code": "A"}
+    recorded = relay.record(session, room_event(data=data))
+    data["code"] = "changed later"
+    assert entries(redis_client) == []
+    session.commit()
+    found = entries(redis_client)
     assert [(e.event_id, e.sequence, e.data) for e in found] == [(str(recorded.event_id), 1, {"code": "A"})]
     assert recorded.sequence == 1
     assert column(engine, "SELECT COUNT(*) FROM business_room") == [1]
@@ -69,44 +68,41 @@ def test_the_event_is_in_the_stream_when_commit_returns_and_is_then_marked(relay
         assert [fact.event_ids for fact in facts.of(kind)] == [(recorded.event_id,)]
 
 
-def test_a_rollback_publishes_nothing_and_leaves_no_row(relay, engine, redis_client):
-    with Session(engine) as session:
-        session.add(Room(name="A"))
+def test_a_rollback_publishes_nothing_and_leaves_no_row(relay, engine, redis_client, session):
+    session.add(Room(name="A"))
+    relay.record(session, room_event())
+    with session.begin_nested():
         relay.record(session, room_event())
-        with session.begin_nested():
-            relay.record(session, room_event())
-        session.rollback()
-        session.commit()
+    session.rollback()
+    session.commit()
     assert entries(redis_client) == []
     assert outbox_rows(engine) == []
 
 
 @ON_MYSQLDB_TOO
-def test_a_rolled_back_savepoint_takes_only_its_own_events(relay, engine, redis_client):
-    with Session(engine) as session:
-        relay.record(session, room_event(data=1))
-        savepoint = session.begin_nested()
-        relay.record(session, room_event(data="ghost"))
-        with session.begin_nested():
-            relay.record(session, room_event(data="released into a ghost"))
-        savepoint.rollback()
-        with session.begin_nested():
-            relay.record(session, room_event(data=2))
-        # SQLAlchemy also calls ``after_commit`` when a savepoint is released.
-        assert entries(redis_client) == []
-        session.commit()
+def test_a_rolled_back_savepoint_takes_only_its_own_events(relay, redis_client, session):
+    relay.record(session, room_event(data=1))
+    savepoint = session.begin_nested()
+    relay.record(session, room_event(data="ghost"))
+    with session.begin_nested():
+        relay.record(session, room_event(data="released into a ghost"))
+    savepoint.rollback()
+    with session.begin_nested():
+        relay.record(session, room_event(data=2))
+    # SQLAlchemy also calls ``after_commit`` when a savepoint is released.
+    assert entries(redis_client) == []
+    session.commit()
     found = entries(redis_client)
     assert [(e.data, e.sequence) for e in found] == [(1, 1), (2, 2)]
 
 
-def test_events_of_a_savepoint_on_the_connection_are_rolled_back_with_it(relay, engine, redis_client, facts):
-    with Session(engine) as session:
-        connection = session.connection()
-        savepoint = connection.begin_nested()
-        relay.record(session, room_event(data="ghost"))
-        savepoint.rollback()
-        relay.record(session, room_event(data=1))
-        session.commit()
+def test_events_of_a_savepoint_on_the_connection_are_rolled_back_with_it(relay, redis_client, facts, session):
+    connection = session.connection()
+    savepoint = connection.begin_nested()
+    relay.record(session, room_event(data="ghost"))
+    savepoint.rollback()
+    relay.record(session, room_event(data=1))
+    session.commit()
     assert [(e.data, e.sequence) for e in entries(redis_client)] == [(1, 1)]
     assert [len(fact.event_ids) for fact in facts.of(Recorded)] == [1]
 
@@ -135,9 +131,9 @@ def test_a_session_bound_to_a_connection_publishes_after_its_commit(relay, engin
         assert len(entries(redis_client)) == 1
 
 
-def test_a_commit_that_raises_publishes_nothing(relay, engine, redis_client, facts):
+def test_a_commit_that_raises_publishes_nothing(relay, engine, redis_client, facts, make_engine):
     """Nobody knows whether it has succeeded. If so, the poller finds the row."""
-    own = create_engine(engine.url)
+    own = make_engine(engine.url)
 
     @event.listens_for(own, "commit")
     def fail(connection: Any) -> None:
@@ -147,16 +143,14 @@ def test_a_commit_that_raises_publishes_nothing(relay, engine, redis_client, fac
         relay.record(session, room_event())
         with pytest.raises(OperationalError):
             session.commit()
-    own.dispose()
     assert entries(redis_client) == []
     assert facts.of(Recorded) == []
 
 
-def test_record_all_locks_channels_in_sorted_order_but_returns_events_in_the_given_order(relay, engine, redis_client):
+def test_record_all_locks_in_sorted_order_and_returns_in_the_given_order(relay, engine, redis_client, session):
     given = [room_event("C", data=1), room_event("A", data=2), room_event("C", data=3), room_event("B", data=4)]
-    with Session(engine) as session:
-        recorded = relay.record_all(session, given)
-        session.commit()
+    recorded = relay.record_all(session, given)
+    session.commit()
     assert [e.data for e in recorded] == [1, 2, 3, 4]
     assert [e.sequence for e in recorded] == [1, 1, 2, 1]
     assert [row.channel for row in outbox_rows(engine)] == ["room:A", "room:B", "room:C", "room:C"]
@@ -207,20 +201,19 @@ BAD: list[tuple[type[Exception], Event]] = [
 
 
 @pytest.mark.parametrize(("error", "bad"), BAD)
-def test_a_refused_event_writes_nothing_and_leaves_the_session_usable(relay, engine, redis_client, error, bad):
-    with Session(engine) as session:
-        relay.record(session, room_event(sequence=5, data=1))
-        session.commit()
+def test_a_refused_event_writes_nothing_and_the_session_goes_on(relay, engine, redis_client, error, bad, session):
+    relay.record(session, room_event(sequence=5, data=1))
+    session.commit()
+    with pytest.raises(error):
+        relay.record(session, bad)
+    with pytest.raises(error):
+        relay.record_all(session, [room_event(data="good"), bad])
+    if error is not SequenceError:
         with pytest.raises(error):
-            relay.record(session, bad)
-        with pytest.raises(error):
-            relay.record_all(session, [room_event(data="good"), bad])
-        if error is not SequenceError:
-            with pytest.raises(error):
-                relay.publish_sync(bad)
-        session.add(Room(name="after"))
-        relay.record(session, room_event(data=2))
-        session.commit()
+            relay.publish_sync(bad)
+    session.add(Room(name="after"))
+    relay.record(session, room_event(data=2))
+    session.commit()
     found = entries(redis_client)
     assert [(e.data, e.sequence) for e in found] == [(1, 5), (2, 6)]
     assert statuses(engine).keys() <= {"PUBLISHED", "PENDING"}
@@ -228,42 +221,36 @@ def test_a_refused_event_writes_nothing_and_leaves_the_session_usable(relay, eng
 
 
 @ON_MYSQLDB_TOO
-def test_sequences_of_the_caller_must_rise(relay, engine, redis_client):
-    with Session(engine) as session:
-        relay.record(session, room_event(sequence=10, data="authorized"))
-        relay.record(session, room_event(sequence=11, data="compensated"))
-        with pytest.raises(SequenceError) as caught:
-            relay.record(session, room_event(sequence=11))
-        session.commit()
+def test_sequences_of_the_caller_must_rise(relay, engine, redis_client, session):
+    relay.record(session, room_event(sequence=10, data="authorized"))
+    relay.record(session, room_event(sequence=11, data="compensated"))
+    with pytest.raises(SequenceError) as caught:
+        relay.record(session, room_event(sequence=11))
+    session.commit()
     assert (caught.value.sequence, caught.value.last) == (11, 11)
     assert [(row.sequence, row.prev_sequence) for row in outbox_rows(engine)] == [(10, 0), (11, 10)]
     assert [e.sequence for e in entries(redis_client)] == [10, 11]
 
 
 @ON_MYSQLDB_TOO
-def test_what_would_not_put_the_event_into_the_same_transaction_is_refused(relay, engine, tmp_path):
-    elsewhere = create_engine(f"sqlite:///{tmp_path}/other.db")
-    with Session(elsewhere) as session, pytest.raises(RecordingError, match="same transaction"):
+def test_recording_outside_the_transaction_is_refused(relay, engine, tmp_path, make_engine):
+    elsewhere = make_engine(f"sqlite:///{tmp_path}/other.db")
+    for session, reason in (
+        (Session(elsewhere), "same transaction"),
+        (Session(engine, binds={Room: make_engine(engine.url)}), "several engines"),
+        (Session(), "no engine"),
+        (Session(engine.execution_options(isolation_level="AUTOCOMMIT")), "AUTOCOMMIT"),
+    ):
+        with session, pytest.raises(RecordingError, match=reason):
+            relay.record(session, room_event())
+    with Session(binds={Room: engine}) as session:
         relay.record(session, room_event())
     with pytest.raises(RecordingError, match="same transaction"), relay.begin(elsewhere):
         pass
-    twin = create_engine(engine.url)
-    with Session(engine, binds={Room: twin}) as session, pytest.raises(RecordingError, match="several engines"):
-        relay.record(session, room_event())
-    with Session(binds={Room: engine}) as session:
-        relay.record(session, room_event())
-        session.rollback()
-    with Session() as session, pytest.raises(RecordingError, match="no engine"):
-        relay.record(session, room_event())
-    loose = engine.execution_options(isolation_level="AUTOCOMMIT")
-    with Session(loose) as session, pytest.raises(RecordingError, match="AUTOCOMMIT"):
-        relay.record(session, room_event())
     with engine.begin() as connection, pytest.raises(RecordingError, match=r"relay\.begin"):
         relay.record(connection, room_event())
     with pytest.raises(RecordingError, match="run_sync"):
         relay.record(object(), room_event())
-    elsewhere.dispose()
-    twin.dispose()
 
 
 def test_polling_mode_publishes_nothing_after_commit(engine, make_relay, redis_client):
@@ -275,47 +262,40 @@ def test_polling_mode_publishes_nothing_after_commit(engine, make_relay, redis_c
     assert len(entries(redis_client)) == 1
 
 
-def test_commit_does_not_raise_if_publishing_fails(relay, engine, monkeypatch):
+def test_commit_does_not_raise_if_publishing_fails(relay, engine, monkeypatch, session):
     """The data is committed already. The error is logged and counted, and the poller publishes the event."""
-
-    def explode(self: AfterCommit, events: Any) -> None:
-        raise RuntimeError("boom")
-
-    monkeypatch.setattr(AfterCommit, "publish", explode)
-    with Session(engine) as session:
-        relay.record(session, room_event())
-        session.commit()
-        assert session.execute(text("SELECT 1")).scalar() == 1
+    monkeypatch.setattr(AfterCommit, "publish", lambda self, events: 1 / 0)
+    relay.record(session, room_event())
+    session.commit()
+    assert session.execute(text("SELECT 1")).scalar() == 1
     assert relay.errors()["hook"] == 1
     assert statuses(engine) == {"PENDING": 1}
 
 
 @ON_MYSQLDB_TOO
-def test_an_event_id_can_be_recorded_only_once(relay, engine, redis_client):
+def test_an_event_id_can_be_recorded_only_once(relay, engine, redis_client, session):
     """A deterministic id makes a second attempt recognisable. Refused, it leaves the transaction as it was."""
     once = uuid.uuid4()
-    with Session(engine) as session:
-        relay.record(session, room_event(event_id=once, data=1))
-        session.commit()
-        relay.record(session, room_event(data=2))
-        with pytest.raises(InvalidEventError, match="already"):
-            relay.record(session, room_event(event_id=once, data="again"))
-        with pytest.raises(InvalidEventError, match="already"):
-            relay.record_all(session, [room_event(data="good"), room_event("B"), room_event("C", event_id=once)])
-        relay.record(session, room_event(data=3))
-        session.commit()
+    relay.record(session, room_event(event_id=once, data=1))
+    session.commit()
+    relay.record(session, room_event(data=2))
+    with pytest.raises(InvalidEventError, match="already"):
+        relay.record(session, room_event(event_id=once, data="again"))
+    with pytest.raises(InvalidEventError, match="already"):
+        relay.record_all(session, [room_event(data="good"), room_event("B"), room_event("C", event_id=once)])
+    relay.record(session, room_event(data=3))
+    session.commit()
     assert [(e.data, e.sequence) for e in entries(redis_client)] == [(1, 1), (2, 2), (3, 3)]
     assert len(outbox_rows(engine)) == 3
 
 
 @pytest.mark.parametrize("given", [None, 1])
-def test_a_missing_row_of_outbox_channel_is_named_in_the_error(relay, engine, given):
-    with Session(engine) as session:
-        relay.record(session, room_event())
-        session.commit()
-        session.execute(text("DELETE FROM zzol_outbox_channel"))
-        with pytest.raises(SequenceError, match="zzol_outbox_channel is behind"):
-            relay.record(session, room_event(sequence=given))
+def test_a_missing_row_of_outbox_channel_is_named_in_the_error(relay, given, session):
+    relay.record(session, room_event())
+    session.commit()
+    session.execute(text("DELETE FROM zzol_outbox_channel"))
+    with pytest.raises(SequenceError, match="zzol_outbox_channel is behind"):
+        relay.record(session, room_event(sequence=given))
 
 
 def test_the_poller_sends_the_same_entry_as_the_commit(relay, engine, redis_client, facts):
@@ -327,24 +307,22 @@ def test_the_poller_sends_the_same_entry_as_the_commit(relay, engine, redis_clie
     with Session(engine) as session, session.begin():
         event = relay.record(session, room_event("방😀", type=Type.CREATED))
     facts.wait_until(lambda: statuses(engine) == {"PUBLISHED": 1})
-    key = "zzol:{room:0}"
-    published: Any = redis_client.xrange(key)
-    assert redis_client.get(f"{key}:last:room:방😀") == "1"
-    assert redis_client.delete(key, f"{key}:last:room:방😀", f"{key}:seen:{event.event_id}") == 3
+    published: Any = redis_client.xrange(KEY)
+    assert redis_client.get(f"{KEY}:last:room:방😀") == "1"
+    assert redis_client.delete(KEY, f"{KEY}:last:room:방😀", f"{KEY}:seen:{event.event_id}") == 3
     execute(engine, "UPDATE zzol_outbox_event SET status = 'PENDING', due_at = UTC_TIMESTAMP(6)")
     assert relay.run_once() == 1
-    polled: Any = redis_client.xrange(key)
+    polled: Any = redis_client.xrange(KEY)
     assert [fields for _, fields in published] == [fields for _, fields in polled]
 
 
 @pytest.mark.parametrize("charset", ["utf8", "latin1"])
-def test_text_outside_the_connections_character_set_is_refused(relay, engine, charset):
-    own = create_engine(engine.url.update_query_dict({"charset": charset}))
+def test_text_outside_the_connections_character_set_is_refused(relay, engine, charset, make_engine):
+    own = make_engine(engine.url.update_query_dict({"charset": charset}))
     with Session(own) as session:
         relay.record(session, room_event())
         for bad in (room_event("방😀"), room_event(correlation_id="방😀")):
             with pytest.raises(RecordingError, match="utf8mb4"):
                 relay.record(session, bad)
         session.commit()
-    own.dispose()
     assert len(outbox_rows(engine)) == 1

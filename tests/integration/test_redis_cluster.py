@@ -12,7 +12,7 @@ import redis
 from prometheus_client import CollectorRegistry
 
 from tests.support.cluster import Cluster, start_cluster
-from tests.support.consumers import FAST, Effects, record, write
+from tests.support.consumers import record, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.direct import has_closed
 from tests.support.streams import statuses
@@ -84,10 +84,8 @@ def test_the_dashboard_sees_every_node(sqlite_engine, make_relay, cluster, prefi
     keys = stream_keys(prefix, "room", SHARDS)
     with contextlib.closing(Inspector(relay.settings)) as inspector:
         state = inspector.look(keys)
-    assert [stream.key for stream in state.streams] == list(keys)
-    assert {stream.key: stream.length or 0 for stream in state.streams} == {
-        key: len(cluster.entries(key)) for key in keys
-    }
+    lengths = [(stream.key, stream.length or 0) for stream in state.streams]
+    assert lengths == [(key, len(cluster.entries(key))) for key in keys]
     assert (state.policy, sum(stream.length or 0 for stream in state.streams)) == ("noeviction", len(ROOMS))
 
 
@@ -154,11 +152,9 @@ async def test_history_is_read_from_all_nodes(sqlite_engine, make_relay, cluster
 
 
 @ON_ONE_DATABASE
-@pytest.mark.usefixtures("relay_tables")
-async def test_moving_slots_lose_repeat_and_reorder_nothing(engine, make_relay, cluster, prefix, options):
-    effects = Effects(engine)
+async def test_moving_slots_lose_repeat_and_reorder_nothing(engine, cluster, prefix, options, make_shop, effects):
     stream = Stream(name="room", shards=SHARDS, groups=True)
-    relay = make_relay(engine, [stream], start=False, **{**FAST, **options, "worker": True})
+    relay = make_shop(stream, worker=True, **options)
     relay.consumer("billing", stream="room")(write)
     heard = Heard()
     async with relay, relay.subscribe("room", heard):

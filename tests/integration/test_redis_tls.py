@@ -27,11 +27,10 @@ QUOTED = PASSWORD.replace("/", "%2F").replace("@", "%40").replace(":", "%3A")
 
 @pytest.fixture(scope="module")
 def tls_redis(authority: Authority) -> Iterator[RedisServer]:
-    """A Redis that also listens for TLS, on ``tls_port``. Its clients need a certificate of the authority."""
+    """A Redis that also listens for TLS. Its clients need a certificate of the authority."""
     server_files = authority.issue("redis")
-    port = free_port()
     config = {
-        "tls-port": str(port),
+        "tls-port": str(free_port()),
         "tls-cert-file": str(server_files.cert),
         "tls-key-file": str(server_files.key),
         "tls-ca-cert-file": str(authority.ca),
@@ -46,7 +45,6 @@ def tls_redis(authority: Authority) -> Iterator[RedisServer]:
             raise
         pytest.skip(str(error))
     with server:
-        server.tls_port = port  # type: ignore[attr-defined]
         yield server
 
 
@@ -54,12 +52,12 @@ def tls_redis(authority: Authority) -> Iterator[RedisServer]:
 def url(tls_redis: RedisServer, authority: Authority) -> Callable[..., str]:
     with redis.Redis.from_url(tls_redis.url) as client:
         client.flushall()
+        config: Any = client.config_get("tls-port")
     mine = authority.issue("client")
 
     def make(ca: Path = authority.ca, host: str = "127.0.0.1", password: str = QUOTED) -> str:
-        port = tls_redis.tls_port  # type: ignore[attr-defined]
         files = f"ssl_ca_certs={ca}&ssl_certfile={mine.cert}&ssl_keyfile={mine.key}"
-        return f"rediss://:{password}@{host}:{port}/0?{files}"
+        return f"rediss://:{password}@{host}:{config['tls-port']}/0?{files}"
 
     return make
 

@@ -1,6 +1,6 @@
 """Redis loses acknowledged events. The relay notices, reports it, and sends the events again from the outbox."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -141,16 +141,10 @@ def relay(engine: Engine, make_relay: Any) -> Relay:
     return make_relay(engine, STREAMS, mode="polling", start=False)
 
 
-@pytest.fixture
-def lose_all(relay: Relay, engine: Engine, redis_client: redis.Redis) -> Callable[[int], None]:
-    """``lose_all(count)`` publishes so many events of one room. Then Redis loses them."""
-
-    def publish_and_lose(count: int) -> None:
-        record(relay, engine, count=count)
-        assert relay.run_once() == count
-        redis_client.flushall()
-
-    return publish_and_lose
+def publish(relay: Relay, engine: Engine, count: int = 1) -> None:
+    """Record so many events of one room, and publish them."""
+    record(relay, engine, count=count)
+    assert relay.run_once() == count
 
 
 def lose(client: redis.Redis, *lost: Entry) -> None:
@@ -160,9 +154,10 @@ def lose(client: redis.Redis, *lost: Entry) -> None:
         client.delete(f"{KEY}:seen:{entry.event_id}")
 
 
-def test_an_interrupted_run_can_be_repeated_without_duplicates(relay, lose_all, engine, redis_client, monkeypatch):
+def test_an_interrupted_run_can_be_repeated_without_duplicates(relay, engine, redis_client, monkeypatch):
     """The run fails after Redis has stored the entries, but before the rows are updated."""
-    lose_all(12)
+    publish(relay, engine, 12)
+    redis_client.flushall()
     with monkeypatch.context() as patch:
         patch.setattr(RepublishStore, "moved", lambda store, entries: 1 / 0)
         with pytest.raises(ZeroDivisionError):
@@ -174,8 +169,7 @@ def test_an_interrupted_run_can_be_repeated_without_duplicates(relay, lose_all, 
 
 
 def test_without_redis_it_raises_and_changes_nothing(relay, engine, redis_server):
-    record(relay, engine)
-    relay.run_once()
+    publish(relay, engine)
     before = outbox_rows(engine)
     redis_server.kill()
     with pytest.raises(BrokerUnavailableError):
@@ -183,11 +177,12 @@ def test_without_redis_it_raises_and_changes_nothing(relay, engine, redis_server
     assert outbox_rows(engine) == before
 
 
-def test_no_event_is_skipped_between_pages_and_batches(relay, lose_all, engine, redis_client, monkeypatch):
+def test_no_event_is_skipped_between_pages_and_batches(relay, engine, redis_client, monkeypatch):
     """Many rows have the same time, so a page may end between them."""
     monkeypatch.setattr("zzol_relay.database.republish.PAGE", 7)
     monkeypatch.setattr("zzol_relay.operations.republish._BATCH", 5)
-    lose_all(54)
+    publish(relay, engine, 54)
+    redis_client.flushall()
     execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6)")
     heard: list[Republished] = []
     assert republish(relay, progress=heard.append) == Republished(examined=54, absent=54, restored=54)
@@ -196,10 +191,11 @@ def test_no_event_is_skipped_between_pages_and_batches(relay, lose_all, engine, 
     assert len(entries(redis_client)) == 54
 
 
-def test_events_are_sent_again_in_sequence_order(relay, lose_all, engine, redis_client, monkeypatch):
+def test_events_are_sent_again_in_sequence_order(relay, engine, redis_client, monkeypatch):
     """The rows may have been marked as published in a different order."""
     monkeypatch.setattr("zzol_relay.operations.republish._BATCH", 2)
-    lose_all(6)
+    publish(relay, engine, 6)
+    redis_client.flushall()
     execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL sequence SECOND")
     assert republish(relay).restored == 6
     assert [entry.sequence for entry in entries(redis_client)] == [1, 2, 3, 4, 5, 6]
@@ -226,14 +222,12 @@ def test_time_and_stream_select_the_events(relay, engine, redis_client):
 def test_trimmed_entries_do_not_count_as_lost(engine, make_relay, redis_client, facts):
     """Redis removes old entries of a stream on purpose."""
     relay = make_relay(engine, [Stream(name="room", retention=60)], mode="polling", start=False)
-    record(relay, engine, count=4)
-    relay.run_once()
+    publish(relay, engine, 4)
     lose(redis_client, *entries(redis_client))
     # An hour later: the entries are as old as their ids say.
     old = int(datetime.now(UTC).timestamp() * 1000) - 3_600_000
     execute(engine, f"UPDATE zzol_outbox_event SET stream_entry_id = CONCAT({old} + id, '-0')")
-    record(relay, engine)
-    relay.run_once()
+    publish(relay, engine)
 
     make_relay(engine, [], worker=False)
     assert facts.of(DataLossDetected) == []
@@ -245,8 +239,7 @@ def test_trimmed_entries_do_not_count_as_lost(engine, make_relay, redis_client, 
 
 def test_an_entry_id_that_belongs_to_another_event_counts_as_missing(relay, engine, redis_client):
     """If its clock goes back, Redis can assign the same id again."""
-    record(relay, engine)
-    relay.run_once()
+    publish(relay, engine)
     (lost,) = entries(redis_client)
     redis_client.flushall()
     redis_client.xadd(KEY, {"type": "t", "data": "1", "id": "another"}, id=lost.entry_id)
@@ -256,8 +249,7 @@ def test_an_entry_id_that_belongs_to_another_event_counts_as_missing(relay, engi
 
 def test_a_row_with_a_newer_entry_id_is_not_changed(relay, engine, database):
     """Another process may have sent the event again in the meantime."""
-    record(relay, engine, count=2)
-    relay.run_once()
+    publish(relay, engine, 2)
     first, second = outbox_rows(engine)
     moves = [(first.id, "1-1", "2-2"), (second.id, second.stream_entry_id, "3-3")]
     assert RepublishStore(database, relay.settings).moved(moves) == 1
@@ -265,15 +257,13 @@ def test_a_row_with_a_newer_entry_id_is_not_changed(relay, engine, database):
 
 
 def test_a_row_without_an_entry_id_is_only_counted(relay, engine):
-    record(relay, engine)
-    relay.run_once()
+    publish(relay, engine)
     execute(engine, "UPDATE zzol_outbox_event SET stream_entry_id = ''")
     assert republish(relay) == Republished(examined=1, unknown=1)
 
 
 def test_it_is_audited_and_changes_nothing_else_in_the_rows(relay, engine, redis_client):
-    record(relay, engine, count=4)
-    relay.run_once()
+    publish(relay, engine, 4)
     lose(redis_client, *entries(redis_client)[1:])
     columns = "id, status, due_at, retry_count, replays"
     before = outbox_rows(engine, columns)
@@ -285,9 +275,10 @@ def test_it_is_audited_and_changes_nothing_else_in_the_rows(relay, engine, redis
     assert (entry.detail["stream"], entry.detail["absent"], entry.detail["restored"]) == ("room", 3, 3)
 
 
-def test_two_runs_at_once_send_each_event_once(relay, lose_all, engine, make_relay, redis_client):
+def test_two_runs_at_once_send_each_event_once(relay, engine, make_relay, redis_client):
     """The second run begins after the first has found the missing events."""
-    lose_all(3)
+    publish(relay, engine, 3)
+    redis_client.flushall()
     other = make_relay(engine, [], start=False)
     runs: list[Republished] = []
 
@@ -304,8 +295,7 @@ def test_two_runs_at_once_send_each_event_once(relay, lose_all, engine, make_rel
 
 def test_a_missing_entry_between_others_is_a_loss(relay, engine, make_relay, redis_client, facts):
     """A direct event was added after the loss, so the stream looks complete at its end."""
-    record(relay, engine, count=2)
-    relay.run_once()
+    publish(relay, engine, 2)
     lose(redis_client, entries(redis_client)[-1])
     redis_client.xadd(KEY, {"id": "direct", "type": "t", "data": "1"})
     before = redis_client.hget(f"{KEY}:shard", "epoch")
@@ -319,8 +309,7 @@ def test_a_missing_entry_between_others_is_a_loss(relay, engine, make_relay, red
 
 
 def test_trimming_the_oldest_entries_is_not_a_loss(relay, engine, make_relay, redis_client, facts):
-    record(relay, engine, count=3)
-    relay.run_once()
+    publish(relay, engine, 3)
     redis_client.xadd(KEY, {"id": "direct", "type": "t", "data": "1"})
     redis_client.xtrim(KEY, maxlen=1, approximate=False)
     make_relay(engine, [], worker=False)

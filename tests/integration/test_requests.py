@@ -30,43 +30,37 @@ from zzol_relay.core.telemetry import DataLossDetected, DirectFailed, LateAnswer
 from zzol_relay.embedded import RedisServer
 
 STREAMS = [Stream(name="room", shards=2), Stream(name="answers")]
-MakeRelay = Callable[..., Any]
 
 
 def ask(number: int = 0, room: str = "A", **changes: Any) -> Event:
     return Event(f"room:{room}", "room.enter", {"n": number}, **changes)
 
 
+@dataclasses.dataclass
 class Answering:
-    """Another relay, which answers every ``room.enter``."""
+    """Another relay, which answers every ``room.enter`` unless it is ``silent``."""
 
-    def __init__(self, relay: Relay, stream: str = "room") -> None:
-        self.relay = relay
-        self.stream = stream
-        self.heard: list[int] = []
-        self.ids: list[str] = []
-        self.silent = False
+    relay: Relay
+    stream: str = "room"
+    silent: bool = False
+    requests: list[Entry] = dataclasses.field(default_factory=list)
+    heard: list[int] = dataclasses.field(default_factory=list)
 
     def __call__(self, stream: str, entries: Sequence[Entry]) -> None:
         for entry in entries:
             if entry.type == "room.enter":
-                self.heard.append(entry.json()["n"])
-                self.ids.append(entry.event_id)
+                number = entry.json()["n"]
+                self.requests.append(entry)
+                self.heard.append(number)
                 if not self.silent:
-                    answer = entry.reply(
-                        "room.entered", {"seat": entry.json()["n"]}, channel=f"{self.stream}:{entry.key}"
-                    )
+                    answer = entry.reply("room.entered", {"seat": number}, channel=f"{self.stream}:{entry.key}")
                     self.relay.publish_soon(answer, once=True)
 
 
 @pytest.fixture
-def relays(sqlite_engine: Engine, make_relay: MakeRelay) -> Callable[..., Any]:
+def relays(sqlite_engine: Engine, make_relay: Any) -> Callable[..., Any]:
     """``relays(**options)`` returns two relays, one to ask and one to answer. Neither is started."""
-
-    def make(**options: Any) -> tuple[Any, Any]:
-        return tuple(make_relay(sqlite_engine, STREAMS, worker=False, start=False, **options) for _ in range(2))
-
-    return make
+    return lambda **given: [make_relay(sqlite_engine, STREAMS, worker=False, start=False, **given) for _ in range(2)]
 
 
 async def test_many_requests_get_their_own_answers(relays, redis_client):
@@ -88,14 +82,9 @@ async def test_many_requests_get_their_own_answers(relays, redis_client):
 
 async def test_if_several_processes_answer_there_is_one_answer(relays, redis_client):
     """The id of the answer follows from the id of the request, so all of them send the same event."""
-    asking, answering = relays()
-    async with (
-        asking,
-        answering,
-        asking.subscribe("room", Answering(asking)),
-        answering.subscribe("room", Answering(answering)),
-    ):
-        await asyncio.gather(*(asking.request(ask(n)) for n in range(20)))
+    one, other = relays()
+    async with one, other, one.subscribe("room", Answering(one)), other.subscribe("room", Answering(other)):
+        await asyncio.gather(*(one.request(ask(n)) for n in range(20)))
     assert len(entries(redis_client, shards=2)) == 40
 
 
@@ -117,14 +106,9 @@ async def test_the_answer_may_come_in_another_stream(relays):
 async def test_without_an_answer_the_request_times_out(relays):
     """The error is a ``TimeoutError`` and says what happened to the request. A late answer is ignored."""
     asking, answering = relays()
-    listener = Answering(answering)
-    listener.silent = True
-    requests: list[Entry] = []
-    async with (
-        asking,
-        answering,
-        answering.subscribe("room", listener, lambda stream, found: requests.extend(found)),
-    ):
+    listener = Answering(answering, silent=True)
+    requests = listener.requests
+    async with asking, answering, answering.subscribe("room", listener):
         began = time.monotonic()
         with pytest.raises(TimeoutError) as caught:
             await asking.request(ask(1), timeout=0.3)
@@ -202,8 +186,7 @@ async def test_a_request_survives_a_restart_of_redis(data, relays):
     """It is sent when Redis is back. If Redis lost it, it is sent again under the same id."""
     with RedisServer(config={"appendonly": "yes" if data == "kept" else "no", "appendfsync": "always"}) as server:
         asking, answering = relays(redis_url=server.url, redis_timeout=0.5)
-        listener = Answering(answering)
-        listener.silent = True
+        listener = Answering(answering, silent=True)
         async with asking, answering, answering.subscribe("room", listener):
             before = asyncio.create_task(asking.request(ask(1), timeout=15))
             await until(lambda: listener.heard)
@@ -226,7 +209,7 @@ async def test_a_request_survives_a_restart_of_redis(data, relays):
                 assert listener.heard == [1, 2], "neither was sent twice"
             else:
                 assert asking.facts.of(DataLossDetected)
-                assert len(set(listener.ids)) == 2
+                assert len({entry.event_id for entry in listener.requests}) == 2
 
 
 async def test_a_request_whose_reply_was_lost_is_sent_again(relays, redis_proxy, proxied_url):

@@ -1,31 +1,26 @@
 """SQLite stands in for first steps: the same promises in one process, tried briefly."""
 
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 
 import pytest
 from sqlalchemy.orm import Session
 
-from tests.support.outbox import STREAMS, execute, record
+from tests.support.outbox import STREAMS, execute, record, room_event
 from tests.support.streams import check_order, entries, entries_in_order, statuses, values
-from zzol_relay import ConfigurationError, Event, Relay, SequenceError
-
-
-def happened(code: str, n: Any = None, **fields: Any) -> Event:
-    return Event(f"room:{code}", "t", n, **fields)
+from zzol_relay import ConfigurationError, Relay, SequenceError
 
 
 def test_recording_publishing_rolling_back_and_polling(sqlite_engine, make_relay, redis_client, facts):
     relay: Relay = make_relay(sqlite_engine, STREAMS)
     with Session(sqlite_engine) as session:
-        relay.record(session, happened("A", 1))
+        relay.record(session, room_event(data=1))
         session.commit()
         assert values(redis_client) == [1]
-        relay.record(session, happened("A", "ghost"))
+        relay.record(session, room_event(data="ghost"))
         session.rollback()
-        relay.record(session, happened("A", 2, sequence=10))
+        relay.record(session, room_event(data=2, sequence=10))
         with pytest.raises(SequenceError):
-            relay.record(session, happened("A", 3, sequence=10))
+            relay.record(session, room_event(data=3, sequence=10))
         session.commit()
     facts.wait_until(lambda: statuses(sqlite_engine) == {"PUBLISHED": 2})
     assert [(e.data, e.sequence) for e in entries(redis_client)] == [(1, 1), (2, 10)]

@@ -154,7 +154,6 @@ async def test_subscriptions_of_a_stream_share_its_readers(sqlite_engine, make_r
         add(redis_client, 2, key=other)
         for heard in heards:
             assert sorted(await heard.wait(2)) == [1, 2]
-        await asyncio.to_thread(relay.facts.wait_for_beats, f"subscription {KEY}", 0)
         await until(lambda: connections(redis_client) == 1)
         assert {state.stream_key for state in relay.subscriptions()} == {KEY, other}
         for each in subscriptions[1:]:

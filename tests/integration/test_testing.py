@@ -34,10 +34,8 @@ def relay(engine: Engine, make_relay: Any) -> Relay:
 def outside(engine: Engine) -> Iterator[Connection]:
     """A connection whose transaction is rolled back after the test, as in many test suites."""
     with engine.connect() as connection:
-        transaction = connection.begin()
+        connection.begin()
         yield connection
-        if transaction.is_active:
-            transaction.rollback()
 
 
 def joined(connection: Connection, mode: Any = "create_savepoint") -> Session:

@@ -22,25 +22,22 @@ NAIVE_STREAM = "naive"
 INSERT = text("INSERT INTO naive_room (code) VALUES ('A')")
 
 
-@pytest.fixture
+@pytest.fixture(autouse=True)
 def rooms(engine: Engine) -> None:
     execute(engine, "CREATE TABLE naive_room (id INT AUTO_INCREMENT PRIMARY KEY, code VARCHAR(8))")
 
 
-@pytest.mark.usefixtures("rooms")
-def test_publishing_before_the_commit_invents_events(engine, make_relay, redis_client):
+def test_publishing_before_the_commit_invents_events(engine, make_relay, redis_client, session):
     relay: Relay = make_relay(engine, STREAMS, worker=False)
-    with Session(engine) as session:
-        session.execute(INSERT)
-        redis_client.xadd(NAIVE_STREAM, {"type": "room.created"})
-        relay.record(session, "room:A", "room.created")
-        session.rollback()
+    session.execute(INSERT)
+    redis_client.xadd(NAIVE_STREAM, {"type": "room.created"})
+    relay.record(session, "room:A", "room.created")
+    session.rollback()
     assert column(engine, "SELECT id FROM naive_room") == []
     assert redis_client.xlen(NAIVE_STREAM) == 1, "the naive ghost"
     assert entries(redis_client) == []
 
 
-@pytest.mark.usefixtures("rooms")
 def test_publishing_after_the_commit_loses_events_in_an_outage(engine, make_relay, own_redis, facts):
     relay: Relay = make_relay(engine, STREAMS, redis_url=own_redis.url)
     own_redis.kill()
@@ -67,18 +64,16 @@ def test_with_polling_alone_a_direct_event_overtakes_a_recorded_one(mode, found,
     assert [entry.type for entry in entries(redis_client)] == found
 
 
-@pytest.mark.usefixtures("rooms")
-def test_a_row_cannot_be_marked_in_the_after_commit_hook(engine, make_relay, facts):
+def test_a_row_cannot_be_marked_in_the_after_commit_hook(engine, make_relay, facts, session):
     """The transaction of the session has ended there."""
-    with Session(engine) as session:
 
-        @event.listens_for(session, "after_commit")
-        def mark(hooked: Session) -> None:
-            with pytest.raises(InvalidRequestError):
-                hooked.execute(text("UPDATE naive_room SET code = 'DONE'"))
+    @event.listens_for(session, "after_commit")
+    def mark(hooked: Session) -> None:
+        with pytest.raises(InvalidRequestError):
+            hooked.execute(text("UPDATE naive_room SET code = 'DONE'"))
 
-        session.execute(INSERT)
-        session.commit()
+    session.execute(INSERT)
+    session.commit()
     assert column(engine, "SELECT code FROM naive_room") == ["A"], "the naive mark is lost"
 
     record(make_relay(engine, STREAMS, worker=False), engine)
@@ -97,11 +92,8 @@ def test_a_poller_does_not_publish_an_event_that_is_being_published_after_its_co
     polled: list[int] = []
 
     def poll_meanwhile(events: Any) -> None:
-        with engine.begin() as connection:
-            for row in connection.execute(
-                text("SELECT id FROM zzol_outbox_event WHERE status = 'PENDING' FOR UPDATE SKIP LOCKED")
-            ):
-                redis_client.xadd(NAIVE_STREAM, {"row": row.id})
+        for row in column(engine, "SELECT id FROM zzol_outbox_event WHERE status = 'PENDING' FOR UPDATE SKIP LOCKED"):
+            redis_client.xadd(NAIVE_STREAM, {"row": row})
         polled.append(relay.run_once())
         redis_client.xadd(NAIVE_STREAM, {"row": events[0].id})
 

@@ -4,7 +4,6 @@ import sys
 from typing import Any
 
 import pytest
-import redis
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -12,8 +11,8 @@ from opentelemetry.trace import SpanKind, Tracer, get_current_span
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.outbox import KEY, record
-from zzol_relay import ConfigurationError, Event, Relay
+from tests.support.outbox import KEY, record, room_event
+from zzol_relay import ConfigurationError, Relay
 from zzol_relay.tracing import context_of
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
@@ -34,19 +33,8 @@ def tracer(exporter: InMemorySpanExporter) -> Tracer:
     return provider.get_tracer("test")
 
 
-def happened(**fields: Any) -> Event:
-    return Event("room:A", "t", **fields)
-
-
-def last_fields(client: redis.Redis) -> dict[str, str]:
-    found: Any = client.xrevrange(KEY, count=1)
-    fields: dict[str, str] = found[0][1]
-    return fields
-
-
-def consume(tracer: Tracer, client: redis.Redis) -> None:
-    with tracer.start_as_current_span("handle", context=context_of(last_fields(client)), kind=SpanKind.CONSUMER):
-        pass
+def last_fields(client: Any) -> dict[str, str]:
+    return client.xrevrange(KEY, count=1)[0][1]
 
 
 @pytest.mark.parametrize("path", ["after the commit", "polling", "direct"])
@@ -56,12 +44,12 @@ def test_a_consumers_span_is_the_child_of_the_request_that_published(
     relay: Relay = make_relay(engine, tracing=True, mode="polling" if path == "polling" else "hybrid", worker=False)
     with tracer.start_as_current_span("request"):
         if path == "direct":
-            relay.publish_sync(happened())
+            relay.publish_sync(room_event())
         else:
             record(relay, engine)
     # Long after the request's span, on another thread or in another process.
     relay.run_once()
-    consume(tracer, redis_client)
+    tracer.start_span("handle", context=context_of(last_fields(redis_client)), kind=SpanKind.CONSUMER).end()
     request, handle = exporter.get_finished_spans()
     assert (request.name, handle.name) == ("request", "handle")
     assert handle.context.trace_id == request.context.trace_id
@@ -73,7 +61,7 @@ async def test_an_async_session_sees_the_span_of_its_task(engine, database_url, 
     relay: Relay = make_relay(engine, tracing=True, worker=False)
     with tracer.start_as_current_span("request") as span:
         async with AsyncSession(async_engine) as session, session.begin():
-            event = await session.run_sync(relay.record, happened())
+            event = await session.run_sync(relay.record, room_event())
     await async_engine.dispose()
     assert event.traceparent is not None
     assert f"{span.get_span_context().span_id:016x}" in event.traceparent
@@ -82,16 +70,16 @@ async def test_an_async_session_sees_the_span_of_its_task(engine, database_url, 
 def test_what_an_event_says_itself_wins_and_without_a_span_there_is_none(engine, make_relay, redis_client, tracer):
     relay: Relay = make_relay(engine, tracing=True, worker=False)
     with tracer.start_as_current_span("request"):
-        relay.publish_sync(happened(traceparent=GIVEN))
+        relay.publish_sync(room_event(traceparent=GIVEN))
     assert last_fields(redis_client)["traceparent"] == GIVEN
-    relay.publish_sync(happened())
+    relay.publish_sync(room_event())
     assert "traceparent" not in last_fields(redis_client)
 
 
 def test_it_is_off_unless_asked_for(engine, make_relay, redis_client, tracer):
     relay: Relay = make_relay(engine, worker=False)
     with tracer.start_as_current_span("request"):
-        relay.publish_sync(happened())
+        relay.publish_sync(room_event())
     assert "traceparent" not in last_fields(redis_client)
 
 

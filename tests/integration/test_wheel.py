@@ -13,34 +13,25 @@ from tests.support.processes import ROOT
 
 DASHBOARD = ROOT / "zzol_relay" / "dashboard"
 
+PIP = (sys.executable, "-m", "pip", "--isolated", "--disable-pip-version-check")
+
 pytestmark = pytest.mark.timeout(180)
 
 
 def run(*argv: str | Path, **env: str) -> subprocess.CompletedProcess[str]:
     keep = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-    return subprocess.run(
-        [str(part) for part in argv],
-        cwd="/",
-        env={**keep, **env},
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=120,
-        check=False,
+    done = subprocess.run(
+        argv, cwd="/", env=keep | env, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120
     )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done
 
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The wheel, built without network access."""
     out = tmp_path_factory.mktemp("dist")
-    # fmt: off
-    built = run(
-        sys.executable, "-m", "pip", "--isolated", "--disable-pip-version-check",
-        "wheel", "--no-index", "--no-deps", "--no-build-isolation", "--wheel-dir", out, ROOT,
-    )
-    # fmt: on
-    assert built.returncode == 0, built.stdout + built.stderr
+    run(*PIP, "wheel", "--no-index", "--no-deps", "--no-build-isolation", "--wheel-dir", out, ROOT)
     (wheel,) = out.glob("*.whl")
     return wheel
 
@@ -49,15 +40,8 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def clean_bin(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The programs of a virtual environment with the wheel and its dependencies."""
     home = tmp_path_factory.mktemp("venv")
-    assert run(sys.executable, "-m", "venv", "--without-pip", home).returncode == 0
-    python = home / "bin" / "python"
-    # fmt: off
-    installed = run(
-        sys.executable, "-m", "pip", "--isolated", "--disable-pip-version-check", "--python", python,
-        "install", "--no-index", "--no-deps", wheel,
-    )
-    # fmt: on
-    assert installed.returncode == 0, installed.stderr
+    run(sys.executable, "-m", "venv", "--without-pip", home)
+    run(*PIP, "--python", home / "bin" / "python", "install", "--no-index", "--no-deps", wheel)
     (site,) = (home / "lib").glob("python*/site-packages")
     # Python does not read the .pth files in there, such as that of an editable install.
     (site / "dependencies.pth").write_text(sysconfig.get_path("purelib") + "\n")
