@@ -86,7 +86,8 @@ async def test_a_long_effect_keeps_its_lock(redis_server):
         async with made.guard("email", ID):
             began = time.monotonic()
             with pytest.raises(GuardBusyError, match=str(ID)):
-                await is_first(made.guard("email", ID, wait=1.3))
+                async with made.guard("email", ID, wait=1.3):
+                    raise AssertionError("two at once")
             assert 1.25 < time.monotonic() - began < 1.9
         assert outcomes(facts) == ["busy", "first"]
 
@@ -115,7 +116,8 @@ async def test_without_redis_no_effect_starts_and_no_finished_effect_raises(own_
         assert outcomes(facts) == ["unmarked"]
         began = time.monotonic()
         with pytest.raises(BrokerUnavailableError):
-            await is_first(made.guard("email", ID))
+            async with made.guard("email", ID):
+                raise AssertionError("unguarded")
         assert time.monotonic() - began < 0.6
         await asyncio.to_thread(own_redis.start)
         assert await is_first(made.guard("email", ID))
@@ -127,7 +129,8 @@ async def test_a_lock_is_freed_if_its_caller_never_learned_of_it(redis_proxy, pr
         await is_first(made.guard("push", ID))
         redis_proxy.drop_replies()
         with pytest.raises(BrokerUnavailableError):
-            await is_first(made.guard("email", ID))
+            async with made.guard("email", ID):
+                raise AssertionError("unguarded")
         assert await is_first(made.guard("email", ID, wait=1.0))
         redis_proxy.stall("server")
         task = asyncio.create_task(made.guard("other", ID).__aenter__())
