@@ -21,20 +21,14 @@ def test_the_login_page_does_not_depend_on_the_passwords(visit):
     assert one.get("/login").text == other.get("/login").text
 
 
-def test_sessions_also_depend_on_a_random_secret(visit, sqlite_engine, make_relay):
-    """Otherwise an attacker with a cookie could check guesses of the passwords."""
-    elsewhere = visit(make_relay(sqlite_engine, STREAMS, worker=False, start=False))
-    assert elsewhere.log_in().status == 303
-    visitor = visit()
-    visitor.cookies = dict(elsewhere.cookies)
-    assert visitor.get("/").status == 303
-
-
-def test_all_processes_accept_a_session_until_a_password_changes(admin, visit):
-    for options, status in (({}, 200), ({"password": "a-new-password"}, 303), ({"readonly_password": ""}, 303)):
-        other = visit(**options)
+def test_all_processes_accept_a_session_until_a_password_changes(admin, visit, sqlite_engine, make_relay):
+    """It also depends on a random secret in the database. Otherwise an attacker with a cookie could check guesses."""
+    elsewhere = make_relay(sqlite_engine, STREAMS, worker=False, start=False)
+    for changes in ({}, {"password": "a-new-password"}, {"readonly_password": ""}, {"relay": elsewhere}):
+        other = visit(**changes)
         other.cookies = dict(admin.cookies)
-        assert other.get("/").status == status, options
+        assert other.get("/").status == (303 if changes else 200), changes
+    assert other.log_in().status == 303
 
 
 def test_forms_are_accepted_from_the_dashboard_and_from_scripts_only(producer, engine, admin):

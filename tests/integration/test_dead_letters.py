@@ -193,23 +193,17 @@ def test_with_block_the_channel_goes_on_at_once(blocked, engine, redis_client, a
 
 
 def test_only_waiting_rows_of_the_same_channel_become_due(blocked, engine, producer):
+    """The ``due_at`` of a claimed row is the end of the claim. It stays, also if the row is claimed in between."""
     record(producer, engine, "C", 2)
     execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) + INTERVAL 40 SECOND"
                     " WHERE channel = 'room:C' OR sequence = 3")  # fmt: skip
     execute(engine, "UPDATE zzol_outbox_event SET status = 'IN_PROGRESS' WHERE sequence = 3")
     (dead,) = blocked.dead_letters.list()
-    blocked.dead_letters.discard([dead.event_id])
-    rows = outbox_rows(engine, "channel, sequence, due_at > UTC_TIMESTAMP(6) AS later")
-    assert {(row.channel, row.sequence) for row in rows if row.later} == {("room:A", 3), ("room:C", 1), ("room:C", 2)}
-
-
-def test_a_row_that_a_worker_claims_in_between_keeps_its_due_time(blocked, engine):
-    """The ``due_at`` of a claimed row is the end of the claim. Another worker may take the row then."""
-    (dead,) = blocked.dead_letters.list()
-    with meanwhile(blocked, "sequence > ", "UPDATE zzol_outbox_event SET status = 'IN_PROGRESS' WHERE sequence = 2"):
+    with meanwhile(blocked, "sequence > ", "UPDATE zzol_outbox_event SET status = 'IN_PROGRESS' WHERE sequence = 4"):
         blocked.dead_letters.discard([dead.event_id])
     rows = outbox_rows(engine, "channel, sequence, due_at > UTC_TIMESTAMP(6) AS later")
-    assert {row.sequence for row in rows if row.later and row.channel == "room:A"} == {2}
+    later = {(row.channel, row.sequence) for row in rows if row.later}
+    assert later == {("room:A", 3), ("room:A", 4), ("room:C", 1), ("room:C", 2)}
 
 
 def test_with_skip_nothing_waits_behind_a_dead_letter(producer, worker, engine, redis_client):

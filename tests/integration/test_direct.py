@@ -197,12 +197,14 @@ async def test_entries_look_like_those_of_the_outbox(publisher, redis_client):
     assert loose["subject"] == "room"
 
 
-async def test_close_sends_the_queue_and_answers_every_caller(publisher):
+async def test_close_sends_the_queue_except_cancelled_calls_and_answers_every_caller(publisher, redis_client):
     sender = publisher()
-    waiting = [asyncio.create_task(sender.publish(tap(n))) for n in range(3)]
+    first, *waiting = [asyncio.create_task(sender.publish(tap(n))) for n in range(4)]
     await asyncio.sleep(0)
+    first.cancel()
     await sender.close()
     assert all(isinstance(answer, str) for answer in await asyncio.gather(*waiting))
+    assert numbers(redis_client) == [1, 2, 3]
     with pytest.raises(BrokerUnavailableError, match="closed"):
         await sender.publish(tap(9))
 
@@ -229,16 +231,6 @@ async def test_the_queue_is_limited_in_events_and_bytes(publisher):
     large.publish_soon(tap(0, data="x" * 600))
     with pytest.raises(BrokerUnavailableError, match="1 events wait"):
         large.publish_soon(tap(1, data="x" * 600))
-
-
-async def test_a_call_cancelled_in_the_queue_sends_nothing(publisher, redis_client):
-    sender = publisher()
-    first = asyncio.create_task(sender.publish(tap(1)))
-    second = asyncio.create_task(sender.publish(tap(2)))
-    await asyncio.sleep(0)
-    first.cancel()
-    await second
-    assert numbers(redis_client) == [2]
 
 
 @ON_VALKEY_TOO

@@ -10,7 +10,7 @@ from sqlalchemy import Engine, create_engine, inspect, text
 from sqlalchemy.pool import NullPool
 
 from tests.support.cli import run_cli_process
-from tests.support.outbox import column, execute, record
+from tests.support.outbox import execute, record
 from zzol_relay import Settings
 from zzol_relay.database import migrate
 from zzol_relay.database.tables import Tables
@@ -57,17 +57,17 @@ def test_migrations_equal_the_tables_on_sqlite(prefix, sqlite_url):
     assert sorted(inspect(engine).get_table_names()) == sorted(names)
 
 
-@pytest.mark.parametrize("prefix", PREFIXES)
-def test_migrations_equal_the_tables_on_a_server(prefix, engine):
-    """SHOW CREATE TABLE gives the same, with all indexes and character sets."""
-    tables = Tables(prefix, None)
-    names = table_names(tables)
-    migrate.upgrade(engine, settings(table_prefix=prefix))
-    assert differences(engine, prefix) == []
-    migrated = definitions(engine, names)
-    tables.metadata.drop_all(engine)
-    tables.metadata.create_all(engine)
-    assert definitions(engine, names) == migrated
+def test_migrations_equal_the_tables_on_a_server(engine):
+    """SHOW CREATE TABLE gives the same, with all indexes and character sets. Prefixes can share a database."""
+    for prefix in PREFIXES:
+        tables = Tables(prefix, None)
+        names = table_names(tables)
+        assert migrate.upgrade(engine, settings(table_prefix=prefix)) == REVISIONS
+        assert differences(engine, prefix) == []
+        migrated = definitions(engine, names)
+        tables.metadata.drop_all(engine)
+        tables.metadata.create_all(engine)
+        assert definitions(engine, names) == migrated
 
 
 def test_tables_may_be_in_another_schema(engine, make_relay, redis_client):
@@ -128,9 +128,3 @@ def test_the_schema_of_a_newer_release_needs_no_migration(sqlite_url):
     assert migrate.pending_revisions(sqlite_url, ours) == ()
     assert migrate.upgrade(sqlite_url, ours) == ()
     assert migrate.current_revision(sqlite_url, ours) == "9999"
-
-
-def test_the_lock_is_released(engine):
-    migrate.upgrade(engine, settings())
-    assert column(engine, "SELECT id FROM information_schema.processlist WHERE state = 'User lock'") == []
-    assert migrate.upgrade(engine, settings(table_prefix="again_")) == REVISIONS

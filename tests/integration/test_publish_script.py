@@ -66,11 +66,13 @@ def test_next_publishes_only_after_its_predecessor(send, redis_client):
     assert values(redis_client) == [1, 2]
 
 
-def test_an_event_sent_twice_is_a_duplicate(send, redis_client):
+def test_an_event_sent_twice_is_a_duplicate_or_past_once_its_id_is_forgotten(send, redis_client):
     first = send(1, Mode.NEXT)
     for mode in (Mode.NEXT, Mode.HEAD, Mode.RESTORE):
         assert send(1, mode) == Outcome(OutcomeKind.DUPLICATE, first.detail)
     assert len(entries(redis_client)) == 1
+    redis_client.delete(f"{KEY}:seen:{send.ids[1]}")
+    assert send(1, Mode.HEAD) == Outcome(OutcomeKind.PAST, "1")
 
 
 def test_head_publishes_above_the_last_sequence_only(send, redis_client):
@@ -79,12 +81,6 @@ def test_head_publishes_above_the_last_sequence_only(send, redis_client):
     assert send(4, Mode.NEXT) == Outcome(OutcomeKind.PAST, "5")
     assert send(9, Mode.HEAD).kind is OutcomeKind.PUBLISHED
     assert values(redis_client) == [5, 9]
-
-
-def test_an_old_sequence_is_past_once_its_event_id_is_forgotten(send, redis_client):
-    send(1, Mode.NEXT)
-    redis_client.delete(f"{KEY}:seen:{send.ids[1]}")
-    assert send(1, Mode.HEAD) == Outcome(OutcomeKind.PAST, "1")
 
 
 def test_a_failing_xadd_leaves_nothing_behind(send, redis_client):

@@ -20,7 +20,6 @@ from zzol_relay import (
     RecordingError,
     Relay,
     SequenceError,
-    Stream,
     UnknownStreamError,
 )
 from zzol_relay.core.telemetry import Published, Recorded, Settled
@@ -80,20 +79,22 @@ def test_a_rollback_publishes_nothing_and_leaves_no_row(relay, engine, redis_cli
 
 
 @ON_MYSQLDB_TOO
-def test_a_rolled_back_savepoint_takes_only_its_own_events(relay, redis_client, session):
-    relay.record(session, room_event(data=1))
-    savepoint = session.begin_nested()
-    relay.record(session, room_event(data="ghost"))
-    with session.begin_nested():
-        relay.record(session, room_event(data="released into a ghost"))
-    savepoint.rollback()
-    with session.begin_nested():
-        relay.record(session, room_event(data=2))
-    # SQLAlchemy also calls ``after_commit`` when a savepoint is released.
-    assert entries(redis_client) == []
-    session.commit()
-    found = entries(redis_client)
-    assert [(e.data, e.sequence) for e in found] == [(1, 1), (2, 2)]
+@pytest.mark.parametrize("api", ["orm", "core"])
+def test_a_rolled_back_savepoint_takes_only_its_own_events(api, relay, engine, redis_client):
+    """Core needs ``relay.begin``, because SQLAlchemy calls its commit event before the commit."""
+    with sessionmaker(engine).begin() if api == "orm" else relay.begin(engine) as target:
+        target.execute(text("INSERT INTO business_room (name) VALUES ('A')"))
+        relay.record(target, room_event(data=1))
+        savepoint = target.begin_nested()
+        relay.record(target, room_event(data="ghost"))
+        with target.begin_nested():
+            relay.record(target, room_event(data="released into a ghost"))
+        savepoint.rollback()
+        with target.begin_nested():
+            relay.record(target, room_event(data=2))
+        # SQLAlchemy also calls ``after_commit`` when a savepoint is released.
+        assert entries(redis_client) == []
+    assert [(e.data, e.sequence) for e in entries(redis_client)] == [(1, 1), (2, 2)]
 
 
 def test_events_of_a_savepoint_on_the_connection_are_rolled_back_with_it(relay, redis_client, facts, session):
@@ -156,23 +157,6 @@ def test_record_all_locks_in_sorted_order_and_returns_in_the_given_order(relay, 
     assert [row.channel for row in outbox_rows(engine)] == ["room:A", "room:B", "room:C", "room:C"]
     check_order(entries(redis_client))
     assert relay.record_all(session, []) == []
-
-
-@ON_MYSQLDB_TOO
-def test_core_needs_relay_begin_and_publishes_after_it(relay, engine, redis_client):
-    """SQLAlchemy calls the commit event of Core before the commit."""
-    with relay.begin(engine) as connection:
-        connection.execute(text("INSERT INTO business_room (name) VALUES ('core')"))
-        relay.record(connection, room_event(data=1))
-        ghost = connection.begin_nested()
-        relay.record(connection, room_event(data="ghost"))
-        with connection.begin_nested():
-            relay.record(connection, room_event(data="released into a ghost"))
-        ghost.rollback()
-        with connection.begin_nested():
-            relay.record(connection, room_event(data=2))
-        assert entries(redis_client) == []
-    assert [(e.data, e.sequence) for e in entries(redis_client)] == [(1, 1), (2, 2)]
 
 
 def test_core_publishes_nothing_when_its_block_raises_or_rolls_back(relay, engine, redis_client):
@@ -251,15 +235,6 @@ def test_recording_outside_the_transaction_is_refused(relay, engine, tmp_path, m
         relay.record(connection, room_event())
     with pytest.raises(RecordingError, match="run_sync"):
         relay.record(object(), room_event())
-
-
-def test_polling_mode_publishes_nothing_after_commit(engine, make_relay, redis_client):
-    relay: Relay = make_relay(engine, [Stream(name="room")], worker=False, mode="polling")
-    with Session(engine) as session, session.begin():
-        relay.record(session, room_event())
-    assert entries(redis_client) == []
-    assert relay.run_once() == 1
-    assert len(entries(redis_client)) == 1
 
 
 def test_commit_does_not_raise_if_publishing_fails(relay, engine, monkeypatch, session):

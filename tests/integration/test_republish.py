@@ -177,28 +177,19 @@ def test_without_redis_it_raises_and_changes_nothing(relay, engine, redis_server
     assert outbox_rows(engine) == before
 
 
-def test_no_event_is_skipped_between_pages_and_batches(relay, engine, redis_client, monkeypatch):
-    """Many rows have the same time, so a page may end between them."""
+@pytest.mark.parametrize("age", ["0", "sequence"], ids=["marked at once", "marked in reverse"])
+def test_pages_and_batches_skip_no_event_and_keep_the_order(age, relay, engine, redis_client, monkeypatch):
+    """A page may end between rows of the same time. Rows may have been marked as published in another order."""
     monkeypatch.setattr("zzol_relay.database.republish.PAGE", 7)
     monkeypatch.setattr("zzol_relay.operations.republish._BATCH", 5)
     publish(relay, engine, 54)
     redis_client.flushall()
-    execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6)")
+    execute(engine, f"UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) - INTERVAL {age} SECOND")
     heard: list[Republished] = []
     assert republish(relay, progress=heard.append) == Republished(examined=54, absent=54, restored=54)
     assert [each.examined for each in heard[:3]] == [7, 14, 21]
     assert [each.restored for each in heard if each.restored][:2] == [5, 10]
-    assert len(entries(redis_client)) == 54
-
-
-def test_events_are_sent_again_in_sequence_order(relay, engine, redis_client, monkeypatch):
-    """The rows may have been marked as published in a different order."""
-    monkeypatch.setattr("zzol_relay.operations.republish._BATCH", 2)
-    publish(relay, engine, 6)
-    redis_client.flushall()
-    execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL sequence SECOND")
-    assert republish(relay).restored == 6
-    assert [entry.sequence for entry in entries(redis_client)] == [1, 2, 3, 4, 5, 6]
+    assert [entry.sequence for entry in entries(redis_client)] == list(range(1, 55))
 
 
 def test_time_and_stream_select_the_events(relay, engine, redis_client):
@@ -256,18 +247,14 @@ def test_a_row_with_a_newer_entry_id_is_not_changed(relay, engine, database):
     assert [row.stream_entry_id for row in outbox_rows(engine)] == [first.stream_entry_id, "3-3"]
 
 
-def test_a_row_without_an_entry_id_is_only_counted(relay, engine):
-    publish(relay, engine)
-    execute(engine, "UPDATE zzol_outbox_event SET stream_entry_id = ''")
-    assert republish(relay) == Republished(examined=1, unknown=1)
-
-
 def test_it_is_audited_and_changes_nothing_else_in_the_rows(relay, engine, redis_client):
-    publish(relay, engine, 4)
+    publish(relay, engine, 5)
     lose(redis_client, *entries(redis_client)[1:])
+    # A row without an entry id is only counted.
+    execute(engine, "UPDATE zzol_outbox_event SET stream_entry_id = '' WHERE sequence = 5")
     columns = "id, status, due_at, retry_count, replays"
     before = outbox_rows(engine, columns)
-    republish(relay, stream="room", actor="ann")
+    assert republish(relay, stream="room", actor="ann") == Republished(examined=5, absent=3, restored=3, unknown=1)
     republish(relay, dry_run=True)
     assert outbox_rows(engine, columns) == before
     (entry,) = relay.dead_letters.audit()

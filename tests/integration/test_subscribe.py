@@ -34,13 +34,6 @@ async def test_it_begins_at_the_end_and_reads_every_shard_in_order(redis_client,
     assert 9999 not in heard.numbers
 
 
-async def test_an_empty_stream_has_a_position_too(subscription):
-    """'' means that Redis was never reached."""
-    async with subscription() as reader:
-        assert reader.positions == {KEY: "0-0"}
-    assert reader.positions == {KEY: "0-0"}
-
-
 async def test_a_backlog_comes_in_batches(redis_client, subscription, heard):
     """At most one read of 500 entries is in memory."""
     async with subscription():
@@ -126,8 +119,10 @@ async def test_a_silent_connection_is_given_up(
         assert await heard.wait(3) == [1, 2, 3]
 
 
-async def test_stopping_is_quick_and_complete(redis_client, subscription, heard, facts):
+async def test_stopping_is_quick_and_complete_and_keeps_the_positions(redis_client, subscription, heard, facts):
     reader = await subscription(shards=8).start()
+    empty = stream_key("zzol", "room", 1)
+    assert reader.positions[empty] == "0-0", "'' would mean that Redis was never reached"
     add(redis_client, 1)
     await heard.wait(1)
     started = time.monotonic()
@@ -136,6 +131,7 @@ async def test_stopping_is_quick_and_complete(redis_client, subscription, heard,
     assert time.monotonic() - started < 0.5
     assert len(asyncio.all_tasks()) == 1
     assert facts.of(LoopSucceeded)
+    assert reader.positions[empty] == "0-0"
 
 
 def connections(client: Any) -> int:

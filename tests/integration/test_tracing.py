@@ -1,7 +1,6 @@
 """The trace context travels commit → stream → consumer."""
 
 import sys
-from typing import Any
 
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
@@ -33,10 +32,6 @@ def tracer(exporter: InMemorySpanExporter) -> Tracer:
     return provider.get_tracer("test")
 
 
-def last_fields(client: Any) -> dict[str, str]:
-    return client.xrevrange(KEY, count=1)[0][1]
-
-
 @pytest.mark.parametrize("path", ["after the commit", "polling", "direct"])
 def test_a_consumers_span_is_the_child_of_the_request_that_published(
     path, engine, make_relay, redis_client, tracer, exporter
@@ -49,7 +44,8 @@ def test_a_consumers_span_is_the_child_of_the_request_that_published(
             record(relay, engine)
     # Long after the request's span, on another thread or in another process.
     relay.run_once()
-    tracer.start_span("handle", context=context_of(last_fields(redis_client)), kind=SpanKind.CONSUMER).end()
+    ((_, fields),) = redis_client.xrange(KEY)
+    tracer.start_span("handle", context=context_of(fields), kind=SpanKind.CONSUMER).end()
     request, handle = exporter.get_finished_spans()
     assert (request.name, handle.name) == ("request", "handle")
     assert handle.context.trace_id == request.context.trace_id
@@ -67,20 +63,13 @@ async def test_an_async_session_sees_the_span_of_its_task(engine, database_url, 
     assert f"{span.get_span_context().span_id:016x}" in event.traceparent
 
 
-def test_what_an_event_says_itself_wins_and_without_a_span_there_is_none(engine, make_relay, redis_client, tracer):
-    relay: Relay = make_relay(engine, tracing=True, worker=False)
+def test_an_event_gets_a_parent_only_if_tracing_is_on_and_it_has_none(engine, make_relay, redis_client, tracer):
+    on, off = make_relay(engine, tracing=True, worker=False), make_relay(engine, worker=False)
     with tracer.start_as_current_span("request"):
-        relay.publish_sync(room_event(traceparent=GIVEN))
-    assert last_fields(redis_client)["traceparent"] == GIVEN
-    relay.publish_sync(room_event())
-    assert "traceparent" not in last_fields(redis_client)
-
-
-def test_it_is_off_unless_asked_for(engine, make_relay, redis_client, tracer):
-    relay: Relay = make_relay(engine, worker=False)
-    with tracer.start_as_current_span("request"):
-        relay.publish_sync(room_event())
-    assert "traceparent" not in last_fields(redis_client)
+        on.publish_sync(room_event(traceparent=GIVEN))
+        off.publish_sync(room_event())
+    on.publish_sync(room_event())
+    assert [fields.get("traceparent") for _, fields in redis_client.xrange(KEY)] == [GIVEN, None, None]
 
 
 @pytest.mark.parametrize("fields", [{}, {"traceparent": ""}, {"traceparent": "nonsense"}, {b"traceparent": b"\xff"}])

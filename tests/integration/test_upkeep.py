@@ -32,25 +32,19 @@ def test_recovery_leaves_a_claim_that_was_just_renewed(producer, worker, engine,
     assert claims.settle(claim.token, Status.IN_PROGRESS, [(row_id, "1-0")]) == {row_id}
 
 
-def test_an_expired_claim_comes_back_in_front_and_costs_one_attempt(producer, worker, engine, facts, claims):
+def test_an_expired_claim_comes_back_in_front_and_costs_one_attempt(producer, make_worker, engine, facts, claims):
     """The age of the event does not matter: an old one may have been claimed just now."""
-    record(producer, engine)
+    worker = make_worker(batch_rows=2)
+    record(producer, engine, count=5)
     execute(engine, "UPDATE zzol_outbox_event SET created_at = created_at - INTERVAL 3 DAY")
     claims.claim()
     assert worker.recover() == 0
-    assert statuses(engine) == {"IN_PROGRESS": 1}
+    assert statuses(engine) == {"IN_PROGRESS": 5}
     make_due(engine)
-    assert worker.recover() == 1
-    (row,) = outbox_rows(engine, "*, due_at = created_at AS in_front")
-    assert (row.status, row.retry_count, row.claim_token, row.in_front) == ("PENDING", 1, UNCLAIMED, 1)
-    assert facts.of(Recovered)[0].count == 1
-
-
-def test_recovery_goes_on_after_a_full_batch(producer, make_worker, claims, engine):
-    record(producer, engine, count=5)
-    claims.claim()
-    execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) - INTERVAL 1 SECOND")
-    assert make_worker(batch_rows=2).recover() == 5
+    assert worker.recover() == 5, "it goes on after a full batch"
+    rows = outbox_rows(engine, "status, retry_count, claim_token, due_at = created_at")
+    assert rows == [("PENDING", 1, UNCLAIMED, 1)] * 5
+    assert sum(fact.count for fact in facts.of(Recovered)) == 5
 
 
 def test_cleanup_deletes_old_settled_rows_only(producer, worker, engine, redis_client):
