@@ -15,6 +15,7 @@ import pytest
 from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
+from tests.support.databases import TABLES
 from tests.support.outbox import KEY, column, execute, record
 from zzol_relay import DeadLetterFilter, Relay, Settings
 from zzol_relay.database.maintenance import MaintenanceStore
@@ -86,6 +87,9 @@ def test_each_query_reads_only_the_rows_that_it_needs(engine, producer, worker, 
     execute(engine, FILL, status="PENDING", due=3600, rows=ROWS)
     execute(engine, FILL, status="PUBLISHED", due=-60, rows=ROWS)
     column(engine, "ANALYZE TABLE zzol_outbox_event")
+    # MariaDB reads the statistics of a table when it first uses it, and counts those rows too.
+    for table in TABLES.metadata.tables:
+        column(engine, f"SELECT * FROM {table} LIMIT 1")
     assert rows_read(worker, worker.run_once) <= 10
     assert rows_read(worker, worker.recover) <= 10
     assert rows_read(worker, worker._upkeep.delete_settled) <= 10
