@@ -5,10 +5,8 @@ from collections.abc import MutableMapping
 from typing import Any
 
 import anyio
-import pytest
 
 from zzol_relay.hub.asgi import AsgiConnection
-from zzol_relay.hub.connection import DisconnectedError
 
 
 class Socket:
@@ -30,8 +28,7 @@ class Socket:
 async def test_a_scope_that_is_cancelled_at_the_end_gets_its_own_cancellation_back():
     """Starlette's test client cancels a scope right after the disconnect."""
     connection = AsgiConnection(Socket(left=True))
-    with pytest.raises(DisconnectedError):
-        await connection.receive()
+    await connection.read(print)
     with anyio.CancelScope() as scope:
         asyncio.get_running_loop().call_soon(scope.cancel)
         await connection.finish()
@@ -42,6 +39,6 @@ async def test_a_scope_that_is_cancelled_while_reading_gets_its_own_cancellation
     connection = AsgiConnection(Socket(left=False))
     with anyio.CancelScope() as scope:
         asyncio.get_running_loop().call_soon(scope.cancel)
-        await connection.receive()
+        await connection.read(print)
     assert scope.cancelled_caught
     await connection.finish()

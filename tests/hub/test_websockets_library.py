@@ -1,15 +1,18 @@
 """The hub uses parts of the websockets library that are not documented: a connection's ``transport``, ``protocol``,
-``loop``, ``send_data``, ``data_received`` and ``process_event``.
+``loop``, ``recv_messages``, ``send_data``, ``data_received`` and ``process_event``.
 
 If this fails after an update of the library, check ``zzol_relay/hub/websockets.py`` before you raise the version limit.
 """
 
 import asyncio
+import contextvars
 from importlib.metadata import version
 
 import pytest
+from websockets.asyncio.server import serve as listen
+from websockets.frames import Frame, Opcode
 
-from tests.support.hub import add
+from tests.support.hub import TOKENS, Peer, add
 from tests.support.waiting import until
 from zzol_relay.hub import CloseCode
 
@@ -22,6 +25,44 @@ async def test_with_compression_the_library_makes_the_frames(serve, redis_client
     assert peer.websocket.protocol.extensions
     add(redis_client, "A", "a" * 70_000, "ü")
     await peer.has("a" * 70_000, "ü")
+
+
+async def test_whole_messages_do_not_overtake_one_that_came_in_parts(serve):
+    got: list[int] = []
+    server = await serve(send=lambda client, data: got.append(data))
+    peer = await server.peer()
+
+    def whole(number):
+        return Frame(Opcode.TEXT, b'{"send":{"data":%d}}' % number)
+
+    def write(*frames):
+        peer.websocket.transport.write(b"".join(frame.serialize(mask=True) for frame in frames))
+
+    begin = Frame(Opcode.TEXT, b'{"send":{"data":', fin=False)
+    write(whole(1), begin, Frame(Opcode.PING, b""), Frame(Opcode.CONT, b"2}}"), whole(3), begin)
+    await until(lambda: len(got) == 3)
+    write(Frame(Opcode.CONT, b"4}}"), whole(5))
+    await until(lambda: len(got) == 5)
+    write(whole(6))
+    await until(lambda: len(got) == 6)
+    assert got == [1, 2, 3, 4, 5, 6]
+
+
+@pytest.mark.parametrize("with_options", [True, False])
+async def test_a_handler_may_read_first_and_its_context_reaches_the_callbacks(with_options, serve):
+    tenant = contextvars.ContextVar[object]("tenant")
+    hub = (await serve(rpc=lambda client, method, data: tenant.get())).hub
+
+    async def handler(websocket):
+        tenant.set(await websocket.recv())
+        await hub.websocket_handler(websocket)
+
+    async with listen(handler, "127.0.0.1", 0, **(hub.websocket_options if with_options else {})) as server:
+        peer = await Peer.open(f"ws://127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        await peer.websocket.send("acme")
+        assert "client" in await peer.ask("connect", token=TOKENS.issue("ann"))
+        assert await peer.ask("rpc", method="who") == {"data": "acme"}
+        await peer.cut()
 
 
 async def test_an_unfinished_handshake_times_out(serve):

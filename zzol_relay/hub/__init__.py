@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.codes import CloseCode, RefusedError
-from zzol_relay.hub.connection import Connection, DisconnectedError, Frames
+from zzol_relay.hub.connection import Connection, Frames
 from zzol_relay.hub.drain import DrainSignal
 from zzol_relay.hub.hub import Hub
 from zzol_relay.hub.limits import Limits
@@ -21,7 +21,6 @@ __all__ = [
     "ClientInfo",
     "CloseCode",
     "Connection",
-    "DisconnectedError",
     "DrainSignal",
     "Frames",
     "Grant",

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Callable, Mapping, MutableMapping
 from typing import Any, Protocol
 
 from zzol_relay.core.log import get_logger
 from zzol_relay.hub.codes import CloseCode
-from zzol_relay.hub.connection import DisconnectedError, Frames
+from zzol_relay.hub.connection import Frames
 
 __all__ = ["AsgiConnection", "AsgiSocket", "header", "refuse"]
 
@@ -43,7 +43,6 @@ class AsgiConnection:
         self._bytes = 0
         self._binary = False
         self._ending: tuple[int, str] | None = None
-        self._closed_with: int | None = None
         self._news = asyncio.Event()
         self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._sender = asyncio.create_task(self._send(), name="zzol-relay-hub-asgi")
@@ -54,7 +53,7 @@ class AsgiConnection:
 
     @property
     def closed(self) -> bool:
-        return self._ending is not None or self._closed_with is not None
+        return self._ending is not None or self._ended.done()
 
     def write(self, frames: Frames) -> None:
         if self.closed:
@@ -74,40 +73,38 @@ class AsgiConnection:
     def abort(self, code: int, reason: str) -> None:
         self._queue.clear()
         self._bytes = 0
-        # ASGI has no abort. receive() ends now, then the application's handler, and then the server closes the socket.
-        self._end(code)
+        # ASGI has no abort. read() ends now, then the application's handler, and then the server closes the socket.
+        self._end()
         if not self._sender.done():
             self._sender.cancel()
 
-    async def receive(self) -> bytes:
-        if self._closed_with is not None:
-            raise DisconnectedError(self._closed_with)
-        incoming = asyncio.ensure_future(self._socket.receive())
+    async def read(self, on_message: Callable[[bytes], None]) -> None:
+        receiver = asyncio.create_task(self._receive(on_message), name="zzol-relay-hub-asgi-receive")
         try:
-            await asyncio.wait((incoming, self._ended), return_when=asyncio.FIRST_COMPLETED)
-            if not incoming.done():
-                assert self._closed_with is not None
-                raise DisconnectedError(self._closed_with)
-            message = incoming.result()
+            await asyncio.wait((receiver, self._ended), return_when=asyncio.FIRST_COMPLETED)
+            if receiver.done():
+                receiver.result()
         finally:
-            if not incoming.done():
-                await _ended(incoming)
-        if message["type"] != "websocket.receive":
-            self._end(int(message.get("code") or 1005))
-            raise DisconnectedError(int(message.get("code") or 1005))
-        text = message.get("text")
-        data: bytes = text.encode(errors="replace") if text is not None else message.get("bytes") or b""
-        return data
+            if not receiver.done():
+                await _ended(receiver)
 
     async def finish(self, code: int = CloseCode.SERVER_ERROR.value, reason: str = "") -> None:
         """Close the connection, send what is queued, and end the task. Takes a few seconds at most."""
         self.close(code, reason)
-        if self._closed_with is None:
+        if not self._ended.done():
             await asyncio.wait((self._sender,), timeout=_CLOSE_TIMEOUT)
         await _ended(self._sender)
         self._queue.clear()
         self._bytes = 0
-        self._end(code)
+        self._end()
+
+    async def _receive(self, on_message: Callable[[bytes], None]) -> None:
+        while (message := await self._socket.receive())["type"] == "websocket.receive":
+            text = message.get("text")
+            on_message(text.encode(errors="replace") if text is not None else message.get("bytes") or b"")
+            # The server may have thousands of messages of this client ready. Others need their turn too.
+            await asyncio.sleep(0)
+        self._end()
 
     async def _send(self) -> None:
         try:
@@ -120,7 +117,7 @@ class AsgiConnection:
                 if self._ending is not None:
                     code, reason = self._ending
                     await self._socket.send({"type": "websocket.close", "code": code, "reason": reason})
-                    self._end(code)
+                    self._end()
                     return
                 self._news.clear()
                 await self._news.wait()
@@ -131,11 +128,9 @@ class AsgiConnection:
             _log.debug("sending over ASGI failed", extra={"error": type(error).__name__})
             self._queue.clear()
             self._bytes = 0
-            self._end(1006)
+            self._end()
 
-    def _end(self, code: int) -> None:
-        if self._closed_with is None:
-            self._closed_with = code
+    def _end(self) -> None:
         if not self._ended.done():
             self._ended.set_result(None)
 

@@ -49,7 +49,7 @@ class Commands:
         self._callbacks = callbacks
         self._limits = limits
 
-    async def connect(self, client: Client, request: Request, answer: Answer) -> None:
+    def connect(self, client: Client, request: Request, answer: Answer) -> None:
         client.grant = self._authenticator.connection(request.token)
         client.connected = True
         ping = math.ceil(self._limits.ping_interval)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Protocol
 
-__all__ = ["PROTOBUF_SUBPROTOCOL", "Connection", "DisconnectedError", "Frames", "select_subprotocol"]
+__all__ = ["PROTOBUF_SUBPROTOCOL", "Connection", "Frames", "select_subprotocol"]
 
 PROTOBUF_SUBPROTOCOL = "centrifuge-protobuf"
 
@@ -14,14 +14,6 @@ PROTOBUF_SUBPROTOCOL = "centrifuge-protobuf"
 def select_subprotocol(offered: Sequence[str]) -> str | None:
     """Most JSON clients offer none."""
     return next((each for each in offered if each in (PROTOBUF_SUBPROTOCOL, "centrifuge-json")), None)
-
-
-class DisconnectedError(Exception):
-    """The connection is closed. ``code`` is the close code, 1006 if there was no closing handshake."""
-
-    def __init__(self, code: int = 1006) -> None:
-        super().__init__(f"the connection is closed ({code})")
-        self.code = code
 
 
 class Frames:
@@ -54,7 +46,7 @@ def _header(size: int, binary: bool) -> bytes:
 
 
 class Connection(Protocol):
-    """A WebSocket for ``Hub.serve``. Only ``receive`` waits, and only it raises if the connection is closed."""
+    """A WebSocket for ``Hub.serve``. Only ``read`` waits. Nothing raises if the connection is closed."""
 
     @property
     def buffered(self) -> int:
@@ -78,6 +70,6 @@ class Connection(Protocol):
         """Close at once and drop what is not sent."""
         ...
 
-    async def receive(self) -> bytes:
-        """The next message; text as UTF-8. Raises ``DisconnectedError``."""
+    async def read(self, on_message: Callable[[bytes], None]) -> None:
+        """Call ``on_message`` with each message, text as UTF-8. Returns when the connection is closed."""
         ...

@@ -15,7 +15,6 @@ from zzol_relay.core.telemetry import HubRefused, Observer
 from zzol_relay.hub.client import Client
 from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, name_of, try_again
 from zzol_relay.hub.commands import Commands
-from zzol_relay.hub.connection import DisconnectedError
 from zzol_relay.hub.limits import CommandLimiter, Limits
 from zzol_relay.hub.protocol import Command, Request
 from zzol_relay.hub.tokens import TokenError, TokenExpiredError
@@ -43,9 +42,7 @@ class Session:
         """Serve the client until it is gone. Nothing that the client does makes this raise."""
         client = self._client
         try:
-            while True:
-                await self._on_message(await client.connection.receive())
-        except DisconnectedError:
+            await client.connection.read(self._on_message)
             publishing = [task for task, (name, _) in self._running.items() if name == "publish"]
             if publishing:
                 # They need their members. A client may publish and close at once.
@@ -59,7 +56,14 @@ class Session:
         if self._running:
             await asyncio.wait(tuple(self._running))
 
-    async def _on_message(self, message: bytes) -> None:
+    def _on_message(self, message: bytes) -> None:
+        try:
+            self._run_commands(message)
+        except Exception:
+            _log.exception("a session failed")
+            self._client.close(CloseCode.SERVER_ERROR, "the server failed")
+
+    def _run_commands(self, message: bytes) -> None:
         client = self._client
         if client.dismissed:
             return
@@ -75,9 +79,9 @@ class Session:
         for command in commands:
             if client.dismissed:
                 return
-            await self._on_command(command)
+            self._on_command(command)
 
-    async def _on_command(self, command: Command) -> None:
+    def _on_command(self, command: Command) -> None:
         client = self._client
         name, request = command.request()
         if not command.id and not name and client.owes_pong_since is not None:
@@ -94,10 +98,7 @@ class Session:
             if name:
                 client.close(CloseCode.BAD_REQUEST, "bad request: connect first, and give commands an id")
         elif name == "connect":
-            if client.connected:
-                client.close(CloseCode.BAD_REQUEST, "bad request: already connected")
-            else:
-                await self._execute(command.id, name, request, None)
+            self._connect(command.id, request)
         elif not client.connected:
             # Clients send subscriptions along with a connect that may fail. Those are repeated with the next one.
             self._refuse(command.id, try_again("connect first"))
@@ -105,6 +106,17 @@ class Session:
             self._refuse(command.id, RefusedError("this command is not supported", ErrorCode.METHOD_NOT_FOUND))
         else:
             self._start(command.id, name, request)
+
+    def _connect(self, id_: int, request: Request) -> None:
+        """This runs at once, because the commands behind it depend on its outcome."""
+        client = self._client
+        if client.connected:
+            client.close(CloseCode.BAD_REQUEST, "bad request: already connected")
+            return
+        try:
+            self._commands.connect(client, request, lambda result: client.reply({"id": id_, "connect": result}))
+        except Exception as error:
+            self._failed(id_, "connect", error, timed_out=False)
 
     def _send(self, request: Request) -> None:
         """This command has no answer, so the client does not learn of errors."""
@@ -133,27 +145,31 @@ class Session:
             async with timeout:
                 execute = getattr(self._commands, name)
                 await execute(client, request, lambda result: client.reply({"id": id_, name: result}))
-        except RefusedError as refusal:
-            self._refuse(id_, refusal)
-        except TokenExpiredError:
-            # Temporary, or clients would give up a refresh instead of asking for another token.
-            self._refuse(id_, RefusedError("token expired", ErrorCode.TOKEN_EXPIRED, temporary=True))
-        except TokenError as error:
-            if name in ("connect", "refresh"):
-                client.close(CloseCode.INVALID_TOKEN, str(error))
-            else:
-                self._refuse(id_, RefusedError(f"permission denied: {error}"))
-        except PublishUncertainError:
-            self._refuse(id_, RefusedError("it is unknown whether the event was published", ErrorCode.INTERNAL))
-        except BrokerError as error:
-            _log.debug("a command needs Redis, which is unavailable", extra={"command": name, "error": str(error)})
-            self._refuse(id_, try_again("temporarily unavailable"))
         except Exception as error:
-            self._log_once(name, error, timeout.expired())
-            if timeout.expired() and name in _INPUTS:
-                self._refuse(id_, RefusedError("it took too long, and may have had its effect", ErrorCode.INTERNAL))
-            else:
-                self._refuse(id_, try_again("internal server error"))
+            self._failed(id_, name, error, timed_out=timeout.expired())
+
+    def _failed(self, id_: int, name: str, error: Exception, *, timed_out: bool) -> None:
+        match error:
+            case RefusedError():
+                self._refuse(id_, error)
+            case TokenExpiredError():
+                # Temporary, or clients would give up a refresh instead of asking for another token.
+                self._refuse(id_, RefusedError("token expired", ErrorCode.TOKEN_EXPIRED, temporary=True))
+            case TokenError() if name in ("connect", "refresh"):
+                self._client.close(CloseCode.INVALID_TOKEN, str(error))
+            case TokenError():
+                self._refuse(id_, RefusedError(f"permission denied: {error}"))
+            case PublishUncertainError():
+                self._refuse(id_, RefusedError("it is unknown whether the event was published", ErrorCode.INTERNAL))
+            case BrokerError():
+                _log.debug("a command needs Redis, which is unavailable", extra={"command": name, "error": str(error)})
+                self._refuse(id_, try_again("temporarily unavailable"))
+            case _:
+                self._log_once(name, error, timed_out)
+                if timed_out and name in _INPUTS:
+                    self._refuse(id_, RefusedError("it took too long, and may have had its effect", ErrorCode.INTERNAL))
+                else:
+                    self._refuse(id_, try_again("internal server error"))
 
     def _log_once(self, name: str, error: Exception, timed_out: bool) -> None:
         """A client that has found out how to make a callback fail must not fill the log. Each failure is counted."""

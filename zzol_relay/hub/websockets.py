@@ -8,6 +8,7 @@ encode each message again for every connection. ``test_websockets_library.py`` n
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import functools
 import socket
 import time
@@ -18,13 +19,14 @@ from typing import TYPE_CHECKING, Any
 
 from websockets.asyncio.server import Server, ServerConnection
 from websockets.exceptions import ConnectionClosed
+from websockets.frames import DATA_OPCODES, Frame
 from websockets.http11 import Request, Response
 from websockets.protocol import OPEN, Event
 from websockets.server import ServerProtocol
 
 from zzol_relay.core.log import get_logger
 from zzol_relay.hub.codes import CloseCode
-from zzol_relay.hub.connection import DisconnectedError, Frames, select_subprotocol
+from zzol_relay.hub.connection import Frames, select_subprotocol
 from zzol_relay.hub.limits import Limits, TokenBucket
 
 if TYPE_CHECKING:
@@ -93,6 +95,8 @@ class BoundedServerConnection(ServerConnection):
         self._frames = TokenBucket(limits.frames_per_second, limits.frames_burst, time.monotonic())
         self._refused = refused
         self._flooded = False
+        self.on_message: Callable[[bytes], None] | None = None
+        """While this is set, it gets the messages instead of ``recv()``. That saves waking a task for each."""
 
     def data_received(self, data: bytes) -> None:
         # One read can contain 40,000 frames. Pass it on in pieces, to stop in time.
@@ -104,9 +108,18 @@ class BoundedServerConnection(ServerConnection):
     def process_event(self, event: Event) -> None:
         if self._flooded:
             return
-        if self._frames.take(time.monotonic()):
+        if not self._frames.take(time.monotonic()):
+            self._close_for_flood()
+        elif self.on_message is None or not isinstance(event, Frame) or event.opcode not in DATA_OPCODES:
             super().process_event(event)
-            return
+        elif event.fin:
+            self.on_message(bytes(event.data))
+        else:
+            # The library joins the parts of this message. Later messages must not overtake it.
+            self.on_message = None
+            super().process_event(event)
+
+    def _close_for_flood(self) -> None:
         self._flooded = True
         self._refused("frames")
         if self.protocol.state is OPEN:
@@ -173,12 +186,24 @@ class WebSocketConnection:
         # The close frame is usually lost too. The client sees 1006 then, and resumes all the same.
         websocket.transport.abort()
 
-    async def receive(self) -> bytes:
+    async def read(self, on_message: Callable[[bytes], None]) -> None:
+        websocket = self.websocket
+        # The application's callbacks see the context variables of its handler.
+        context = contextvars.copy_context()
+
+        def deliver(message: bytes) -> None:
+            context.run(on_message, message)
+
         try:
-            return await self.websocket.recv(decode=False)
+            while True:
+                if isinstance(websocket, BoundedServerConnection) and not websocket.recv_messages.frames:
+                    websocket.on_message = deliver
+                deliver(await websocket.recv(decode=False))
         except ConnectionClosed:
-            code = self.websocket.close_code
-            raise DisconnectedError(1006 if code is None else code) from None
+            pass
+        finally:
+            if isinstance(websocket, BoundedServerConnection):
+                websocket.on_message = None
 
     async def finish(self) -> None:
         """Wait until the connection is closed. Call ``close`` before."""

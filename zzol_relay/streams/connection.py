@@ -135,8 +135,12 @@ class Connection(asyncio.Protocol):
             if len(replies) == count:
                 self._finish(None)
 
-        async with asyncio.timeout(timeout):
+        # asyncio.timeout() would cost more.
+        timer = asyncio.get_running_loop().call_later(timeout, lambda: self._finish(TimeoutError()))
+        try:
             await self._run(on_reply, packed)
+        finally:
+            timer.cancel()
 
     async def follow(
         self, commands: Sequence[Command], on_replies: Callable[[list[Any]], bool], silence: float
