@@ -5,19 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import functools
 import random
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-import msgspec
-from websockets.asyncio.client import ClientConnection, connect
-from websockets.asyncio.connection import broadcast
-from websockets.exceptions import InvalidHandshake
-from websockets.frames import Frame, Opcode
-from websockets.protocol import Event
-
+from game_server.demo.bot_socket import BotSocket
 from game_server.messages import VERSION
 from game_server.streams import channel_of
 
@@ -28,8 +21,6 @@ UNKNOWN = "unknown"
 _ANSWER_TIMEOUT = 15.0
 _FIRST_PAUSE = 0.05
 _MAX_PAUSE = 8.0
-_decode = functools.lru_cache(256)(msgspec.json.Decoder().decode_lines)
-"""All bots of a room get the same bytes, and none changes a message. So they share the work."""
 _HUB_ERRORS = {100: "uncertain", 103: "token", 109: "token", 111: "rate"}
 
 
@@ -64,22 +55,6 @@ class Request:
     entry: str = ""
 
 
-class _Connection(ClientConnection):
-    """Passes each message on as it arrives. With a thousand bots, a queue and a task for each would cost too much."""
-
-    def __init__(self, *args: Any, receive: Callable[[dict[str, Any]], None], **options: Any) -> None:
-        super().__init__(*args, **options)
-        self._receive = receive
-
-    def process_event(self, event: Event) -> None:
-        # The hub never splits a message into fragments.
-        if isinstance(event, Frame) and event.opcode is Opcode.TEXT:
-            for reply in _decode(bytes(event.data)):
-                self._receive(reply)
-        else:
-            super().process_event(event)
-
-
 class Bot:
     """One player. It connects to the first of ``urls``. When a connection ends, it goes on at the next one.
 
@@ -108,7 +83,7 @@ class Bot:
         self.welcomes: list[dict[str, Any]] = []
         self.closes: list[int] = []
         self.byes: list[str] = []
-        self._socket: ClientConnection | None = None
+        self._socket: BotSocket | None = None
         self._watcher: asyncio.Task[None] | None = None
         self._answers: dict[int, asyncio.Future[dict[str, Any]]] = {}
         self._ref = 0
@@ -129,19 +104,13 @@ class Bot:
         When the connection ends, the bot opens another one and goes back to its room.
         """
         url = self.urls[0] if self._shard is None else f"{self.urls[0]}?shard={self._shard}"
-        create: Any = functools.partial(_Connection, receive=self._receive)
+        socket = BotSocket(self._receive)
         try:
-            # Like a browser, it sends no pings of its own.
-            self._socket = await connect(
-                url, create_connection=create, compression=None, proxy=None, ping_interval=None, close_timeout=1
-            )
+            await socket.open(url)
         except (OSError, TimeoutError):
             self._next_server()
             raise
-        except InvalidHandshake as error:
-            # The server is stopping, or was killed at this moment.
-            self._next_server()
-            raise ConnectionError(f"no handshake: {error}") from error
+        self._socket = socket
         self._command("connect", {})
         self.connected = True
         self.subscribe()
@@ -251,9 +220,7 @@ class Bot:
 
     def _send(self, message: dict[str, Any]) -> None:
         assert self._socket is not None
-        # This does not wait. If the connection has ended, _watch_connection() notices.
-        if not self._socket.transport.is_closing():
-            broadcast((self._socket,), msgspec.json.encode(message).decode())
+        self._socket.send(message)
 
     # Playing
 
@@ -325,9 +292,8 @@ class Bot:
     async def _watch_connection(self) -> None:
         while True:
             assert self._socket is not None
-            await self._socket.wait_closed()
+            self.closes.append(await self._socket.wait_closed())
             self.connected, self._subscribed, self._subscribe_ref = False, False, 0
-            self.closes.append(self._socket.close_code or 1006)
             for answer in self._answers.values():
                 if not answer.done():
                     answer.set_exception(ConnectionError("the connection ended"))

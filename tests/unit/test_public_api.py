@@ -2,9 +2,12 @@
 
 import importlib
 import pkgutil
+from importlib import metadata
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 import zzol_relay
 
@@ -77,3 +80,25 @@ def test_the_package_needs_nothing_but_its_dependencies(run_child):
     extras = ("zzol_relay.testing.plugin", "zzol_relay.dashboard", "zzol_relay.server")
     needed = [name for name in MODULES if not name.startswith(extras)]
     run_child(script, *needed).output()
+
+
+@pytest.mark.parametrize(("extra", "module"), [("game", "game_server.demo.__main__"), ("loadtest", "loadtest.cli")])
+def test_a_program_starts_with_its_extra_alone(extra, module, run_child):
+    installed = {name for name, _ in _required_by("zzol-relay", extra, set())}
+    others = [
+        package
+        for package, names in metadata.packages_distributions().items()
+        if installed.isdisjoint(map(canonicalize_name, names)) and not (Path(__file__).parents[2] / package).exists()
+    ]
+    run_child(f"import sys; sys.modules.update(dict.fromkeys(sys.argv[1:])); import {module}", *others).output()
+
+
+def _required_by(name: str, extra: str, found: set[tuple[str, str]]) -> set[tuple[str, str]]:
+    """Each distribution and extra that pip installs for this one."""
+    if (name, extra) not in found:
+        found.add((name, extra))
+        for needed in map(Requirement, metadata.requires(name) or ()):
+            if needed.marker is None or needed.marker.evaluate({"extra": extra}):
+                for each in needed.extras or {""}:
+                    _required_by(canonicalize_name(needed.name), each, found)
+    return found
