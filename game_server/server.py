@@ -92,7 +92,7 @@ class GameServer:
                 self._presence.correct_rooms: 0.25,
                 self._report_outage: 0.25,
             }
-            tasks = [asyncio.create_task(self._repeat(step, pause)) for step, pause in steps.items()]
+            tasks = [asyncio.create_task(self._repeat(step, interval)) for step, interval in steps.items()]
             try:
                 yield server.sockets[0].getsockname()[:2]
             finally:
@@ -187,9 +187,13 @@ class GameServer:
             for code in self.rooms:
                 self.hub.send(channel_of(code), messages.Stalled())
 
-    async def _repeat(self, step: Callable[[], Awaitable[None]], pause: float) -> None:
+    async def _repeat(self, step: Callable[[], Awaitable[None]], interval: float) -> None:
+        # A steady pace: a busy server sends as many frames as an idle one, and steps share their wake-ups.
+        loop = asyncio.get_running_loop()
+        beat = 0.0
         while True:
-            await asyncio.sleep(pause)
+            beat = max(beat, loop.time() // interval) + 1
+            await asyncio.sleep(beat * interval - loop.time())
             try:
                 await step()
             except BrokerError as error:

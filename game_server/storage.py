@@ -10,7 +10,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 import msgspec
-from sqlalchemy import Connection, Engine, insert, update
+from sqlalchemy import Connection, Engine, bindparam, insert, select, update
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
@@ -23,6 +23,9 @@ __all__ = ["OUTBOX_EVENTS", "create_room", "write_results"]
 
 OUTBOX_EVENTS = frozenset({"room.created", "minigame.recorded", "roulette.recorded"})
 """The events that are recorded here. All others belong to no database change, and are published directly."""
+
+_FIND_MINIGAME = select(MinigameRow.room).filter_by(room=bindparam("room"), number=bindparam("number"))
+_FIND_PAYER = select(PayerRow.room).filter_by(room=bindparam("room"))
 
 
 def create_room(engine: Engine, relay: Relay, created: Created) -> bool:
@@ -52,9 +55,9 @@ def write_results(relay: Relay) -> None:
     def write(session: Session, event: InboundEvent) -> None:
         try:
             if event.type == "minigame.finished":
-                number = _write_minigame(session, msgspec.convert(event.data, MinigameFinished))
+                number = _write_minigame(session.connection(), msgspec.convert(event.data, MinigameFinished))
             else:
-                number = _write_payer(session, msgspec.convert(event.data, RouletteFinished))
+                number = _write_payer(session.connection(), msgspec.convert(event.data, RouletteFinished))
         except msgspec.ValidationError as error:
             # Trying again would not help.
             raise RejectedError(f"this release cannot read the result: {error}") from None
@@ -70,29 +73,31 @@ def write_results(relay: Relay) -> None:
         relay.record(session, recorded)
 
 
-def _write_minigame(session: Session, result: MinigameFinished) -> int | None:
+def _write_minigame(connection: Connection, result: MinigameFinished) -> int | None:
     """Returns the game's number, or None if the result was written before."""
-    if session.get(MinigameRow, (result.room, result.number)) is not None:
-        return None
     game = {"room": result.room, "number": result.number}
-    session.execute(insert(MinigameRow).values(**game, game=result.game, finished_at=_datetime(result.at)))
-    session.execute(insert(StandingRow), [game | msgspec.structs.asdict(standing) for standing in result.standings])
+    if connection.scalar(_FIND_MINIGAME, game):
+        return None
+    connection.execute(insert(MinigameRow), game | {"game": result.game, "finished_at": _datetime(result.at)})
+    standings = [game | msgspec.structs.asdict(each) for each in result.standings]
+    for standing in standings:
+        standing["probability_change"] = standing.pop("change")
+    connection.execute(insert(StandingRow), standings)
     return result.number
 
 
-def _write_payer(session: Session, result: RouletteFinished) -> int | None:
+def _write_payer(connection: Connection, result: RouletteFinished) -> int | None:
     """Returns 0, the number of the roulette, or None if the payer was written before."""
-    if session.get(PayerRow, result.room) is not None:
+    if connection.scalar(_FIND_PAYER, {"room": result.room}):
         return None
-    session.execute(
-        insert(PayerRow).values(
-            room=result.room,
-            player=result.payer,
-            name=result.name,
-            probabilities=result.probabilities,
-            drawn_at=_datetime(result.at),
-        )
-    )
+    payer = {
+        "room": result.room,
+        "player": result.payer,
+        "name": result.name,
+        "probabilities": result.probabilities,
+        "drawn_at": _datetime(result.at),
+    }
+    connection.execute(insert(PayerRow), payer)
     return 0
 
 
