@@ -66,8 +66,8 @@ def _parse(argv: list[str] | None) -> argparse.Namespace:
         "--only",
         choices=("play", "results"),
         default=os.environ.get("GAME_ONLY") or None,
-        help="play: serve players; results: write results and run the poller. You need both (default: this process"
-        " does both)",
+        help="play: serve players, but leave writing results to other processes; results: only write results"
+        " (default: both)",
     )
     parser.add_argument("--origin", action="append", help="a further web site whose pages may connect; repeatable")
     parser.add_argument("--routed", action="store_true", help="let clients name their shard for a load balancer")
@@ -122,10 +122,8 @@ async def _run(arguments: argparse.Namespace) -> None:
     engine = create_engine(settings.database_url)
     if arguments.migrate:
         await asyncio.to_thread(migrate, engine, settings=settings)
-    worker = arguments.only != "play"
-    declared = streams(arguments.shards, arguments.retention)
-    relay = Relay(engine, declared, settings=settings, name=arguments.name, worker=worker)
-    if worker:
+    relay = Relay(engine, streams(arguments.shards, arguments.retention), settings=settings, name=arguments.name)
+    if arguments.only != "play":
         write_results(relay)
     with probes(relay, arguments.probe_host, arguments.probe_port):
         async with _migrated(engine), relay:
