@@ -41,6 +41,7 @@ class FromThreads:
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         self._publisher = SyncPublisher(*arguments, **options)
+        self.facts = self._publisher.facts
 
     async def publish(self, *arguments: Any, **options: Any) -> str:
         return await asyncio.to_thread(self._publisher.publish, *arguments, **options)
@@ -114,6 +115,7 @@ async def test_an_unreachable_redis_fails_calls_within_the_timeout(away, once, e
     assert time.monotonic() - started < 0.9
     assert [type(answer) for answer in answers] == [BrokerUnavailableError] * 2
     assert "secret" not in str(answers)
+    assert sum(fact.count for fact in sender.facts.of(DirectFailed)) == 2
 
 
 @pytest.mark.parametrize("once", [False, True])
@@ -128,6 +130,7 @@ async def test_a_lost_reply_is_uncertain_and_nothing_is_sent_twice(
     redis_proxy.drop_replies(close=loss == "cut")
     with pytest.raises(PublishUncertainError):
         await sender.publish(event, once=once)
+    assert sender.facts.of(DirectFailed) == [DirectFailed("uncertain", 1)]
     redis_proxy.heal()
     await sender.available()
     if once:
@@ -157,6 +160,7 @@ async def test_an_error_of_one_event_differs_from_an_outage(once, either, redis_
     await sender.available()
     await publish(5)
     assert sorted(numbers(redis_client)) == [1, 3, 5]
+    assert [fact.reason for fact in sender.facts.of(DirectFailed)] == ["refused", "unavailable"]
 
 
 @ON_VALKEY_TOO
@@ -356,6 +360,7 @@ def test_too_many_threads_are_refused_within_the_timeout(
         held.wait()
         assert all(call.result(10) for call in under_way)
     assert redis_proxy.open <= 2
+    assert sender.facts.of(DirectFailed) == [DirectFailed("full", 1)]
     assert sorted(numbers(redis_client)) == [0, 1]
 
 

@@ -179,7 +179,7 @@ class DirectPublished(TelemetryEvent):
 
 
 class DirectFailed(TelemetryEvent):
-    """Redis did not acknowledge ``count`` events of ``publish()``. ``dropped`` of them came from ``publish_soon()``.
+    """Redis did not acknowledge ``count`` direct events. ``dropped`` of them came from ``publish_soon()``.
 
     ``full``: too many events waited. ``circuit``: the circuit breaker is open. ``closed``: the relay has stopped.
     ``unavailable``: Redis cannot be reached or refuses every write. ``refused``: Redis refused this event.

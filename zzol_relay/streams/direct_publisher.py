@@ -17,7 +17,7 @@ from redis.exceptions import RedisError
 
 from zzol_relay.core.errors import BrokerUnavailableError, PublishUncertainError
 from zzol_relay.core.events import Event
-from zzol_relay.core.telemetry import DirectPublished, Observer
+from zzol_relay.core.telemetry import DirectFailed, DirectPublished, Observer
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams.cluster import Servers, cluster_url
 from zzol_relay.streams.direct_commands import DirectCommands, Prepared, refusal
@@ -110,9 +110,11 @@ class SyncDirectPublisher:
         """Publish one event and return its entry id. See ``Relay.publish_sync``."""
         prepared = self._commands.prepare(event, once)
         if not self._turns.acquire(timeout=self._timeout):
+            self._observe(DirectFailed("full", 1))
             raise BrokerUnavailableError("too many events wait for Redis already; nothing was written")
         try:
             if self._closed:
+                self._observe(DirectFailed("closed", 1))
                 raise BrokerUnavailableError("the publisher was closed; nothing was written")
             reply = self._send(prepared, with_script=False)
             if error_code(reply) in ("NOSCRIPT", "MOVED", "ASK"):
@@ -121,10 +123,14 @@ class SyncDirectPublisher:
         finally:
             self._turns.release()
         if error_code(reply):
-            raise refusal(reply) from reply
+            error = refusal(reply)
+            self._observe(DirectFailed("unavailable" if isinstance(error, BrokerUnavailableError) else "refused", 1))
+            raise error from reply
         if isinstance(reply, NotConnectedError):
+            self._observe(DirectFailed("unavailable", 1))
             raise BrokerUnavailableError(f"Redis cannot be reached; nothing was written: {reply}") from reply
         if isinstance(reply, Exception):
+            self._observe(DirectFailed("uncertain", 1))
             raise PublishUncertainError(f"the reply was lost: {describe(reply)}") from reply
         entry, new = DirectCommands.entry_of(prepared, reply)
         self._commands.note_time(prepared.key, entry)
