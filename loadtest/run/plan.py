@@ -104,6 +104,7 @@ class Plan:
 
     - ``processes``: how many processes run players. 0 depends on the number of CPUs.
     - ``routed``: the players of a room meet at the server of its shard. Otherwise they are spread over all servers.
+    - ``own_cores``: each game server has a core to itself. Everything else shares the other cores.
     - ``creations``: how many further rooms are created a second, without being played in.
     - ``drain``: how many seconds the rooms have to come to their end when the time is over.
     - ``rules``: JSON for ``python -m game_server --rules``.
@@ -121,6 +122,7 @@ class Plan:
     db: Literal["mariadb", "mysql", "sqlite"] = "mariadb"
     instances: int = 1
     routed: bool = False
+    own_cores: bool = False
     mode: Literal["hybrid", "polling"] = "hybrid"
     rules: str = RULES
     faults: tuple[Fault, ...] = ()
@@ -173,6 +175,8 @@ def _check(plan: Plan) -> None:
             raise PlanError("a share must be between 0 and 1")
     if plan.targets and plan.faults:
         raise PlanError("faults do not work with --target: nothing is killed there")
+    if plan.targets and plan.own_cores:
+        raise PlanError("--own-cores does not work with --target: no server is started")
     if plan.db == "sqlite" and plan.instances != 1:
         raise PlanError("SQLite works with one server only; use --instances 1, or --db mariadb")
     if plan.db == "sqlite" and any(

@@ -19,6 +19,7 @@ from game_server.tables import create_engine, migrate_game
 from game_server.workers import new_key
 from loadtest.bench.services import start_database
 from loadtest.proxy import TcpProxy
+from loadtest.run.cores import reserve_cores
 from loadtest.run.plan import Plan
 from zzol_relay import Settings, migrate
 from zzol_relay.embedded import DatabaseServer, RedisServer, free_port, sqlite_url
@@ -107,6 +108,7 @@ class Stack:
 
     def __enter__(self) -> Self:
         with self._exits:
+            cores = self._exits.enter_context(reserve_cores(self._plan.instances if self._plan.own_cores else 0))
             self._exits.enter_context(self.redis)
             if self._plan.db == "sqlite":
                 self.database_url = sqlite_url(self._directory)
@@ -120,7 +122,7 @@ class Stack:
             migrate(engine, settings=Settings.load({}))
             migrate_game(engine)
             engine.dispose()
-            self._start_programs()
+            self._start_programs(cores)
             self._exits = self._exits.pop_all()
         return self
 
@@ -170,7 +172,7 @@ class Stack:
             "ZZOL_MODE": self._plan.mode,
         }
 
-    def _start_programs(self) -> None:
+    def _start_programs(self, cores: list[int]) -> None:
         environment = self._environment() | {"GAME_TOKEN_KEY": new_key()}
         arguments = [
             "--log-level",
@@ -189,9 +191,10 @@ class Stack:
             arguments += ["--only", "play"]
         for number in range(self._plan.instances):
             port = free_port()
+            on_core = ["taskset", "--cpu-list", str(cores[number])] if cores else []
             server = Program(
                 f"game-{number + 1}",
-                [sys.executable, "-m", "game_server", "--port", str(port), "--name", f"game-{number + 1}",
+                [*on_core, sys.executable, "-m", "game_server", "--port", str(port), "--name", f"game-{number + 1}",
                  *arguments],
                 environment, "game_server: ", self._directory / f"game-{number + 1}.log",
             )  # fmt: skip

@@ -1,6 +1,7 @@
 """Short load tests with real servers."""
 
 import json
+import os
 import re
 from collections.abc import Iterator
 from typing import Any
@@ -9,7 +10,7 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from loadtest.cli import app
-from loadtest.run.plan import Plan
+from loadtest.run.plan import Plan, PlanError
 from loadtest.run.stack import Stack
 from zzol_relay.embedded import free_port
 
@@ -141,3 +142,16 @@ def test_wrong_options_are_refused_before_anything_starts(wrong):
     ran = loadtest("run", "--rooms", "1", "--seconds", "1", *wrong)
     assert ran.exit_code == 2
     assert len(ran.stderr.strip().splitlines()) <= 2
+
+
+def test_a_server_keeps_its_own_core_after_a_restart(tmp_path):
+    if not hasattr(os, "sched_getaffinity") or len(cores := os.sched_getaffinity(0)) < 2:
+        pytest.skip("this needs Linux and two cores")
+    with Stack(Plan(db="sqlite", own_cores=True), tmp_path) as stack:
+        stack.servers[0].kill()
+        stack.servers[0].start()
+        used = {name: os.sched_getaffinity(pid) for name, (pid,) in stack.pids().items()}
+    assert used == {"game-1": {min(cores)}, "Redis": cores - {min(cores)}}
+    assert os.sched_getaffinity(0) == cores
+    with pytest.raises(PlanError, match="one more than"), Stack(Plan(instances=len(cores), own_cores=True), tmp_path):
+        pass
