@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import itertools
 import logging
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 
 import msgspec
@@ -92,7 +93,8 @@ class GameServer:
                 self._presence.correct_rooms: 0.25,
                 self._report_outage: 0.25,
             }
-            tasks = [asyncio.create_task(self._repeat(step, interval)) for step, interval in steps.items()]
+            began = time.monotonic()
+            tasks = [asyncio.create_task(self._repeat(step, interval, began)) for step, interval in steps.items()]
             try:
                 yield server.sockets[0].getsockname()[:2]
             finally:
@@ -187,13 +189,12 @@ class GameServer:
             for code in self.rooms:
                 self.hub.send(channel_of(code), messages.Stalled())
 
-    async def _repeat(self, step: Callable[[], Awaitable[None]], interval: float) -> None:
+    async def _repeat(self, step: Callable[[], Awaitable[None]], interval: float, began: float) -> None:
         # A steady pace: a busy server sends as many frames as an idle one, and steps share their wake-ups.
-        loop = asyncio.get_running_loop()
         beat = 0.0
         while True:
-            beat = max(beat, loop.time() // interval) + 1
-            await asyncio.sleep(beat * interval - loop.time())
+            beat = max(beat, (time.monotonic() - began) // interval) + 1
+            await asyncio.sleep(began + beat * interval - time.monotonic())
             try:
                 await step()
             except BrokerError as error:

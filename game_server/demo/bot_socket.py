@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import logging
 from collections.abc import Callable
 from typing import Any
 
@@ -13,9 +14,11 @@ from picows import WSCloseCode, WSError, WSFrame, WSListener, WSMsgType, WSTrans
 
 __all__ = ["BotSocket"]
 
+_log = logging.getLogger("game_server")
+
 _OPEN_TIMEOUT = 10.0
 _CLOSE_TIMEOUT = 1.0
-_decode = functools.lru_cache(256)(msgspec.json.Decoder().decode_lines)
+_decode = functools.lru_cache(32)(msgspec.json.Decoder().decode_lines)
 """All bots of a room get the same bytes, and none changes a message. So they share the work."""
 
 
@@ -26,7 +29,7 @@ class BotSocket(WSListener):
         self._receive = receive
         self._parts = b""
         self._close_code = 1006
-        self._opened = False
+        self._opened = self._abandoned = False
 
     async def open(self, url: str) -> None:
         """Raises ``OSError`` or ``TimeoutError``."""
@@ -35,6 +38,12 @@ class BotSocket(WSListener):
                 await ws_connect(lambda: self, url, websocket_handshake_timeout=_OPEN_TIMEOUT, use_aiofastnet=False)
         except WSError as error:
             raise ConnectionError(f"no handshake: {error}") from error
+        except BaseException:
+            # picows goes on with the handshake after a cancellation.
+            self._abandoned = True
+            if self._opened:
+                self.transport.abort()
+            raise
         if not self._opened:
             raise ConnectionError("no handshake: the server closed the connection")
 
@@ -54,14 +63,19 @@ class BotSocket(WSListener):
             self.transport.abort()
 
     async def wait_closed(self) -> int:
-        """Returns the server's close code, or 1006. Raises what ``receive`` has raised."""
-        await self._websocket.wait_disconnected()
+        """Returns the server's close code, or 1006."""
+        try:
+            await self._websocket.wait_disconnected()
+        except Exception:
+            _log.exception("a bot could not handle a message, and closed its connection")
         return self._close_code
 
     def on_ws_connected(self, transport: WSTransport) -> None:
         """picows calls this."""
         self._websocket, self.transport = transport, transport.underlying_transport
         self._opened = True
+        if self._abandoned:
+            self.transport.abort()
 
     def on_ws_frame(self, transport: WSTransport, frame: WSFrame) -> None:
         """picows calls this, except for pings."""
