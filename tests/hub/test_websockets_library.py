@@ -1,11 +1,15 @@
 """The hub uses parts of the websockets library that are not documented: a connection's ``transport``, ``protocol``,
-``loop``, ``recv_messages``, ``send_data``, ``data_received`` and ``process_event``.
+``loop``, ``recv_messages``, ``send_data``, ``data_received`` and ``process_event``, and its protocol's ``parser``.
 
 If this fails after an update of the library, check ``zzol_relay/hub/websockets.py`` before you raise the version limit.
 """
 
 import asyncio
 import contextvars
+import gc
+import socket
+import struct
+import weakref
 from importlib.metadata import version
 
 import pytest
@@ -63,6 +67,24 @@ async def test_a_handler_may_read_first_and_its_context_reaches_the_callbacks(wi
         assert "client" in await peer.ask("connect", token=TOKENS.issue("ann"))
         assert await peer.ask("rpc", method="who") == {"data": "acme"}
         await peer.cut()
+
+
+@pytest.mark.parametrize("how", ["goodbye", "cut", "reset", "by the server"])
+async def test_a_closed_connection_is_freed_without_a_garbage_collection(how, serve, request):
+    server = await serve()
+    gc.disable()
+    request.addfinalizer(gc.enable)
+    peer = await server.peer("A")
+    protocol = weakref.ref(server.hub.clients[0].connection.websocket.protocol)
+    if how == "goodbye":
+        await peer.websocket.close()
+    elif how == "by the server":
+        server.hub.clients[0].disconnect()
+    else:
+        linger = struct.pack("ii", how == "reset", 0)
+        peer.websocket.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
+        await peer.cut()
+    await until(lambda: protocol() is None)
 
 
 async def test_an_unfinished_handshake_times_out(serve):

@@ -119,6 +119,16 @@ class BoundedServerConnection(ServerConnection):
             self.on_message = None
             super().process_event(event)
 
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        # These refer back to the connection. It would stay in memory until a full garbage collection, which would then
+        # stop the server for a tenth of a millisecond for each client that has left.
+        vars(self.protocol).pop("select_subprotocol", None)
+        self.protocol.parser.close()
+        for error in (self.protocol.parser_exc, exc):
+            if isinstance(error, EOFError | OSError):
+                error.__traceback__ = None
+
     def _close_for_flood(self) -> None:
         self._flooded = True
         self._refused("frames")

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, TypeVar
+
+import msgspec
 
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.streams.entry import Entry
@@ -17,7 +19,8 @@ Apply = Callable[[S | None, Entry], tuple[S | None, Any]]
 """Returns the state after an entry, and an outcome. None is the state of a channel that has none."""
 
 
-class Change(NamedTuple, Generic[S]):
+# Thousands are remembered, and each would make garbage collections longer.
+class Change(msgspec.Struct, Generic[S], frozen=True, gc=False):
     """What the entry ``id`` did to the channel with this ``key``. ``apply`` returned ``state`` and ``outcome``."""
 
     id: str
