@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence, ValuesView
 from typing import Any, Self, TypeVar
 
 import msgspec
@@ -139,6 +139,15 @@ class Projection(Mapping[str, S]):
 
     def __len__(self) -> int:
         return sum(len(states.by_key) for shard in self._shards.values() if (states := shard.states))
+
+    def values(self) -> ValuesView[S]:
+        """The states of this moment."""
+        # The inherited method would search the shard of each key.
+        by_key: dict[str, S] = {}
+        for shard in self._shards.values():
+            if shard.states is not None:
+                by_key |= shard.states.by_key
+        return by_key.values()
 
     @property
     def available(self) -> bool:
