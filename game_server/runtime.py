@@ -1,7 +1,8 @@
 """Two things that make a busy server answer faster: uvloop, and garbage collection when no race is running.
 
-A full garbage collection looks at every live object and stops the process meanwhile, with 600 rooms for a third of a
-second. Python frees most objects without it. Only objects that refer to each other in a circle must wait for it.
+A full garbage collection looks at every live object and stops the process meanwhile, with 1,000 players for a
+quarter of a second.
+Python frees most objects without it. Only objects that refer to each other in a circle must wait for it.
 """
 
 from __future__ import annotations

@@ -20,6 +20,7 @@ from tests.support.hub import TOKENS, Peer, add
 from tests.support.waiting import until
 from zzol_relay.hub import CloseCode
 
+OLDER = tuple(map(int, version("websockets").split(".")[:2])) < (17, 4)
 PING, FIRST_PART, NEXT_PART = (kind + b"\x80\0\0\0\0" for kind in (b"\x89", b"\x01", b"\x00"))
 
 
@@ -69,6 +70,7 @@ async def test_a_handler_may_read_first_and_its_context_reaches_the_callbacks(wi
         await peer.cut()
 
 
+@pytest.mark.skipif(OLDER, reason="in older versions, the logger of a connection may keep it alive")
 @pytest.mark.parametrize("how", ["goodbye", "cut", "reset", "by the server"])
 async def test_a_closed_connection_is_freed_without_a_garbage_collection(how, serve, request):
     server = await serve()
@@ -106,7 +108,7 @@ async def test_a_flood_of_frames_closes_only_its_client(flood, serve, redis_clie
 
 
 @pytest.mark.skipif(
-    tuple(map(int, version("websockets").split(".")[:2])) < (17, 4),
+    OLDER,
     reason="older versions take a message of any number of parts",
 )
 async def test_a_message_with_too_many_parts_causes_no_error_in_the_server(serve, caplog):
