@@ -82,17 +82,63 @@ async def test_processes_agree_whenever_they_start(process):
 
 async def test_a_snapshot_has_the_states_of_one_moment(process, monkeypatch, redis_client):
     """It is encoded in parts, and entries are applied between them."""
-    monkeypatch.setattr(shard, "_ENCODED_AT_ONCE", 1)
+    monkeypatch.setattr(shard, "_STATES_AT_ONCE", 1)
     monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL", 0.0)
     one = await process()
     await asyncio.gather(*(one.publish(f"room:{key}", "a") for key in range(200)))
     snapshots: dict[str, int] = {}
     while len(snapshots) < 4:
-        await one.publish("room:199", "a")
-        header, states = redis_client.hmget(SNAPSHOT, "header", "states")
-        if header:
-            snapshots[json.loads(header)["position"]] = states.count('"a"')
+        await asyncio.gather(*(one.publish(f"room:{key}", "a") for key in range(100, 200)))
+        fields = redis_client.hgetall(SNAPSHOT)
+        if header := fields.get("snapshot"):
+            snapshots[json.loads(header)["position"]] = str(fields).count('"a"')
     assert snapshots == {position: len(redis_client.xrange(KEY, "-", position)) for position in snapshots}
+
+
+def saved(redis_client):
+    """The types in each state of the snapshot, as one string."""
+    fields = redis_client.hscan_iter(SNAPSHOT, "state:*")
+    return {name.removeprefix("state:"): "".join(json.loads(state)["types"]) for name, state in fields}
+
+
+async def test_only_changed_states_are_saved(process, monkeypatch, redis_client):
+    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL", 0.0)
+    one = await process()
+    for key in ("quiet", "owner", "gone"):
+        await one.publish(f"room:{key}", "a")
+    await until(lambda: len(saved(redis_client)) == 3)
+    redis_client.hset(SNAPSHOT, "state:quiet", '{"types": ["not written again"]}')
+    await one.publish("room:owner", "b")
+    await one.publish("room:gone", "delete")
+    await until(lambda: saved(redis_client) == {"quiet": "not written again", "owner": "ab"})
+
+
+async def test_a_process_that_takes_over_saves_what_it_read_before(process, redis_client, monkeypatch):
+    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL", 100.0)
+    one, two = await process(), await process()
+    for key in "AB":
+        await one.publish(f"room:{key}", "a")
+    await one.stop()
+    await two.publish("room:A", "delete")
+    await two.publish("room:B", "b")
+    for _ in range(2):
+        await two._shards[KEY].next_round()
+    await two.stop()
+    assert saved(redis_client) == {"B": "ab"}
+
+
+async def test_a_refused_snapshot_changes_nothing_and_is_made_up_for(process, own_redis, monkeypatch, facts):
+    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL", 0.0)
+    one = await process(own_redis.url)
+    with redis.Redis.from_url(own_redis.url, decode_responses=True) as client:
+        await one.publish("room:A", "a")
+        await until(lambda: saved(client))
+        client.execute_command("ACL", "SETUSER", "default", "-hdel")
+        await one.publish("room:B", "b")
+        await until(lambda: facts.of(LoopFailed))
+        assert saved(client) == {"A": "a"}
+        client.execute_command("ACL", "SETUSER", "default", "+hdel")
+        await until(lambda: saved(client) == {"A": "a", "B": "b"})
 
 
 async def test_a_snapshot_outlives_the_entries(process, redis_client, facts):
@@ -145,7 +191,7 @@ async def test_after_a_loss_the_process_that_knows_most_wins(used, process, redi
     redis_client.flushall()
     two = await process()
     await two.publish("room:A", "b")
-    await until(lambda: redis_client.hget(SNAPSHOT, "header"))
+    await until(lambda: redis_client.hget(SNAPSHOT, "snapshot"))
     redis_proxy.heal()
     await until(lambda: types(two) == ("a", "b") and (one == two if used else not one))
 
@@ -161,6 +207,15 @@ async def test_a_timer_fires_once_and_can_be_moved(process):
             await logs.load(key, until=lambda log: "ring" in log.types, timeout=15)
         await logs.publish("room:A", "last")
     assert {types(processes[-1], key) for key in keys} == {("set", "set", "ring")}
+
+
+async def test_a_distant_timer_has_no_task_until_it_is_due(process, monkeypatch):
+    monkeypatch.setattr(timers, "_MAX_SLEEP", 20)
+    one = await process()
+    await one.publish("room:B", "set", 600_000)
+    await one.publish("room:A", "set", 200)
+    await until(lambda: not one["A"].alarm)
+    await until(lambda: "zzol-relay-timer" not in {task.get_name() for task in asyncio.all_tasks()})
 
 
 async def test_a_timer_that_came_too_early_comes_again(process, monkeypatch):

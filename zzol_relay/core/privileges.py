@@ -61,7 +61,7 @@ _GROUPS = frozenset({
     "xreadgroup", "xack", "xautoclaim", "xclaim", "xpending", "xgroup|create", "xgroup|delconsumer", "xinfo|groups",
     "xinfo|consumers", "del", "zadd", "zrange", "zrem", "zremrangebyscore",
 })  # fmt: skip
-_HUB = frozenset({"hdel", "hgetall", "hlen", "hrandfield", "zadd", "zrange", "zrem"})
+_HUB = frozenset({"hdel", "hgetall", "hkeys", "hlen", "hrandfield", "zadd", "zrange", "zrem"})
 # For the publish script, the epochs, and the test write after an error.
 _PUBLISH = frozenset({
     "eval", "evalsha", "get", "set", "hget", "hmget", "hset", "hsetnx", "time", "type", "info",

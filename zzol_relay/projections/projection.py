@@ -15,7 +15,7 @@ from zzol_relay.core.events import Event, event_of
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import ListenerFailed
 from zzol_relay.projections.shard import Context, Shard
-from zzol_relay.projections.states import Apply, Change, States
+from zzol_relay.projections.states import Apply, Change
 from zzol_relay.projections.timers import Timer, Timers
 from zzol_relay.settings import Stream
 from zzol_relay.streams.entry import Entry
@@ -62,13 +62,14 @@ class Projection(Mapping[str, S]):
         self._feed = feed
         self._publish = publish
         self._apply, self._timers, self._on_change, self._restore = apply, timers, on_change, restore
-        self._decoder = msgspec.json.Decoder(dict[str, state])  # type: ignore[valid-type]
+        self._decoder = msgspec.json.Decoder(state)
         self._store = ProjectionStore(feed.settings, name, version)
         self._subscription = Subscription(feed, [self._receive], self._lost, by_shard=True, on_demand=True)
         interval = min(_SNAPSHOT_INTERVAL, stream.retention / 5 or _SNAPSHOT_INTERVAL)
+        keep = max(_CHANGES_OF_A_SHARD, _CHANGES // len(feed.keys))
         context = Context(
-            name, self._store, self._subscription, interval, self._decode, self._timers_of, in_use, self._changed,
-            self._loaded, feed.observe,
+            name, self._store, self._subscription, interval, keep, self._apply_safely, self._decode, self._timers_of,
+            in_use, self._changed, self._loaded, feed.observe,
         )  # fmt: skip
         self._shards = {key: Shard(key, context, Timers(name, stream.name, publish, self._failed)) for key in feed.keys}
         self._shard = functools.lru_cache(maxsize=4096)(self._find_shard)
@@ -250,17 +251,15 @@ class Projection(Mapping[str, S]):
     def _lost(self, loss: Loss) -> None:
         self._shards[loss.stream_key].lost(loss)
 
-    def _decode(self, data: bytes, position: str) -> States[S]:
+    def _decode(self, data: bytes) -> S:
         try:
-            by_key: dict[str, S] = self._decoder.decode(data)
-            if self._restore is not None:
-                by_key = {key: self._restore(state) for key, state in by_key.items()}
+            state = self._decoder.decode(data)
+            return state if self._restore is None else self._restore(state)
         except msgspec.DecodeError as error:
             raise ConfigurationError(
                 f"the snapshot of the projection {self.name!r} does not fit its state: {error}. Give new fields a"
                 " default, or raise its version to compute the states anew from what the stream still has"
             ) from None
-        return States(by_key, position, self._apply_safely, max(_CHANGES_OF_A_SHARD, _CHANGES // len(self._shards)))
 
     def _apply_safely(self, state: S | None, entry: Entry) -> tuple[S | None, Any]:
         try:

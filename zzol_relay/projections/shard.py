@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import dataclasses
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Generic, TypeVar
 
 import msgspec
@@ -22,7 +22,7 @@ from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import EntriesMissed, LoopFailed, Observer
-from zzol_relay.projections.states import Change, States
+from zzol_relay.projections.states import Apply, Change, States
 from zzol_relay.projections.timers import Timer, Timers
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.projection_store import Header, Lease, ProjectionStore
@@ -31,6 +31,7 @@ from zzol_relay.streams.subscription import Loss, Subscription
 __all__ = ["Context", "Shard"]
 
 S = TypeVar("S")
+T = TypeVar("T")
 
 _log = get_logger("zzol_relay.projection")
 
@@ -39,20 +40,23 @@ _RETRY = 0.25
 _LEASE = 4.0
 _LINGER = 10.0
 """Seconds for which a channel counts as used after it was asked for."""
-_ENCODED_AT_ONCE = 50
+_STATES_AT_ONCE = 50
+"""After encoding or decoding so many, let the event loop deliver entries."""
 _GAP_WAIT = 2.5
 """Seconds to wait for a newer snapshot if entries behind the present one were trimmed."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Context(Generic[S]):
-    """What all shards of a projection share. ``decode`` takes the states and the position of a snapshot."""
+    """What all shards of a projection share. ``keep`` is how many changes a shard remembers."""
 
     name: str
     store: ProjectionStore
     subscription: Subscription
     snapshot_interval: float
-    decode: Callable[[bytes, str], States[S]]
+    keep: int
+    apply: Apply[S]
+    decode: Callable[[bytes], S]
     timers: Callable[[S | None], tuple[Timer, ...]]
     in_use: Callable[[str], bool] | None
     changed: Callable[[Entry, Change[S]], None]
@@ -71,6 +75,8 @@ class Shard(Generic[S]):
         self._context = context
         self._epoch = ""
         self._basis: tuple[int, ...] = ()
+        # The snapshot from which our states differ only in their unsaved keys, if there is one.
+        self._saved: Header | None = None
         self._asked: dict[str, float] = {}
         self._ahead = False
         self._losses = 0
@@ -182,19 +188,31 @@ class Shard(Generic[S]):
         states, old = self.states, lease.header
         if states is None:
             return True
+        if old != self._saved:
+            self._saved = None
+            states.unsaved.clear()
         if old.epoch == self._epoch and old.basis >= self._basis:
             newer = old.basis == self._basis and entry_order(states.position) > entry_order(old.position)
             if not newer or abs(lease.now - old.saved) < interval * 1000:
                 return True
         header = Header(self._epoch, self._basis, states.position, lease.now)
-        return await self._context.store.save(self.key, header, await _encode(states.by_key), replaces=old)
+        whole = self._saved is None
+        changed = states.by_key if whole else {key: states.by_key.get(key) for key in states.unsaved}
+        # If this attempt fails, the next one saves everything.
+        self._saved = None
+        states.unsaved.clear()
+        encoded = await _convert(changed, _encode)
+        if not await self._context.store.save(self.key, header, encoded, replaces=old, whole=whole):
+            return False
+        self._saved = header
+        return True
 
     async def _load(self, *, accept_gap: bool) -> bool:
         """Read the snapshot and the entries behind it. Returns False if it stopped at a gap."""
         context, losses = self._context, self._losses
         epoch = context.subscription.epoch(self.key)
         header, data = await context.store.read(self.key)
-        states = context.decode(data, header.position)
+        states = States(await _convert(data, context.decode), header.position, context.apply, context.keep)
         basis = header.basis if header.epoch == epoch else max(header.basis, entry_order(header.position))
         try:
             while True:
@@ -223,17 +241,22 @@ class Shard(Generic[S]):
             raise BrokerUnavailableError("Redis was away or lost entries while the shard was loaded")
         self._forget()
         self.states, self._epoch, self._basis, self._ahead = states, epoch, basis, True
+        self._saved = header
         for key, state in states.by_key.items():
             self.timers.set(key, context.timers(state))
         context.loaded()
         return True
 
 
-async def _encode(by_key: dict[str, S]) -> bytes:
-    """The states of this moment as a JSON object. Between its parts, the event loop goes on delivering."""
-    states, parts = list(by_key.items()), []
-    for first in range(0, len(states), _ENCODED_AT_ONCE):
-        part = msgspec.json.encode(dict(states[first : first + _ENCODED_AT_ONCE]))
-        parts.append(part.removeprefix(b"{").removesuffix(b"}"))
-        await asyncio.sleep(0)
-    return b"{%b}" % b",".join(parts)
+def _encode(state: object) -> bytes:
+    return b"" if state is None else msgspec.json.encode(state)
+
+
+async def _convert(by_key: Mapping[str, S], convert: Callable[[S], T]) -> dict[str, T]:
+    """Convert the values of this moment, without holding up the event loop."""
+    converted = {}
+    for key, value in dict(by_key).items():
+        converted[key] = convert(value)
+        if len(converted) % _STATES_AT_ONCE == 0:
+            await asyncio.sleep(0)
+    return converted

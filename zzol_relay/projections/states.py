@@ -37,6 +37,8 @@ class States(Generic[S]):
         self.by_key = by_key
         self.position = position
         self.recent: OrderedDict[str, Change[S]] = OrderedDict()
+        self.unsaved: set[str] = set()
+        """The keys that got an entry since the last snapshot."""
         self._apply = apply
         self._keep = keep
         self._forgotten = position
@@ -47,6 +49,7 @@ class States(Generic[S]):
         key = entry.key
         if key is None:
             return None
+        self.unsaved.add(key)
         before = self.by_key.get(key)
         state, outcome = self._apply(before, entry)
         if state is None:

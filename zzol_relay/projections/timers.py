@@ -85,8 +85,7 @@ class Timers:
                 return
             self._running.pop(key)[1].cancel()
         if timers:
-            left = min(min(timer.at for timer in timers) - self.clock.now(), _MAX_SLEEP)
-            self._running[key] = timers, asyncio.get_running_loop().call_later(left / 1000, self._start, key, timers)
+            self._wait(key, timers)
 
     def clear(self) -> None:
         """Forget all timers."""
@@ -98,6 +97,12 @@ class Timers:
         tasks = [each for _, each in self._running.values() if isinstance(each, asyncio.Task)]
         self.clear()
         await end_tasks(tasks)
+
+    def _wait(self, key: str, timers: tuple[Timer, ...]) -> None:
+        left = min([timer.at for timer in timers]) - self.clock.now()
+        then = self._wait if left > _MAX_SLEEP else self._start
+        handle = asyncio.get_running_loop().call_later(min(left, _MAX_SLEEP) / 1000, then, key, timers)
+        self._running[key] = timers, handle
 
     def _start(self, key: str, timers: tuple[Timer, ...]) -> None:
         ordered = sorted(timers, key=lambda timer: timer.at)

@@ -1,6 +1,6 @@
 -- Take or renew the lease on one shard of a projection, and look at its snapshot.
 --
--- KEYS  1 hash of the projection in this shard (header, states, owner, used, ends)
+-- KEYS  1 hash of the projection in this shard (snapshot, state:<key>, owner, used, ends)
 -- ARGV  1 name of the process
 --       2 '1' if the process needs the shard itself. It then takes the lease from an owner that does not.
 --       3 milliseconds for which the lease lasts; 0 gives it up
@@ -8,7 +8,7 @@
 -- Replies {1 if the process is the owner, Unix milliseconds, header of the snapshot or ''}.
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
-local owner, used, ends, header = unpack(redis.call('HMGET', KEYS[1], 'owner', 'used', 'ends', 'header'))
+local owner, used, ends, header = unpack(redis.call('HMGET', KEYS[1], 'owner', 'used', 'ends', 'snapshot'))
 local mine = not owner or owner == ARGV[1] or tonumber(ends) <= now or (ARGV[2] == '1' and used ~= '1')
 if mine then
   redis.call('HSET', KEYS[1], 'owner', ARGV[1], 'used', ARGV[2], 'ends', string.format('%.0f', now + ARGV[3]))

@@ -1,15 +1,34 @@
--- Replace the snapshot of one shard of a projection, unless another process was faster or Redis has lost data.
+-- Update the snapshot of one shard of a projection, unless another process was faster or Redis has lost data.
 --
 -- KEYS  1 hash of the projection in this shard
 --       2 hash of the shard (epoch)
 -- ARGV  1 epoch of the new snapshot
 --       2 header of the snapshot to replace, or ''
 --       3 new header
---       4 new states
+--       4 '1' if all states follow, '0' if only those that have changed
+--       5... pairs of a channel's key and its state; '' removes the state
 --
--- Replies 1 if it was replaced.
-if redis.call('HGET', KEYS[2], 'epoch') == ARGV[1] and (redis.call('HGET', KEYS[1], 'header') or '') == ARGV[2] then
-  redis.call('HSET', KEYS[1], 'header', ARGV[3], 'states', ARGV[4])
-  return 1
+-- Replies 1 if it was updated.
+if redis.call('HGET', KEYS[2], 'epoch') ~= ARGV[1] or (redis.call('HGET', KEYS[1], 'snapshot') or '') ~= ARGV[2] then
+  return 0
 end
-return 0
+-- Redis does not undo a script that fails. So try each kind of command before anything changes.
+local old_fields = ARGV[4] == '1' and redis.call('HKEYS', KEYS[1]) or {}
+redis.call('HSET', KEYS[1], 'saving', '')
+redis.call('HDEL', KEYS[1], 'saving')
+
+for _, field in ipairs(old_fields) do
+  if field:find('^state:') then
+    redis.call('HDEL', KEYS[1], field)
+  end
+end
+for index = 5, #ARGV, 2 do
+  local field, state = 'state:' .. ARGV[index], ARGV[index + 1]
+  if state == '' then
+    redis.call('HDEL', KEYS[1], field)
+  else
+    redis.call('HSET', KEYS[1], field, state)
+  end
+end
+redis.call('HSET', KEYS[1], 'snapshot', ARGV[3])
+return 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import secrets
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -65,20 +66,27 @@ class ProjectionStore:
         ((owner, now, header),) = await self._client(shard).execute(("EVAL", scripts.PROJECTION_LEASE, 1, *arguments))
         return Lease(bool(owner), now, _header(header))
 
-    async def read(self, shard: str) -> tuple[Header, bytes]:
-        """The snapshot, or an empty one. The states are a JSON object."""
-        ((header, states),) = await self._client(shard).execute(
-            ("HMGET", shard + self._suffix, "header", "states"), wait=self._settings.redis_timeout
+    async def read(self, shard: str) -> tuple[Header, dict[str, bytes]]:
+        """The snapshot, or an empty one. Its states are JSON, by key."""
+        (reply,) = await self._client(shard).execute(
+            ("HGETALL", shard + self._suffix), wait=self._settings.redis_timeout
         )
-        return _header(header), states or b"{}"
+        fields = {name.decode(): value for name, value in zip(reply[::2], reply[1::2], strict=True)}
+        states = {name.removeprefix("state:"): value for name, value in fields.items() if name.startswith("state:")}
+        return _header(fields.get("snapshot")), states
 
-    async def save(self, shard: str, header: Header, states: bytes, *, replaces: Header) -> bool:
-        """Save a snapshot, if the one that it ``replaces`` is still there. Returns whether it was saved."""
+    async def save(
+        self, shard: str, header: Header, states: dict[str, bytes], *, replaces: Header, whole: bool
+    ) -> bool:
+        """Save a snapshot, if the one that it ``replaces`` is still there. Returns whether it was saved.
+
+        Unless it is ``whole``, ``states`` has only what differs from that one, with b'' for a state that is gone.
+        """
         keys = (shard + self._suffix, ShardKeys(shard).shard)
         old = msgspec.json.encode(replaces) if replaces.epoch else b""
+        arguments = (header.epoch, old, msgspec.json.encode(header), int(whole), *itertools.chain(*states.items()))
         (saved,) = await self._client(shard).execute(
-            ("EVAL", scripts.PROJECTION_SAVE, 2, *keys, header.epoch, old, msgspec.json.encode(header), states),
-            wait=self._settings.redis_timeout,
+            ("EVAL", scripts.PROJECTION_SAVE, 2, *keys, *arguments), wait=self._settings.redis_timeout
         )
         return bool(saved)
 

@@ -157,7 +157,7 @@ async def test_a_server_that_starts_late_knows_rooms_that_are_older_than_the_str
 
             def is_saved() -> bool:
                 keys = redis_client.keys("*:projection:rooms:1")
-                return any(bob.player in (redis_client.hget(key, "states") or "") for key in keys)
+                return any(bob.player in str(redis_client.hvals(key)) for key in keys)
 
             await until(is_saved)
             for shard in range(SHARDS):
