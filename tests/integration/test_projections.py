@@ -113,18 +113,31 @@ async def test_only_changed_states_are_saved(process, monkeypatch, redis_client)
     await until(lambda: saved(redis_client) == {"quiet": "not written again", "owner": "ab"})
 
 
-async def test_a_process_that_takes_over_saves_what_it_read_before(process, redis_client, monkeypatch):
-    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL", 100.0)
+async def test_a_process_that_takes_over_adds_to_the_snapshot_of_another(process, redis_client):
+    first = await process()
+    for key in "ABC":
+        await first.publish(f"room:{key}", "a")
+    await first.stop()
     one, two = await process(), await process()
-    for key in "AB":
-        await one.publish(f"room:{key}", "a")
+    redis_client.hset(SNAPSHOT, "state:C", '{"types": ["not written again"]}')
+    await one.publish("room:B", "b")
     await one.stop()
     await two.publish("room:A", "delete")
-    await two.publish("room:B", "b")
-    for _ in range(2):
-        await two._shards[KEY].next_round()
     await two.stop()
-    assert saved(redis_client) == {"B": "ab"}
+    assert saved(redis_client) == {"B": "ab", "C": "not written again"}
+
+
+async def test_a_snapshot_that_went_back_is_replaced_as_a_whole(process, monkeypatch, redis_client):
+    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL", 0.0)
+    one = await process()
+    await one.publish("room:A", "a")
+    await until(lambda: saved(redis_client))
+    older = redis_client.hgetall(SNAPSHOT)
+    await one.publish("room:B", "b")
+    await one.publish("room:A", "delete")
+    await until(lambda: saved(redis_client) == {"B": "b"})
+    redis_client.pipeline().delete(SNAPSHOT).hset(SNAPSHOT, mapping=older).execute()
+    await until(lambda: saved(redis_client) == {"B": "b"})
 
 
 async def test_a_refused_snapshot_changes_nothing_and_is_made_up_for(process, own_redis, monkeypatch, facts):

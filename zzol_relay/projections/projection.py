@@ -180,13 +180,20 @@ class Projection(Mapping[str, S]):
         With ``until``, wait for a state for which it is true, because another process may be a moment ahead of this
         one. After ``timeout`` seconds you get the state as it is, or ``BrokerUnavailableError`` if it is not loaded.
         """
-        shard, changed = self._shard(key), asyncio.Event()
+        shard = self._shard(key)
         shard.use(key)
+
+        def is_there() -> bool:
+            return shard.states is not None and (until is None or (key in self and bool(until(self[key]))))
+
+        if is_there():
+            return self.get(key)
+        changed = asyncio.Event()
         watchers = self._watchers.setdefault(key, set())
         watchers.add(changed)
         try:
             async with asyncio.timeout(timeout):
-                while shard.states is None or (until is not None and not (key in self and until(self[key]))):
+                while not is_there():
                     await changed.wait()
                     changed.clear()
         except TimeoutError:

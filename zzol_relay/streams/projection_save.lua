@@ -17,17 +17,19 @@ local old_fields = ARGV[4] == '1' and redis.call('HKEYS', KEYS[1]) or {}
 redis.call('HSET', KEYS[1], 'saving', '')
 redis.call('HDEL', KEYS[1], 'saving')
 
-for _, field in ipairs(old_fields) do
-  if field:find('^state:') then
-    redis.call('HDEL', KEYS[1], field)
-  end
-end
+local written = {}
 for index = 5, #ARGV, 2 do
   local field, state = 'state:' .. ARGV[index], ARGV[index + 1]
+  written[field] = true
   if state == '' then
     redis.call('HDEL', KEYS[1], field)
   else
     redis.call('HSET', KEYS[1], field, state)
+  end
+end
+for _, field in ipairs(old_fields) do
+  if field:find('^state:') and not written[field] then
+    redis.call('HDEL', KEYS[1], field)
   end
 end
 redis.call('HSET', KEYS[1], 'snapshot', ARGV[3])
