@@ -336,3 +336,24 @@ def test_a_missing_group_is_created_again(engine, start_consumer, redis_client, 
     wait_until(lambda: effects.count() == 10 and group_is_done(redis_client))
     assert effects.of("A") == list(range(1, 11))
     relay.facts.wait_for(lambda fact: isinstance(fact, ConsumerBehind) and fact.pending == 0 and fact.oldest_age == 0)
+
+
+@pytest.mark.parametrize(
+    ("created", "option", "switches"),
+    [(None, None, True), ("READ COMMITTED", "REPEATABLE READ", True), ("READ COMMITTED", None, False)],
+)
+def test_handlers_run_at_read_committed(created, option, switches, engine, make_engine, start_consumer):
+    """An engine that has this level already is not switched for each transaction."""
+    if engine.dialect.name == "sqlite":
+        pytest.skip("SQLite has no such level")
+    own = make_engine(engine.url, isolation_level=created)
+    seen = []
+
+    def handler(session, event):
+        connection = session.connection()
+        seen.append((connection.get_isolation_level(), "isolation_level" in connection.get_execution_options()))
+
+    relay = start_consumer(handler, on=own.execution_options(isolation_level=option) if option else own)
+    record(relay, own, [order("A", 1)])
+    wait_until(lambda: seen)
+    assert seen == [("READ COMMITTED", switches)]

@@ -94,7 +94,8 @@ class Execution:
         self._random = random.Random()
         self._deadlocks: dict[str, int] = {}
         self._is_sqlite = engine.dialect.name == "sqlite"
-        self._bind: Any = engine.execution_options(**({} if self._is_sqlite else {"isolation_level": "READ COMMITTED"}))
+        self._bind: Any = engine if self._is_sqlite else _read_committed(engine)
+        self._has_own_level = not self._is_sqlite and "isolation_level" in engine.get_execution_options()
         self._threads: ThreadPoolExecutor | None = None
 
     @property
@@ -177,6 +178,9 @@ class Execution:
     ) -> T:
         with keep_thread_alive(), session.begin():
             try:
+                if self._has_own_level:
+                    # SQLAlchemy applies the option of the application's engine after ours.
+                    session.connection(execution_options={"isolation_level": "READ COMMITTED"})
                 return work(Transaction(self._consumer, self._inbox, self._dead_letters, session, call_handler))
             except StatementError as error:
                 # The error will be logged, and its parameters may come from the payload.
@@ -315,3 +319,11 @@ class Execution:
 def _is_unavailable(error: BaseException) -> bool:
     # A missing table usually means that a migration has not run yet.
     return is_outage(error) or is_missing_table(error) or isinstance(error, BrokerUnavailableError)
+
+
+def _read_committed(engine: Engine | AsyncEngine) -> Engine | AsyncEngine:
+    """Switching the level and back costs each transaction four round trips. So do it only if necessary."""
+    # This is the argument of create_engine(). The server's default would not do: it may change with a failover.
+    if getattr(engine.dialect, "_on_connect_isolation_level", None) == "READ COMMITTED":
+        return engine
+    return engine.execution_options(isolation_level="READ COMMITTED")
