@@ -14,7 +14,7 @@ def test_a_field_that_is_no_number_counts_as_missing(value):
 def test_no_attribute_raises_for_incomplete_entries():
     for raw in ([], [b"\xff"], [b"\xff", b"\xff"], [name for name in (b"id", b"type", b"subject") for _ in "ab"]):
         entry = Entry("1-0", raw)
-        names = [name for name in dir(Entry) if isinstance(getattr(Entry, name), property)]
+        names = [name for name in dir(Entry) if not name.startswith("_")]
         assert "channel" in names
         for name in names:
             getattr(entry, name)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 from datetime import UTC, datetime
 
 __all__ = ["added_at", "entry_order"]
 
 
+# Reader, projection and hub all compare the same few ids.
+@functools.lru_cache(256)
 def entry_order(entry_id: str) -> tuple[int, int]:
     """Milliseconds and number of an id. Compare ids by this; as strings they sort wrongly. '' comes first."""
     milliseconds, _, number = entry_id.partition("-")

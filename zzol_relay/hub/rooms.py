@@ -215,8 +215,8 @@ class Rooms:
             if room.shard is not shard:
                 # Its writer has another number of shards. A client that comes back would not find the entry.
                 _log.warning("an entry is in the wrong shard", extra={"key": key, "id": entry.id})
-            elif (publication := self._render(entry)) is None:
-                continue
+            elif (publication := self._renderer(entry)) is None:
+                room.last_hidden = entry.id
             elif publication.data:
                 by_room.setdefault(room, []).append(publication)
             else:

@@ -14,50 +14,37 @@ __all__ = ["Entry"]
 
 
 class Entry:
-    """One entry of a stream. ``id`` is its entry id.
+    """One entry of a stream.
+
+    - ``id`` is its entry id. ``milliseconds`` is when Redis added it, in Unix time by Redis's clock.
+    - ``channel`` and ``type`` are those of the event, and ``data`` is its JSON.
+    - ``key`` is ``ABCD`` for the channel ``room:ABCD``, and None if the channel has no key.
 
     Other programs may write entries too. If one is not an event of ours, the attributes are empty or have defaults.
     """
 
-    __slots__ = ("_by_name", "_channel", "_raw", "id")
+    __slots__ = ("_by_name", "channel", "data", "id", "key", "milliseconds", "type")
 
     def __init__(self, id: str, raw: Sequence[bytes]) -> None:
+        # The names stay bytes, because decoding all of them for each entry is slow.
+        pairs = iter(raw)
+        by_name = self._by_name = dict(zip(pairs, pairs, strict=False))
         self.id = id
-        self._raw = raw
-        self._channel = ""
-        self._by_name: dict[bytes, bytes] | None = None
+        self.milliseconds = int(id.partition("-")[0])
+        self.channel = by_name.get(b"subject", b"").decode("utf-8", "replace")
+        self.key = self.channel.partition(":")[2] or None
+        self.type = by_name.get(b"type", b"").decode("utf-8", "replace")
+        self.data = by_name.get(b"data", b"null")
 
     @property
     def fields(self) -> dict[str, bytes]:
         """All fields by name. Bytes of a name that are not UTF-8 are escaped."""
-        return {name.decode(errors="backslashreplace"): value for name, value in self._index().items()}
-
-    @property
-    def milliseconds(self) -> int:
-        """When Redis added the entry, in Unix milliseconds by Redis's clock."""
-        return int(self.id.partition("-")[0])
+        return {name.decode(errors="backslashreplace"): value for name, value in self._by_name.items()}
 
     @property
     def event_id(self) -> str:
         """The event's id."""
         return self._text(b"id")
-
-    @property
-    def type(self) -> str:
-        """The event's type."""
-        return self._text(b"type")
-
-    @property
-    def channel(self) -> str:
-        """The event's channel, such as ``room:ABCD``."""
-        # Hubs and projections ask several times.
-        self._channel = self._channel or self._text(b"subject")
-        return self._channel
-
-    @property
-    def key(self) -> str | None:
-        """The channel's key, such as ``ABCD`` in ``room:ABCD``. None if the channel has no key."""
-        return self.channel.partition(":")[2] or None
 
     @property
     def sequence(self) -> int | None:
@@ -92,18 +79,12 @@ class Entry:
     @property
     def replayed(self) -> bool:
         """Whether an operator sent the event again: a dead letter, or an event that Redis had lost."""
-        return b"replay" in self._index() or b"restored" in self._index()
-
-    @property
-    def data(self) -> bytes:
-        """The event's data as JSON."""
-        return (self._by_name or self._index()).get(b"data", b"null")
+        return b"replay" in self._by_name or b"restored" in self._by_name
 
     @property
     def mark(self) -> object:
         """Differs for two entries that were given the same id: the event's id, or else a hash of all fields."""
-        raw = self._raw
-        return raw[3] if len(raw) > 3 and raw[2] == b"id" else hash(tuple(raw))
+        return self._by_name.get(b"id") or hash(tuple(self._by_name.items()))
 
     def reply(self, type: str, data: Any = None, **changes: Any) -> Event:
         """Make an event that answers this one; see ``Event.reply``. Raises ``InvalidEventError`` if the entry is not an
@@ -128,19 +109,12 @@ class Entry:
     def __repr__(self) -> str:
         return f"Entry({self.id}, {self.channel}, {self.type})"
 
-    def _index(self) -> dict[bytes, bytes]:
-        # The names stay bytes, because decoding all of them for each entry is slow.
-        if self._by_name is None:
-            pairs = iter(self._raw)
-            self._by_name = dict(zip(pairs, pairs, strict=False))
-        return self._by_name
-
     def _text(self, name: bytes) -> str:
-        return (self._by_name or self._index()).get(name, b"").decode("utf-8", "replace")
+        return self._by_name.get(name, b"").decode("utf-8", "replace")
 
     def _number(self, name: bytes) -> int | None:
         # Any program may have written the field. An exception here would make a listener miss its whole batch.
-        value = (self._by_name or self._index()).get(name)
+        value = self._by_name.get(name)
         try:
             return None if value is None else int(value)
         except ValueError:

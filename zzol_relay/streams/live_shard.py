@@ -113,9 +113,10 @@ class DeliveredEntries:
         marks = self._marks
         for entry in entries:
             marks[entry.id] = entry.mark
-        while len(marks) > self._limit:
-            oldest, _ = marks.popitem(last=False)
-            self.floor = max(self.floor, oldest, key=entry_order)
+        if len(marks) > self._limit + self._limit // 32:
+            # Many at once, because most reads have only a few entries.
+            oldest = [marks.popitem(last=False)[0] for _ in range(len(marks) - self._limit)]
+            self.floor = max(self.floor, *oldest, key=entry_order)
         return entries
 
     def _was_delivered(self, entry: Entry, until: tuple[int, int]) -> bool:
