@@ -18,7 +18,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from game_server import workers
 from game_server.monitoring import game_metrics, probes
 from game_server.rules.settings import Rules
-from game_server.runtime import event_loop_factory, scheduled_gc
+from game_server.runtime import event_loop_factory, lower_priority, scheduled_gc
 from game_server.server import GameServer
 from game_server.storage import write_results
 from game_server.streams import streams
@@ -195,6 +195,8 @@ def main(argv: list[str] | None = None) -> None:
             raise SystemExit("SQLite serves one process; use MySQL or MariaDB for --workers")
         _rules(arguments.rules)
         sys.exit(asyncio.run(workers.run_workers(arguments, argv if argv is not None else sys.argv[1:])))
+    if arguments.only == "results":
+        lower_priority()
     with contextlib.suppress(KeyboardInterrupt), asyncio.Runner(loop_factory=event_loop_factory()) as runner:
         runner.run(_run(arguments))
 

@@ -27,6 +27,7 @@ from game_server.rules.games.base import Move
 from game_server.rules.games.registry import GAMES
 from game_server.rules.join_codes import parse_code, random_code
 from game_server.rules.names import clean_name
+from game_server.rules.phases import takes_no_moves
 from game_server.rules.settings import Rules
 from game_server.rules.state import KEPT, Room
 from game_server.storage import create_room
@@ -103,7 +104,11 @@ class Actions:
         move = messages.decode(method, data)
         if not isinstance(move, Move):
             raise refusal("invalid", "only moves can be sent without an answer")
-        self._moves += [(member, method, move) for member in client.members.values()]
+        for member in client.members.values():
+            # Each refusal in the stream pushes an event out of what the projection remembers for recovery.
+            room = self._rooms.get(member.key)
+            if room is None or not takes_no_moves(room, move.phase):
+                self._moves.append((member, method, move))
 
     async def publish_moves(self) -> None:
         """Publish what ``send`` has collected, in one round trip. If Redis is away, these moves are dropped."""

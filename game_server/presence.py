@@ -22,6 +22,7 @@ GRACE = 3.0
 """Seconds in which a player can come back without being shown as away."""
 _INTERVAL = (5.0, 10.0)
 """Seconds between two looks at a room in which nobody comes or goes."""
+_SEARCHED_AT_ONCE = 500
 
 
 class Presence:
@@ -31,6 +32,7 @@ class Presence:
         self._relay = relay
         self._rooms = rooms
         self._hub = hub
+        self._unsearched: list[Room] = []
         self._next_look: dict[str, float] = {}
         self._missing_since: dict[str, dict[str, float]] = {}
         hub.watch_presence(self._came_or_went)
@@ -38,26 +40,33 @@ class Presence:
     async def correct_rooms(self) -> None:
         """Look at the rooms that are due. Raises ``BrokerError``."""
         now = time.monotonic()
-        codes = [room.code for room in self._rooms.values() if room.status is not Status.DONE]
-        self._next_look = {code: self._next_look.get(code, now) for code in codes}
+        self._find_open_rooms()
         missing, self._missing_since = self._missing_since, {}
-        for code in codes:
-            if self._next_look[code] <= now or missing.get(code):
+        for code in [code for code, due in self._next_look.items() if due <= now or missing.get(code)]:
+            room = self._rooms.get(code)
+            if room is None or room.status is Status.DONE:
+                del self._next_look[code]
+            else:
                 self._next_look[code] = now + random.uniform(*_INTERVAL)
-                self._missing_since[code] = await self._correct(code, missing.get(code, {}))
+                self._missing_since[code] = await self._correct(room, missing.get(code, {}))
+
+    def _find_open_rooms(self) -> None:
+        """Go on through all rooms. Most of them are over, and there may be tens of thousands."""
+        self._unsearched = self._unsearched or list(self._rooms.values())
+        for room in self._unsearched[-_SEARCHED_AT_ONCE:]:
+            if room.status is not Status.DONE:
+                self._next_look.setdefault(room.code, 0.0)
+        del self._unsearched[-_SEARCHED_AT_ONCE:]
 
     def _came_or_went(self, channel: str, joined: bool, info: ClientInfo) -> None:
         self._next_look[channel.partition(":")[2]] = 0.0
 
-    async def _correct(self, code: str, missing_since: dict[str, float]) -> dict[str, float]:
+    async def _correct(self, room: Room, missing_since: dict[str, float]) -> dict[str, float]:
         """Returns since when each player is missing whom the room takes for connected."""
-        room = self._rooms.get(code)
-        if room is None:
-            return {}
-        here = {member.user for member in self._hub.members(channel_of(code))}
+        here = {member.user for member in self._hub.members(channel_of(room.code))}
         if any(player.id not in here and not player.left for player in room.players):
             # They may be at another process.
-            here = {info.user for info in await self._hub.presence(channel_of(code))}
+            here = {info.user for info in await self._hub.presence(channel_of(room.code))}
         now, missing = time.monotonic(), {}
         for player in room.players:
             if player.connection is None and player.id in here and not player.left:

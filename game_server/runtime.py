@@ -1,4 +1,4 @@
-"""Two things that make a busy server answer faster: uvloop, and garbage collection when no race is running.
+"""What makes a busy server answer faster: uvloop, priority, and garbage collection when no race is running.
 
 A full garbage collection looks at every live object and stops the process meanwhile, with 1,000 players for a
 quarter of a second.
@@ -11,16 +11,19 @@ import asyncio
 import contextlib
 import gc
 import logging
+import os
 import time
 from collections.abc import AsyncIterator, Callable
 from importlib.util import find_spec
+from pathlib import Path
 
-__all__ = ["event_loop_factory", "is_gc_due", "scheduled_gc"]
+__all__ = ["event_loop_factory", "is_gc_due", "lower_priority", "scheduled_gc"]
 
 _log = logging.getLogger("game_server")
 
 _GC_THRESHOLDS = (500, 1_000_000_000, 1_000_000_000)
 """Python looks at each new object once, and never starts a full collection by itself (before Python 3.14)."""
+_NICE = 10
 _CHECK_INTERVAL = 1.0
 _WHEN_IDLE = 60.0
 _AT_THE_LATEST = 600.0
@@ -34,6 +37,18 @@ def event_loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
 
     factory: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
     return factory
+
+
+def lower_priority() -> None:
+    """Let other processes of this machine go first. Call it before threads are started, which inherit the priority."""
+    try:
+        os.nice(_NICE)
+        # Linux may divide the CPU among sessions first; see sched(7). Change ours only if we have begun it.
+        session = Path("/proc/self/autogroup")
+        if os.getsid(0) == os.getpid() and session.exists():
+            session.write_text(str(_NICE), encoding="ascii")
+    except OSError as error:
+        _log.info("cannot lower the priority of this process: %s", error)
 
 
 def is_gc_due(seconds: float, idle: bool) -> bool:

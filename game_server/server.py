@@ -38,6 +38,8 @@ _log = logging.getLogger("game_server")
 
 _LIVE_GROUPS = 5
 """Live frames go to a fifth of the rooms at a time, so that they never hold up other messages for long."""
+_LIVE_AT_ONCE = 4
+"""After so many rooms, inputs go first. So an overloaded server sends fewer frames; the next one replaces them."""
 
 
 class GameServer:
@@ -175,7 +177,9 @@ class GameServer:
     async def _send_live_frames(self) -> None:
         """Show what moves between events. Each process computes this for its own clients; it is in no stream."""
         group = next(self._live_groups)
-        for code in [code for code in self.races if hash(code) % _LIVE_GROUPS == group]:
+        for done, code in enumerate([code for code in self.races if hash(code) % _LIVE_GROUPS == group]):
+            if done and done % _LIVE_AT_ONCE == 0:
+                await asyncio.sleep(0)
             room, now = self.rooms.get(code), self.rooms.now(code)
             game = live_view(room, now) if room is not None and self._has_players(code) else None
             if game is None:
@@ -190,7 +194,7 @@ class GameServer:
                 self.hub.send(channel_of(code), messages.Stalled())
 
     async def _repeat(self, step: Callable[[], Awaitable[None]], interval: float, began: float) -> None:
-        # A steady pace: a busy server sends as many frames as an idle one, and steps share their wake-ups.
+        # A steady pace: the time that a step takes does not delay the next one, and steps share their wake-ups.
         beat = 0.0
         while True:
             beat = max(beat, (time.monotonic() - began) // interval) + 1

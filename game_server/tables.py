@@ -113,6 +113,7 @@ def create_engine(url: str) -> Engine:
         return sqlalchemy_engine(url, connect_args={"timeout": 15})
     return sqlalchemy_engine(
         url,
+        isolation_level="READ COMMITTED",
         pool_size=8,
         max_overflow=8,
         pool_timeout=3,

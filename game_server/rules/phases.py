@@ -16,7 +16,17 @@ from game_server.rules.randomness import Randomness
 from game_server.rules.refusals import Refusal
 from game_server.rules.state import TRANSITIONS, Room, Status
 
-__all__ = ["Step", "begin_game", "end", "end_phase", "go_on", "phase_closes", "play", "unrecorded_results"]
+__all__ = [
+    "Step",
+    "begin_game",
+    "end",
+    "end_phase",
+    "go_on",
+    "phase_closes",
+    "play",
+    "takes_no_moves",
+    "unrecorded_results",
+]
 
 Step = tuple[Room, tuple[Effect, ...]]
 """The changed room, and what the server must do."""
@@ -31,6 +41,15 @@ def phase_closes(room: Room) -> int | None:
         return None
     can_move = room.playing is not None and GAMES[room.playing].takes_moves(room.game)
     return room.ends + room.rules.grace if can_move else room.ends
+
+
+def takes_no_moves(room: Room, phase: int) -> Refusal | None:
+    """Why a move for this phase can count neither now nor after any later entry. None if it may count."""
+    if phase < room.phase:
+        return Refusal.TOO_LATE
+    if phase == room.phase and room.playing is not None and not GAMES[room.playing].takes_moves(room.game):
+        return Refusal.TOO_EARLY
+    return None
 
 
 def begin_game(room: Room, entry: Entry) -> Room:
@@ -162,5 +181,5 @@ def _enter(room: Room, status: Status, entry: Entry, ends: int | None, **changes
 
 
 def _now(room: Room, entry: Entry) -> Now:
-    present = frozenset(player.id for player in room.players if not player.left)
+    present = frozenset([player.id for player in room.players if not player.left])
     return Now(entry.milliseconds, Randomness(room.secret, room.id, entry.id, "game"), present)

@@ -161,11 +161,11 @@ def emoted(room: Room, event: events.Emoted, entry: Entry) -> Outcome:
 
 def moved(room: Room, event: events.GameInput, entry: Entry) -> Outcome:
     """A move in the running minigame, until its phase and the grace after it are over."""
+    if refusal := phases.takes_no_moves(room, event.phase):
+        return refusal
     if room.playing is None or event.phase != room.phase:
-        return Refusal.TOO_LATE if event.phase < room.phase else Refusal.WRONG_STATE
+        return Refusal.WRONG_STATE
     game = GAMES[room.playing]
-    if not game.takes_moves(room.game):
-        return Refusal.TOO_EARLY
     closes = phases.phase_closes(room)
     if closes is not None and entry.milliseconds > closes:
         return Refusal.TOO_LATE

@@ -65,8 +65,11 @@ def apply_entry(room: Room | None, entry: Entry) -> tuple[Room | None, tuple[Eff
     decoder = _DECODERS.get(entry.type)
     if decoder is None or (room is None and entry.type != "room.created"):
         return room, ()
-    if room is not None and entry_order(entry.id) <= room.last:
-        return room, ()
+    if room is not None:
+        order = entry_order(entry.id)
+        if order <= room.last:
+            return room, ()
+        room = replace(room, last=order)
     try:
         data = decoder.decode(entry.data)
         if isinstance(data, events.Created):
@@ -77,19 +80,19 @@ def apply_entry(room: Room | None, entry: Entry) -> tuple[Room | None, tuple[Eff
         return _change(room, data, entry)
     except (msgspec.DecodeError, UnicodeError, RecursionError):
         # A broken entry must not stop the room.
-        return (None if room is None else _seen(room, entry)), (Refused(entry.event_id, "", Refusal.MALFORMED),)
+        return room, (Refused(entry.event_id, "", Refusal.MALFORMED),)
 
 
 def _create(room: Room | None, data: events.Created, entry: Entry) -> tuple[Room | None, tuple[Effect, ...]]:
     now = entry.milliseconds
     if now >= data.at + data.rules.lifetime:
         # The event came again long after. It must not open a room that is over.
-        return (None if room is None else _seen(room, entry)), ()
+        return room, ()
     if room is not None:
         if data.room == room.id:
-            return _seen(room, entry), ()
+            return room, ()
         if room.status is not Status.DONE and now < room.expires:
-            return _seen(room, entry), (Refused(entry.event_id, data.player, Refusal.CODE_TAKEN),)
+            return room, (Refused(entry.event_id, data.player, Refusal.CODE_TAKEN),)
     if not (_is_uuid(data.room) and is_code(data.code) and clean_name(data.name) == data.name):
         raise msgspec.ValidationError("room.created has an invalid id, join code or name")
     for game in GAMES:
@@ -110,7 +113,6 @@ def _create(room: Room | None, data: events.Created, entry: Entry) -> tuple[Room
 
 
 def _change(room: Room, data: Any, entry: Entry) -> Step:
-    room = _seen(room, entry)
     expired: tuple[Effect, ...] = ()
     if room.status is not Status.DONE and entry.milliseconds >= room.expires:
         # Any entry after the hour ends the room.
@@ -163,13 +165,11 @@ def _change_without_player(room: Room, data: Any, entry: Entry) -> Step:
     return room, ()
 
 
-def _seen(room: Room, entry: Entry) -> Room:
-    return replace(room, last=entry_order(entry.id))
-
-
 def _remember_number(room: Room, player: Player, event: events.PlayerEvent) -> Room:
     """Remember that this event has been seen, whatever comes of it."""
-    numbers = {source: number for source, number in player.seen.items() if source != event.source}
+    numbers = player.seen.copy()
+    # The source that was used last goes to the end.
+    numbers.pop(event.source, None)
     numbers[event.source] = event.number
     if len(numbers) > _MAX_SOURCES:
         del numbers[next(iter(numbers))]

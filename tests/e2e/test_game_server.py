@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import signal
 from collections.abc import Callable
 from typing import Any
@@ -59,6 +60,7 @@ async def test_a_separate_process_can_write_the_results(engine, start):
             assert connection.execute(text("SELECT COUNT(*) FROM game_minigame")).scalar() == 0
         writer, said = await asyncio.to_thread(start, "--only", "results")
         assert said == "writes"
+        assert os.getpriority(os.PRIO_PROCESS, writer.pid) == min(19, os.nice(0) + 10)
         await bob.until(all_recorded)
         view = await ann.until(all_recorded)
     writer.kill(signal.SIGTERM)

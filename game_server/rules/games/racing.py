@@ -9,8 +9,9 @@ line. Racers who are still running at the time limit are placed by this forecast
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Mapping
-from itertools import zip_longest
+from itertools import starmap, zip_longest
 from typing import Annotated, Any, ClassVar
 
 import msgspec
@@ -100,7 +101,7 @@ class RacingGame:
         racer = _advance(racer, elapsed // _TICK)
         # Taps during a tick count from the next one on.
         added = ([0] if elapsed % _TICK else []) + [move.count] * _WINDOW
-        taps = [old + new for old, new in zip_longest(racer.taps, added, fillvalue=0)]
+        taps = starmap(operator.add, zip_longest(racer.taps, added, fillvalue=0))
         racer = Racer(racer.tick, racer.position, tuple(taps), 0)
         return _with(state, {**state.racers, player: _forecast(racer, state.settings.length)})
 
@@ -144,7 +145,7 @@ class RacingGame:
 
 
 def _with(state: RaceState, racers: dict[str, Racer]) -> RaceState:
-    last = max(racer.finish for racer in racers.values())
+    last = max([racer.finish for racer in racers.values()])
     ends = state.start + min(state.settings.limit, -(-last // 1_000))
     return msgspec.structs.replace(state, racers=racers, ends=ends)
 

@@ -193,3 +193,22 @@ async def test_a_tap_that_wants_an_answer_does_not_overtake_others(sqlite_engine
         await refused(ann.ask(op="tap", phase=0, count=3))
         taps = [entry.data for entry in read_stream(redis_server.url, SHARDS) if entry.type == "game.tap"]
     assert [msgspec.json.decode(tap)["move"]["count"] for tap in taps] == [2, 3]
+
+
+async def test_taps_that_cannot_count_and_want_no_answer_are_not_published(sqlite_engine, redis_server):
+    rules = Rules(games={"racing": {"countdown": 600_000}})
+    async with (
+        serving(sqlite_engine, redis_server.url, rules=rules) as (_, url),
+        playing([url], "a", "b") as (ann, bob),
+    ):
+        await ann.create()
+        await bob.join(ann.code)
+        await ann.ask(op="settings", games=["racing"])
+        await bob.ask(op="ready")
+        await ann.ask(op="start", phase=0)
+        # The lobby, the countdown, and the race, which may have begun at another server.
+        for phase in range(3):
+            ann.post(op="tap", phase=phase)
+        assert await refused(ann.ask(op="tap", phase=1)) == "too_early"
+        taps = [entry.data for entry in read_stream(redis_server.url, SHARDS) if entry.type == "game.tap"]
+    assert [msgspec.json.decode(tap)["phase"] for tap in taps] == [2, 1]
