@@ -105,6 +105,7 @@ class Plan:
     - ``processes``: how many processes run players. 0 depends on the number of CPUs.
     - ``routed``: the players of a room meet at the server of its shard. Otherwise they are spread over all servers.
     - ``own_cores``: each game server has a core to itself. Everything else shares the other cores.
+    - ``count_work``: the game servers keep metrics, and the result says how much each did.
     - ``creations``: how many further rooms are created a second, without being played in.
     - ``drain``: how many seconds the rooms have to come to their end when the time is over.
     - ``rules``: JSON for ``python -m game_server --rules``.
@@ -123,6 +124,7 @@ class Plan:
     instances: int = 1
     routed: bool = False
     own_cores: bool = False
+    count_work: bool = False
     mode: Literal["hybrid", "polling"] = "hybrid"
     rules: str = RULES
     faults: tuple[Fault, ...] = ()
@@ -175,6 +177,8 @@ def _check(plan: Plan) -> None:
             raise PlanError("a share must be between 0 and 1")
     if plan.targets and plan.faults:
         raise PlanError("faults do not work with --target: nothing is killed there")
+    if plan.count_work and (plan.targets or plan.faults):
+        raise PlanError("--count-work needs servers of its own that run from start to end: no --target, no --fault")
     if plan.targets and plan.own_cores:
         raise PlanError("--own-cores does not work with --target: no server is started")
     if plan.db == "sqlite" and plan.instances != 1:

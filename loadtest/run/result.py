@@ -75,7 +75,7 @@ class Recovery:
 class Result:
     """``began`` is in Unix seconds. ``ways`` leaves out the time of faults; ``everything`` includes it.
 
-    ``stage`` describes versions and machine, ``broken`` the thresholds that were not kept.
+    ``stage`` describes versions and machine, ``broken`` the thresholds that were not kept. ``work`` is by server.
     """
 
     plan: Plan
@@ -94,6 +94,7 @@ class Result:
     closes: Mapping[int, int]
     clock: str
     broken: Sequence[str] = ()
+    work: Mapping[str, Mapping[str, int]] = dataclasses.field(default_factory=dict)
 
     @property
     def ok(self) -> bool:
@@ -116,6 +117,7 @@ class Result:
             "frames_per_s": round(self.samples.frames / self.seconds, 1),
             "closes": {str(code): count for code, count in sorted(self.closes.items())},
             "cpu": means([reading.cpu for reading in self.readings]),
+            "work": self.work,
             "rss_mib": peaks([reading.rss_mib for reading in self.readings]),
             "redis_per_s": _mean([reading.redis_per_s for reading in self.readings]),
             "sql_per_s": _mean([reading.sql_per_s for reading in self.readings]),

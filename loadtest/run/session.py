@@ -24,6 +24,7 @@ from loadtest.run.player_process import Counts, ProcessLog, play
 from loadtest.run.result import Judgement, Result, add_commit_samples, check_thresholds, judgement_of, recoveries
 from loadtest.run.samples import VIEW
 from loadtest.run.stack import Stack
+from loadtest.run.work import read_work
 from zzol_relay import __version__
 
 __all__ = ["Progress", "run"]
@@ -106,6 +107,7 @@ def _run(plan: Plan, stack: Stack | None, engine: Engine | None, urls: Sequence[
             " wall clock"
         ),
         broken=broken,
+        work={name: read_work(port) for name, port in stack.probe_ports.items()} if stack else {},
     )
 
 

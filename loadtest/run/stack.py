@@ -103,6 +103,7 @@ class Stack:
         self.database_url = ""
         self.urls: tuple[str, ...] = ()
         self.servers: list[Program] = []
+        self.probe_ports: dict[str, int] = {}
         self.workers: list[Program] = []
         self.erased: list[StreamEntry] = []
 
@@ -190,13 +191,16 @@ class Stack:
             # Writing results in the same process would hold up the players.
             arguments += ["--only", "play"]
         for number in range(self._plan.instances):
-            port = free_port()
+            name, port, probes = f"game-{number + 1}", free_port(), []
+            if self._plan.count_work:
+                self.probe_ports[name] = free_port()
+                probes = ["--probe-port", str(self.probe_ports[name])]
             on_core = ["taskset", "--cpu-list", str(cores[number])] if cores else []
             server = Program(
-                f"game-{number + 1}",
-                [*on_core, sys.executable, "-m", "game_server", "--port", str(port), "--name", f"game-{number + 1}",
-                 *arguments],
-                environment, "game_server: ", self._directory / f"game-{number + 1}.log",
+                name,
+                [*on_core, sys.executable, "-m", "game_server", "--port", str(port), "--name", name,
+                 *probes, *arguments],
+                environment, "game_server: ", self._directory / f"{name}.log",
             )  # fmt: skip
             self._exits.callback(server.stop)
             server.start()

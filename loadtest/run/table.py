@@ -51,6 +51,8 @@ def conclusion(result: Result) -> Iterator[RenderableType]:
     for part in cpu:
         load.add_row(part, f"{cpu[part]:.2f}", f"{rss.get(part, 0.0):.0f}")
     yield load
+    for server, work in result.work.items():
+        yield Text(f"{server}: " + ", ".join(f"{count} {name}" for name, count in work.items()))
     yield Text(
         f"{result.rooms_begun} rooms begun, {result.rooms_done} played to their end, {result.players} players,"
         f" {result.samples.frames / result.seconds:.0f} frames/s to clients"

@@ -66,6 +66,19 @@ def test_a_short_run_and_its_reports(tmp_path):
     assert "0 lost" in ran.stdout
 
 
+@pytest.mark.timeout(240)
+def test_the_work_of_each_server_is_counted(tmp_path):
+    report = tmp_path / "r.json"
+    ran = loadtest(
+        *("run", "--rooms", "2", "--players", "2", "--seconds", "1", "--db", "sqlite", *PACE),
+        *("--count-work", "--json", str(report)),
+    )
+    assert ran.exit_code == 0, ran.output
+    work = json.loads(report.read_text())["work"]["game-1"]
+    assert min(work["published"], work["read"], work["delivered"]) > 20
+    assert f"{work['read']} read" in ran.stdout
+
+
 @pytest.mark.timeout(300)
 def test_nothing_is_lost_with_every_fault(tmp_path):
     report = tmp_path / "r.json"
