@@ -210,9 +210,12 @@ async def test_an_application(make_user, engine, producer, make_relay, redis_cli
         if event.data == 2:
             raise ValueError("refused")
 
+    count = relay.projection("count", stream="room", state=int, apply=lambda count, entry: ((count or 0) + 1, None))
+
     async with relay:
         await relay.publish("room:A", "tap", 1)
-        await relay.publish("room:A", "tap", 2)
+        async with count:
+            await count.publish("room:A", "tap", 2)
         async with serving(relay, presence=True) as server:
             peer = await server.peer("A")
             assert (await peer.ask("history", channel="room:A", limit=1))["publications"]
