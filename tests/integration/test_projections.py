@@ -113,18 +113,20 @@ async def test_only_changed_states_are_saved(process, monkeypatch, redis_client)
     await until(lambda: saved(redis_client) == {"quiet": "not written again", "owner": "ab"})
 
 
-async def test_a_process_that_takes_over_adds_to_the_snapshot_of_another(process, redis_client):
+async def test_a_process_that_takes_over_replaces_the_whole_snapshot(process, redis_client, monkeypatch):
+    """The other process may have missed entries without knowing it yet."""
+    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL", 100.0)
     first = await process()
     for key in "ABC":
         await first.publish(f"room:{key}", "a")
     await first.stop()
     one, two = await process(), await process()
-    redis_client.hset(SNAPSHOT, "state:C", '{"types": ["not written again"]}')
     await one.publish("room:B", "b")
     await one.stop()
+    redis_client.hset(SNAPSHOT, "state:C", '{"types": ["wrong"]}')
     await two.publish("room:A", "delete")
     await two.stop()
-    assert saved(redis_client) == {"B": "ab", "C": "not written again"}
+    assert saved(redis_client) == {"B": "ab", "C": "a"}
 
 
 async def test_a_snapshot_that_went_back_is_replaced_as_a_whole(process, monkeypatch, redis_client):

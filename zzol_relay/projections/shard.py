@@ -188,8 +188,8 @@ class Shard(Generic[S]):
         states, old = self.states, lease.header
         if states is None:
             return True
-        if len(states.unsaved) > 2 * len(states.by_key):
-            # Another process does the saving. The keys of removed states must not pile up here.
+        if old != self._saved:
+            # Another process has saved. It may have missed entries without knowing it, so never build on its work.
             self._saved = None
             states.unsaved.clear()
         if old.epoch == self._epoch and old.basis >= self._basis:
@@ -197,7 +197,7 @@ class Shard(Generic[S]):
             if not newer or abs(lease.now - old.saved) < interval * 1000:
                 return True
         header = Header(self._epoch, self._basis, states.position, lease.now)
-        whole = not _is_between(self._saved, old, header)
+        whole = self._saved is None or old.epoch != self._epoch
         changed = states.by_key if whole else {key: states.by_key.get(key) for key in states.unsaved}
         # If this attempt fails, the next one saves everything.
         self._saved = None
@@ -247,13 +247,6 @@ class Shard(Generic[S]):
             self.timers.set(key, context.timers(state))
         context.loaded()
         return True
-
-
-def _is_between(first: Header | None, stored: Header, new: Header) -> bool:
-    """Whether ``stored`` lies on the way from ``first`` to ``new``. Then it lacks only what changed since ``first``."""
-    if first is None or not (first.epoch == stored.epoch == new.epoch and first.basis == stored.basis == new.basis):
-        return False
-    return entry_order(first.position) <= entry_order(stored.position) <= entry_order(new.position)
 
 
 def _encode(state: object) -> bytes:
