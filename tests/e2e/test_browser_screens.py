@@ -349,7 +349,11 @@ async def test_the_page_reconnects_after_the_phone_was_locked(browser):
     await stage.page.clock.install()
     await stage.show(waiting(), "p1")
     await stage.page.wait_for_selector("#screen[data-screen=lobby]")
+    await until(lambda: any(said["op"] == "time" for said in stage.asked))
     before = stage.socket
+    assert before is not None
+    # The page asks for the time when it wakes up. An answer would prove that the connection is alive.
+    before.on_message(lambda message: None)
     await stage.page.clock.fast_forward(60_000)
     await until(lambda: stage.socket is not before and sum(said["op"] == "subscribe" for said in stage.asked) == 2)
     await stage.page.wait_for_selector("#connection[data-state=open]")

@@ -14,6 +14,7 @@ async def test_hosts_who_never_subscribe_are_found(sqlite_engine, redis_server, 
     """Nobody comes or goes in their rooms, so only the search through all rooms finds them."""
     monkeypatch.setattr(presence, "_SEARCHED_AT_ONCE", 1)
     monkeypatch.setattr(presence, "GRACE", 0.0)
+    monkeypatch.setattr(presence, "_INTERVAL", (0.1, 0.2))
     async with serving(sqlite_engine, redis_server.url) as (server, url), playing([url], "ann") as (ann,):
         for _ in range(3):
             await ann.ask(op="create", v=VERSION, name="ann")
