@@ -76,11 +76,12 @@ def _try(plan: Plan, rooms: int, play: Callable[[Plan], Result]) -> Step:
     summary = result.ways.get(INPUT)
     why = (*result.broken, *(() if result.judgement.ok else ("the verdict is not 0",)))
     cpu = means([reading.cpu for reading in result.readings])
+    limit = limit_of(cpu, os.cpu_count() or 1, plan.instances, plan.client_processes)
     return Step(
         rooms,
         rooms * plan.players,
         None if summary is None else summary.p99,
         not why,
         why,
-        limit_of(cpu, os.cpu_count() or 1, plan.instances, plan.client_processes) if why else "",
+        f"{limit}. {result.warning}".rstrip() if why else "",
     )

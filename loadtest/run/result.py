@@ -29,6 +29,8 @@ __all__ = [
 
 _SETTLING = 1.0
 """Seconds after a fault that still belong to it."""
+_DISTURBING = 0.02
+"""Stolen CPUs that are enough to show in a p99."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -76,6 +78,7 @@ class Result:
     """``began`` is in Unix seconds. ``ways`` leaves out the time of faults; ``everything`` includes it.
 
     ``stage`` describes versions and machine, ``broken`` the thresholds that were not kept. ``work`` is by server.
+    ``stolen_cpus`` is how many CPUs of this virtual machine waited for their host, on average.
     """
 
     plan: Plan
@@ -94,12 +97,23 @@ class Result:
     closes: Mapping[int, int]
     clock: str
     broken: Sequence[str] = ()
+    stolen_cpus: float = 0.0
     work: Mapping[str, Mapping[str, int]] = dataclasses.field(default_factory=dict)
 
     @property
     def ok(self) -> bool:
         """Whether all promises and thresholds were kept."""
         return self.judgement.ok and not self.broken
+
+    @property
+    def warning(self) -> str:
+        """Why the latencies say little about the servers, or ''."""
+        if self.stolen_cpus < _DISTURBING:
+            return ""
+        return (
+            f"This virtual machine had to wait for its host: {self.stolen_cpus:.2f} CPUs on average (steal time)."
+            " That adds to the latencies. Measure again, or on dedicated cores."
+        )
 
     def as_json(self) -> dict[str, Any]:
         """For ``--json``."""
@@ -117,6 +131,7 @@ class Result:
             "frames_per_s": round(self.samples.frames / self.seconds, 1),
             "closes": {str(code): count for code, count in sorted(self.closes.items())},
             "cpu": means([reading.cpu for reading in self.readings]),
+            "stolen_cpus": self.stolen_cpus,
             "work": self.work,
             "rss_mib": peaks([reading.rss_mib for reading in self.readings]),
             "redis_per_s": _mean([reading.redis_per_s for reading in self.readings]),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import os
 import platform
 import tempfile
 import time
@@ -18,6 +17,7 @@ from game_server.demo.evidence import read_rows
 from game_server.demo.verdict import judge, judge_clients
 from loadtest.processes import Processes
 from loadtest.run.faults import FaultRunner, Occurrence, Targets
+from loadtest.run.machine import describe_machine, stolen_seconds
 from loadtest.run.monitor import Monitor, Reading, count_unpublished
 from loadtest.run.plan import Plan
 from loadtest.run.player_process import Counts, ProcessLog, play
@@ -57,7 +57,7 @@ def _run(plan: Plan, stack: Stack | None, engine: Engine | None, urls: Sequence[
         players.receive(_START_TIMEOUT)
         monitor = Monitor(stack, engine, players.pids)
         monitor.start()
-        began = time.time()
+        began, stolen_before = time.time(), stolen_seconds()
         faults = None
         if stack is not None and engine is not None:
             targets = Targets(stack.redis, stack.database, stack.proxy, stack.servers, stack.workers, stack.flush)
@@ -71,7 +71,7 @@ def _run(plan: Plan, stack: Stack | None, engine: Engine | None, urls: Sequence[
         finally:
             if faults is not None:
                 faults.finish()
-        ended = time.time()
+        ended, stolen = time.time(), stolen_seconds() - stolen_before
         players.send("finish")
         log = _collect_logs(players, processes, plan.drain + _END_TIMEOUT)
         judgement = _judge(plan, stack, engine, log)
@@ -107,6 +107,7 @@ def _run(plan: Plan, stack: Stack | None, engine: Engine | None, urls: Sequence[
             " wall clock"
         ),
         broken=broken,
+        stolen_cpus=round(stolen / seconds, 3),
         work={name: read_work(port) for name, port in stack.probe_ports.items()} if stack else {},
     )
 
@@ -160,12 +161,7 @@ def _judge(plan: Plan, stack: Stack | None, engine: Engine | None, log: ProcessL
 
 def _describe(stack: Stack | None, engine: Engine | None) -> dict[str, Any]:
     """The versions and the machine."""
-    found: dict[str, Any] = {
-        "zzol_relay": __version__,
-        "python": platform.python_version(),
-        "cpus": os.cpu_count(),
-        "load_average": round(os.getloadavg()[0], 2),
-    }
+    found: dict[str, Any] = {"zzol_relay": __version__, "python": platform.python_version(), **describe_machine()}
     if stack is not None and engine is not None:
         found["database"] = "SQLite"
         if engine.dialect.name != "sqlite":

@@ -43,6 +43,8 @@ def conclusion(result: Result) -> Iterator[RenderableType]:
             *(f"{value:.1f}" for value in (one.p50, one.p95, one.p99, one.max)),
         )
     yield table
+    if result.warning:
+        yield Text(result.warning, "yellow")
     yield Rule("Load", align="left")
     cpu, rss = means([one.cpu for one in result.readings]), peaks([one.rss_mib for one in result.readings])
     load = Table(box=None, pad_edge=False)

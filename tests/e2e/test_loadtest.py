@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -43,7 +44,9 @@ def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 @pytest.mark.timeout(240)
-def test_a_short_run_and_its_reports(tmp_path):
+def test_a_short_run_and_its_reports(tmp_path, monkeypatch):
+    # As if the host kept a quarter of a CPU.
+    monkeypatch.setattr("loadtest.run.session.stolen_seconds", lambda: time.time() / 4)
     report, page = tmp_path / "r.json", tmp_path / "r.html"
     ran = loadtest(
         *("run", "--rooms", "4", "--players", "3", "--seconds", "6", "--creations", "3", "--instances", "2", *PACE),
@@ -63,6 +66,10 @@ def test_a_short_run_and_its_reports(tmp_path):
     assert html.count("<svg") == 5
     assert "<script" not in html
     assert not re.search(r"(?:src|href)=", html)
+    assert found["stolen_cpus"] == pytest.approx(0.25, abs=0.05)
+    assert "had to wait for its host" in html
+    assert "had to wait for its host" in ran.stdout
+    assert found["stage"]["processor"]
     assert "0 lost" in ran.stdout
 
 

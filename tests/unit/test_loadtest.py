@@ -1,8 +1,10 @@
 """The parts of the load test that need no server."""
 
 import dataclasses
+import os
 import re
 import shlex
+import sys
 from collections import Counter
 from typing import Any
 
@@ -17,6 +19,7 @@ from loadtest.compare.backend import Requests
 from loadtest.compare.session import Schedule, outcome_of
 from loadtest.run.capacity import find_capacity
 from loadtest.run.faults import Occurrence, recovered_after
+from loadtest.run.machine import stolen_seconds
 from loadtest.run.plan import FAULTS, Fault, Pace, Plan, PlanError, Thresholds, parse_fault
 from loadtest.run.player import PlayerLog
 from loadtest.run.player_process import ProcessLog
@@ -156,6 +159,20 @@ def test_capacity_raises_the_load_until_a_threshold_breaks_and_then_refines():
     assert [step.rooms for step in steps if not step.held] == [33, 27]
     assert "limit" not in steps[0].limit
     assert [step.rooms for step in find_capacity(plan, lambda wanted: outcome(wanted, 1.0), most=20)] == [10, 15]
+
+
+@pytest.mark.parametrize(("stolen", "blamed"), [(0.001, False), (0.1, True)])
+def test_capacity_says_if_the_host_kept_cpus(stolen, blamed):
+    plan = Plan(thresholds=Thresholds(input_p99=25.0))
+    step = next(find_capacity(plan, lambda wanted: dataclasses.replace(outcome(wanted, 99.0), stolen_cpus=stolen)))
+    assert ("steal time" in step.limit) == blamed
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells it")
+def test_steal_time_is_read_from_the_kernel(tmp_path, monkeypatch):
+    (tmp_path / "stat").write_text(f"cpu 1 2 3 4 5 6 7 {9 * os.sysconf('SC_CLK_TCK')} 0 0\n")
+    monkeypatch.setattr("psutil.PROCFS_PATH", str(tmp_path))
+    assert stolen_seconds() == 9
 
 
 def test_a_comparison_counts_lost_invented_and_duplicated_events():
