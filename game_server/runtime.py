@@ -1,7 +1,7 @@
 """What makes a busy server answer faster: uvloop, priority, and garbage collection when no race is running.
 
-A full garbage collection looks at every live object and stops the process meanwhile, with 1,000 players for a
-quarter of a second.
+A full garbage collection looks at every live object and stops the process meanwhile, with 1,000 players for more
+than a tenth of a second.
 Python frees most objects without it. Only objects that refer to each other in a circle must wait for it.
 """
 
