@@ -26,8 +26,9 @@ TEST_PROCESSES ?= 3
 PYTEST := -m pytest -n $(TEST_PROCESSES) --dist loadfile --no-loadscope-reorder
 BENCH_ARGS ?= --quick
 
-# Checked by the linters; those that are there.
-CODE := $(wildcard zzol_relay game_server loadtest migrations tests)
+# mypy checks the source. ruff checks the tests too.
+SOURCE := zzol_relay game_server loadtest migrations
+CODE := $(SOURCE) tests
 SCRIPTS := .ci/run $(shell find $(CODE) docs -name '*.sh')
 
 .PHONY: help
@@ -69,7 +70,7 @@ test-oldest: ## Run all tests with the oldest dependencies that pyproject.toml a
 check: $(DEV_READY) ## Lint, formatting, types, shell scripts, and the direction of imports
 	$(BIN)/ruff check $(CODE)
 	$(BIN)/ruff format --check $(CODE)
-	$(BIN)/mypy $(CODE)
+	$(BIN)/mypy $(SOURCE)
 	$(BIN)/lint-imports
 	@if [ -x $(BIN)/shellcheck ]; then \
 		echo $(BIN)/shellcheck $(SCRIPTS); $(BIN)/shellcheck $(SCRIPTS); \

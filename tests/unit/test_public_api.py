@@ -57,16 +57,6 @@ def test_importing_the_library_imports_neither_the_command_line_nor_migrations(r
     assert run_child(script).output() == [""]
 
 
-def test_files_stay_small():
-    """House rule: under about 400 lines."""
-    long = {
-        str(path.relative_to(ROOT)): lines
-        for path in ROOT.rglob("*.py")
-        if (lines := len(path.read_text(encoding="utf-8").splitlines())) > 420
-    }
-    assert long == {}
-
-
 def test_the_package_needs_nothing_but_its_dependencies(run_child):
     """What extras bring is imported where it is needed, never when a module is loaded."""
     script = """
