@@ -22,6 +22,7 @@ from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams.cluster import Servers, cluster_url
 from zzol_relay.streams.direct_commands import DirectCommands, Prepared, refusal
 from zzol_relay.streams.direct_pipeline import Backlog, DirectPipeline
+from zzol_relay.streams.failovers import is_from_replica
 from zzol_relay.streams.redis_client import MAX_CONNECTIONS, NotConnectedError, exchange
 from zzol_relay.streams.redis_errors import describe, error_code
 
@@ -117,8 +118,8 @@ class SyncDirectPublisher:
                 self._observe(DirectFailed("closed", 1))
                 raise BrokerUnavailableError("the publisher was closed; nothing was written")
             reply = self._send(prepared, with_script=False)
-            if error_code(reply) in ("NOSCRIPT", "MOVED", "ASK"):
-                # Nothing was written: Redis has forgotten the script, or a cluster has moved the slot.
+            if error_code(reply) in ("NOSCRIPT", "MOVED", "ASK") or is_from_replica(reply):
+                # Nothing was written: Redis has forgotten the script, or another server has taken over.
                 reply = self._send(prepared, with_script=True)
         finally:
             self._turns.release()

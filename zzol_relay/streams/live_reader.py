@@ -309,7 +309,7 @@ class _Reads:
         """Take the replies to a read, or to the question for its epochs. Returns whether more commands were sent."""
         checked(replies)
         if self._connection.replaced():
-            raise RedisError("Sentinel has named another primary")
+            raise RedisError("another server has become the primary")
         self._answered()
         if self._rows:
             return self._deliver(dict(zip(self._rows, replies, strict=True)))
