@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from collections.abc import Iterable
 from typing import Any
 
 import msgspec
@@ -30,7 +31,7 @@ _SCHEMA = {
     "Position": "uint64 offset 1, string epoch 2",
     "Rpc": "bytes data 1, string method 2",
     "Reply": "uint32 id 1, Error error 2, Push push 4, Connected connect 5, Subscribed subscribe 6,"
-    " Empty unsubscribe 7, Empty publish 8, Presence presence 9, PresenceStats presence_stats 10,"
+    " Empty unsubscribe 7, Empty publish 8, bytes presence 9, PresenceStats presence_stats 10,"
     " HistoryResult history 11, Rpc rpc 13, Connected refresh 14, Subscribed sub_refresh 15",
     "Empty": "",
     "Error": "uint32 code 1, string message 2, bool temporary 3",
@@ -94,6 +95,14 @@ class _ProtobufCodec:
     def push(self, channel: str, data: bytes, offset: int, tags: dict[str, str]) -> bytes:
         publication = {"data": data, "offset": offset, "tags": _pairs(tags)}
         return _with_length(_CLASSES["Reply"](push={"channel": channel, "pub": publication}))
+
+    def presence_entry(self, info: Reply) -> bytes:
+        message = _CLASSES["Presence"]()
+        _fill(message, {"presence": {info["client"]: info}})
+        return bytes(message.SerializeToString())
+
+    def presence(self, entries: Iterable[bytes]) -> Raw:
+        return Raw(b"".join(entries))
 
 
 PROTOBUF: Codec = _ProtobufCodec()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated, Any, Protocol
 
 import msgspec
@@ -79,6 +80,14 @@ class Codec(Protocol):
         """Like ``encode``, for a publication. Nearly all messages are such."""
         ...
 
+    def presence_entry(self, info: Reply) -> bytes:
+        """One client of the result of ``presence``. It is encoded once for all who ask."""
+        ...
+
+    def presence(self, entries: Iterable[bytes]) -> Raw:
+        """The result of ``presence``, for ``encode``."""
+        ...
+
 
 class _JsonCodec:
     """One object on each line."""
@@ -97,6 +106,12 @@ class _JsonCodec:
 
     def push(self, channel: str, data: bytes, offset: int, tags: dict[str, str]) -> bytes:
         return _encode({"push": {"channel": channel, "pub": {"data": Raw(data), "offset": offset, "tags": tags}}})
+
+    def presence_entry(self, info: Reply) -> bytes:
+        return _encode({info["client"]: info})[1:-1]
+
+    def presence(self, entries: Iterable[bytes]) -> Raw:
+        return Raw(b'{"presence":{%b}}' % b",".join(entries))
 
 
 JSON: Codec = _JsonCodec()
