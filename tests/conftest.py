@@ -1,6 +1,7 @@
 """Database and Redis servers for the tests. They start when a test needs them, and are clean for each test.
 
-If a server is not installed, its tests are skipped; with ``CI=true`` they fail. Only MySQL 9 may always be missing.
+If a server is not installed, its tests are skipped; with ``CI=true`` they fail. Only MySQL 9 and MariaDB 11.8
+may always be missing.
 """
 
 # ruff: noqa: E402
@@ -25,7 +26,7 @@ if _ROOT not in sys.path:
 
 from loadtest.proxy import TcpProxy
 from tests.support.consumers import effects, start_consumer  # noqa: F401 - fixtures
-from tests.support.databases import TABLES, Databases
+from tests.support.databases import FILES_ON_MARIADB_11, TABLES, Databases
 from tests.support.direct import publisher  # noqa: F401 - a fixture
 from tests.support.facts import Facts
 from tests.support.mysql9 import DEFAULT_ROOT
@@ -65,6 +66,16 @@ def pytest_configure(config: pytest.Config) -> None:
     # The developer's own settings must not change the tests.
     for name in [name for name in os.environ if name.startswith(ENV_PREFIX)]:
         del os.environ[name]
+    config.addinivalue_line("markers", "maria11: runs on MariaDB 11.8 too")
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    def wanted(item: Any) -> bool:
+        if not hasattr(item, "callspec") or item.callspec.params.get("_database_kind") != "maria11":
+            return True
+        return item.path.stem in FILES_ON_MARIADB_11 or item.get_closest_marker("maria11") is not None
+
+    items[:] = filter(wanted, items)
 
 
 def pytest_collection_finish() -> None:
@@ -100,7 +111,7 @@ def _databases() -> Iterator[Databases]:
     databases.stop()
 
 
-@pytest.fixture(scope="session", params=["mariadb", "mysql"])
+@pytest.fixture(scope="session", params=["mariadb", "mysql", "maria11"])
 def _database_kind(request: pytest.FixtureRequest) -> str:
     # With session scope, pytest runs all tests of one server before those of the other.
     kind: str = request.param
@@ -109,7 +120,7 @@ def _database_kind(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def database_server(_database_kind: str, _databases: Databases) -> DatabaseServer:
-    """The MariaDB, and then the MySQL, that all tests share. It runs, even if an earlier test has killed it."""
+    """The server that all tests share, of each kind in turn. It runs, even if an earlier test has killed it."""
     try:
         return _databases.server(_database_kind)
     except EmbeddedServiceError as error:

@@ -12,7 +12,7 @@ from sqlalchemy import URL, Connection, Engine, create_engine, text
 from sqlalchemy.exc import OperationalError, SQLAlchemyError
 from sqlalchemy.pool import NullPool
 
-from tests.support.mysql9 import ChrootMySQL, why_not
+from tests.support.mysql9 import MARIADB_ROOT, ChrootMariaDB, ChrootMySQL, why_not
 from zzol_relay.core.errors import EmbeddedServiceError
 from zzol_relay.database.tables import Tables
 from zzol_relay.embedded import DatabaseServer
@@ -21,6 +21,14 @@ ON_MYSQLDB_TOO = pytest.mark.parametrize("engine_driver", ["pymysql", "mysqldb"]
 """Runs a test with PyMySQL, and again with mysqlclient if it is installed."""
 ON_ONE_DATABASE = pytest.mark.parametrize("_database_kind", ["mariadb"], indirect=True)
 """Runs a test on MariaDB, and not again on MySQL. For what does not depend on the database server."""
+ON_MARIADB_11_TOO = pytest.mark.maria11
+"""Runs a test on MariaDB 11.8 too. For what depends on locks, isolation, plans or privileges."""
+FILES_ON_MARIADB_11 = frozenset({
+    "test_caught_deadlocks", "test_check", "test_consumers", "test_dead_letters", "test_derived_pool",
+    "test_interleavings", "test_migrations", "test_plans", "test_procedures", "test_procedures_install",
+    "test_recording", "test_scheduled",
+})  # fmt: skip
+"""The same for all tests of these files."""
 
 TABLES = Tables("zzol_", None)
 """The relay's tables."""
@@ -49,7 +57,7 @@ class Databases:
         self._mysql_root = mysql_root
         self._servers: dict[str, DatabaseServer] = {}
         self._failures: dict[str, EmbeddedServiceError] = {}
-        self._shared: dict[str, _Shared] = {}
+        self._shared: dict[DatabaseServer, _Shared] = {}
 
     def server(self, kind: str) -> DatabaseServer:
         """The server of a kind, running. Raises ``EmbeddedServiceError`` if it cannot start."""
@@ -84,6 +92,8 @@ class Databases:
     def _make(self, kind: str) -> DatabaseServer:
         if kind == "mariadb":
             return DatabaseServer(kind="mariadb")
+        if kind == "maria11":
+            return ChrootMariaDB(MARIADB_ROOT)
         try:
             return DatabaseServer(kind="mysql")
         except EmbeddedServiceError as error:
@@ -93,7 +103,7 @@ class Databases:
             return ChrootMySQL(self._mysql_root)
 
     def _ready(self, server: DatabaseServer) -> str:
-        shared = self._shared.pop(server.kind, None)
+        shared = self._shared.pop(server, None)
         if shared is not None and not _emptied(shared):
             server.drop_database(shared.name)
             shared = None
@@ -106,7 +116,7 @@ class Databases:
             with engine.connect() as connection:
                 TABLES.metadata.create_all(connection)
                 shared = _Shared(name, url, engine, _shape(connection))
-        self._shared[server.kind] = shared
+        self._shared[server] = shared
         return shared.url
 
 

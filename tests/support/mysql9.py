@@ -1,8 +1,9 @@
-"""MySQL 9 from a Debian tree: its ``mysqld`` runs under chroot, with its data inside the tree.
+"""MySQL 9 and MariaDB 11.8 from Debian trees: a server runs under chroot, with its data inside the tree.
 
-``prepare.sh`` makes the tree. No current Debian release has MySQL, only Debian's unstable suite does.
+``prepare.sh`` makes the trees. No current Debian release has MySQL, only Debian's unstable suite does.
 """
 
+import dataclasses
 import os
 import re
 import shutil
@@ -16,10 +17,9 @@ from zzol_relay.embedded.mysql import DatabaseProgram
 from zzol_relay.embedded.process import output_of
 
 DEFAULT_ROOT = "/var/cache/zzol-relay-tests/sid"
+MARIADB_ROOT = Path(os.environ.get("TEST_MARIADB_ROOT", "/var/cache/zzol-relay-tests/trixie"))
 COMPLETE = ".zzol-complete"
 """The file that ``prepare.sh`` leaves in a finished tree."""
-
-_MYSQLD = "/usr/sbin/mysqld"
 
 
 def why_not(root: Path) -> str | None:
@@ -28,7 +28,7 @@ def why_not(root: Path) -> str | None:
         return "chroot needs root"
     if shutil.which("chroot") is None:
         return "no chroot on PATH"
-    if not (root / COMPLETE).exists() or not (root / _MYSQLD.lstrip("/")).exists():
+    if not (root / COMPLETE).exists():
         return f"no complete Debian tree at {root}; run tests/support/prepare.sh as root"
     return None
 
@@ -51,15 +51,24 @@ class InChroot(Server):
 class ChrootMySQL(InChroot, DatabaseServer):
     """The MySQL of a Debian tree."""
 
+    _PROGRAM = DatabaseProgram("mysql", "/usr/sbin/mysqld", "")
+
     def __init__(self, root: Path, *, port: int | None = None, options: tuple[str, ...] = ()) -> None:
         reason = why_not(root)
         if reason is not None:
             raise EmbeddedServiceError(reason)
         self._root = root
-        super().__init__(kind="mysql", port=port, options=options)
+        super().__init__(port=port, options=options)
 
     def _find(self, kind: Literal["mariadb", "mysql"] | None) -> DatabaseProgram:
-        match = re.search(r"\bVer (\d+\.\d+\.\d+)", output_of(*self._command([_MYSQLD, "--no-defaults", "--version"])))
+        path = self._PROGRAM.path
+        match = re.search(r"\bVer (\d+\.\d+\.\d+)", output_of(*self._command([path, "--no-defaults", "--version"])))
         if match is None:
-            raise EmbeddedServiceError(f"mysqld in {self._root} does not run")
-        return DatabaseProgram("mysql", _MYSQLD, match[1])
+            raise EmbeddedServiceError(f"{path} in {self._root} does not run")
+        return dataclasses.replace(self._PROGRAM, version=match[1])
+
+
+class ChrootMariaDB(ChrootMySQL):
+    """The MariaDB of a Debian tree."""
+
+    _PROGRAM = DatabaseProgram("mariadb", "/usr/sbin/mariadbd", "", "/usr/bin/mariadb-install-db")
