@@ -89,7 +89,7 @@ def _bad() -> dict[str, Any]:
         "text": "hello",
         "dots": "..",
         "unicode": "ü.ü.ü",
-        "long": "a" * 20_000,
+        "long": "a" * 70_000,
         "other key": signed(good, OTHER),
         "signature gone": f"{head}.{body}.",
         "signature changed": f"{head}.{body}.{'A' * len(signature)}",
@@ -100,7 +100,6 @@ def _bad() -> dict[str, Any]:
         "not yet valid": signed({**good, "nbf": time.time() + 600}),
         "half a character": signed({**good, "info": "\ud800"}),
         "sub no text": signed({**good, "sub": ["ann"]}),
-        "for an audience": signed({**good, "aud": "elsewhere"}),
         "list": f"{head}.{_part([1])}.{signature}",
         "deep": "[" * 2000,
     }
@@ -151,19 +150,6 @@ def test_weak_keys_are_refused():
 )
 def test_origins(origin, host, allowed):
     assert origin_allowed(origin, host, frozenset({"https://game.example"})) is allowed
-
-
-@pytest.mark.parametrize(
-    "origin",
-    [
-        "*", "null", "game.example", "ws://a", "https://game.example/", "https://Game.example", "https://*.game.example",
-        "https://ann@game.example", "https://игра.example", "https://game.example:443", "http://game.example:80",
-        "https://game.example:99999",
-    ],
-)  # fmt: skip
-def test_an_origin_that_no_browser_sends_is_refused(origin):
-    with pytest.raises(ConfigurationError, match="origin"):
-        checked_origins([origin])
 
 
 def test_origins_that_browsers_send():

@@ -26,7 +26,9 @@ def check_sender(request: Request, *, scripts: bool) -> None:
     if site in ("same-origin", "none"):
         return
     # Compare without ports, because proxies drop them. No other site can add X-Forwarded-Host.
-    asked = {_host(f"//{request.headers.get(name, '')}") for name in ("host", "x-forwarded-host")}
+    # Each proxy on the way may add its own to that header.
+    hosts = (request.headers.get("host", ""), *request.headers.get("x-forwarded-host", "").split(","))
+    asked = {_host(f"http://{host.strip()}") for host in hosts}
     if site is not None or _host(origin or "") not in asked - {None}:
         raise HTTPException(
             403,
@@ -37,6 +39,7 @@ def check_sender(request: Request, *, scripts: bool) -> None:
 
 def _host(address: str) -> str | None:
     try:
-        return urlsplit(address).hostname
+        parts = urlsplit(address)
+        return parts.hostname if parts.scheme in ("http", "https") else None
     except ValueError:
         return None

@@ -5,26 +5,65 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Collection
+from contextlib import suppress
 from urllib.parse import urlsplit
 
 from zzol_relay.core.errors import ConfigurationError
 
 __all__ = ["checked_origins", "origin_allowed"]
 
-_ORIGIN = re.compile(r"(https?)://(?:[a-z0-9._-]+|\[[0-9a-f:.]+\])(?::([0-9]{1,5}))?")
-_DEFAULT_PORTS = {"http": "80", "https": "443"}
+_ORIGIN = re.compile(
+    r"(?P<scheme>[a-z][a-z0-9+.-]*)://(?P<wildcard>\*\.)?(?P<host>[a-z0-9._-]+|\[[0-9a-f:.]+\])(?::(?P<port>[0-9]{1,5}))?"
+)
+_WRITTEN = re.compile(r"([^/]*://)([^/?#:]*)([^/?#]*)(.*)", re.DOTALL)
+_DEFAULT_PORTS = {"http": 80, "https": 443}
+_FILE = "file://"
+_AMBIGUOUS = frozenset("ßς\u200c\u200d")
+"""Python and browsers turn names with these into different ASCII names."""
 
 
 def checked_origins(origins: Collection[str]) -> frozenset[str]:
-    """The origins as a set. Raises ``ConfigurationError`` if a browser would never send one of them."""
-    for origin in origins:
-        match = _ORIGIN.fullmatch(origin)
-        if match is None or match[2] == _DEFAULT_PORTS[match[1]] or int(match[2] or 0) > 65535:
-            raise ConfigurationError(
-                f"origin {origin!r}: write scheme://host[:port] as browsers send it, such as https://game.example:"
-                " in lower case, without the default port, and international names as xn--…"
-            )
-    return frozenset(origins)
+    """The origins as browsers send them. Raises ``ConfigurationError`` for one that no page has, or that any has."""
+    return frozenset(map(_as_sent, [origins] if isinstance(origins, str) else origins))
+
+
+def _as_sent(origin: str) -> str:
+    def refused(advice: str) -> ConfigurationError:
+        return ConfigurationError(f"origin {origin!r}: {advice}")
+
+    text = origin.strip().lower()
+    if text in (_FILE, _FILE + "/"):
+        return _FILE
+    scheme, host, port, path = parts.groups() if (parts := _WRITTEN.fullmatch(text)) else ("", text, "", "")
+    if host in ("*", "null") or (re.fullmatch(r"\*\.[^.]*\.?", host) and host != "*.localhost"):
+        raise refused("this would let every site connect; list yours as scheme://host or scheme://*.domain")
+    if not host.isascii() and _AMBIGUOUS.isdisjoint(host):
+        with suppress(UnicodeError):
+            host = host.encode("idna").decode()
+    if not host.isascii():
+        raise refused("write this name in its ASCII form, xn--…")
+    match = _ORIGIN.fullmatch(scheme + host + port)
+    if match is None or int(match["port"] or 0) > 65535 or "://" in path:
+        raise refused(
+            "write one scheme://host[:port], such as https://game.example, https://*.game.example or tauri://localhost"
+        )
+    if match["scheme"] in ("ws", "wss"):
+        raise refused("name the web page that connects, such as https://game.example, not the WebSocket")
+    sent = f"{scheme}{match['wildcard'] or ''}{match['host']}"
+    if match["port"] and int(match["port"]) != _DEFAULT_PORTS.get(match["scheme"]):
+        sent += f":{int(match['port'])}"
+    if path not in ("", "/"):
+        raise refused(f"an origin has no path, and allows all pages of its site; write {sent}")
+    return sent
+
+
+def _listed(origin: str, allowed: Collection[str]) -> bool:
+    match = _ORIGIN.fullmatch(origin)
+    if match is None or match["wildcard"]:
+        return origin == _FILE and origin in allowed
+    scheme, _, address = origin.partition("://")
+    parents = (each.removeprefix(f"{scheme}://*") for each in allowed if each.startswith(f"{scheme}://*."))
+    return origin in allowed or any(address.endswith(parent) and address != parent for parent in parents)
 
 
 def origin_allowed(origin: str | None, host: str, allowed: Collection[str]) -> bool:
@@ -34,7 +73,7 @@ def origin_allowed(origin: str | None, host: str, allowed: Collection[str]) -> b
     came from if that is an IP address or localhost. Other names must be listed in ``allowed``: an attacker could let
     his own name point to our address.
     """
-    if origin is None or origin in allowed:
+    if origin is None or _listed(origin.lower(), allowed):
         return True
     try:
         parts = urlsplit(origin)

@@ -6,22 +6,33 @@ subscription. Our own claim ``allow`` lists the channels of a connection, so tha
 
 from __future__ import annotations
 
+import base64
 import dataclasses
 import math
+import re
 import time
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import jwt
 import msgspec
 
 from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.key_forms import key_forms
+from zzol_relay.hub.codes import try_again
 
 __all__ = ["ClientAuthenticator", "Grant", "TokenError", "TokenExpiredError", "Tokens"]
 
-_MAX_LENGTH = 16 * 1024
+_MAX_LENGTH = 64 * 1024
+"""Enough to allow 128 channels with the longest names."""
 _MIN_SECRET = 32
+_HMAC_BLOCK = 64
+_KINDS = {
+    **dict.fromkeys(("sub", "channel", "b64info"), "a string"),
+    **dict.fromkeys(("exp", "nbf", "expire_at"), "a number, in seconds since 1970"),
+    "allow": "a list of strings",
+}
 
 
 class TokenError(Exception):
@@ -30,6 +41,10 @@ class TokenError(Exception):
 
 class TokenExpiredError(TokenError):
     """The token was valid, but has expired."""
+
+
+class _NotValidYetError(TokenError):
+    """The time of the claim ``nbf`` has not come."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -47,13 +62,39 @@ class Grant:
         return channel in self.allow or channel.partition(":")[0] in self.allow
 
 
+class _Key(NamedTuple):
+    key: Any
+    algorithms: list[str]
+
+
 class _Claims(msgspec.Struct):
-    sub: str = ""
+    """A claim that is null counts as missing."""
+
+    sub: str | None = None
     channel: str | None = None
-    allow: tuple[str, ...] = ()
-    exp: float = math.inf
+    allow: tuple[str, ...] | None = None
+    exp: float | None = None
+    nbf: float | None = None
     expire_at: float | None = None
+    aud: Any = None
+    iss: Any = None
     info: Any = None
+    b64info: str | None = None
+
+    @property
+    def expires(self) -> float:
+        """The end of the connection or subscription. It may come later than that of the token."""
+        if self.expire_at is not None:
+            return self.expire_at if self.expire_at > 0 else math.inf
+        return math.inf if self.exp is None else self.exp
+
+    @property
+    def shown_info(self) -> Any:
+        """Clients get only JSON from us, so other bytes in ``b64info`` are ignored."""
+        if self.b64info:
+            with suppress(ValueError, msgspec.DecodeError, RecursionError):
+                return msgspec.json.decode(base64.b64decode(self.b64info, validate=True))
+        return self.info
 
 
 class Tokens:
@@ -61,10 +102,11 @@ class Tokens:
 
     ``keys`` maps names of your choice to secrets of at least 32 bytes (HMAC), or to public RSA or EC keys in PEM form.
     All keys are accepted, and the first secret signs. To rotate keys, put the new one first, and remove the old one
-    when its tokens have expired.
+    when its tokens have expired. A secret with a line end, a byte order mark or quotes around it is accepted with and
+    without them, and signs as it is.
 
-    Give ``audience`` and ``issuer`` if your keys also sign tokens for other services. ``leeway`` (seconds) allows for
-    clocks that differ. Raises ``ConfigurationError`` if a key cannot be used.
+    Give ``audience`` and ``issuer`` if your keys also sign tokens for other services: only then are ``aud`` and ``iss``
+    checked. ``leeway`` (seconds) allows for clocks that differ. Raises ``ConfigurationError`` if a key is unusable.
     """
 
     def __init__(
@@ -77,9 +119,11 @@ class Tokens:
     ) -> None:
         if not keys:
             raise ConfigurationError("Tokens needs a key: Tokens({'2026-01': secret})")
-        self._keys = {name: _load(name, key.encode() if isinstance(key, str) else key) for name, key in keys.items()}
-        self._audience = audience
-        self._issuer = issuer
+        if not math.isfinite(leeway):
+            raise ConfigurationError(f"leeway must be a number of seconds, not {leeway!r}")
+        self._keys = {name: _forms(name, key.encode() if isinstance(key, str) else key) for name, key in keys.items()}
+        self._audience = audience or None
+        self._issuer = issuer or None
         self._leeway = leeway
 
     def issue(
@@ -96,7 +140,7 @@ class Tokens:
         ``allow`` lists what the user may subscribe to: channels such as ``room:ABCD``, or whole streams such as
         ``chat``. With ``channel``, it is instead a token for one subscription. Presence shows ``info`` to others.
         """
-        name = next((name for name, (key, _) in self._keys.items() if isinstance(key, bytes)), None)
+        name = next((name for name, forms in self._keys.items() if isinstance(forms[0].key, bytes)), None)
         if name is None:
             raise ConfigurationError("public keys cannot sign tokens: add a secret, or sign them in your login service")
         if isinstance(allow, str):
@@ -106,44 +150,64 @@ class Tokens:
             "info": info, "aud": self._audience, "iss": self._issuer,
         }  # fmt: skip
         given = {claim: value for claim, value in claims.items() if value is not None}
-        return jwt.encode(given, self._keys[name][0], "HS256", headers={"kid": name})
+        return jwt.encode(given, self._keys[name][0].key, "HS256", headers={"kid": name})
 
     def check(self, token: str | None) -> Grant:
         """What ``token`` says. Raises ``TokenExpiredError``, or ``TokenError`` if anything else is wrong."""
         if not token or len(token) > _MAX_LENGTH:
             raise TokenError("a token is missing" if not token else "the token is too long")
-        try:
-            # By way of JSON, because a string that cannot be encoded would later stop the presence of everybody.
-            claims = msgspec.json.decode(msgspec.json.encode(self._verify(token)), type=_Claims)
-        except jwt.ExpiredSignatureError:
-            raise TokenExpiredError("the token has expired") from None
-        except (jwt.PyJWTError, msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError):
-            # "from None", because the text of the error may contain the token.
-            raise TokenError("the token is invalid") from None
-        expires = claims.exp if claims.expire_at is None else claims.expire_at or math.inf
-        return Grant(claims.sub, claims.channel, claims.allow, expires, claims.info)
+        claims = self._read(token)
+        if self._audience and not _matches(claims.aud, self._audience):
+            raise TokenError("the token is not for this audience (aud)")
+        if self._issuer and not _matches(claims.iss, self._issuer):
+            raise TokenError("the token is not from the expected issuer (iss)")
+        now = time.time()
+        if min(claims.expires, math.inf if claims.exp is None else claims.exp) <= now - self._leeway:
+            raise TokenExpiredError("the token has expired")
+        if claims.nbf is not None and claims.nbf > now + self._leeway:
+            raise _NotValidYetError("the token is not valid yet (nbf)")
+        return Grant(claims.sub or "", claims.channel or None, claims.allow or (), claims.expires, claims.shown_info)
 
-    def _verify(self, token: str) -> dict[str, Any]:
-        for key, algorithms in self._keys.values():
-            with suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError, jwt.InvalidKeyError):
-                return jwt.decode(
-                    token, key, algorithms, options={"verify_iat": False},
-                    audience=self._audience, issuer=self._issuer, leeway=self._leeway,
-                )  # fmt: skip
+    def _read(self, token: str) -> _Claims:
+        # "from None", because the text of an error may contain the token.
+        try:
+            return msgspec.json.decode(self._verify(token), type=_Claims)
+        except (jwt.PyJWTError, msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError) as error:
+            at = re.search(r" - at `\$\.(\w+)", str(error)) if isinstance(error, msgspec.ValidationError) else None
+            cause = f": {at[1]} must be {_KINDS[at[1]]}" if at and at[1] in _KINDS else ""
+            raise TokenError(f"the token is invalid{cause}") from None
+
+    def _verify(self, token: str) -> bytes:
+        """The claims, as they were signed."""
+        for forms in self._keys.values():
+            for key, algorithms in forms:
+                with suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError, jwt.InvalidKeyError):
+                    return bytes(jwt.api_jws.decode(token, key, algorithms))
         raise TokenError("the token is signed with an unknown key")
 
     def __repr__(self) -> str:
         return f"Tokens(keys={list(self._keys)})"
 
 
-def _load(name: str, key: bytes) -> tuple[Any, list[str]]:
-    """The key and its algorithms. A token must not be able to make a public key serve as a secret."""
+def _matches(claim: object, wanted: str | Collection[str]) -> bool:
+    given = claim if isinstance(claim, list) else [claim]
+    return any(each in given for each in ([wanted] if isinstance(wanted, str) else wanted))
+
+
+def _forms(name: str, key: bytes) -> list[_Key]:
+    """The literal form comes first."""
+    return [_load(name, form) for form in key_forms(name, key, shortest=_MIN_SECRET) or (key,)]
+
+
+def _load(name: str, key: bytes) -> _Key:
+    """A token must not be able to make a public key serve as a secret."""
     if b"-----BEGIN" not in key:
         if len(key) < _MIN_SECRET:
             raise ConfigurationError(
                 f"token key {name!r} has {len(key)} bytes, but needs 32: 'openssl rand -hex 32' makes one"
             )
-        return key, [f"HS{bits}" for bits in (256, 384, 512) if bits <= 8 * len(key)]
+        # HMAC itself fills a key up with zeros, so no signature changes. PyJWT would warn of a short key for HS512.
+        return _Key(key.ljust(_HMAC_BLOCK, b"\0"), ["HS256", "HS384", "HS512"])
     try:
         from cryptography.hazmat.primitives.asymmetric import ec, rsa
         from cryptography.hazmat.primitives.serialization import load_pem_public_key
@@ -152,15 +216,18 @@ def _load(name: str, key: bytes) -> tuple[Any, list[str]]:
     with suppress(ValueError):
         public = load_pem_public_key(key)
         if isinstance(public, rsa.RSAPublicKey):
-            return public, ["RS256", "RS384", "RS512"]
+            return _Key(public, ["RS256", "RS384", "RS512"])
         if isinstance(public, ec.EllipticCurvePublicKey):
-            return public, ["ES256", "ES384", "ES512"]
+            return _Key(public, ["ES256", "ES384", "ES512"])
     raise ConfigurationError(f"token key {name!r}: give a public RSA or EC key that begins with BEGIN PUBLIC KEY")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ClientAuthenticator:
-    """Checks that a token fits what it is used for. Without ``tokens``, everybody may enter all ``streams``."""
+    """Checks that a token fits what it is used for. Without ``tokens``, everybody may enter all ``streams``.
+
+    A token that is not valid yet raises a temporary ``RefusedError``.
+    """
 
     tokens: Tokens | None
     anonymous: bool
@@ -170,7 +237,7 @@ class ClientAuthenticator:
         """``user`` is that of a connection which refreshes its token. Raises ``TokenError``."""
         if self.tokens is None:
             return Grant("", allow=self.streams)
-        grant = Grant("") if self.anonymous and not token else self.tokens.check(token)
+        grant = Grant("") if self.anonymous and not token else _check(self.tokens, token)
         if grant.channel is not None:
             raise TokenError("the token is for a subscription, not for a connection")
         if user not in (None, grant.user):
@@ -181,9 +248,17 @@ class ClientAuthenticator:
         """Raises ``TokenError``."""
         if self.tokens is None:
             return None
-        grant = self.tokens.check(token)
+        grant = _check(self.tokens, token)
         if grant.channel != channel:
             raise TokenError("the token is not for this channel")
         if user not in ("", grant.user):
             raise TokenError("the token is for another user")
         return grant
+
+
+def _check(tokens: Tokens, token: str | None) -> Grant:
+    try:
+        return tokens.check(token)
+    except _NotValidYetError as error:
+        # Not "token expired": the client would ask for a new token, which would be just as early.
+        raise try_again(str(error)) from None

@@ -131,7 +131,8 @@ class _WebSockets:
         if refusal and refusal.status_code == HTTPStatus.FORBIDDEN and time.monotonic() >= self._next_log:
             self._next_log = time.monotonic() + _LOG_INTERVAL
             origin = ",".join(request.headers.get_all("Origin"))[:200].encode("ascii", "replace").decode()
-            _log.warning("refused a web page; if it is yours, add it to origins (--origin)", extra={"origin": origin})
+            advice = "add it to origins (--origin)" if origin != "null" else "serve it from an address, not from a file"
+            _log.warning(f"refused a web page; if it is yours, {advice}", extra={"origin": origin})
         return refusal
 
     # A connection calls the following methods of its server.

@@ -1,0 +1,121 @@
+"""Tokens follow the rules of Centrifugo, and keys work as people paste them."""
+
+import base64
+import json
+import time
+
+import jwt
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from zzol_relay import ConfigurationError
+from zzol_relay.hub import Grant, TokenError, TokenExpiredError, Tokens
+
+KEY = "k" * 32
+PASTED = ["\ufeff{}", "{}\n", "{}\r", "{}\r\n", '"{}"', "'{}'", '\ufeff"{}"\r\n']
+
+
+def signed(key=KEY, **claims):
+    return jwt.api_jws.encode(json.dumps({"sub": "ann", **claims}).encode(), key, "HS256")
+
+
+@pytest.mark.parametrize("form", PASTED)
+@pytest.mark.parametrize("kind", [str, bytes])
+def test_a_pasted_secret_accepts_both_forms_and_signs_with_the_literal_one(form, kind):
+    literal = form.format(KEY)
+    tokens = Tokens({"a": literal if kind is str else literal.encode()})
+    assert tokens.check(signed(KEY)) == tokens.check(signed(literal)) == Grant("ann")
+    assert jwt.decode(tokens.issue("ann"), literal, ["HS256"])["sub"] == "ann"
+
+
+def test_cleaning_warns_and_does_not_make_a_weak_key(caplog):
+    Tokens({"pasted": "s3cret" * 6 + "\n"})
+    assert (len(caplog.records), "s3cret" in caplog.text) == (1, False)
+    with pytest.raises(TokenError, match="unknown key"):
+        Tokens({"a": "k" + " " * 31}).check(signed(b"k".ljust(32, b"\0")))
+
+
+@pytest.mark.parametrize("escaped", [False, True])
+def test_a_pasted_public_key(escaped):
+    private = ec.generate_private_key(ec.SECP256R1())
+    pem = private.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
+    tokens = Tokens({"a": '\ufeff"{}"'.format(pem.replace("\n", "\\n" if escaped else "\r\n"))})
+    assert tokens.check(jwt.encode({"sub": "ann"}, private, "ES256")) == Grant("ann")
+
+
+@pytest.mark.filterwarnings("ignore:The HMAC key")
+@pytest.mark.parametrize("algorithm", ["HS256", "HS384", "HS512"])
+def test_a_secret_serves_for_each_hmac(algorithm):
+    assert Tokens({"a": KEY}).check(jwt.encode({"sub": "ann"}, KEY, algorithm)).user == "ann"
+
+
+@pytest.mark.parametrize(
+    ("claims", "grant"),
+    [
+        ({"aud": "any", "iss": "any"}, Grant("ann")),
+        ({"aud": ["one", "two"]}, Grant("ann")),
+        ({"iat": 9e9, "jti": "x", "meta": {}, "channels": ["room:A"], "subs": {}}, Grant("ann")),
+        (dict.fromkeys(["sub", "exp", "nbf", "jti", "aud", "allow", "channel", "expire_at", "b64info"]), Grant("")),
+        ({"channel": ""}, Grant("ann")),
+        ({"exp": 9e9 + 0.5}, Grant("ann", expires=9e9 + 0.5)),
+        ({"exp": 9e9, "expire_at": 8e9}, Grant("ann", expires=8e9)),
+        ({"exp": 9e9, "expire_at": 0}, Grant("ann")),
+        ({"exp": 9e9, "expire_at": -1}, Grant("ann")),
+        ({"info": 1, "b64info": base64.b64encode(b'{"a":2}').decode()}, Grant("ann", info={"a": 2})),
+        ({"info": 1, "b64info": base64.b64encode(b"\xff").decode()}, Grant("ann", info=1)),
+    ],
+)
+def test_claims_that_are_accepted(claims, grant):
+    assert Tokens({"a": KEY}).check(signed(**claims)) == grant
+
+
+@pytest.mark.parametrize(
+    ("claims", "cause"),
+    [
+        ({"sub": 42}, "sub must be a string"),
+        ({"exp": "tomorrow"}, "exp must be a number"),
+        ({"allow": "room"}, "allow must be a list of strings"),
+        ({"allow": [1]}, "allow must be a list of strings"),
+        ({"aud": "other"}, "audience"),
+        ({"aud": None}, "audience"),
+        ({"iss": "other"}, "issuer"),
+        ({"iss": "log"}, "issuer"),
+        ({"aud": "other", "exp": 1}, "audience"),
+    ],
+)
+def test_a_refusal_names_the_claim(claims, cause):
+    tokens, good = Tokens({"a": KEY}, audience="hub", issuer="login"), {"aud": ["web", "hub"], "iss": "login"}
+    assert tokens.check(signed(**good)).user == "ann"
+    with pytest.raises(TokenError, match=cause):
+        tokens.check(signed(**good | claims))
+
+
+@pytest.mark.parametrize("claim", ["exp", "expire_at"])
+def test_either_expiry_ends_a_token(claim):
+    with pytest.raises(TokenExpiredError):
+        Tokens({"a": KEY}).check(signed(**{claim: time.time() - 60}))
+
+
+def test_an_empty_audience_or_issuer_is_none_and_leeway_is_checked():
+    assert Tokens({"a": KEY}, audience="", issuer="").check(signed()).user == "ann"
+    with pytest.raises(ConfigurationError, match="leeway"):
+        Tokens({"a": KEY}, leeway=float("nan"))
+
+
+def test_a_token_can_allow_as_many_channels_as_a_client_may_have():
+    tokens, channels = Tokens({"a": KEY}), [f"{'s' * 64}:{number:0128}" for number in range(128)]
+    assert tokens.check(tokens.issue("ann", allow=channels)).allow == tuple(channels)
+
+
+async def test_a_token_that_is_not_valid_yet_is_refused_for_now(serve, monkeypatch):
+    peer, now = await (await serve()).open(), time.time()
+    monkeypatch.setattr("zzol_relay.hub.tokens.time", clock := type("Clock", (), {"time": lambda: now}))
+    early, of_channel = signed(nbf=now + 10), signed(nbf=now + 20, channel="room:A")
+    assert (await peer.ask("connect", token=early)).get("temporary")
+    clock.time = lambda: now + 10
+    assert "client" in await peer.ask("connect", token=early)
+    assert (await peer.ask("refresh", token=signed(nbf=now + 20))).get("temporary")
+    assert (await peer.subscribe(token=of_channel)).get("temporary")
+    clock.time = lambda: now + 20
+    assert "epoch" in await peer.subscribe(token=of_channel)
