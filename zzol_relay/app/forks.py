@@ -1,17 +1,19 @@
-"""Resets all relays in a forked child.
+"""Resets relays when their process has changed under them: by a fork, or by the patches of gevent or eventlet.
 
-The child has none of its parent's threads, shares its sockets, and locks may be held for ever.
+A forked child has none of its parent's threads, shares its sockets, and locks may be held for ever. After patching,
+threads are greenlets, and one that waits on a queue or a lock from before blocks all the others.
 """
 
 from __future__ import annotations
 
 import os
+import threading
 import weakref
 from typing import Protocol
 
 from zzol_relay.core.log import get_logger
 
-__all__ = ["reset_after_fork"]
+__all__ = ["notice_fork", "reset_after_fork", "reset_if_patched"]
 
 _log = get_logger("zzol_relay")
 
@@ -20,21 +22,48 @@ class _Relay(Protocol):
     def after_fork(self) -> None: ...
 
 
-_relays: weakref.WeakSet[_Relay] = weakref.WeakSet()
+_relays: weakref.WeakKeyDictionary[_Relay, object] = weakref.WeakKeyDictionary()
+"""Each relay, and what ``threading.Lock`` was when its parts were made."""
+_pid = os.getpid()
+"""The process that those parts belong to."""
+_noticing: dict[int, threading.Lock] = {}
+"""A lock for each process, because one that was inherited may be held."""
 
 
 def reset_after_fork(relay: _Relay) -> None:
     """Call ``relay.after_fork()`` in each child of this process."""
-    _relays.add(relay)
+    notice_fork()
+    _relays[relay] = threading.Lock
+
+
+def notice_fork() -> None:
+    """Reset all relays if this is a child that Python does not know of: uWSGI forks without running its hooks."""
+    if (pid := os.getpid()) != _pid:
+        with _noticing.setdefault(pid, threading.Lock()):
+            if pid != _pid:
+                _reset_relays()
+
+
+def reset_if_patched(relay: _Relay) -> None:
+    """Call this before a relay starts. gunicorn patches its workers after the fork, and so after our reset."""
+    if _relays[relay] is not threading.Lock:
+        _reset(relay)
+
+
+def _reset(relay: _Relay) -> None:
+    relay.after_fork()
+    _relays[relay] = threading.Lock
 
 
 def _reset_relays() -> None:
+    global _pid
     for relay in tuple(_relays):
         try:
-            relay.after_fork()
+            _reset(relay)
         except Exception:
             # Python would ignore the exception. The relay's next method call will raise one.
             _log.exception("a relay could not be reset after a fork")
+    _pid = os.getpid()
 
 
 os.register_at_fork(after_in_child=_reset_relays)
