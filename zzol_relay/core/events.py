@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-import math
 import re
 import uuid
-from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
-from enum import Enum
 from typing import Any
 
-import orjson
-
-from zzol_relay.core.errors import InvalidEventError, PayloadTooLargeError
+from zzol_relay.core.data import encode_data
+from zzol_relay.core.errors import InvalidEventError
 
 __all__ = [
     "MAX_CHANNEL",
@@ -41,10 +37,16 @@ MAX_SEQUENCE = (1 << 53) - 1
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*\Z")
 _TRACEPARENT = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}\Z")
+# Control and format characters, spaces other than " ", surrogates, and private use. procedures.sql has the same list.
+# It is written out because each Python and each database knows another version of Unicode, and so other emoji.
+_UNPRINTABLE = re.compile(
+    r"[\x00-\x1f\x7f-\xa0\xad\u0600-\u0605\u061c\u06dd\u070f\u0890\u0891\u08e2\u1680\u180e\u2000-\u200f\u2028-\u202f"
+    r"\u205f-\u206f\u3000\ud800-\uf8ff\ufdd0-\ufdef\ufeff\ufff0-\ufffb\ufffe\uffff\U000110bd\U000110cd"
+    r"\U00013430-\U0001343f\U0001bca0-\U0001bca3\U0001d173-\U0001d17a\U000e0000-\U000e00ff\U000f0000-\U0010ffff]"
+)
 # The range of MySQL's DATETIME.
 _FIRST_TIME = datetime(1000, 1, 1, tzinfo=UTC)
 _LAST_TIME = datetime.max.replace(tzinfo=UTC)
-_DATA_OPTIONS = orjson.OPT_PASSTHROUGH_DATETIME
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -141,7 +143,7 @@ def validate_text(field: str, value: object, limit: int = MAX_KEY) -> None:
         raise InvalidEventError(field, f"{len(value)} characters are over the limit of {limit}")
     # MySQL may ignore trailing spaces when it compares strings: 'a' and 'a ' would be one channel there, but two in
     # Redis.
-    if value != value.strip() or not value.isprintable():
+    if value != value.strip() or (not value.isprintable() and _UNPRINTABLE.search(value)):
         raise InvalidEventError(field, f"{value!r} has leading, trailing or unprintable characters")
 
 
@@ -188,49 +190,6 @@ def validate(event: Event) -> None:
         isinstance(event.traceparent, str) and _TRACEPARENT.match(event.traceparent)
     ):
         raise InvalidEventError("traceparent", f"{event.traceparent!r} is not a W3C traceparent")
-
-
-def _encode_other(value: object) -> object:
-    if isinstance(value, datetime):
-        if value.utcoffset() is None:
-            raise InvalidEventError("data", f"the datetime {value.isoformat()} has no time zone")
-        return value.isoformat()
-    raise InvalidEventError("data", f"a value of type {type(value).__name__} is not JSON")
-
-
-def _has_non_finite(value: object) -> bool:
-    if isinstance(value, float):
-        return not math.isfinite(value)
-    if isinstance(value, Enum):
-        return _has_non_finite(value.value)
-    if isinstance(value, Mapping):
-        return any(map(_has_non_finite, value.values()))
-    if isinstance(value, Sequence) and not isinstance(value, str | bytes):
-        return any(map(_has_non_finite, value))
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return any(_has_non_finite(getattr(value, field.name)) for field in dataclasses.fields(value))
-    return False
-
-
-def encode_data(data: object, limit: int) -> bytes:
-    """Encode ``data`` as JSON. Raises ``PayloadTooLargeError`` if the result has more than ``limit`` bytes.
-
-    Accepts what orjson accepts, except that datetimes need a time zone, and that NaN and infinities are refused: orjson
-    would silently write ``null``. Raises ``InvalidEventError`` for everything else.
-    """
-    try:
-        encoded = orjson.dumps(data, _encode_other, _DATA_OPTIONS)
-    except orjson.JSONEncodeError as error:
-        cause = error.__cause__
-        if isinstance(cause, InvalidEventError):
-            raise cause from None
-        raise InvalidEventError("data", f"not JSON: {error}") from None
-    # NaN was written as null. So only data with a null needs the slow search.
-    if b"null" in encoded and _has_non_finite(data):
-        raise InvalidEventError("data", "NaN and infinities are not JSON")
-    if len(encoded) > limit:
-        raise PayloadTooLargeError(len(encoded), limit)
-    return encoded
 
 
 def entry_fields(event: Event, data: bytes, source: str) -> list[str | bytes]:

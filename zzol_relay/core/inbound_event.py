@@ -7,8 +7,7 @@ import uuid
 from collections.abc import Mapping
 from datetime import datetime
 
-import orjson
-
+from zzol_relay.core.data import decode_data
 from zzol_relay.core.errors import InvalidEventError
 from zzol_relay.core.events import Event, validate
 
@@ -42,7 +41,7 @@ def decode_event(stream: str, entry_id: str, fields: Mapping[str, bytes], delive
         event = InboundEvent(
             channel=subject or stream,
             type=text("type") or "",
-            data=orjson.loads(fields.get("data", b"null")),
+            data=decode_data(fields.get("data", b"null")),
             sequence=int(sequence) if sequence else None,
             schema_version=int(text("schemaversion") or 1),
             event_id=uuid.UUID(text("id") or ""),

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from urllib.parse import urlencode
 
-import orjson
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
+from zzol_relay.core.data import JsonText
+from zzol_relay.core.errors import InvalidEventError
 from zzol_relay.core.events import validate_channel
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.formatting import parse_number
@@ -82,9 +83,10 @@ class _ClientPages:
 
     async def publish(self, request: Request, viewer: Viewer, form: Form) -> Response:
         try:
-            data = orjson.loads(form.get("data"))
-        except ValueError:
-            raise HTTPException(400, 'The message must be JSON, such as {"text": "hello"}.') from None
+            data = JsonText(form.get("data").encode())
+        except InvalidEventError as error:
+            text = f'The message must be JSON, such as {{"text": "hello"}} ({error.reason}).'
+            raise HTTPException(400, text) from None
         publish = self._site.parts.clients.publish_test
         await self._site.ask(publish, form.get("channel"), data, actor=f"{viewer.name} (dashboard)")
         return _back(request, form, "publish")

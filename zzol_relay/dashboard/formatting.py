@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
-import orjson
 from markupsafe import Markup
 
+from zzol_relay.core.data import format_data
 from zzol_relay.operations.deployment_state import Point
 from zzol_relay.operations.formatting import format_count, format_duration, format_relative
 
@@ -48,8 +48,8 @@ def relative_time(moment: datetime | float | None) -> str:
 def pretty(payload: bytes) -> str:
     """Indented JSON, or the text itself if it is not JSON. At most 256 KiB."""
     try:
-        text = orjson.dumps(orjson.loads(payload), option=orjson.OPT_INDENT_2).decode()
-    except orjson.JSONDecodeError:
+        text = format_data(payload, indent=2)
+    except ValueError:
         text = payload.decode(errors="replace")
     return text if len(text) <= _LONGEST else f"{text[:_LONGEST]}\n… and {len(text) - _LONGEST:,} characters more"
 

@@ -11,25 +11,25 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, pr
 from google.protobuf.message import DecodeError, Message
 from msgspec import Raw
 
-from zzol_relay.hub.protocol import Codec, Command, Reply
+from zzol_relay.hub.protocol import Codec, Command, Reply, UnreadableCommand
 
 __all__ = ["PROTOBUF"]
 
 # The messages and fields that the hub uses. Generated code would tie us to one version of the protobuf package.
-# A map is sent as a list of pairs.
+# A map is sent as a list of pairs. Strings of requests are read as bytes: an invalid one would fail the whole message.
 _SCHEMA = {
     "Command": "uint32 id 1, Token connect 4, Subscribe subscribe 5, Channel unsubscribe 6, Publish publish 7,"
     " Channel presence 8, Channel presence_stats 9, History history 10, Rpc send 12, Rpc rpc 13, Token refresh 14,"
     " SubRefresh sub_refresh 15",
-    "Token": "string token 1",
-    "Channel": "string channel 1",
-    "Subscribe": "string channel 1, string token 2, bool recover 3, string epoch 6, uint64 offset 7, bytes data 8,"
+    "Token": "bytes token 1",
+    "Channel": "bytes channel 1",
+    "Subscribe": "bytes channel 1, bytes token 2, bool recover 3, bytes epoch 6, uint64 offset 7, bytes data 8,"
     " bool join_leave 11, Empty tf 13, int64 flag 14, int32 type 15",
-    "SubRefresh": "string channel 1, string token 2",
-    "Publish": "string channel 1, bytes data 2",
-    "History": "string channel 1, int32 limit 7, Position since 8, bool reverse 9",
-    "Position": "uint64 offset 1, string epoch 2",
-    "Rpc": "bytes data 1, string method 2",
+    "SubRefresh": "bytes channel 1, bytes token 2",
+    "Publish": "bytes channel 1, bytes data 2",
+    "History": "bytes channel 1, int32 limit 7, Position since 8, bool reverse 9",
+    "Position": "uint64 offset 1, bytes epoch 2",
+    "Rpc": "bytes data 1, bytes method 2",
     "Reply": "uint32 id 1, Error error 2, Push push 4, Connected connect 5, Subscribed subscribe 6,"
     " Empty unsubscribe 7, Empty publish 8, bytes presence 9, PresenceStats presence_stats 10,"
     " HistoryResult history 11, Rpc rpc 13, Connected refresh 14, Subscribed sub_refresh 15",
@@ -80,7 +80,7 @@ class _ProtobufCodec:
         source = io.BytesIO(message)
         try:
             while (command := proto.parse_length_prefixed(_CLASSES["Command"], source)) is not None:
-                commands.append(msgspec.convert(_read(command), Command))
+                commands.append(_command_of(command))
                 if len(commands) > _MAX_COMMANDS:
                     raise ValueError("too many commands in one message")
         except (DecodeError, msgspec.ValidationError, OverflowError) as error:
@@ -108,10 +108,20 @@ class _ProtobufCodec:
 PROTOBUF: Codec = _ProtobufCodec()
 
 
-def _read(value: Any) -> Any:
+def _command_of(message: Any) -> Command:
+    try:
+        return msgspec.convert(_read(message), Command)
+    except UnicodeDecodeError:
+        outline = {field.name: {} for field, _ in message.ListFields()} | {"id": message.id}
+        return msgspec.convert(outline, UnreadableCommand)
+
+
+def _read(value: Any, name: str = "") -> Any:
     if isinstance(value, Message):
-        return {field.name: _read(inner) for field, inner in value.ListFields()}
-    return Raw(value) if isinstance(value, bytes) else value
+        return {field.name: _read(inner, field.name) for field, inner in value.ListFields()}
+    if isinstance(value, bytes):
+        return Raw(value) if name == "data" else value.decode()
+    return value
 
 
 def _fill(message: Any, values: dict[str, Any]) -> None:

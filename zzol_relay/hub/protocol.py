@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import Annotated, Any, Protocol
 
 import msgspec
 from msgspec import Meta, Raw, Struct
 
-__all__ = ["JSON", "Codec", "Command", "Reply", "Request", "as_json"]
+from zzol_relay.core.data import keep_digits
+
+__all__ = ["JSON", "Codec", "Command", "Reply", "Request", "UnreadableCommand", "as_json"]
 
 Reply = dict[str, Any]
 """A message to a client, with the protocol's field names. Data of the application is in it as ``Raw`` JSON."""
 
 _Offset = Annotated[int, Meta(ge=0, lt=1 << 53)]
-_encode = msgspec.json.Encoder().encode
+_encode = msgspec.json.Encoder(enc_hook=keep_digits).encode
+# All of a command but the inside of its request. Libraries write the id before the request, or behind it.
+_OUTLINE = re.compile(
+    rb'\s*\{\s*(?:"id"\s*:\s*(?P<before>\d{1,10})\s*,\s*)?"(?P<name>\w+)"\s*:\s*\{'
+    rb'(?:.*\}\s*,\s*"id"\s*:\s*(?P<behind>\d{1,10})|.*\})\s*\}\s*'
+)
 
 
 class _Position(Struct):
@@ -65,6 +73,13 @@ class Command(Struct):
         return "", Request()
 
 
+class UnreadableCommand(Command):
+    """Has invalid JSON or invalid text in its request, which is left empty.
+
+    Libraries send that if an application gives them NaN or half an emoji. It is no reason to end the connection.
+    """
+
+
 class Codec(Protocol):
     """An encoding of the protocol."""
 
@@ -98,8 +113,23 @@ class _JsonCodec:
     def decode(self, message: bytes) -> list[Command]:
         try:
             return self._decoder.decode_lines(message)
-        except (msgspec.DecodeError, RecursionError) as error:
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            pass
+        try:
+            return [self._decode_line(line) for line in message.split(b"\n") if line.strip()]
+        except msgspec.ValidationError as error:
             raise ValueError(str(error)) from None
+
+    def _decode_line(self, line: bytes) -> Command:
+        try:
+            return self._decoder.decode(line)
+        except msgspec.ValidationError:
+            raise
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            if not (outline := _OUTLINE.fullmatch(line)):
+                raise ValueError(str(error)) from None
+        id_ = int(outline["before"] or outline["behind"] or 0)
+        return msgspec.convert({"id": id_, outline["name"].decode(): {}}, UnreadableCommand)
 
     def encode(self, reply: Reply) -> bytes:
         return _encode(reply)

@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 import time
 
-from zzol_relay.core.errors import BrokerError, PublishUncertainError
+from zzol_relay.core.errors import BrokerError, InvalidEventError, PayloadTooLargeError, PublishUncertainError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubRefused, Observer
 from zzol_relay.hub.client import Client
 from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, name_of, try_again
 from zzol_relay.hub.commands import Commands
 from zzol_relay.hub.limits import CommandLimiter, Limits
-from zzol_relay.hub.protocol import Command, Request
+from zzol_relay.hub.protocol import Command, Request, UnreadableCommand
 from zzol_relay.hub.tokens import TokenError, TokenExpiredError
 
 __all__ = ["Session"]
@@ -25,6 +25,7 @@ _log = get_logger("zzol_relay.hub")
 
 _INPUTS = ("publish", "rpc", "send")
 """These have effects, so they run to their end even if the client has gone."""
+_UNREADABLE = "the command has invalid JSON or text, such as NaN or half an emoji, or is nested too deeply"
 
 
 class Session:
@@ -91,18 +92,21 @@ class Session:
                 self._refuse(command.id, RefusedError("too many requests", ErrorCode.TOO_MANY_REQUESTS, temporary=True))
             if not self._limiter.forgives(time.monotonic()):
                 client.close(CloseCode.FLOOD, "far too many messages")
-        elif name == "send" and not command.id and client.connected:
-            self._send(request)
+        elif name == "send" and client.connected:
+            # The Java library gives it an id, and expects no answer either.
+            self._send(command, request)
         elif not command.id:
             # Without a name, it is one more answer to a ping.
             if name:
                 client.close(CloseCode.BAD_REQUEST, "bad request: connect first, and give commands an id")
+        elif isinstance(command, UnreadableCommand) and (client.connected or name == "connect"):
+            self._refuse(command.id, RefusedError(_UNREADABLE, ErrorCode.BAD_REQUEST))
         elif name == "connect":
             self._connect(command.id, request)
         elif not client.connected:
             # Clients send subscriptions along with a connect that may fail. Those are repeated with the next one.
             self._refuse(command.id, try_again("connect first"))
-        elif name in ("", "send"):
+        elif not name:
             self._refuse(command.id, RefusedError("this command is not supported", ErrorCode.METHOD_NOT_FOUND))
         else:
             self._start(command.id, name, request)
@@ -118,9 +122,11 @@ class Session:
         except Exception as error:
             self._failed(id_, "connect", error, timed_out=False)
 
-    def _send(self, request: Request) -> None:
+    def _send(self, command: Command, request: Request) -> None:
         """This command has no answer, so the client does not learn of errors."""
         try:
+            if isinstance(command, UnreadableCommand):
+                raise RefusedError(_UNREADABLE, ErrorCode.BAD_REQUEST)
             self._commands.send(self._client, request)
         except (RefusedError, BrokerError) as error:
             _log.debug("a message was refused", extra={"command": "send", "error": type(error).__name__})
@@ -161,6 +167,11 @@ class Session:
                 self._refuse(id_, RefusedError(f"permission denied: {error}"))
             case PublishUncertainError():
                 self._refuse(id_, RefusedError("it is unknown whether the event was published", ErrorCode.INTERNAL))
+            case InvalidEventError(field="data") if name in _INPUTS:
+                # The same data would fail again. The log tells the developer, whose callback may have added to it.
+                self._log_once(name, error, timed_out)
+                code = ErrorCode.LIMIT_EXCEEDED if isinstance(error, PayloadTooLargeError) else ErrorCode.BAD_REQUEST
+                self._refuse(id_, RefusedError("this data cannot be published", code))
             case BrokerError():
                 _log.debug("a command needs Redis, which is unavailable", extra={"command": name, "error": str(error)})
                 self._refuse(id_, try_again("temporarily unavailable"))

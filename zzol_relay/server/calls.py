@@ -8,10 +8,10 @@ from collections.abc import Awaitable
 from typing import Annotated, Any
 
 import msgspec
-import orjson
 from msgspec import Meta
 
 from zzol_relay.app import Relay
+from zzol_relay.core.data import JsonText
 from zzol_relay.core.errors import BrokerError, InvalidEventError, UnknownStreamError
 from zzol_relay.core.events import Event, validate_channel
 from zzol_relay.core.log import get_logger
@@ -114,13 +114,14 @@ class Calls:
         self._limits = config.limits
 
     async def publish(self, request: Publish) -> Reply:
-        return await self._publish(request.channel, request)
+        return await self._publish(request.channel, request, JsonText(bytes(request.data)))
 
     async def broadcast(self, request: Broadcast) -> Reply:
         if len(request.channels) > self._limits.api_channels:
             text = f"more than {self._limits.api_channels} channels; split the call, or raise the limit api_channels"
             raise RefusedError(text, code=LIMIT_EXCEEDED)
-        replies = (reply_of(self._publish(channel, request)) for channel in request.channels)
+        data = JsonText(bytes(request.data))
+        replies = (reply_of(self._publish(channel, request, data)) for channel in request.channels)
         return {"responses": await asyncio.gather(*replies)}
 
     async def presence(self, request: Presence) -> Reply:
@@ -141,11 +142,11 @@ class Calls:
         )
         return {}
 
-    async def _publish(self, channel: str, message: Message) -> Reply:
+    async def _publish(self, channel: str, message: Message, data: JsonText) -> Reply:
         self._check(channel)
         tags, key = message.tags or Tags(), message.idempotency_key
         event_id = uuid.uuid5(_EVENT_IDS, f"{channel}\n{key}") if key else None
-        event = Event(channel, tags.type, orjson.Fragment(bytes(message.data)), event_id=event_id, latest=tags.latest)
+        event = Event(channel, tags.type, data, event_id=event_id, latest=tags.latest)
         entry_id = await self._relay.publish(event, once=bool(key))
         try:
             offset, epoch = await self._hub.position(channel, entry_id)

@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Sequence
 from typing import Any
 
+from zzol_relay.core.data import decode_data
 from zzol_relay.core.errors import InvalidEventError
 from zzol_relay.core.events import Event
 
@@ -104,7 +105,15 @@ class Entry:
 
     def json(self) -> Any:
         """The event's data, decoded. Raises ``ValueError`` if it is not JSON."""
-        return json.loads(self.data)
+        try:
+            return decode_data(self.data)
+        except ValueError:
+            pass
+        # Other programs may write NaN, or half a surrogate pair.
+        try:
+            return json.loads(self.data)
+        except RecursionError:
+            raise ValueError("the data is nested too deeply") from None
 
     def __repr__(self) -> str:
         return f"Entry({self.id}, {self.channel}, {self.type})"

@@ -1,0 +1,219 @@
+"""The data of events as JSON. Everything that takes data in, or hands it to Python code, goes through here.
+
+Data travels as text and is never rewritten on its way. What is accepted, every reader can decode: valid UTF-8, no half
+surrogate pairs, numbers within the range of a double, and at most 254 levels. ``procedures.sql`` accepts no
+more than that.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import re
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from decimal import Decimal
+from enum import Enum
+from typing import Any
+
+import msgspec
+import orjson
+
+from zzol_relay.core.errors import InvalidEventError, PayloadTooLargeError
+
+__all__ = ["JsonText", "decode_data", "encode_data", "format_data", "keep_digits", "read_data", "read_float"]
+
+_MAX_DEPTH = 254
+"""orjson writes no more levels."""
+_TOO_LARGE = 2**1024 - 2**970
+"""From here on, a double is infinite."""
+_SHORT = 308
+"""Text of this length is too short for an integer that is too large, and for too many levels."""
+_OPTIONS = orjson.OPT_PASSTHROUGH_DATETIME
+_DIGITS_AS_ZEROS = bytes.maketrans(b"123456789E", b"000000000e")
+_STRING = re.compile(rb'"(?:[^"\\]++|\\.)*+"')
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class JsonText:
+    """Data that is JSON already, and is sent as it is. Raises ``InvalidEventError`` if a reader could not decode it."""
+
+    text: bytes
+
+    def __post_init__(self) -> None:
+        _check(self.text)
+
+
+class _LongFloat(float):
+    """A number with more digits than a float holds. It computes as a float, and prints and encodes all its digits."""
+
+    __slots__ = ("_text",)
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+
+    def __repr__(self) -> str:
+        return self._text
+
+    def __reduce__(self) -> tuple[type, tuple[str]]:
+        return _LongFloat, (self._text,)
+
+
+def read_float(text: str) -> float:
+    """The ``float_hook`` with which msgspec loses no digits."""
+    number = float(text)
+    if not number:
+        # Decimal cannot read every exponent.
+        return _LongFloat(text) if text.lower().partition("e")[0].strip("-0.") else number
+    if (len(text) <= 16 and abs(number) > 1e-300) or text == repr(number):
+        return number
+    # C and older PHP print a float with 17 digits, 0.1 as 0.10000000000000001.
+    return number if Decimal(text) in (Decimal(repr(number)), Decimal(f"{number:.17g}")) else _LongFloat(text)
+
+
+_decode = msgspec.json.Decoder().decode
+_decode_each_float = msgspec.json.Decoder(float_hook=read_float).decode
+
+
+def decode_data(text: bytes) -> Any:
+    """Decode JSON without losing a digit. Raises ``ValueError`` if it is not JSON."""
+    try:
+        value = _decode(text)
+        return _decode_each_float(text) if _may_have_lost_digits(value, text) else value
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise ValueError(str(error)) from None
+
+
+def _may_have_lost_digits(value: object, text: bytes) -> bool:
+    """Two quick tests, because it is slow to look at each float."""
+    try:
+        if orjson.dumps(value) == text:
+            return False
+    except orjson.JSONEncodeError:
+        pass
+    # A float holds any 15 digits, unless it is tiny.
+    shape = text.translate(_DIGITS_AS_ZEROS, b".")
+    return b"0000000000000000" in shape or b"e-000" in shape
+
+
+def read_data(text: bytes) -> Any:
+    """Decode JSON from outside. Raises ``InvalidEventError`` unless it could be the data of an event."""
+    try:
+        value = decode_data(text)
+    except ValueError as error:
+        _check(text)
+        raise InvalidEventError("data", f"not JSON: {error}") from None
+    if len(text) > _SHORT:
+        try:
+            orjson.dumps(value)
+        except orjson.JSONEncodeError:
+            _check(text)
+    return value
+
+
+def format_data(text: bytes, indent: int = -1) -> str:
+    """JSON for people, with all numbers and keys as they are written. Raises ``ValueError`` if it is not JSON."""
+    try:
+        text = msgspec.json.format(text, indent=indent)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise ValueError(str(error)) from None
+    if b"\\" in text:
+        # Many libraries escape all that is not ASCII.
+        text = _STRING.sub(lambda string: orjson.dumps(orjson.loads(string[0])), text)
+    return text.decode()
+
+
+def _check(text: bytes) -> None:
+    try:
+        value = orjson.loads(text)
+        if len(text) > _SHORT:
+            orjson.dumps(value)
+    except orjson.JSONDecodeError as error:
+        reason = "a number is over 1.8e308" if "infinity" in error.msg else f"not JSON: {error.msg}"
+        raise InvalidEventError("data", reason) from None
+    except (orjson.JSONEncodeError, RecursionError):
+        raise InvalidEventError("data", f"nested more than {_MAX_DEPTH} levels deep") from None
+
+
+def keep_digits(value: object) -> msgspec.Raw:
+    """The ``enc_hook`` with which msgspec can encode all that ``decode_data`` returns."""
+    if isinstance(value, _LongFloat):
+        return msgspec.Raw(repr(value))
+    raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
+
+
+def encode_data(data: object, limit: int) -> bytes:
+    """Encode ``data`` as JSON. Raises ``PayloadTooLargeError`` if the result has more than ``limit`` bytes.
+
+    Accepts what orjson accepts, and longer integers. But datetimes need a time zone, and NaN and infinities are
+    refused: orjson would silently write ``null``. Raises ``InvalidEventError`` for everything else.
+    """
+    if type(data) is JsonText:
+        encoded = data.text
+    else:
+        try:
+            encoded = orjson.dumps(data, _encode_other, _OPTIONS)
+        except orjson.JSONEncodeError as error:
+            encoded = _encode_long_integers(data, error)
+        if type(data) is orjson.Fragment:
+            _check(encoded)
+        # NaN was written as null. So only data with a null needs the slow search.
+        elif b"null" in encoded and _has_non_finite(data):
+            raise InvalidEventError("data", "NaN and infinities are not JSON")
+    if len(encoded) > limit:
+        raise PayloadTooLargeError(len(encoded), limit)
+    return encoded
+
+
+def _encode_other(value: object) -> object:
+    if isinstance(value, _LongFloat):
+        return orjson.Fragment(repr(value))
+    if isinstance(value, datetime):
+        if value.utcoffset() is None:
+            raise InvalidEventError("data", f"the datetime {value.isoformat()} has no time zone")
+        return value.isoformat()
+    raise InvalidEventError("data", f"a value of type {type(value).__name__} is not JSON")
+
+
+def _encode_long_integers(data: object, error: BaseException) -> bytes:
+    """The second try, after orjson has raised ``error``. It writes no integers of more than 64 bits."""
+    if "64-bit" in str(error):
+        try:
+            return orjson.dumps(_with_integers_as_text(data), _encode_other, _OPTIONS)
+        except (orjson.JSONEncodeError, RecursionError) as second:
+            error = second
+    if isinstance(error.__cause__, InvalidEventError):
+        raise error.__cause__ from None
+    raise InvalidEventError("data", f"not JSON: {error}") from None
+
+
+def _with_integers_as_text(value: object) -> object:
+    if isinstance(value, Enum):
+        return _with_integers_as_text(value.value)
+    if isinstance(value, int) and not isinstance(value, bool):
+        if abs(value) >= _TOO_LARGE:
+            raise InvalidEventError("data", "a number is over 1.8e308")
+        return orjson.Fragment(int.__repr__(value))
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        names = getattr(value, "__dict__", None) or [field.name for field in dataclasses.fields(value)]
+        # As orjson does it.
+        value = {name: getattr(value, name) for name in names if not name.startswith("_")}
+    if isinstance(value, dict):
+        return dict(zip(value, map(_with_integers_as_text, value.values()), strict=True))
+    if isinstance(value, list) or type(value) is tuple:
+        return list(map(_with_integers_as_text, value))
+    return value
+
+
+def _has_non_finite(value: object) -> bool:
+    if isinstance(value, float):
+        return not math.isfinite(value)
+    if isinstance(value, Enum):
+        return _has_non_finite(value.value)
+    if isinstance(value, Mapping):
+        return any(map(_has_non_finite, value.values()))
+    if isinstance(value, Sequence) and not isinstance(value, str | bytes):
+        return any(map(_has_non_finite, value))
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        return any(_has_non_finite(getattr(value, field.name)) for field in dataclasses.fields(value))
+    return False
