@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
+from typing import Literal
 
 import msgspec
 from sqlalchemy import Engine
@@ -14,15 +15,18 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from zzol_relay.core.errors import ConfigurationError, SchemaError
+from zzol_relay.core.log import get_logger
 from zzol_relay.core.server_requirements import Check
 from zzol_relay.database.connection import Database
 from zzol_relay.database.errors import is_missing_table, is_retryable
 from zzol_relay.database.migrate import schema_lock
-from zzol_relay.database.procedures import Procedures, StreamRow
+from zzol_relay.database.procedures import Fault, Procedures, StreamRow
 from zzol_relay.settings import Settings, Stream, by_name
 from zzol_relay.streams.keys import stream_keys
 
 __all__ = ["install", "problems"]
+
+_log = get_logger("zzol_relay.database")
 
 _PATIENCE = 90.0
 """Seconds for one statement of an installation. The server stops waiting for a lock before that."""
@@ -42,7 +46,7 @@ def install(
     newer release stay as they are.
 
     Raises ``ConfigurationError`` if a stream is known with other shards or another ``key_prefix``, unless you pass
-    ``change=True``.
+    ``change=True``. It tries the procedures at the end, and raises ``SchemaError`` with the steps if they do not work.
     """
     settings = settings or Settings.load()
     wanted = {name: _row(stream, settings) for name, stream in by_name(streams).items()}
@@ -58,6 +62,12 @@ def install(
             if known.get(name) != row:
                 procedures.write_stream(name, row)
                 done.append(f"{'changed' if name in known else 'added'} the stream {name}")
+        if faults := procedures.faults(min(known | wanted)):
+            raise SchemaError(str(faults[0]))
+        if faults is None:
+            _log.warning("could not try the procedures; run 'zzol-relay check' as a user that may call them")
+        for each in procedures.weaknesses():
+            _log.warning("the procedures should be replaced", extra={"reason": str(each)})
         return done
 
 
@@ -75,7 +85,8 @@ def problems(
         if not known:
             return ["the procedures are not installed"]
         unknown = [f"the procedures do not know the stream {each.name}" for each in streams if each.name not in known]
-        return [*(procedures.problems(min(known)) or ()), *unknown, *_differences(streams, known, settings)]
+        faults = procedures.faults(min(known)) or ()
+        return [*map(str, faults), *unknown, *_differences(streams, known, settings)]
 
 
 def check(settings: Settings, running: Iterable[Stream]) -> Check:
@@ -84,13 +95,21 @@ def check(settings: Settings, running: Iterable[Stream]) -> Check:
         known = procedures.streams()
         if not known:
             return Check("procedures", "ok", "not installed; only other languages need them")
-        failures = procedures.problems(min(known))
-    if wrong := [*(failures or ()), *_differences(running, known, settings)]:
-        return Check("procedures", "fail", "; ".join(wrong), "run 'zzol-relay sql-api install'; see docs/sql.md")
+        failures = procedures.faults(min(known))
+        weaknesses = procedures.weaknesses()
+    if wrong := [*(failures or ()), *map(Fault, _differences(running, known, settings))]:
+        return _as_check("fail", wrong)
+    if weaknesses:
+        return _as_check("warn", weaknesses)
     if failures is None:
         fix = f"grant EXECUTE on {settings.table_prefix}record to this user"
         return Check("procedures", "warn", "not tried: they are missing, or this user may not call them", fix)
     return Check("procedures", "ok", f"they work for the streams {', '.join(sorted(known))}")
+
+
+def _as_check(verdict: Literal["warn", "fail"], faults: list[Fault]) -> Check:
+    steps = faults[0].steps or "run 'zzol-relay sql-api install' as the owner of the procedures; see docs/sql.md"
+    return Check("procedures", verdict, "; ".join(each.found for each in faults), steps)
 
 
 def _row(stream: Stream, settings: Settings) -> StreamRow:

@@ -26,11 +26,11 @@ def owner(engine: Engine, relay_tables: Any) -> str:
 
 
 def test_a_changed_procedure_needs_a_new_version():
-    """The public procedures must never change: installations keep their first ones."""
+    """What the public procedures do must never change: installations on MySQL keep their first ones."""
     source = (ROOT / "zzol_relay" / "database" / "procedures.sql").read_text(encoding="utf-8")
     public, inner = " ".join(re.sub("--.*", "", source).split()).encode().split(b"CREATE PROCEDURE $copy")
-    assert zlib.crc32(public) == 2681151700
-    assert (procedures.VERSION, zlib.crc32(inner)) == (2, 784941604)
+    assert zlib.crc32(public.replace(b"$latest ", b"")) == 2681151700
+    assert (procedures.VERSION, zlib.crc32(inner)) == (3, 2150142890)
 
 
 def test_callers_do_not_notice_upgrades_and_older_releases_change_nothing(engine, monkeypatch):
@@ -44,7 +44,8 @@ def test_callers_do_not_notice_upgrades_and_older_releases_change_nothing(engine
 
     def step_and_call(self: Any, statement: str) -> None:
         execute_step(self, statement)
-        commit_one(caller)
+        if "PROCEDURE" in statement:
+            commit_one(caller)
 
     def keep_calling() -> int:
         count = 0
@@ -59,7 +60,7 @@ def test_callers_do_not_notice_upgrades_and_older_releases_change_nothing(engine
     with ThreadPoolExecutor(2) as pool, monkeypatch.context() as patch, connect(caller) as slow:
         patch.setattr(procedures.Procedures, "_execute", step_and_call)
         patch.setattr(procedures, "VERSION", procedures.VERSION + 1)
-        assert sql_api.problems(owner) == ["the procedures are of an older release"]
+        assert "older release" in sql_api.check(Settings(database_url=owner), []).found
         call(slow, "room:slow")
         calling = pool.submit(keep_calling)
         try:

@@ -7,9 +7,11 @@ import re
 from collections.abc import Mapping
 from typing import Literal
 
-__all__ = ["Check", "DatabaseFacts", "RedisFacts", "judge_database", "judge_redis"]
+__all__ = ["PXC_FIX", "Check", "DatabaseFacts", "RedisFacts", "judge_database", "judge_redis"]
 
 Verdict = Literal["ok", "warn", "fail"]
+
+PXC_FIX = "set pxc_strict_mode = MASTER on the node that you write to, at least while you migrate or install"
 
 _OLDEST = {"MySQL": (8, 0), "MariaDB": (10, 6), "Redis": (7, 0), "Valkey": (7, 2)}
 _SEVERITY: dict[Verdict, int] = {"ok": 0, "warn": 1, "fail": 2}
@@ -45,6 +47,8 @@ class DatabaseFacts:
     binlog_format: str | None = None
     read_only: bool = False
     flush_at_commit: str | None = None
+    sync_binlog: str | None = None
+    pxc_strict_mode: str | None = None
     max_packet: int | None = None
     clock_ahead: float = 0.0
     revision: str | None = None
@@ -94,6 +98,7 @@ def judge_database(facts: DatabaseFacts, *, max_payload_bytes: int) -> list[Chec
         _binlog(facts),
         _writable(facts),
         _durable(facts),
+        *_cluster(facts),
         _packet(facts, max_payload_bytes),
         _clock("database clock", facts.clock_ahead),
     ]
@@ -183,11 +188,25 @@ def _writable(facts: DatabaseFacts) -> Check:
 
 
 def _durable(facts: DatabaseFacts) -> Check:
-    value = facts.flush_at_commit
-    if value in ("1", None):
-        return Check("durability", "ok", "commits are written to disk" if value else "unknown")
-    fix = "set innodb_flush_log_at_trx_commit = 1, or accept that a crash may lose the last second of commits"
-    return Check("durability", "warn", f"innodb_flush_log_at_trx_commit = {value}", fix)
+    unsafe = {}
+    # MariaDB's 3 writes even more often than 1.
+    if facts.flush_at_commit not in ("1", "3", None):
+        unsafe["innodb_flush_log_at_trx_commit"] = facts.flush_at_commit
+    # After a crash, the server rolls back the commits that the binary log has lost.
+    if facts.log_bin and facts.sync_binlog not in ("1", None):
+        unsafe["sync_binlog"] = facts.sync_binlog
+    if not unsafe:
+        return Check("durability", "ok", "commits are written to disk" if facts.flush_at_commit else "unknown")
+    found = ", ".join(f"{name} = {value}" for name, value in unsafe.items())
+    wanted = " and ".join(f"{name} = 1" for name in unsafe)
+    return Check("durability", "warn", found, f"set {wanted}, or accept that a crash may lose the last commits")
+
+
+def _cluster(facts: DatabaseFacts) -> list[Check]:
+    if facts.pxc_strict_mode != "ENFORCING":
+        return []
+    found = "pxc_strict_mode = ENFORCING refuses GET_LOCK, which 'migrate' and 'sql-api install' need"
+    return [Check("cluster", "warn", found, PXC_FIX)]
 
 
 def _packet(facts: DatabaseFacts, max_payload_bytes: int) -> Check:

@@ -20,9 +20,11 @@ from typing import Any
 
 import msgspec
 from sqlalchemy import Connection, Engine, text
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from zzol_relay.core.errors import SchemaError
+from zzol_relay.core.server_requirements import PXC_FIX
 from zzol_relay.database.connection import Database
 from zzol_relay.database.tables import Tables
 from zzol_relay.settings import Settings
@@ -173,7 +175,13 @@ def schema_lock(connection: Connection, settings: Settings) -> Iterator[None]:
     connection.execute(text(f"SET SESSION lock_wait_timeout = {_LOCK_WAIT}"))
     target = f"{settings.schema or connection.engine.url.database}.{settings.table_prefix}"
     name = f"zzol-migrate-{hashlib.sha256(target.encode()).hexdigest()[:32]}"
-    if connection.execute(text("SELECT GET_LOCK(:name, :wait)"), {"name": name, "wait": _LOCK_WAIT}).scalar() != 1:
+    try:
+        locked = connection.execute(text("SELECT GET_LOCK(:name, :wait)"), {"name": name, "wait": _LOCK_WAIT}).scalar()
+    except DBAPIError as error:
+        if "pxc_strict_mode" in str(error.orig):
+            raise SchemaError(f"Percona XtraDB Cluster refuses GET_LOCK; {PXC_FIX}") from error
+        raise
+    if locked != 1:
         raise SchemaError(f"another process has been migrating for {_LOCK_WAIT} s; see whether it still runs")
     try:
         yield

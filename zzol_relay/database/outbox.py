@@ -18,6 +18,7 @@ from zzol_relay.core.events import Event
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.ordering import OutgoingEvent
 from zzol_relay.database.dialect import utc_after, utc_now
+from zzol_relay.database.foreign_session import on_latest
 from zzol_relay.database.tables import Tables
 
 __all__ = ["OutboxRecord", "OutboxWriter", "in_stream", "last_result", "newest_per_key", "to_record"]
@@ -67,8 +68,8 @@ class _Prepared:
         self._statement = statement
         self._compiled: dict[tuple[str, str], tuple[str, dict[str, Any], Sequence[str] | None]] = {}
 
-    def execute(self, connection: Connection, values: dict[str, Any]) -> CursorResult[Any]:
-        """``values`` must have the same keys in each call."""
+    def execute(self, connection: Connection, values: dict[str, Any], prefix: str = "") -> CursorResult[Any]:
+        """``values`` must have the same keys in each call. ``prefix`` comes before the statement."""
         dialect = connection.dialect
         if dialect.name == "sqlite":
             # Its driver cannot take a datetime as it is; those of MySQL can.
@@ -80,8 +81,8 @@ class _Prepared:
         text, constants, positions = self._compiled[key]
         parameters = {**constants, **values}
         if positions is None:
-            return connection.exec_driver_sql(text, parameters)
-        return connection.exec_driver_sql(text, tuple([parameters[name] for name in positions]))
+            return connection.exec_driver_sql(prefix + text, parameters)
+        return connection.exec_driver_sql(prefix + text, tuple([parameters[name] for name in positions]))
 
 
 class OutboxWriter:
@@ -111,14 +112,17 @@ class OutboxWriter:
         # The same for a number given by the caller. It returns the last number before, 0 for a new channel.
         given: Any = bindparam("given")
         reserve = mysql.insert(channel).values(last_sequence=given + func.last_insert_id(0))
-        self._reserve_sequence = reserve.on_duplicate_key_update(
-            last_sequence=case((func.last_insert_id(last) < given, given), else_=last)
+        self._reserve_sequence = _Prepared(
+            reserve.on_duplicate_key_update(last_sequence=case((func.last_insert_id(last) < given, given), else_=last))
         )
         # This changes nothing. But a SQLite transaction must begin with a write: one that reads first fails at its
         # first write if another has committed since.
         lock = sqlite.insert(channel).values(last_sequence=0)
         lock = lock.on_conflict_do_update(index_elements=["channel"], set_={"last_sequence": last})
         self._lock_on_sqlite = lock.returning(last)
+
+    def for_tables(self, tables: Tables) -> OutboxWriter:
+        return OutboxWriter(tables, self._token, self._lease / 1e6)
 
     def _allocate(self, connection: Connection, event: Event) -> tuple[int, int]:
         """The event's sequence, and the one before it in its channel. The channel stays locked until the commit.
@@ -134,11 +138,12 @@ class OutboxWriter:
                 changed = update(counter).where(counter.c.channel == event.channel)
                 connection.execute(changed.values(last_sequence=sequence))
         elif event.sequence is None:
-            sequence = int(self._next_sequence.execute(connection, key).lastrowid)
+            sequence = int(self._next_sequence.execute(connection, key, on_latest(connection)).lastrowid)
             last = sequence - 1
         else:
             sequence = event.sequence
-            last = int(connection.execute(self._reserve_sequence, {**key, "given": sequence}).lastrowid)
+            given = {**key, "given": sequence}
+            last = int(self._reserve_sequence.execute(connection, given, on_latest(connection)).lastrowid)
         if sequence <= last:
             raise SequenceError(event.channel, sequence, last)
         return sequence, last

@@ -1,8 +1,11 @@
 -- The stored procedures. procedures.py fills in the names that begin with a dollar sign.
 --
--- MySQL cannot replace a procedure, and DROP PROCEDURE also drops its grants. So the three that applications call are
--- created once and NEVER CHANGE. The work is done by $write, on which nobody needs a grant. Its parameters never
--- change either.
+-- MySQL cannot replace a procedure, and DROP PROCEDURE also drops its grants. So on MySQL the three that applications
+-- call are created once, and what they do must NEVER CHANGE. The work is done by $write, on which nobody needs a grant.
+-- Its parameters never change either.
+--
+-- Names in a body have no database. They mean that of the procedure, also in a dump that is restored under another name.
+-- Each statement that locks an existing row begins with $latest: see on_latest() in foreign_session.py.
 --
 -- DROP PROCEDURE waits for all open transactions that have called it, and new calls would wait behind it. So there is a
 -- spare copy, and the installer sends callers there by holding a named lock. If the installer dies in between, $write
@@ -45,7 +48,7 @@ BEGIN
     SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'zzol-relay: event_id: pass the UUID of a scheduled event';
   END IF;
   SET v_id = UNHEX(REPLACE(event_id, '-', ''));
-  UPDATE $scheduled s SET s.due_at = NULL, s.ended_at = UTC_TIMESTAMP(6)
+  $latest UPDATE $scheduled s SET s.due_at = NULL, s.ended_at = UTC_TIMESTAMP(6)
     WHERE s.event_id = v_id AND s.ended_at IS NULL;
   SET cancelled = ROW_COUNT() = 1;
 END
@@ -66,6 +69,9 @@ BEGIN
     '7', INSERT(LEFT(SHA2(CONCAT(UUID(), RAND()), 256), 19), 4, 1, '8')));
   DECLARE v_uuid CHAR(36) CHARACTER SET ascii DEFAULT CONCAT_WS(
     '-', LEFT(v_id, 8), MID(v_id, 9, 4), MID(v_id, 13, 4), MID(v_id, 17, 4), RIGHT(v_id, 12));
+  DECLARE EXIT HANDLER FOR 3157 SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'zzol-relay: data: nested too deeply';
+  -- MariaDB lets the bytes of half a surrogate pair into a text, and then REGEXP fails.
+  DECLARE EXIT HANDLER FOR 1139 SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'zzol-relay: an argument is not UTF-8';
 
   BEGIN
     -- Outside a transaction, a savepoint is gone at once. No variable tells this on both servers.
@@ -79,7 +85,7 @@ BEGIN
     SET v_name = v_stream;
     -- A read without a lock would start the caller's snapshot, or miss a stream that is newer than the snapshot.
     -- MAX makes it return a row in any case. "Not found" could end a cursor loop in a procedure of the caller.
-    SELECT MAX(max_payload_bytes),
+    $latest SELECT MAX(max_payload_bytes),
         MAX(SUBSTRING_INDEX(
           SUBSTRING_INDEX(stream_keys, ' ', CRC32(IF(v_ordered, p_channel, v_uuid)) MOD shards + 1), ' ', -1))
       INTO v_limit, v_stream_key FROM $stream WHERE name = v_name LOCK IN SHARE MODE;
@@ -87,8 +93,16 @@ BEGIN
 
   SET v_wrong = CASE
     WHEN v_name IS NULL THEN 'channel: it must begin with the name of a stream, as in room:ABCD'
-    WHEN v_ordered AND (CHAR_LENGTH(v_key) NOT BETWEEN 1 AND 128 OR v_key REGEXP '^ | \\z|(?! )[\\p{C}\\p{Z}]')
+    -- The list of core/events.py. Classes such as \p{C} depend on the server's version of Unicode.
+    WHEN v_ordered AND (CHAR_LENGTH(v_key) NOT BETWEEN 1 AND 128 OR v_key REGEXP CONCAT(
+        '^\\x20|\\x20\\z|[\\x00-\\x1f\\x7f-\\xa0\\xad\\x{600}-\\x{605}\\x{61c}\\x{6dd}\\x{70f}\\x{890}\\x{891}\\x{8e2}',
+        '\\x{1680}\\x{180e}\\x{2000}-\\x{200f}\\x{2028}-\\x{202f}\\x{205f}-\\x{206f}\\x{3000}\\x{e000}-\\x{f8ff}',
+        '\\x{fdd0}-\\x{fdef}\\x{feff}\\x{fff0}-\\x{fffb}\\x{fffe}\\x{ffff}\\x{110bd}\\x{110cd}\\x{13430}-\\x{1343f}',
+        '\\x{1bca0}-\\x{1bca3}\\x{1d173}-\\x{1d17a}\\x{e0000}-\\x{e00ff}\\x{f0000}-\\x{10ffff}]'))
       THEN 'channel: its key needs 1 to 128 printable characters, without spaces at the ends'
+    -- Without strict mode, the server has put ???? for an emoji. Only this variable still has the caller's value.
+    WHEN @@character_set_results IN ('utf8', 'utf8mb3') AND LOCATE('????', v_key)
+      THEN 'channel: the character set utf8 has turned a character of its key into ????. Connect with utf8mb4'
     WHEN p_type IS NULL OR p_type NOT REGEXP '^[A-Za-z0-9][A-Za-z0-9._-]{0,127}\\z'
       THEN 'type: use 1 to 128 ASCII letters, digits, ".", "_" and "-", and begin with a letter or digit'
     WHEN v_stream_key IS NULL THEN CONCAT('unknown stream ', v_name, '. Run "zzol-relay sql-api install"')
@@ -99,11 +113,16 @@ BEGIN
     WHEN NOT JSON_VALID(p_data) THEN 'data: not valid JSON, or nested too deeply'
     -- MySQL stops reading JSON at a zero byte.
     WHEN LOCATE(0x00, CAST(p_data AS BINARY)) THEN 'data: not valid JSON'
-    -- MariaDB accepts numbers and escapes that browsers refuse, such as 1. and \x. So look at each token.
+    -- MariaDB accepts what readers refuse, such as 1. and \x, a tab in a key, and 1e999. So look at each token.
+    -- A number has no positive exponent, or a small one, or is one digit and a fraction up to the largest double.
     WHEN $mariadb AND p_data NOT REGEXP CONCAT(
-        '^(?:[\\[\\]{}:, \\t\\r\\n]++|true|false|null|-?[0-9]++(?:[.][0-9]++)?+(?:[eE][+-]?[0-9]++)?+(?!-)',
-        '|"(?:[^"\\\\]++|\\\\["\\\\/bfnrtu])*+")*+\\z')
-      THEN 'data: not valid JSON'
+        '^(?:[\\[\\]{}:, \\t\\r\\n]++|true|false|null|"(?:[^"\\\\\\x00-\\x1f]++|\\\\["\\\\/bfnrtu])*+"|-?(?:',
+        '[0-9]{1,308}+(?:[.][0-9]++)?+(?:[eE]-[0-9]++)?+',
+        '|[0-9]{1,209}+(?:[.][0-9]++)?+[eE][+]?0*[0-9]{1,2}',
+        '|[0-9](?:[.][0-9]++)?+[eE][+]?0*(?:[12][0-9]{2}|30[0-7])',
+        '|1(?:[.](?:(?:[0-6]|7[0-8])[0-9]*+|79?|797693134862315[0-7]?))?[eE][+]?308',
+        ')(?![-+.0-9eE]))*+\\z')
+      THEN 'data: not valid JSON, or a number is too large'
   END;
   IF v_wrong IS NOT NULL THEN
     SET v_wrong = CONCAT('zzol-relay: ', v_wrong);
@@ -127,7 +146,7 @@ BEGIN
     END;
     IF v_ordered THEN
       -- This locks the channel until the commit. A scheduled event gets no sequence yet.
-      INSERT INTO $channel (channel, last_sequence) VALUES (p_channel, LAST_INSERT_ID(p_at IS NULL))
+      $latest INSERT INTO $channel (channel, last_sequence) VALUES (p_channel, LAST_INSERT_ID(p_at IS NULL))
         ON DUPLICATE KEY UPDATE last_sequence = LAST_INSERT_ID(last_sequence + (p_at IS NULL));
       SET v_sequence = LAST_INSERT_ID(), v_now = UTC_TIMESTAMP(6);
     END IF;

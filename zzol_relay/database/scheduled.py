@@ -19,6 +19,8 @@ from zzol_relay.database.audit import write_audit
 from zzol_relay.database.connection import Database
 from zzol_relay.database.dialect import from_now, seconds_since, utc_now
 from zzol_relay.database.errors import is_retryable
+from zzol_relay.database.foreign_session import execute_on_latest
+from zzol_relay.database.tables import Tables
 
 __all__ = ["BATCH", "ScheduledEventError", "ScheduledStore"]
 
@@ -40,10 +42,11 @@ class ScheduledEventError(RelayError):
 class ScheduledStore:
     """Methods that take a connection run in the caller's transaction. The others have one of their own."""
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: Database, tables: Tables | None = None) -> None:
         self._db = database
-        t = self._t = database.tables.scheduled
-        self._channels = database.tables.channel
+        tables = tables or database.tables
+        t = self._t = tables.scheduled
+        self._channels = tables.channel
         self._end = update(t).where(t.c.ended_at.is_(None)).values(due_at=None, ended_at=utc_now())
         self._due = select(t.c.id, t.c.channel).where(t.c.due_at <= utc_now()).order_by(t.c.due_at, t.c.id).limit(BATCH)
 
@@ -58,7 +61,9 @@ class ScheduledStore:
                 connection.execute(sqlite.insert(self._channels).on_conflict_do_nothing(), new)
             else:
                 unchanged = {"last_sequence": self._channels.c.last_sequence}
-                connection.execute(mysql.insert(self._channels).on_duplicate_key_update(unchanged), new)
+                execute_on_latest(
+                    connection, mysql.insert(self._channels).values(new).on_duplicate_key_update(unchanged)
+                )
         due = from_now(at.total_seconds()) if isinstance(at, timedelta) else literal(_utc(at))
         insert = self._t.insert().values(
             event_id=row.event_id.bytes,
@@ -83,7 +88,7 @@ class ScheduledStore:
 
     def cancel(self, connection: Connection, event_id: uuid.UUID) -> bool:
         """False if no such event waits."""
-        return connection.execute(self._end.where(self._t.c.event_id == event_id.bytes)).rowcount == 1
+        return execute_on_latest(connection, self._end.where(self._t.c.event_id == event_id.bytes)).rowcount == 1
 
     def cancel_as(self, actor: str, event_id: uuid.UUID) -> bool:
         """Like ``cancel``, for an operator, with an entry in the audit."""

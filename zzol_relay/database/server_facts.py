@@ -30,7 +30,7 @@ _REFUSED_TO_ALL = (1665, 1290, 1836)
 """Errors of a read-only server, or of one whose binary log holds statements. Other parts of the check report these."""
 _VARIABLES = (
     "transaction_isolation", "tx_isolation", "log_bin", "binlog_format", "read_only", "super_read_only",
-    "innodb_read_only", "innodb_flush_log_at_trx_commit", "max_allowed_packet",
+    "innodb_read_only", "innodb_flush_log_at_trx_commit", "sync_binlog", "pxc_strict_mode", "max_allowed_packet",
 )  # fmt: skip
 
 
@@ -67,6 +67,8 @@ def _read(database: Database, settings: Settings, role: Role) -> DatabaseFacts:
         binlog_format=variables.get("binlog_format"),
         read_only=any(_is_on(variables, name) for name in ("read_only", "super_read_only", "innodb_read_only")),
         flush_at_commit=variables.get("innodb_flush_log_at_trx_commit"),
+        sync_binlog=variables.get("sync_binlog"),
+        pxc_strict_mode=variables.get("pxc_strict_mode"),
         max_packet=None if packet is None else int(packet),
         clock_ahead=clock_ahead,
         revision=current_revision(settings.database_url, settings),

@@ -22,6 +22,7 @@ from zzol_relay.core.ordering import Mode, OutgoingEvent
 from zzol_relay.core.telemetry import Observer, Recorded
 from zzol_relay.database.connection import Database, database_identity, unsupported_driver
 from zzol_relay.database.errors import is_missing_table
+from zzol_relay.database.foreign_session import qualified_tables
 from zzol_relay.database.outbox import OutboxWriter
 from zzol_relay.database.scheduled import ScheduledStore
 from zzol_relay.outbox.after_commit import AfterCommit
@@ -71,7 +72,7 @@ class Recorder:
     ) -> None:
         self._database = database
         self._writer = writer
-        self._scheduled = ScheduledStore(database)
+        self._stores: tuple[OutboxWriter, ScheduledStore] | None = None
         self._streams = dict(streams)
         self._settings = settings
         self._epoch = epoch
@@ -105,7 +106,7 @@ class Recorder:
                 # Two transactions that lock channels in different orders could deadlock, so lock them in sorted order.
                 # The sort keeps the order of events within a channel.
                 for row in sorted(rows, key=lambda row: row.event.channel):
-                    self._writer.insert(connection, row, leased=leased)
+                    recorded.writer.insert(connection, row, leased=leased)
 
         try:
             recorded.add(rows, write)
@@ -122,7 +123,7 @@ class Recorder:
         row = self._prepare(occurring_at(event, at))
         with self._connection_of(target) as connection:
             _refuse_character_set(connection, [event])
-            self._scheduled.add(connection, row, at)
+            self._stores_for(connection)[1].add(connection, row, at)
         return row.event
 
     def cancel(self, target: Target, event_id: uuid.UUID | str) -> bool:
@@ -131,7 +132,7 @@ class Recorder:
         except ValueError:
             raise InvalidEventError("event_id", "pass the UUID of a scheduled event") from None
         with self._connection_of(target) as connection:
-            return self._scheduled.cancel(connection, parsed)
+            return self._stores_for(connection)[1].cancel(connection, parsed)
 
     @contextmanager
     def _connection_of(self, target: Target) -> Iterator[Connection]:
@@ -144,13 +145,22 @@ class Recorder:
                 raise self._database.not_migrated() from error
             raise
 
+    def _stores_for(self, connection: Connection) -> tuple[OutboxWriter, ScheduledStore]:
+        if self._stores is None:
+            tables = qualified_tables(self._database, connection)
+            self._stores = self._writer.for_tables(tables), ScheduledStore(self._database, tables)
+        return self._stores
+
+    def _nothing_recorded(self, connection: Connection) -> RecordedEvents:
+        return RecordedEvents(connection, self._stores_for(connection)[0], self._committed)
+
     def _transaction_of(self, target: Session | Connection) -> RecordedEvents:
         if isinstance(target, Session):
             if target.autoflush and not target._flushing:
                 # Write your rows first, so that the channel is locked only for the rest of the transaction.
                 target.flush()
             connection = self._session_connection(target)
-            recorded = events_of(target).setdefault(self, RecordedEvents(connection, self._writer, self._committed))
+            recorded = events_of(target).setdefault(self, self._nothing_recorded(connection))
             recorded.connection = connection
             return recorded
         if not isinstance(target, Connection):
@@ -169,7 +179,7 @@ class Recorder:
     def begin(self, engine: Engine) -> Iterator[Connection]:
         self._check_database(engine)
         with engine.connect() as connection:
-            recorded = self._connections[connection] = RecordedEvents(connection, self._writer, self._committed)
+            recorded = self._connections[connection] = self._nothing_recorded(connection)
             try:
                 with connection.begin():
                     yield connection
