@@ -66,14 +66,14 @@ def pytest_configure(config: pytest.Config) -> None:
     # The developer's own settings must not change the tests.
     for name in [name for name in os.environ if name.startswith(ENV_PREFIX)]:
         del os.environ[name]
-    config.addinivalue_line("markers", "maria11: runs on MariaDB 11.8 too")
+    config.addinivalue_line("markers", "third_server: runs on MariaDB 11.8 too")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     def wanted(item: Any) -> bool:
         if not hasattr(item, "callspec") or item.callspec.params.get("_database_kind") != "maria11":
             return True
-        return item.path.stem in FILES_ON_MARIADB_11 or item.get_closest_marker("maria11") is not None
+        return item.path.stem in FILES_ON_MARIADB_11 or item.get_closest_marker("third_server") is not None
 
     items[:] = filter(wanted, items)
 

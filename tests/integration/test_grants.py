@@ -32,7 +32,7 @@ from zzol_relay.database.migrate import head_revision
 
 SERVERS = pytest.mark.parametrize(
     ("_database_kind", "redis_kind"),
-    [("mariadb", "redis"), pytest.param("maria11", "valkey", marks=pytest.mark.maria11), ("mysql", "redis8")],
+    [("mariadb", "redis"), pytest.param("maria11", "valkey", marks=pytest.mark.third_server), ("mysql", "redis8")],
     indirect=True,
     scope="session",
 )

@@ -161,10 +161,11 @@ def test_serve_does_not_start_without_the_owner(engine, database_server, redis_s
     execute(own, f"DROP USER '{owner.username}'@'127.0.0.1'")
     own.dispose()
     (config := tmp_path / "relay.toml").write_text("[streams.room]\n")
-    env = {"ZZOL_DATABASE_URL": plain(own.url), "ZZOL_REDIS_URL": redis_server.url, "ZZOL_TOKEN_SECRET": "k" * 32}
+    env = {"ZZOL_DATABASE_URL": plain(own.url), "ZZOL_REDIS_URL": redis_server.url, "ZZOL_TOKEN_KEY": "k" * 32}
     answer = run_cli("--config", str(config), "serve", "--migrate", "--port", "0", **env)
     database_server.drop_database("ownerless")
-    assert (answer.code != 0, "Create that user" in answer.err) == (True, True)
+    assert answer.code != 0
+    assert "Create that user" in answer.err
 
 
 def test_an_installer_that_freezes_holds_up_no_caller(engine):

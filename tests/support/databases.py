@@ -21,7 +21,7 @@ ON_MYSQLDB_TOO = pytest.mark.parametrize("engine_driver", ["pymysql", "mysqldb"]
 """Runs a test with PyMySQL, and again with mysqlclient if it is installed."""
 ON_ONE_DATABASE = pytest.mark.parametrize("_database_kind", ["mariadb"], indirect=True)
 """Runs a test on MariaDB, and not again on MySQL. For what does not depend on the database server."""
-ON_MARIADB_11_TOO = pytest.mark.maria11
+ON_MARIADB_11_TOO = pytest.mark.third_server
 """Runs a test on MariaDB 11.8 too. For what depends on locks, isolation, plans or privileges."""
 FILES_ON_MARIADB_11 = frozenset({
     "test_caught_deadlocks", "test_check", "test_consumers", "test_dead_letters", "test_derived_pool",
