@@ -284,12 +284,13 @@ def test_offsets_fit_into_javascript_and_never_name_the_wrong_entry():
 
 
 def test_replay_buffers_stay_within_their_own_and_their_common_limit():
-    total, limits = Total(), Limits(replay_bytes=4000, replay_total_bytes=6000)
+    total, limits = Total(), Limits(replay_bytes=3500, replay_total_bytes=6000)
     first, second = ReplayBuffer("0-0", limits, total), ReplayBuffer("0-0", limits, total)
     publications = [Publication(b"1" * 1000, f"{number}-0") for number in range(1, 10)]
     first.extend(publications)
+    assert (first.after("5-0"), first.after("6-0")) == (None, publications[6:])
     second.extend(publications)
-    assert (first.after("5-0"), first.after("6-0"), second.start) == (None, publications[6:], "7-0")
+    assert (first.start, second.start) == ("7-0", "6-0"), "the quiet one gives way"
     first.clear("9-0")
     first.prepend("0-0", publications[:2], "2-0")
     assert first.start == "9-0", "it would have a gap"

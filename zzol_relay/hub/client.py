@@ -8,18 +8,20 @@ from collections.abc import Callable, Hashable
 from typing import Any
 
 from zzol_relay.core.log import get_logger
-from zzol_relay.hub.codes import CloseCode, UnsubscribeCode, check_close_code
+from zzol_relay.hub.codes import CloseCode, UnsubscribeCode, check_close_code, try_again
 from zzol_relay.hub.connection import Connection, Frames
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.protocol import Codec, Reply, as_json
 from zzol_relay.hub.publication import Publication, pushes
 from zzol_relay.hub.tokens import Grant
+from zzol_relay.hub.turns import Turns
 
 __all__ = ["Client", "Member"]
 
 _log = get_logger("zzol_relay.hub")
 
 _BACKLOG_INTERVAL = 0.02
+_FIRST_WAIT = 0.001
 _NOBODY = Grant("")
 
 
@@ -27,7 +29,7 @@ class Client:
     """One WebSocket connection. ``id`` is unique among all servers. ``members`` has its subscriptions by channel. Keep
     in ``state`` whatever you like."""
 
-    def __init__(self, id: str, connection: Connection, codec: Codec, limits: Limits) -> None:
+    def __init__(self, id: str, connection: Connection, codec: Codec, limits: Limits, turns: Turns) -> None:
         self.id = id
         self.state: Any = None
         self.members: dict[str, Member] = {}
@@ -43,6 +45,13 @@ class Client:
         self.owes_pong_since: float | None = None
         self._limits = limits
         self._backlog: _Backlog | None = None
+        self._turns = turns
+        self._queued: list[Frames] | None = None
+        self._queued_bytes = 0
+        self._waiting: asyncio.Lock | None = None
+        # A single message above this size, such as the presence of a full room, is allowed on top of max_buffered.
+        self._large = limits.max_buffered // 2
+        self._allowed = limits.max_buffered
 
     @property
     def user(self) -> str:
@@ -70,10 +79,12 @@ class Client:
         self.close(code, reason)
 
     def close(self, code: int, reason: str, *, abort: bool = False) -> None:
+        if not abort:
+            self._write_queued()
         if not self.closed:
             self.closed_with = code
         self.dismissed = True
-        self._backlog = None
+        self._backlog = self._queued = None
         try:
             # Without a reason, centrifuge-js ignores the code and always comes back.
             (self.connection.abort if abort else self.connection.close)(int(code), reason or "disconnected")
@@ -84,14 +95,64 @@ class Client:
     def reply(self, reply: Reply) -> None:
         self.write(Frames((self.codec.encode(reply),), self.codec.binary))
 
+    async def wait_for_turn(self, channel: str, size: int = 0) -> None:
+        """Wait until it may get an answer of about this size. The answer must follow without another ``await``.
+
+        The answers for many channels together would get it closed as too slow, so they wait until it has read the
+        earlier ones. Raises a temporary ``RefusedError`` if that takes long.
+        """
+        await self._turns.take(channel, size)
+        if self._has_space():
+            return
+        self._waiting = self._waiting or asyncio.Lock()
+        try:
+            async with asyncio.timeout(self._limits.command_timeout / 2), self._waiting:
+                pause = _FIRST_WAIT
+                while True:
+                    if self._has_space():
+                        await self._turns.take(channel, size)
+                        if self._has_space():
+                            return
+                    await asyncio.sleep(pause)
+                    pause = min(2 * pause, _BACKLOG_INTERVAL)
+        except TimeoutError:
+            raise try_again("the client has not read the earlier messages yet") from None
+
+    def _has_space(self) -> bool:
+        return self.unsent <= self._limits.max_buffered // 4
+
+    def write_in_turn(self, channel: str, frames: Frames) -> None:
+        """Write when it is the channel's turn, or before anything else that is written, so that the order stays."""
+        if self._queued_bytes > self._large:
+            self._write_queued()
+        if self._queued is None:
+            self._queued = []
+            self._turns.call(channel, self._write_queued)
+        self._queued.append(frames)
+        self._queued_bytes += len(frames.wire)
+
+    def _write_queued(self) -> int:
+        queued, size = self._queued, self._queued_bytes
+        self._queued, self._queued_bytes = None, 0
+        for frames in queued or ():
+            self.write(frames)
+        return size
+
     def write(self, frames: Frames) -> None:
         # This never waits. A client that cannot keep up is closed, and recovers: leaving messages out would be a loss.
-        connection = self.connection
+        if self._queued is not None:
+            self._write_queued()
+        connection, limits = self.connection, self._limits
         try:
             buffered = connection.buffered
-            if self._backlog is not None or (frames.kinds and buffered > self._limits.lag_bytes):
+            if self._backlog is None and buffered <= self._large:
+                self._allowed = limits.max_buffered
+            too_slow = buffered > self._allowed
+            if len(frames.wire) > self._large and (largest := max(map(len, frames.messages))) > self._large:
+                self._allowed = max(self._allowed, limits.max_buffered + largest)
+            if self._backlog is not None or (frames.kinds and buffered > limits.lag_bytes):
                 self._hold_back(frames)
-            elif buffered > self._limits.max_buffered:
+            elif too_slow:
                 self.close(CloseCode.SLOW, "too slow", abort=True)
             else:
                 connection.write(frames)
@@ -104,7 +165,7 @@ class Client:
             self._backlog = _Backlog()
             asyncio.get_running_loop().call_later(_BACKLOG_INTERVAL, self._send_backlog)
         self._backlog.add(frames)
-        if self.unsent > self._limits.max_buffered:
+        if self.unsent > self._allowed:
             self.close(CloseCode.SLOW, "too slow", abort=True)
 
     def _send_backlog(self) -> None:

@@ -15,15 +15,15 @@ from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, UnsubscribeCode
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
-from zzol_relay.hub.presence import Presence, info_as_reply
+from zzol_relay.hub.presence import Presence
 from zzol_relay.hub.protocol import Reply, Request, as_json
 from zzol_relay.hub.rooms import Rooms
+from zzol_relay.hub.roster import Roster
 from zzol_relay.hub.tokens import ClientAuthenticator, Grant
-from zzol_relay.streams.hub_registry import ClientInfo
 
 __all__ = ["Commands"]
 
-Answer = Callable[[Reply], None]
+Answer = Callable[[Reply | msgspec.Raw], None]
 """Sends the result of a command."""
 
 _MAX_TTL = 24 * 24 * 3600
@@ -79,7 +79,7 @@ class Commands:
     async def sub_refresh(self, client: Client, request: Request, answer: Answer) -> None:
         member = _member(client, request)
         member.grant = self._authenticator.subscription(request.token, member.channel, member.user)
-        self._presence.changed(member)
+        self._membership.refreshed(member)
         answer(_expiry(member.grant))
 
     async def unsubscribe(self, client: Client, request: Request, answer: Answer) -> None:
@@ -106,18 +106,21 @@ class Commands:
             self._callbacks.send(client, self._data(request))
 
     async def presence(self, client: Client, request: Request, answer: Answer) -> None:
-        answer({"presence": {each.client: info_as_reply(each) for each in await self._present(client, request)}})
+        roster = await self._roster(client, request)
+        await client.wait_for_turn(request.channel, len(roster.result(client.codec)))
+        answer(roster.result(client.codec))
 
     async def presence_stats(self, client: Client, request: Request, answer: Answer) -> None:
-        present = await self._present(client, request)
-        answer({"num_clients": len(present), "num_users": len({each.user for each in present})})
+        roster = await self._roster(client, request)
+        await self._rooms.turns.take(request.channel)
+        answer(roster.stats())
 
     async def history(self, client: Client, request: Request, answer: Answer) -> None:
         since = None if request.since is None else (request.since.offset, request.since.epoch)
         async with self._rooms.visit(_member(client, request).channel) as room:
-            answer(await recovery.history(room, request.limit, since, request.reverse))
+            answer(await recovery.history(room, request.limit, since, request.reverse, client.wait_for_turn))
 
-    async def _present(self, client: Client, request: Request) -> list[ClientInfo]:
+    async def _roster(self, client: Client, request: Request) -> Roster:
         if not self._presence.public:
             raise RefusedError("presence is not turned on", ErrorCode.NOT_AVAILABLE)
         return await self._presence.of(_member(client, request).channel)

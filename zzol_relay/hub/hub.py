@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import math
 import signal
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from http import HTTPStatus
@@ -115,6 +116,7 @@ class Hub:
         for client in self.clients:
             client.close(CloseCode.SHUTDOWN, "the server restarts")
         await self._rooms.stop()
+        await self._presence.stop()
         await _try_to("sign the hub off", self._registry.sign_off)
         self._registry.close()
 
@@ -124,14 +126,16 @@ class Hub:
     async def __aexit__(self, *exc_info: object) -> None:
         await self.stop()
 
-    async def drain(self, deadline: float = 10.0, *, batch: int = 100, pause: float = 0.1) -> int:
+    async def drain(self, deadline: float = 10.0, *, batch: int | None = None, pause: float = 0.1) -> int:
         """Refuse new clients with 503, and close all others with 3001, so that they recover at another server.
 
-        ``batch`` clients are closed every ``pause`` seconds. After ``deadline`` seconds the remaining ones are aborted;
-        their number is returned.
+        ``batch`` clients are closed every ``pause`` seconds: by default 100, or enough to reach all in half of the
+        time. After ``deadline`` seconds the remaining ones are aborted; their number is returned.
         """
         self.draining = True
         await _try_to("note the quiet rooms", self._maintenance.note_quiet_rooms)
+        if batch is None:
+            batch = max(100, math.ceil(2 * len(self) * pause / deadline) if deadline > 0 else len(self))
         return await close_all(self._clients.values(), deadline=deadline, batch=batch, pause=pause)
 
     def drain_on(self, *signals: signal.Signals, deadline: float = 10.0) -> DrainSignal:
@@ -178,7 +182,7 @@ class Hub:
 
     async def serve(self, connection: Connection, subprotocol: str | None = None) -> None:
         """Serve one client until it is gone. Call ``admission`` before you accept it."""
-        client = Client(self._registry.new_client_id(), connection, _codec(subprotocol), self.limits)
+        client = Client(self._registry.new_client_id(), connection, _codec(subprotocol), self.limits, self._rooms.turns)
         if self.draining or not self._running:
             # It passed the handshake before the drain began, and drain() may not see it any more.
             client.close(CloseCode.SHUTDOWN, "the server restarts")
@@ -239,7 +243,7 @@ class Hub:
     async def presence(self, channel: str) -> list[ClientInfo]:
         """Who is in a channel, on all servers."""
         self._rooms.shard_of(channel)
-        return await self._presence.of(channel)
+        return list((await self._presence.of(channel)).clients.values())
 
     def watch_presence(self, listener: PresenceListener) -> None:
         """Call ``listener(channel, joined, info)`` for each join and leave on any server. Needs ``presence=True``.
@@ -261,8 +265,8 @@ class Hub:
             async with asyncio.timeout(self.limits.command_timeout), self._rooms.visit(channel) as room:
                 # The caller may just have published an event.
                 await room.shard.catch_up()
-                recovery.check_not_lost(room, room.shard.epoch)
-                return await recovery.history(room, limit, since, reverse)
+                room.check_not_lost(room.shard.epoch)
+                return await recovery.history(room, limit, since, reverse, self._rooms.turns.take)
         except TimeoutError:
             raise BrokerUnavailableError(f"the history of {channel} could not be read in time; try again") from None
 

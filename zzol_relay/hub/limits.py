@@ -51,13 +51,14 @@ class Limits:
     lag_bytes: int = 16 * 1024
     """A client with more unsent bytes lags. It gets only the newest of each kind of "latest only" events."""
     max_buffered: int = 1024 * 1024
-    """Unsent bytes of a connection. The client is closed with 3008 if there are more. It can recover half as much."""
+    """Unsent bytes of a connection. The client is closed with 3008 if there are more. It can recover half as much.
+    One message of more than half this size is allowed on top."""
     replay_entries: int = 256
     """Entries of a room that are kept in memory for clients that come back."""
     replay_bytes: int = 256 * 1024
-    """Size of these entries."""
+    """Size of the data of these entries. The newest entry is kept even if it is larger."""
     replay_total_bytes: int = 64 * 1024 * 1024
-    """Size of these entries for all rooms together. Rooms without clients are removed first."""
+    """Size of these entries for all rooms together. Rooms without clients give way first, then quiet ones."""
     replay_linger: float = 120.0
     """How long the entries of a room are kept after the last client has left."""
     history_entries: int = 20_000

@@ -1,7 +1,8 @@
 """How a client enters a room, and how it leaves.
 
 What it has missed and new entries meet without a gap, because the last step has no ``await``: it answers the client and
-joins the room before the event loop can read the next entries.
+joins the room before the event loop can read the next entries. What comes while the client waits for that step is
+collected.
 """
 
 from __future__ import annotations
@@ -47,6 +48,7 @@ class Membership:
     async def enter(self, member: Member, request: Request, answer: Callable[[Reply], None]) -> None:
         """Raises ``RefusedError`` or ``BrokerError``. A client that may not enter does not even open the room."""
         subscribe = self._callbacks.subscribe
+        await member.client.wait_for_turn(member.channel)
         self._check_space(member)
         if not (member.granted if subscribe is None else await result_of(subscribe(member))):
             raise RefusedError("permission denied")
@@ -70,6 +72,15 @@ class Membership:
                 _log.exception("the callback unsubscribe failed")
                 self._observe(HubRefused("internal"))
 
+    def refreshed(self, member: Member) -> None:
+        """It has a new token, which may give an anonymous member a user."""
+        room = self._rooms.get(member.channel)
+        if room is not None and room.members[member] != member.user:
+            room.discard(member)
+            room.add(member)
+            self._limit_connections_of_user(room, member.user)
+        self._presence.changed(member)
+
     async def _catch_up_and_join(
         self, room: Room, member: Member, request: Request, answer: Callable[[Reply], None]
     ) -> None:
@@ -79,12 +90,18 @@ class Membership:
             missed = await recovery.missed_since(room, request.offset, request.epoch, self._max_missed)
             if not missed.complete and request.flag & _REFUSE_IF_NOT_RECOVERED:
                 raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
-        if missed.complete:
-            start, following = {"publications": [each.as_reply() for each in missed.publications]}, missed
-        else:
-            start, following = await self._snapshot(room, member)
+        start, following = ({}, missed) if missed.complete else await self._snapshot(room, member)
+        position, size = (
+            shard.position,
+            len(start.get("data", b"")) + sum([each.size for each in following.publications]),
+        )
+        with room.collect() as meanwhile:
+            await client.wait_for_turn(room.channel, size)
 
-        recovery.check_not_lost(room, epoch)
+        room.check_not_lost(epoch)
+        following = recovery.continued(following, position, meanwhile, self._max_missed)
+        if missed.complete:
+            start = {"publications": [each.as_reply() for each in following.publications]}
         if member.ended or client.closed:
             raise RefusedError("permission denied")
         if member.revoked:
@@ -103,7 +120,7 @@ class Membership:
         if following.publications and not missed.complete:
             client.write(pushes(client.codec, room.channel, following.publications))
         member.snapshot_sequence = following.sequence
-        room.members[member] = None
+        room.add(member)
         client.members[room.channel] = member
         self._presence.changed(member)
         self._observe(HubSubscribed(shard.stream, missed.how))
@@ -122,16 +139,14 @@ class Membership:
         limits, room = self._limits, self._rooms.get(member.channel)
         if len(member.client.members) >= limits.subscriptions:
             raise RefusedError(f"more than {limits.subscriptions} subscriptions", ErrorCode.LIMIT_EXCEEDED)
-        if member.client.unsent > limits.max_buffered // 4:
-            # The answers for many channels together would get it closed as too slow.
-            raise try_again("the client has not read the earlier messages yet")
-        if room is not None and len(room.members) >= limits.room_connections:
+        if room is None or len(room.members) < limits.room_connections:
+            return
+        # A user with all connections takes the place of the oldest one.
+        if len(room.members_of(member.user)) < limits.user_connections:
             raise RefusedError("the room is full", ErrorCode.LIMIT_EXCEEDED, temporary=True)
 
     def _limit_connections_of_user(self, room: Room, user: str) -> None:
         """Close the oldest: if a client reconnects again and again, its older connections are most likely dead."""
-        limit = self._limits.user_connections
-        if user and len(room.members) > limit:
-            for member in [each for each in room.members if each.user == user][:-limit]:
-                member.client.close(CloseCode.CONNECTION_LIMIT, "the same user has too many newer connections")
-                member.end()
+        for member in room.members_of(user)[: -self._limits.user_connections]:
+            member.client.close(CloseCode.CONNECTION_LIMIT, "the same user has too many newer connections")
+            member.end()

@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import itertools
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-
-from msgspec import Raw
+from typing import Any
 
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubRefused, Observer
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.connection import Frames
-from zzol_relay.hub.protocol import Codec, Reply, as_json
-from zzol_relay.hub.rooms import Rooms
+from zzol_relay.hub.protocol import Reply
+from zzol_relay.hub.rooms import Room, Rooms
+from zzol_relay.hub.roster import Roster, info_as_reply
+from zzol_relay.hub.shared_read import SharedRead
 from zzol_relay.streams.hub_registry import ClientInfo, Disconnect, HubRegistry, HubReport, Place, PresenceChange
+from zzol_relay.streams.tasks import end_tasks
 
-__all__ = ["Presence", "PresenceListener", "info_as_reply"]
+__all__ = ["Presence", "PresenceListener"]
 
 _log = get_logger("zzol_relay.hub")
 
@@ -31,6 +34,20 @@ _GATHER = 0.1
 _BATCH = 200
 _MAX_CHANGED = 100_000
 """If Redis is away for more changes than this, they are forgotten, and everything is compared when it is back."""
+_KEEP_ROSTER = 30.0
+"""Seconds after the last question. Until then a roster follows each change on this hub."""
+_MAX_QUEUED = 256 * 1024
+"""Bytes for each member of a room that wait for their turn. With more, further announcements wait in Redis."""
+
+
+class _Asked:
+    """A channel that somebody has asked about. ``others`` is how far the other hubs had written at the last read."""
+
+    def __init__(self, roster: Roster, refresh: SharedRead[None]) -> None:
+        self.roster = roster
+        self.refresh = refresh
+        self.others: Mapping[str, bytes | None] = {}
+        self.at = 0.0
 
 
 class Presence:
@@ -58,19 +75,46 @@ class Presence:
         self._compare_all = False
         self._reported_at = 0.0
         self._wake = asyncio.Event()
+        self._asked: dict[str, _Asked] = {}
+        self._reads: set[asyncio.Task[Any]] = set()
+        self._others = SharedRead(registry.others, self._reads)
+
+    async def stop(self) -> None:
+        await end_tasks(tuple(self._reads))
+        self._asked.clear()
 
     def changed(self, member: Member) -> None:
+        if asked := self._asked.get(member.channel):
+            asked.roster.put(member.client.id, self._info_at((member.client.id, member.channel)))
         if len(self._changed) < _MAX_CHANGED:
             self._changed[member.client.id, member.channel] = None
         else:
             self._compare_all = True
         self._wake.set()
 
-    async def of(self, channel: str) -> list[ClientInfo]:
+    async def of(self, channel: str) -> Roster:
         """Who is in the channel. Raises ``BrokerError``."""
-        present = [each for each in await self._registry.members(channel) if not self._registry.owns(each.client)]
-        # Redis may not know yet who has just come or gone here.
-        return present + [_info(member) for member in self._rooms.members(channel)]
+        asked = self._asked.pop(channel, None)
+        if asked is None:
+            asked = _Asked(Roster(), SharedRead(functools.partial(self._refresh, channel), self._reads))
+            # Redis may not know yet who has just come or gone here.
+            for member in self._rooms.members(channel):
+                asked.roster.put(member.client.id, _info(member))
+        self._asked[channel], asked.at = asked, time.monotonic()
+        await asked.refresh()
+        return asked.roster
+
+    async def _refresh(self, channel: str) -> None:
+        """Read the members of the other hubs, unless none of these has written since the last time."""
+        asked, others = self._asked.get(channel), await self._others()
+        if asked is not None and others != asked.others:
+            asked.roster.replace_remote(await self._registry.members(channel) if others else ())
+            asked.others = others
+
+    def _forget_rosters(self) -> None:
+        old = time.monotonic() - _KEEP_ROSTER
+        for channel in list(itertools.takewhile(lambda channel: self._asked[channel].at < old, self._asked)):
+            del self._asked[channel]
 
     async def wait_and_write(self) -> None:
         """Write as soon as something changes, or when the heartbeat is due."""
@@ -78,6 +122,7 @@ class Presence:
             async with asyncio.timeout(_HEARTBEAT):
                 await self._wake.wait()
         self._wake.clear()
+        self._forget_rosters()
         await self.write()
         await asyncio.sleep(_GATHER)
 
@@ -100,31 +145,32 @@ class Presence:
 
     async def follow(self) -> None:
         """Wait for announcements for a moment, and act on them."""
-        changes: list[PresenceChange] = []
-        for news in await self._registry.news():
-            if isinstance(news, Disconnect):
-                for client in tuple(self._clients.values()):
-                    if news.concerns(client.id, {client.user, *(each.user for each in client.members.values())}):
-                        client.close(news.code, news.reason)
-            elif self.public:
-                changes.append(news)
-        by_channel: dict[str, list[PresenceChange]] = {}
+        news = await self._registry.news()
+        self._disconnect([each for each in news if isinstance(each, Disconnect)])
+        changes = [each for each in news if self.public and isinstance(each, PresenceChange)]
+        by_room: dict[Room, list[PresenceChange]] = {}
         for change in changes:
-            by_channel.setdefault(change.channel, []).append(change)
-        for channel, of_channel in by_channel.items():
-            self._tell_members(channel, of_channel)
+            if room := self._rooms.get(change.channel):
+                by_room.setdefault(room, []).append(change)
+        for room, of_room in by_room.items():
+            _tell_members(room, of_room)
         for change in changes:
             self._tell_listeners(change)
+        for room in by_room:
+            if room.queued_bytes > _MAX_QUEUED:
+                await self._rooms.turns.take(room.channel)
 
-    def _tell_members(self, channel: str, changes: list[PresenceChange]) -> None:
-        """Encode once, and write once to each member: a whole room may come or go at the same time."""
-        encoded: dict[Codec, Frames] = {}
-        for member in self._rooms.members(channel):
-            if member.wants_join_leave:
-                codec = member.client.codec
-                if codec not in encoded:
-                    encoded[codec] = Frames([codec.encode(_as_push(each)) for each in changes], codec.binary)
-                member.client.write(encoded[codec])
+    def _disconnect(self, orders: list[Disconnect]) -> None:
+        """Look at each client once, however many are to go."""
+        of_user: dict[str | None, list[Client]] = {each.user: [] for each in orders if not each.client}
+        for client in self._clients.values() if of_user else ():
+            for user in _users(client):
+                if user in of_user:
+                    of_user[user].append(client)
+        for order in orders:
+            for each in [self._clients.get(order.client)] if order.client else of_user[order.user]:
+                if each is not None and order.concerns(each.id, _users(each)):
+                    each.close(order.code, order.reason)
 
     def _tell_listeners(self, change: PresenceChange) -> None:
         for listener in self.listeners:
@@ -155,7 +201,19 @@ def _as_push(change: PresenceChange) -> Reply:
     return {"push": {"channel": change.channel, kind: {"info": info_as_reply(change.info)}}}
 
 
-def info_as_reply(info: ClientInfo) -> Reply:
-    extras = {"conn_info": info.conn_info, "chan_info": info.chan_info}
-    given = {name: Raw(as_json(value)) for name, value in extras.items() if value is not None}
-    return {"client": info.client, "user": info.user, **given}
+def _users(client: Client) -> Collection[str]:
+    """Only an anonymous client can have subscriptions of other users."""
+    return (client.user,) if client.user else {member.user for member in client.members.values()}
+
+
+def _tell_members(room: Room, changes: list[PresenceChange]) -> None:
+    """Encode once, and write once to each member: a whole room may come or go at the same time."""
+    clients = [member.client for member in room.members if member.wants_join_leave]
+    encoded = {
+        codec: Frames([codec.encode(_as_push(each)) for each in changes], codec.binary)
+        for codec in {client.codec for client in clients}
+    }
+    if encoded:
+        write = room.writer(len(clients), max(len(frames.wire) for frames in encoded.values()))
+        for client in clients:
+            write(client, encoded[client.codec])

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Literal, NamedTuple
 
 from zzol_relay.core.entry_ids import entry_order
@@ -18,7 +18,7 @@ from zzol_relay.hub.protocol import Reply
 from zzol_relay.hub.publication import Publication, after_sequence, latest_only
 from zzol_relay.hub.rooms import Room
 
-__all__ = ["Missed", "Snapshot", "after_snapshot", "check_not_lost", "history", "missed_since"]
+__all__ = ["Missed", "Snapshot", "after_snapshot", "continued", "history", "missed_since"]
 
 _log = get_logger("zzol_relay.hub")
 
@@ -73,7 +73,28 @@ async def missed_since(room: Room, offset: int, epoch: str, max_bytes: int) -> M
         return Missed("invalid")
     if room.shard.may_have_gap_before(after):
         return Missed("trimmed")
-    return _shorten(await _read_after(room, after), sequence, max_bytes)
+    # A whole room may come back from the same position. It is measured for the first one only.
+    if _is_too_far(room, after, sequence):
+        return Missed("far")
+    missed = await _read_after(room, after)
+    if not missed.complete:
+        return missed
+    if _is_too_far(room, after, sequence):
+        return Missed("far")
+    missed = _shorten(missed, sequence, max_bytes)
+    if not missed.complete:
+        room.too_far = entry_order(after), sequence
+    return missed
+
+
+def continued(missed: Missed, position: str, newer: Sequence[Publication], max_bytes: int) -> Missed:
+    """``missed``, which was complete at ``position``, with what came since. Raises a temporary ``RefusedError``."""
+    if not missed.complete or not newer:
+        return missed
+    longer = missed._replace(after=missed.after or position, publications=[*missed.publications, *newer])
+    if not (longer := _shorten(longer, missed.sequence, max_bytes)).complete:
+        raise try_again("the room got too much meanwhile; try again")
+    return longer
 
 
 async def after_snapshot(room: Room, after: str, sequence: int, max_bytes: int) -> Missed:
@@ -90,15 +111,22 @@ async def after_snapshot(room: Room, after: str, sequence: int, max_bytes: int) 
     return missed
 
 
-async def history(room: Room, limit: int, since: tuple[int, str] | None, reverse: bool) -> Reply:
+async def history(
+    room: Room,
+    limit: int,
+    since: tuple[int, str] | None,
+    reverse: bool,
+    wait_for_turn: Callable[[str, int], Awaitable[None]],
+) -> Reply:
     """See ``Hub.history``. It has what the replay buffer holds, so that clients cannot keep Redis busy with it."""
-    shard, buffer = room.shard, room.buffer
-    if limit and not room.history_loaded:
-        until = buffer.start
-        past = await shard.history(room.key, "0-0", until, partial=True)
-        check_not_lost(room, past.epoch)
-        buffer.prepend(past.since, past.items, until)
-        room.history_loaded = True
+    shard, buffer, known_epoch = room.shard, room.buffer, room.shard.epoch
+    if limit:
+        await room.load_history()
+    await wait_for_turn(room.channel, buffer.data_bytes if limit else 0)
+    room.check_not_lost(known_epoch)
+    if limit:
+        # The buffer may have given way to other rooms meanwhile.
+        await room.load_history()
     found = list(buffer.publications)
     if since is not None and limit:
         offset, epoch = since
@@ -117,12 +145,6 @@ async def history(room: Room, limit: int, since: tuple[int, str] | None, reverse
     return {"publications": publications, "epoch": shard.epoch, "offset": offset_of(shard.position)}
 
 
-def check_not_lost(room: Room, epoch: str) -> None:
-    """Raises a temporary ``RefusedError`` if entries were lost during a visit. Redis has just answered in ``epoch``."""
-    if room.removed or epoch != room.shard.epoch:
-        raise try_again("entries were lost just now; try again")
-
-
 async def _read_after(room: Room, after: str, *, ignore_trimmed: bool = False) -> Missed:
     shard, buffer = room.shard, room.buffer
     known = buffer.after(after)
@@ -131,21 +153,27 @@ async def _read_after(room: Room, after: str, *, ignore_trimmed: bool = False) -
     until = buffer.newest
     with room.collect() as meanwhile:
         past = await shard.history(room.key, after, until, partial=ignore_trimmed)
-        check_not_lost(room, past.epoch)
+        room.check_not_lost(past.epoch)
         if past.verdict != "complete" and not (past.verdict == "trimmed" and ignore_trimmed):
             return Missed(past.verdict)
         buffer.prepend(past.since, past.items, until)
         # The client may come from another process that has read further than this one.
         await shard.wait_for(after)
-        check_not_lost(room, past.epoch)
+        room.check_not_lost(past.epoch)
     newer = [each for each in meanwhile if entry_order(each.id) > entry_order(after)]
     return Missed("stream", after, [*past.items, *newer])
+
+
+def _is_too_far(room: Room, after: str, sequence: int) -> bool:
+    return room.too_far is not None and entry_order(after) <= room.too_far[0] and sequence <= room.too_far[1]
 
 
 def _shorten(missed: Missed, sequence: int, max_bytes: int) -> Missed:
     if not missed.complete:
         return missed
     publications = latest_only(after_sequence(missed.publications, sequence))
-    if sum(each.size for each in publications) > max_bytes:
+    # The limit is for the data. Tags and offsets may add half as much, and a single event always fits.
+    data, whole = sum([len(each.data) for each in publications]), sum([each.size for each in publications])
+    if len(publications) > 1 and (data > max_bytes or whole > 1.5 * max_bytes):
         return Missed("far")
     return missed._replace(publications=publications, sequence=sequence)

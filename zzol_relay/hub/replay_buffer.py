@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Sequence
 
 from zzol_relay.core.entry_ids import entry_order
@@ -14,22 +14,26 @@ __all__ = ["ReplayBuffer", "Total"]
 
 
 class Total:
-    """The size of all replay buffers of a hub."""
+    """The size of all replay buffers of a hub, and those that hold something, the one that grew last at the end."""
 
-    bytes = 0
+    def __init__(self) -> None:
+        self.bytes = 0
+        self.buffers: OrderedDict[ReplayBuffer, None] = OrderedDict()
 
 
 class ReplayBuffer:
     """All publications of a room after the entry ``start``.
 
-    When it is full, or all buffers together are, its oldest publications are removed and ``start`` moves on. Clients
-    can still recover those from the stream.
+    When it is full, its oldest publications are removed, but never the newest, and ``start`` moves on. When all buffers
+    together are full, those that have been quiet longest give way. Clients can still recover from the stream.
     """
 
     def __init__(self, start: str, limits: Limits, total: Total) -> None:
         self.start = start
         self.publications: deque[Publication] = deque()
-        self._bytes = 0
+        self.given_up = 0
+        """How many publications it has removed for the limit of all buffers."""
+        self.data_bytes = 0
         self._limits = limits
         self._total = total
 
@@ -59,18 +63,29 @@ class ReplayBuffer:
         return list(itertools.takewhile(lambda each: entry_order(each.id) > wanted, reversed(self.publications)))[::-1]
 
     def clear(self, start: str) -> None:
-        self.publications.clear()
-        self._total.bytes -= self._bytes
-        self._bytes = 0
+        while self.publications:
+            self._drop_oldest()
         self.start = start
 
     def _grow(self, added: Sequence[Publication]) -> None:
-        limits, kept = self._limits, self.publications
-        size = self._bytes + sum([each.size for each in added])
-        others = self._total.bytes - self._bytes
-        allowed = min(limits.replay_bytes, limits.replay_total_bytes - others)
-        while kept and (len(kept) > limits.replay_entries or size > allowed):
-            oldest = kept.popleft()
-            size -= oldest.size
-            self.start = oldest.id
-        self._bytes, self._total.bytes = size, others + size
+        if not added:
+            return
+        limits, kept, total = self._limits, self.publications, self._total
+        self.data_bytes += sum([len(each.data) for each in added])
+        total.bytes += sum([each.size for each in added])
+        total.buffers[self] = None
+        total.buffers.move_to_end(self)
+        while len(kept) > limits.replay_entries or (self.data_bytes > limits.replay_bytes and len(kept) > 1):
+            self._drop_oldest()
+        while total.bytes > limits.replay_total_bytes:
+            quietest = next(iter(total.buffers))
+            quietest._drop_oldest()
+            quietest.given_up += 1
+
+    def _drop_oldest(self) -> None:
+        oldest = self.publications.popleft()
+        self.start = oldest.id
+        self.data_bytes -= len(oldest.data)
+        self._total.bytes -= oldest.size
+        if not self.publications:
+            del self._total.buffers[self]

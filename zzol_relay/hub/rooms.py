@@ -6,16 +6,18 @@ because the system call costs most.
 
 from __future__ import annotations
 
+import asyncio
 import time
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
+from typing import Any
 
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import InvalidEventError
 from zzol_relay.core.events import MAX_SEQUENCE, validate_channel
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubDelivered, Observer
-from zzol_relay.hub.client import Member
+from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.codes import ErrorCode, RefusedError, UnsubscribeCode, try_again
 from zzol_relay.hub.connection import Frames
 from zzol_relay.hub.limits import Limits
@@ -23,34 +25,84 @@ from zzol_relay.hub.protocol import Codec
 from zzol_relay.hub.publication import Publication, Renderer, after_sequence, pushes
 from zzol_relay.hub.replay_buffer import ReplayBuffer, Total
 from zzol_relay.hub.shard import Shard
+from zzol_relay.hub.shared_read import SharedRead
+from zzol_relay.hub.turns import Turns
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.keys import shard_of
 from zzol_relay.streams.subscription import Feed, Loss, Subscription
+from zzol_relay.streams.tasks import end_tasks
 
 __all__ = ["Room", "Rooms"]
 
 _log = get_logger("zzol_relay.hub")
 
+_AT_ONCE = 2 * 1024 * 1024
+"""If all members together get more bytes than this, they get them in turns."""
+
 
 class Room:
-    def __init__(self, channel: str, shard: Shard, buffer: ReplayBuffer) -> None:
+    def __init__(self, channel: str, shard: Shard, buffer: ReplayBuffer, reads: set[asyncio.Task[Any]]) -> None:
         self.channel = channel
         self.key = channel.partition(":")[2]
         self.shard = shard
         self.buffer = buffer
-        self.members: dict[Member, None] = {}
+        self.members: dict[Member, str] = {}
+        """With the user that each is counted for."""
         self.visitors = 0
         """Callers that use the room without being members, such as clients that are about to join."""
         self.removed = False
-        self.history_loaded = False
+        self.too_far: tuple[tuple[int, int], int] | None = None
+        """The last entry and sequence from which a client had missed too much."""
+        self.queued_bytes = 0
+        """What each member is still to get in its turn."""
         self.last_hidden = "0-0"
         """The last entry that ``render`` left out."""
         self._collecting: dict[object, list[Publication]] = {}
+        self._by_user: dict[str, list[Member]] = {}
+        self._reads = reads
+        # The history is read again if the buffer has given way to other rooms since.
+        self._history_loaded_at: int | None = None
+        self._history_read: SharedRead[None] | None = None
 
     @property
     def quiet_since(self) -> str:
         """The channel got no entry after this one."""
-        return max(self.buffer.newest, self.last_hidden, key=entry_order)
+        newest = self.buffer.newest
+        return newest if self.last_hidden == "0-0" else max(newest, self.last_hidden, key=entry_order)
+
+    def add(self, member: Member) -> None:
+        self.members[member] = user = member.user
+        if user:
+            self._by_user.setdefault(user, []).append(member)
+
+    def discard(self, member: Member) -> None:
+        if user := self.members.pop(member):
+            self._by_user[user].remove(member)
+            if not self._by_user[user]:
+                del self._by_user[user]
+
+    def members_of(self, user: str) -> Sequence[Member]:
+        """The oldest first. Anonymous members belong to no user."""
+        return self._by_user.get(user, ())
+
+    def check_not_lost(self, epoch: str) -> None:
+        """Raises a temporary ``RefusedError`` if entries were lost during a visit. Redis has answered in ``epoch``."""
+        if self.removed or epoch != self.shard.epoch:
+            raise try_again("entries were lost just now; try again")
+
+    async def load_history(self) -> None:
+        """Fill the buffer with what came before it. Raises ``BrokerUnavailableError`` or ``RefusedError``."""
+        if self._history_loaded_at != self.buffer.given_up:
+            self._history_read = self._history_read or SharedRead(self._read_history, self._reads)
+            await self._history_read()
+
+    async def _read_history(self) -> None:
+        until, given_up = self.buffer.start, self.buffer.given_up
+        if self._history_loaded_at != given_up:
+            past = await self.shard.history(self.key, "0-0", until, partial=True)
+            self.check_not_lost(past.epoch)
+            self.buffer.prepend(past.since, past.items, until)
+            self._history_loaded_at = given_up
 
     @contextmanager
     def collect(self) -> Iterator[list[Publication]]:
@@ -70,6 +122,7 @@ class Room:
         """Write to all members. Returns the number of deliveries."""
         lowest = min([each.sequence or MAX_SEQUENCE for each in publications])
         encoded: dict[Codec, Frames] = {}
+        write = self.writer(len(self.members), sum([each.size for each in publications]))
         for member in self.members:
             client = member.client
             if member.snapshot_sequence >= lowest:
@@ -78,14 +131,33 @@ class Room:
                 frames = encoded[client.codec]
             else:
                 frames = encoded[client.codec] = pushes(client.codec, self.channel, publications)
-            client.write(frames)
+            write(client, frames)
         return len(self.members) * len(publications)
+
+    def writer(self, members: int, size: int) -> Callable[[Client, Frames], None]:
+        """How to write about ``size`` bytes to each of so many members: at once, or in turns if that is much."""
+        if not self.queued_bytes and members * size <= _AT_ONCE:
+            return _write
+
+        def written() -> int:
+            self.queued_bytes -= size
+            return 0
+
+        self.queued_bytes += size
+        # By then the caller has queued the writes, and this comes behind them.
+        asyncio.get_running_loop().call_soon(self.shard.turns.call, self.channel, written)
+        return lambda client, frames: client.write_in_turn(self.channel, frames)
+
+
+def _write(client: Client, frames: Frames) -> None:
+    client.write(frames)
 
 
 class Rooms:
     """The rooms of a hub. An empty room stays for ``Limits.replay_linger``, unless its place is needed."""
 
     def __init__(self, feeds: Sequence[Feed], renderer: Renderer, limits: Limits, observe: Observer) -> None:
+        self.turns = Turns()
         self._renderer = renderer
         self._limits = limits
         self._observe = observe
@@ -93,12 +165,13 @@ class Rooms:
         self._rooms: dict[str, Room] = {}
         self._empty_since: dict[Room, float] = {}
         self._total = Total()
+        self._reads: set[asyncio.Task[Any]] = set()
         self._keys = {feed.stream: feed.keys for feed in feeds}
         self._subscriptions = [
             Subscription(feed, [self._on_entries], self._on_loss, by_shard=True, on_demand=True) for feed in feeds
         ]
         self._shards = {
-            key: Shard(feed.settings, limits, subscription, key, self._render)
+            key: Shard(feed.settings, limits, subscription, key, self._render, self.turns)
             for feed, subscription in zip(feeds, self._subscriptions, strict=True)
             for key in feed.keys
         }
@@ -112,6 +185,7 @@ class Rooms:
         self._running = False
         for room in self:
             self._remove(room)
+        await end_tasks(tuple(self._reads))
         for subscription in self._subscriptions:
             await subscription.stop()
         for shard in self._shards.values():
@@ -163,7 +237,7 @@ class Rooms:
 
     def leave(self, member: Member) -> None:
         room = self._rooms[member.channel]
-        del room.members[member]
+        room.discard(member)
         self._note_if_empty(room)
 
     def remove_unused(self, now: float) -> None:
@@ -181,7 +255,8 @@ class Rooms:
             if not self._empty_since:
                 raise RefusedError("the server is full", ErrorCode.LIMIT_EXCEEDED, temporary=True)
             self._remove(next(iter(self._empty_since)))
-        room = self._rooms[channel] = Room(channel, shard, ReplayBuffer(shard.position, self._limits, self._total))
+        buffer = ReplayBuffer(shard.position, self._limits, self._total)
+        room = self._rooms[channel] = Room(channel, shard, buffer, self._reads)
         shard.users += 1
         return room
 

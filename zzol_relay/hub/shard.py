@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import operator
 from collections.abc import Callable
 
 from zzol_relay.core.entry_ids import entry_order
@@ -11,6 +12,7 @@ from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.telemetry import EntriesMissed
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.publication import Publication
+from zzol_relay.hub.turns import Turns
 from zzol_relay.settings import Settings
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.history import History, HistoryReader
@@ -19,6 +21,9 @@ from zzol_relay.streams.subscription import Loss, Subscription
 __all__ = ["Shard"]
 
 _CHECK_INTERVAL = 0.02
+_ITEM_WORK = 32
+"""Looking at an entry takes about as long as writing so many bytes."""
+_DATA = operator.attrgetter("data")
 
 
 class Shard:
@@ -31,7 +36,9 @@ class Shard:
         subscription: Subscription,
         key: str,
         render: Callable[[Entry], Publication | None],
+        turns: Turns,
     ) -> None:
+        self.turns = turns
         self.stream = subscription.stream
         self.key = key
         self.losses = 0
@@ -106,10 +113,13 @@ class Shard:
     async def history(self, room: str, after: str, until: str, *, partial: bool) -> History[Publication]:
         """See ``HistoryReader.read``. The answer begins behind the last entry that is not recoverable."""
         history = await self._history.read(room, after, until, partial=partial)
-        for index, item in reversed(list(enumerate(history.items))):
-            if not item.data:
-                return dataclasses.replace(history, verdict="far", since=item.id, items=history.items[index + 1 :])
-        return history
+        # All who have shared the read go on from here at once.
+        await self.turns.take(f"{self.stream}:{room}", _ITEM_WORK * len(history.items))
+        if all(map(_DATA, history.items)):
+            return history
+        index = max(index for index, item in enumerate(history.items) if not item.data)
+        since, items = history.items[index].id, history.items[index + 1 :]
+        return dataclasses.replace(history, verdict="far", since=since, items=items)
 
     async def _pause(self) -> None:
         await asyncio.sleep(_CHECK_INTERVAL)

@@ -7,6 +7,7 @@ read share the next one. So a thousand clients that reconnect at once cost two r
 from __future__ import annotations
 
 import asyncio
+import bisect
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from typing import Generic, Literal, TypeVar
@@ -182,11 +183,14 @@ class HistoryReader(Generic[T]):
         if found:
             # If entries were trimmed during the read, they are missing from it.
             epoch, state = await self._state()
+        # A whole room may ask, so a request must cost no more than a slice.
+        orders = {room: [at for at, _ in pairs] for room, pairs in found.items()}
+        items_of = {room: [item for _, item in pairs] for room, pairs in found.items()}
         for request in reading:
             since = max(request.after, state.kept_behind, reached)
             verdict = "complete" if since == request.after else "far" if since == reached else "trimmed"
-            until = request.until or last
-            items = [item for at, item in found.get(request.room, ()) if since < at <= until]
+            begin, end = (bisect.bisect(orders.get(request.room, ()), at) for at in (since, request.until or last))
+            items = items_of.get(request.room, [])[begin:end]
             request.settle(History(epoch, verdict, _text(since), items))
 
     async def _read_back(
@@ -201,8 +205,9 @@ class HistoryReader(Generic[T]):
         reached = max((min(request.until or last, last) for request in reading), default=last)
         entries, size, count = 0, 0, _FIRST_CHUNK
         while reached > oldest:
-            count = min(count, self._max_entries - entries)
-            if count <= 0 or size >= self._max_bytes:
+            # Only asking for one more shows that the last entry within the limits is also the oldest one wanted.
+            count = min(count, self._max_entries + 1 - entries)
+            if count <= 0 or size > self._max_bytes:
                 break
             found = found or {request.room: [] for request in reading}
             (reply,) = await self._client.execute(
@@ -224,7 +229,8 @@ class HistoryReader(Generic[T]):
             size += chunk
             reached = _before(entry_order(reply[-1][0].decode()))
             mean = max(1, chunk // len(reply))
-            count = min(max(_FIRST_CHUNK, min(_LARGEST_CHUNK, _CHUNK_BYTES // mean)), (self._max_bytes - size) // mean)
+            fitting = (self._max_bytes - size) // mean + 1
+            count = min(max(_FIRST_CHUNK, min(_LARGEST_CHUNK, _CHUNK_BYTES // mean)), fitting)
             # Let other tasks run during a long read.
             await asyncio.sleep(0)
         for room in found.values():

@@ -15,7 +15,7 @@
 --       6 '1' to remove dead hubs
 --       7 and more: pairs of "<client> <channel>" and who it is, or '' if it has left
 --
--- Replies {the number of the hub's write before this one, 1 if there is more to remove}.
+-- Replies {the number of the hub's write before this one, 1 if there is more to remove, 1 if it had looked dead}.
 local alive, hub = KEYS[1], ARGV[1]
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
@@ -60,6 +60,8 @@ local function remove(dead)
   return 1
 end
 
+-- If the clock was set forward, all hubs look dead, and this one too. It must not remove the others then.
+local expired = tonumber(redis.call('ZSCORE', alive, hub) or now) < now and 1 or 0
 local version = redis.call('HGET', alive .. ':versions', hub) or '0'
 redis.call('ZADD', alive, ARGV[2] == '0' and 0 or string.format('%.0f', now + ARGV[2]), hub)
 redis.call('HSET', alive .. ':versions', hub, ARGV[3])
@@ -71,12 +73,17 @@ for i = 7, #ARGV, 2 do
 end
 
 if ARGV[2] == '0' then
-  return {version, remove(hub)}
+  return {version, remove(hub), expired}
+end
+-- If the clock was set back, a dead hub would count as alive for that long.
+local longest = string.format('%.0f', now + ARGV[2])
+for _, other in ipairs(redis.call('ZRANGE', alive, '(' .. longest, '+inf', 'BYSCORE')) do
+  redis.call('ZADD', alive, longest, other)
 end
 -- Hubs that have signed off can always be removed.
-local horizon = ARGV[6] == '1' and string.format('%.0f', now) or 0
+local horizon = ARGV[6] == '1' and expired == 0 and string.format('%.0f', now) or 0
 local dead = redis.call('ZRANGE', alive, 0, horizon, 'BYSCORE', 'LIMIT', 0, 1)[1]
 if dead then
   remove(dead)
 end
-return {version, #redis.call('ZRANGE', alive, 0, horizon, 'BYSCORE', 'LIMIT', 0, 1)}
+return {version, #redis.call('ZRANGE', alive, 0, horizon, 'BYSCORE', 'LIMIT', 0, 1), expired}

@@ -12,7 +12,6 @@ import secrets
 import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
-from weakref import WeakValueDictionary
 
 import msgspec
 from msgspec import Struct
@@ -102,10 +101,6 @@ class HubReport(Struct, frozen=True):
     closed: dict[str, int]
 
 
-class _SharedRead:
-    members: list[ClientInfo] | None = None
-
-
 class HubRegistry:
     """One hub's side, for asyncio. The methods raise ``BrokerError``."""
 
@@ -116,8 +111,6 @@ class HubRegistry:
         self._writer, self._reader, self._follower = (
             AsyncClient(settings.redis_url, timeout=settings.redis_timeout, key=self._key) for _ in range(3)
         )
-        self._reading = asyncio.Lock()
-        self._next_reads: WeakValueDictionary[str, _SharedRead] = WeakValueDictionary()
         self._versions = itertools.count(1)
         self.begin()
 
@@ -151,14 +144,16 @@ class HubRegistry:
         (fields,) = await self._writer.run(("HGETALL", f"{self._key}:hub:{self._hub}"))
         return [field.decode().partition(" ")[::2] for field in fields[::2]]
 
+    async def others(self) -> dict[str, bytes | None]:
+        """The other hubs that are alive, with the number of their last write. While it stays, so do their members."""
+        now, hubs, versions = await self._reader.run(*_with_hubs(self._key, "versions"))
+        written = dict(_pairs(versions))
+        return {hub: written.get(hub) for hub in _alive(now, hubs) if hub != self._hub}
+
     async def members(self, channel: str) -> list[ClientInfo]:
-        """All who ask while a read is under way share the next one. After a restart, a whole room asks at once."""
-        shared = self._next_reads.setdefault(channel, _SharedRead())
-        async with self._reading:
-            if shared.members is None:
-                self._next_reads.pop(channel, None)
-                shared.members = _members(await self._reader.run(*_with_hubs(self._key, f"channel:{channel}")))
-        return shared.members
+        """Who is in the channel on the other hubs."""
+        replies = await self._reader.run(*_with_hubs(self._key, f"channel:{channel}"))
+        return [each for each in _members(replies) if not self.owns(each.client)]
 
     async def announce(self, disconnect: Disconnect) -> None:
         await self._reader.run(_announcement(self._key, disconnect))
@@ -191,8 +186,10 @@ class HubRegistry:
             now, version = time.monotonic(), next(self._versions)
             removes = now - self._written_at < _PATIENCE < now - self._healthy_since
             own = (self._hub, round(lifetime * 1000), version, report, int(self.announces), int(removes))
-            ((before, more),) = await self._writer.run(("EVAL", scripts.HUB_REGISTRY, 1, self._key, *own, *pairs))
-            if time.monotonic() - self._written_at >= _PATIENCE:
+            ((before, more, expired),) = await self._writer.run(
+                ("EVAL", scripts.HUB_REGISTRY, 1, self._key, *own, *pairs)
+            )
+            if expired or time.monotonic() - self._written_at >= _PATIENCE:
                 self._healthy_since = time.monotonic()
             intact = intact and int(before) == self._version
             self._version, self._written_at, pairs = version, time.monotonic(), ()

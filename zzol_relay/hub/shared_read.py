@@ -1,0 +1,50 @@
+"""One read for all who ask at the same time. After a restart, a whole room asks at once."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, Generic, TypeVar
+
+from zzol_relay.core.errors import BrokerUnavailableError
+
+__all__ = ["SharedRead"]
+
+T = TypeVar("T")
+
+
+class SharedRead(Generic[T]):
+    """All who ask while a read is under way share the next one, so nobody gets an answer from before the question.
+
+    A caller that is cancelled does not end the read. ``tasks`` has the unfinished reads, for their owner to end.
+    """
+
+    def __init__(self, read: Callable[[], Awaitable[T]], tasks: set[asyncio.Task[Any]]) -> None:
+        self._read = read
+        self._tasks = tasks
+        self._last: asyncio.Task[T] | None = None
+        self._begun = False
+
+    async def __call__(self) -> T:
+        task = self._last
+        if task is None or self._begun or task.done():
+            task = self._last = asyncio.create_task(self._after(task), name="zzol-relay-hub-read")
+            self._begun = False
+            self._tasks.add(task)
+            task.add_done_callback(self._ended)
+        await asyncio.wait((task,))
+        if task.cancelled():
+            raise BrokerUnavailableError("the hub has stopped")
+        return task.result()
+
+    async def _after(self, before: asyncio.Task[T] | None) -> T:
+        if before is not None and not before.done():
+            await asyncio.wait((before,))
+        self._begun = True
+        return await self._read()
+
+    def _ended(self, task: asyncio.Task[T]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled():
+            # All callers may have gone, and asyncio would log the error.
+            task.exception()

@@ -1,0 +1,65 @@
+"""Spreads the work for a crowd over several turns of the event loop, so that other rooms are served in between."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict, deque
+from collections.abc import Callable
+
+__all__ = ["Turns"]
+
+Step = Callable[[], int]
+"""Does a piece of work, and returns its size: about the bytes that it has written. It must not raise."""
+
+_PER_TURN = 1024 * 1024
+"""A few milliseconds of work."""
+_SMALLEST = 32 * 1024
+"""A step counts at least so much, for its system call and its bookkeeping."""
+
+
+class Turns:
+    """The channels take turns, and the steps of a channel keep their order.
+
+    The limits of the hub bound the queues: a step belongs to a command without an answer, a member or a channel.
+    """
+
+    def __init__(self) -> None:
+        self._queues: OrderedDict[str, deque[Step]] = OrderedDict()
+        self._spent = 0
+        self._scheduled = False
+
+    def call(self, channel: str, step: Step) -> None:
+        """Run ``step`` in a later turn of the event loop."""
+        self._queues.setdefault(channel, deque()).append(step)
+        self._schedule()
+
+    async def take(self, channel: str, size: int = 0) -> None:
+        """Wait until the caller may do work of this size. A hub with little to do does not wait."""
+        if not self._queues and self._spent < _PER_TURN:
+            self._spent += max(size, _SMALLEST)
+            self._schedule()
+            return
+        turn = asyncio.Event()
+
+        def begin() -> int:
+            turn.set()
+            return size
+
+        self.call(channel, begin)
+        await turn.wait()
+
+    def _schedule(self) -> None:
+        if not self._scheduled:
+            self._scheduled = True
+            asyncio.get_running_loop().call_soon(self._run)
+
+    def _run(self) -> None:
+        self._spent, self._scheduled = 0, False
+        if self._queues:
+            self._schedule()
+        while self._queues and self._spent < _PER_TURN:
+            channel, steps = self._queues.popitem(last=False)
+            step = steps.popleft()
+            if steps:
+                self._queues[channel] = steps
+            self._spent += max(step(), _SMALLEST)
