@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
-from typing import Any
 
 import msgspec
 
 from zzol_relay.hub import recovery
 from zzol_relay.hub.callbacks import Callbacks, result_of
 from zzol_relay.hub.client import Client, Member
+from zzol_relay.hub.client_data import data_of
 from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, UnsubscribeCode
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
@@ -73,7 +73,8 @@ class Commands:
         if request.tf is not None or request.type:
             raise RefusedError("filters, maps and shared polls are not supported", ErrorCode.NOT_AVAILABLE)
         grant = self._authenticator.subscription(request.token, channel, client.user) if request.token else None
-        member = Member(client, channel, grant, self._data(request), request.join_leave, self._membership.leave)
+        data = data_of(request, self._limits.max_data)
+        member = Member(client, channel, grant, data, request.join_leave, self._membership.leave)
         await self._membership.enter(member, request, lambda result: answer(result | _expiry(grant)))
 
     async def sub_refresh(self, client: Client, request: Request, answer: Answer) -> None:
@@ -90,20 +91,21 @@ class Commands:
     async def publish(self, client: Client, request: Request, answer: Answer) -> None:
         if self._callbacks.publish is None:
             raise RefusedError("permission denied: clients may not publish here")
-        await result_of(self._callbacks.publish(_member(client, request), self._data(request)))
+        member, data = _member(client, request), data_of(request, self._limits.max_data, self._callbacks.publish)
+        await result_of(self._callbacks.publish(member, data))
         answer({})
 
     async def rpc(self, client: Client, request: Request, answer: Answer) -> None:
         if self._callbacks.rpc is None:
             raise RefusedError("this server has no methods to call", ErrorCode.NOT_AVAILABLE)
-        result = await result_of(self._callbacks.rpc(client, request.method, self._data(request)))
+        result = await result_of(self._callbacks.rpc(client, request.method, data_of(request, self._limits.max_data)))
         answer({"data": msgspec.Raw(as_json(result))})
 
     def send(self, client: Client, request: Request) -> None:
         if self._callbacks.send is None:
             client.close(CloseCode.BAD_REQUEST, "bad request: this server takes no send; use rpc")
         else:
-            self._callbacks.send(client, self._data(request))
+            self._callbacks.send(client, data_of(request, self._limits.max_data))
 
     async def presence(self, client: Client, request: Request, answer: Answer) -> None:
         roster = await self._roster(client, request)
@@ -124,14 +126,6 @@ class Commands:
         if not self._presence.public:
             raise RefusedError("presence is not turned on", ErrorCode.NOT_AVAILABLE)
         return await self._presence.of(_member(client, request).channel)
-
-    def _data(self, request: Request) -> Any:
-        if len(request.data) > self._limits.max_data:
-            raise RefusedError(f"the data has more than {self._limits.max_data} bytes", ErrorCode.LIMIT_EXCEEDED)
-        try:
-            return msgspec.json.decode(request.data) if request.data else None
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            raise RefusedError("the data must be JSON", ErrorCode.BAD_REQUEST) from None
 
 
 def _member(client: Client, request: Request) -> Member:

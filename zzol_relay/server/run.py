@@ -22,6 +22,7 @@ from starlette.routing import BaseRoute, Mount, Route
 from zzol_relay.app import Relay
 from zzol_relay.core.log import get_logger
 from zzol_relay.hub import Hub, Member, RefusedError
+from zzol_relay.hub.client_data import Verbatim
 from zzol_relay.metrics import Metrics
 from zzol_relay.probes import serve_probes
 from zzol_relay.server.api import Api
@@ -100,7 +101,7 @@ def _make_hub(relay: Relay, config: Config, dev: bool) -> Hub:
         anonymous=any(stream.subscribe == "anyone" for stream in config.streams.values()),
         origins=config.origins,
         subscribe=subscribe,
-        publish=publish,
+        publish=Verbatim(publish),
         presence=config.presence,
         limits=config.limits,
     )
