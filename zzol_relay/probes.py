@@ -50,7 +50,7 @@ def probes_app(relay: Relay, registry: CollectorRegistry | None = None) -> WSGIA
     def check(name: str) -> Answer:
         health = relay.health()
         if getattr(health, name):
-            return "200 OK", {name: True, "reasons": ()}
+            return "200 OK", {name: True, "reasons": health.problems if name == "ready" else ()}
         return "503 Service Unavailable", {name: False, "reasons": health.reasons}
 
     pages: dict[str, Callable[[], Answer]] = {

@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 from unittest import mock
 
 import pytest
+from apscheduler.triggers.cron import CronTrigger
 
 from zzol_relay.core.telemetry import LoopFailed, LoopSucceeded, TelemetryEvent
 from zzol_relay.outbox.scheduler import DailyJob, Job, Scheduler
@@ -89,7 +90,13 @@ def test_a_daily_job_does_not_run_at_the_start(start, run):
 )
 def test_when_a_daily_job_runs_next(now, timezone, hours):
     job = DailyJob("cleanup", lambda: None, "04:00", timezone)
-    assert job.next_run(now) - now == timedelta(hours=hours)
+    assert job.trigger().get_next_fire_time(now, now) - now == timedelta(hours=hours)
+
+
+def test_a_daily_job_runs_at_its_time(start, run, monkeypatch):
+    monkeypatch.setattr(DailyJob, "trigger", lambda job: CronTrigger(second="*"))
+    start(DailyJob("cleanup", run, "04:00", "UTC"))
+    assert run.began.acquire(timeout=_PATIENCE)
 
 
 def test_a_process_that_exits_without_a_stop_prints_no_traceback(run_child):

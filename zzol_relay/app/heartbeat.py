@@ -20,7 +20,13 @@ def heartbeat(
     loops = {loop: round(age, 3) for loop, age in health.loops.items()}
     return {
         **counters.counts(),
-        "health": {"live": health.live, "ready": health.ready, "reasons": health.reasons, "loops": loops},
+        "health": {
+            "live": health.live,
+            "ready": health.ready,
+            "reasons": health.reasons,
+            "loops": loops,
+            "problems": health.problems,
+        },
         "ages": counters.publish_ages(),
         "declared": {
             "streams": {stream.name: stream.shards for stream in streams.values()},

@@ -9,16 +9,18 @@ import threading
 import time
 import uuid
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any, Literal, Self
 
 from sqlalchemy import Engine
+from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from zzol_relay.app.consumers import Consumers
-from zzol_relay.app.forks import reset_after_fork
+from zzol_relay.app.forks import notice_fork, reset_after_fork, reset_if_patched
 from zzol_relay.app.heartbeat import heartbeat
 from zzol_relay.app.realtime import RealTime
-from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError
+from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError, SchemaError
 from zzol_relay.core.event_defaults import complete
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.observers import Counters, Observers
@@ -33,14 +35,18 @@ from zzol_relay.database.instances import InstanceStore
 from zzol_relay.database.losses import LossStore
 from zzol_relay.database.maintenance import MaintenanceStore
 from zzol_relay.database.outbox import OutboxWriter
+from zzol_relay.database.parking import ParkingStore
 from zzol_relay.database.pauses import PauseStore
+from zzol_relay.database.statistics import StatisticsStore
+from zzol_relay.operations.neighbours import Neighbours
 from zzol_relay.operations.operator import DashboardTools, Operator, OperatorTools
 from zzol_relay.operations.process_health import Health, HealthMonitor
 from zzol_relay.operations.republish import LossDetector
 from zzol_relay.outbox.after_commit import AfterCommit
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.delivery import Delivery
-from zzol_relay.outbox.maintenance import Cleanup, recover_claims
+from zzol_relay.outbox.holds import Holds
+from zzol_relay.outbox.maintenance import Cleanup, recover_claims, rewind
 from zzol_relay.outbox.poller import Poller
 from zzol_relay.outbox.poller_lease import PollerLease
 from zzol_relay.outbox.recorder import Recorder
@@ -48,7 +54,10 @@ from zzol_relay.outbox.scheduled_events import ScheduledEvents
 from zzol_relay.outbox.scheduler import DailyJob, Job, Scheduler
 from zzol_relay.outbox.watcher import Watcher
 from zzol_relay.settings import Settings, Stream, by_name
+from zzol_relay.streams.cluster import Servers
+from zzol_relay.streams.keys import stream_keys
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
+from zzol_relay.streams.trim_when_full import trim_when_full
 from zzol_relay.tracing import traced
 from zzol_relay.version import __version__
 
@@ -112,6 +121,7 @@ class RelayProcess:
         self._losses = LossDetector(
             LossStore(self._database, settings), self._publisher, lambda: self.counters.get("data_losses", 0)
         )
+        self._neighbours = Neighbours(self._database, self._redis, settings)
         self._build_jobs()
         tools = OperatorTools(self._database, self._publisher, settings, self.wake, observe)
         self.dead_letters, self.consumer_dead_letters = tools.dead_letters, tools.consumer_dead_letters
@@ -125,6 +135,8 @@ class RelayProcess:
     def _build_publishing(self) -> None:
         settings, observe = self.settings, self._observers
         self._publisher = OutboxPublisher(settings, self._streams.values(), observe)
+        # For upkeep. The publisher's connections run a script on each shard before they can be used.
+        self._redis = Servers(settings.redis_url, timeout=settings.redis_timeout)
         self._circuit = CircuitBreaker(
             self._probe_redis,
             base=settings.reconnect_delay,
@@ -136,9 +148,21 @@ class RelayProcess:
         self._after_commit = AfterCommit(
             delivery, self._id, self._claims, self._publisher, self._circuit, self._pauses, settings, observe, self.wake
         )
-        self._poller = Poller(self._claims, delivery, self._publisher, self._circuit, self._pauses, settings, observe)
+        self._holds = Holds(
+            ParkingStore(self._database), self._claims, self._publisher, self._pauses, settings, observe
+        )
+        self._poller = Poller(
+            self._claims, delivery, self._publisher, self._circuit, self._pauses, self._holds, settings, observe
+        )
         self._poller_lease = PollerLease(
-            self._upkeep, self._claims, self._circuit, settings, self._id, observe, self.wake
+            self._upkeep,
+            self._claims,
+            self._circuit,
+            settings,
+            self._id,
+            observe,
+            self.wake,
+            lambda: self._wake("recovery"),
         )
         self._scheduled = ScheduledEvents(
             self._database, self._streams, settings, observe, self._poller_lease, self._circuit, self._wake
@@ -161,13 +185,15 @@ class RelayProcess:
         jobs: list[Job | DailyJob] = [
             Job("heartbeat", self._heartbeat, settings.heartbeat_interval),
             Job("pauses", self._read_pauses, settings.heartbeat_interval / 5),
+            Job("trim", self._trim, settings.heartbeat_interval),
         ]
         if self._runs_poller:
             jobs += [
                 Job("poller-lease", self._keep_poller_lease, settings.poller_lease / 4),
                 Job("poller", self._poll, settings.poll_interval),
+                Job("parking", self._park, settings.poll_interval),
                 *self._scheduled.jobs,
-                Job("recovery", self.recover, settings.recovery_interval),
+                Job("recovery", self._recover, settings.recovery_interval),
                 Job("retries", self._end_finished_retries, settings.recovery_interval),
                 DailyJob(
                     "cleanup", lambda: self._clean_up(12 * 3600.0), settings.cleanup_at, settings.cleanup_timezone
@@ -223,6 +249,9 @@ class RelayProcess:
         self.stop()
 
     def _begin(self) -> None:
+        notice_fork()
+        if self._state == "new":
+            reset_if_patched(self)
         with self._state_lock:
             if self._state != "new":
                 raise ConfigurationError(f"this relay is {self._state}; make a new Relay to start again")
@@ -258,6 +287,7 @@ class RelayProcess:
         return deadline - self.settings.shutdown_timeout / 4
 
     def _stop(self, deadline: float) -> None:
+        notice_fork()
         self._consumers.stop_thread(self._consumer_deadline(deadline))
         with self._state_lock:
             if self._state == "stopped":
@@ -278,6 +308,7 @@ class RelayProcess:
             if leaving.is_alive():
                 _log.warning("could not sign off from relay_instance in time", extra={"relay": self.name})
         self._publisher.close()
+        self._redis.close()
         self._realtime.direct_sync.close()
         self._operator.close()
         self._database.dispose()
@@ -348,13 +379,20 @@ class RelayProcess:
     def beat(self) -> None:
         """Report the state of this process to the table ``relay_instance``."""
         counters = heartbeat(self.health(), self._counters, self._streams, self._consumers, self.settings)
+        counters["broken_shards"] = dict(list(self._holds.broken.items())[:32])
         self._instances.beat(self._id, self.name, __version__, self._role, self.circuit, counters)
 
     # The state of this process
 
     def health(self) -> Health:
         """Whether this process is live and ready. Fast, because it asks neither the database nor Redis."""
-        return self._health.health(self._state)
+        notice_fork()
+        problems = [
+            *([f"Redis is unavailable: {self._circuit.reason}"] if self._circuit.is_open else ()),
+            *(f"Redis refuses writes to {key}: {error}" for key, error in list(self._holds.broken.items())[:5]),
+            *self._poller_lease.problems,
+        ]
+        return self._health.health(self._state, problems, only_delivers=self._role == "worker")
 
     @property
     def circuit(self) -> str:
@@ -377,7 +415,34 @@ class RelayProcess:
 
     def _poll(self) -> None:
         if self._poller_lease.held:
-            self._poller.run_once(lambda: self._poller_lease.held)
+            with self._poller_lease.attempt("poller"):
+                self._poller.run_once(lambda: self._poller_lease.held)
+        else:
+            self._poller.stand_by()
+
+    def _park(self) -> None:
+        self._holds.park(lambda: self._state == "started" and self._poller_lease.held)
+
+    def _recover(self) -> None:
+        went_back, self._poller_lease.clock_went_back = self._poller_lease.clock_went_back, False
+        try:
+            rewind(self._claims, self._observers, clock_went_back=went_back)
+        except Exception:
+            self._poller_lease.clock_went_back |= went_back
+            raise
+        self.recover()
+
+    def _trim(self) -> None:
+        def shards() -> list[str]:
+            keys = [
+                key for s in self._streams.values() for key in stream_keys(self.settings.key_prefix, s.name, s.shards)
+            ]
+            # Direct events need no database.
+            with suppress(SQLAlchemyError, SchemaError):
+                keys += StatisticsStore(self._database).stream_keys()
+            return keys
+
+        trim_when_full(self._redis, shards)
 
     def _read_pauses(self) -> None:
         if self._health.schema_fits():
@@ -396,6 +461,10 @@ class RelayProcess:
         if self._health.schema_fits():
             self.beat()
             self._losses.run_once()
+            if not self._circuit.is_open:
+                self._neighbours.announce(
+                    self._id, {*self._streams, *(each.stream.name for each in self._consumers.declared.values())}
+                )
 
     def _clean_up(self, not_within: float) -> None:
         with self._health.liveness.watching("cleanup", self.settings.liveness_grace):
@@ -413,6 +482,8 @@ class RelayProcess:
         self._publisher.learn((), newest)
 
     def _probe_redis(self) -> None:
+        if "OOM" in self._circuit.reason:
+            self._wake("trim")
         self._publisher.probe()
         # Before anything is sent: Redis may have lost data in the meantime.
         self._learn_epochs()

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import time
 import uuid
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -22,6 +22,7 @@ from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.ordering import OutgoingEvent
 from zzol_relay.core.retry_policy import rest_after
 from zzol_relay.database.dialect import seconds_since, utc_after, utc_now
+from zzol_relay.database.parking import PARKED_UNTIL, Hold
 from zzol_relay.database.tables import Tables
 
 __all__ = ["DueRows", "select_outgoing", "to_outgoing"]
@@ -39,35 +40,66 @@ class DueRows:
 
     def __init__(self, tables: Tables, batch: int, inline_bytes: int) -> None:
         """Larger payloads than ``inline_bytes`` are not read together with their rows."""
-        t = tables.outbox
-        due = (t.c.status == Status.PENDING.value, t.c.due_at <= utc_now(), t.c.due_at >= utc_after(bindparam("from")))
-        rows = select_outgoing(t, inline_bytes).where(*due).limit(batch)
-        self._any = tables.by_due(select(t.c.id).where(*due).limit(1))
-        self._lock = tables.by_due(rows.with_for_update(skip_locked=True))
+        t = self._t = tables.outbox
+        pending = t.c.status == Status.PENDING.value
+
+        def queries(*due: ColumnElement[bool]) -> tuple[Any, Any]:
+            rows = select_outgoing(t, inline_bytes).where(pending, *due).limit(batch).with_for_update(skip_locked=True)
+            return tables.by_due(select(t.c.id).where(pending, *due).limit(1)), tables.by_due(rows)
+
+        self._due = queries(
+            t.c.due_at <= utc_now(), t.c.due_at >= utc_after(bindparam("from")), t.c.due_at > PARKED_UNTIL
+        )
+        self._parked = queries(t.c.due_at <= PARKED_UNTIL)
         self._none_due_before = 0.0
         self._search_all = True
         self._next_full_search = 0.0
+        self.has_released = False
+        """Whether rows were found that are parked and no longer held."""
+        self._turn_of_released = False
 
     def search_from_start(self) -> None:
         """Make the next search a full one. Any thread may call this."""
         self._search_all = True
 
-    def lock(self, connection: Connection, only: Sequence[ColumnElement[bool]] = ()) -> list[OutgoingEvent]:
-        """Lock up to a batch of due rows. They have to meet the conditions in ``only``."""
-        any_row, lock = (self._any.where(*only), self._lock.where(*only)) if only else (self._any, self._lock)
+    def lock(self, connection: Connection, holds: Collection[Hold] = ()) -> list[OutgoingEvent]:
+        """Lock up to a batch of due rows that none of ``holds`` covers.
+
+        Rows that were parked take turns with the others, so that a stream's backlog does not delay all other streams.
+        """
+        free = [~hold.covers(self._t) for hold in holds]
+        released = [*free, *(self._t.c.due_at != hold.parked_at for hold in holds)]
+        self._turn_of_released = self.has_released and not self._turn_of_released
+        if self._turn_of_released:
+            if rows := _lock(connection, self._parked, released, {}):
+                return rows
+            self.has_released = self._turn_of_released = False
         started = time.monotonic()
         full = self._search_all or started >= self._next_full_search
         self._search_all = False
         reach = {"from": -round(1e6 * (_FOREVER if full else started - self._none_due_before + _OVERLAP))}
-        found = connection.execute(any_row, reach).first() is not None
-        rows = [to_outgoing(*row) for row in connection.execute(lock, reach).all()] if found else []
+        rows = _lock(connection, self._due, free, reach)
         # No row is due before it was created.
         self._none_due_before = started - (rows[0].age if rows else 0.0)
         if full:
+            self.has_released = connection.execute(self._parked[0].where(*released)).first() is not None
             ended = time.monotonic()
             pause = rest_after(ended - started, _FULL_SEARCH_SHARE, longest=_FULL_SEARCH_PAUSE_MAX)
             self._next_full_search = ended + pause
+        if not rows and self.has_released:
+            self._turn_of_released = True
+            rows = _lock(connection, self._parked, released, {})
+            self.has_released = bool(rows)
         return rows
+
+
+def _lock(
+    connection: Connection, queries: tuple[Any, Any], only: Sequence[ColumnElement[bool]], values: dict[str, int]
+) -> list[OutgoingEvent]:
+    any_row, lock = (query.where(*only) for query in queries) if only else queries
+    if connection.execute(any_row, values).first() is None:
+        return []
+    return [to_outgoing(*row) for row in connection.execute(lock, values).all()]
 
 
 def select_outgoing(t: Any, inline_bytes: int) -> Any:
@@ -107,5 +139,6 @@ def to_outgoing(fields: str, data: bytes | None) -> OutgoingEvent:
         retry_count=retry_count,
         replays=replays,
         size=size,
-        age=float(age),
+        # Negative if the database's clock was set back.
+        age=max(0.0, float(age)),
     )

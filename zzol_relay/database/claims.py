@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import os
 import uuid
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
 from sqlalchemy import BindParameter, Connection, bindparam, case, func, select, update
@@ -19,10 +19,12 @@ from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.ordering import OutgoingEvent, Place, plan_batch
 from zzol_relay.core.retry_policy import batch_limit, is_last_attempt
 from zzol_relay.database.claim_query import DueRows
+from zzol_relay.database.clock import rewind
 from zzol_relay.database.connection import Database
 from zzol_relay.database.dialect import from_now, utc_now
 from zzol_relay.database.failed_attempts import FailedAttempt, note_attempts
-from zzol_relay.database.outbox import in_stream, newest_per_key
+from zzol_relay.database.outbox import newest_per_key
+from zzol_relay.database.parking import Hold
 from zzol_relay.database.predecessor_query import (
     Predecessor,
     postpone,
@@ -93,20 +95,19 @@ class ClaimStore:
         """Make the next claim search all due rows, also those that have been due for long."""
         self._due_rows.search_from_start()
 
-    def claim(self, in_delivery: Collection[Place] = (), paused: Collection[str] = ()) -> Claim:
+    def claim(self, in_delivery: Collection[Place] = (), holds: Collection[Hold] = ()) -> Claim:
         """Claim the next batch of due rows that may be published in order.
 
-        ``in_delivery`` are the places of the last batch, if it is still being sent. See ``plan_batch``. Rows of the
-        ``paused`` streams stay where they are.
+        ``in_delivery`` are the places of the last batch, if it is still being sent. See ``plan_batch``. Rows that
+        ``holds`` cover stay where they are.
         """
         token = self._process[:_PREFIX] + os.urandom(_PREFIX)
-        return self._db.run("claim", lambda connection: self._claim(connection, token, in_delivery, paused))
+        return self._db.run("claim", lambda connection: self._claim(connection, token, in_delivery, holds))
 
     def _claim(
-        self, connection: Connection, token: bytes, in_delivery: Collection[Place], paused: Collection[str] = ()
+        self, connection: Connection, token: bytes, in_delivery: Collection[Place], holds: Collection[Hold] = ()
     ) -> Claim:
-        others = [~in_stream(self._t.c.stream_key, self._settings.key_prefix, stream) for stream in paused]
-        rows = self._due_rows.lock(connection, others)
+        rows = self._due_rows.lock(connection, holds)
         if not rows:
             return Claim(token, (), (), False)
         before = predecessors_of_locked(connection, self._t, rows, in_delivery)
@@ -125,7 +126,7 @@ class ClaimStore:
             connection.execute(self._mark_claimed, {"ids": [row.id for row in send], "token": token})
         if plan.wait:
             postpone(connection, self._t, plan.wait, before, self._settings)
-        more = len(rows) == self._settings.batch_rows or bool(plan.leave)
+        more = len(rows) == self._settings.batch_rows or bool(plan.leave) or self._due_rows.has_released
         return Claim(token, send, tuple(row.event_id for row in plan.wait), more)
 
     def predecessors(self, ids: Sequence[int]) -> dict[int, Predecessor]:
@@ -183,14 +184,18 @@ class ClaimStore:
         *,
         in_front: bool = False,
         source: Status = Status.IN_PROGRESS,
+        error: str = "",
     ) -> frozenset[int]:
         """Return rows to PENDING without counting an attempt. They are due after ``delay`` seconds.
 
         With ``in_front`` they are due before all other rows instead. Behind the next events of their channels, they
         would hold those up. ``source`` is PENDING for rows that this process recorded and will not publish itself.
+        ``error`` tells operators why they wait.
         """
         due = self._front_of_queue() if in_front else from_now(delay)
         values = {"status": Status.PENDING.value, "claim_token": UNCLAIMED, "due_at": due}
+        if error:
+            values["last_error"] = error[:MAX_ERROR]
         kept = self._update("give_back", token, ids, source, values)
         if in_front:
             self.search_from_start()
@@ -258,6 +263,12 @@ class ClaimStore:
         if failed:
             self.search_from_start()
         return failed
+
+    def rewind(self, *, clock_went_back: bool) -> Iterator[int]:
+        """See ``clock.rewind``."""
+        for count in rewind(self._db, self._settings.claim_lease, clock_went_back=clock_went_back):
+            self.search_from_start()
+            yield count
 
     def _owned(self, token: bytes, ids: Sequence[int], source: Status = Status.IN_PROGRESS) -> Any:
         t = self._t

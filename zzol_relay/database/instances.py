@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 import orjson
-from sqlalchemy import Connection, delete, select, update
+from sqlalchemy import Connection, delete, func, select, update
 from sqlalchemy.exc import IntegrityError
 
 from zzol_relay.database.connection import Database
@@ -100,7 +100,8 @@ class InstanceStore:
     def all(self) -> list[Instance]:
         """Every process with a heartbeat, the latest first."""
         c = self._t.c
-        age = seconds_since(c.beat_at).label("beat_age")
+        # A heartbeat from the future was written before the clock was set back, and is no sign of life.
+        age = func.abs(seconds_since(c.beat_at)).label("beat_age")
         chosen = select(c.name, c.version, c.role, c.circuit, c.counters, c.started_at, age)
         chosen = chosen.order_by(c.beat_at.desc()).limit(1000)
         rows = self._db.read("instances", chosen)

@@ -102,16 +102,22 @@ class MaintenanceStore:
 
         return self._db.run("cleanup", work)
 
-    def take_duty(self, name: str, holder: bytes, lease: float, not_within: float = 0.0) -> bytes | None:
+    def take_duty(self, name: str, holder: bytes, lease: float, not_within: float | None = None) -> bytes | None:
         """Take a duty for ``lease`` seconds. Returns who had it before, ``b""`` if nobody had.
 
-        Returns None if another process holds it, or if it ended less than ``not_within`` seconds ago.
+        Returns None if another process holds it, or if it ended less than ``not_within`` seconds ago. A duty without
+        ``not_within`` goes on all the time, so its ``last_run_at`` is when it was last taken or renewed.
         """
         duty = self._db.tables.duty
+        # The database's clock was set back since then.
+        ahead = duty.c.last_run_at > utc_now()
         free = or_(duty.c.holder.is_(None), duty.c.holder == holder, duty.c.lease_until <= utc_now())
-        due = or_(duty.c.last_run_at.is_(None), duty.c.last_run_at <= from_now(-not_within))
+        free |= ahead & (duty.c.lease_until > from_now(lease))
+        due = or_(duty.c.last_run_at.is_(None), duty.c.last_run_at <= from_now(-(not_within or 0.0)), ahead)
         available = select(duty.c.holder, free & due).where(duty.c.name == name)
         take = update(duty).where(duty.c.name == name, free, due).values(holder=holder, lease_until=from_now(lease))
+        if not_within is None:
+            take = take.values(last_run_at=utc_now())
 
         def work(connection: Connection) -> bytes | None:
             found = connection.execute(available).first()
@@ -127,6 +133,12 @@ class MaintenanceStore:
             return before if connection.execute(take).rowcount == 1 else None
 
         return self._db.run("take_duty", work)
+
+    def clock_went_back(self, name: str) -> bool:
+        """Whether the database's clock was set back since this duty was last taken or renewed."""
+        duty = self._db.tables.duty
+        ahead = select(duty.c.name).where(duty.c.name == name, duty.c.last_run_at > utc_now())
+        return bool(self._db.read("clock", ahead))
 
     def renew_duty(self, name: str, holder: bytes, lease: float) -> bool:
         """Hold a duty for another ``lease`` seconds; False if another process has taken it."""

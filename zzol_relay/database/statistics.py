@@ -166,5 +166,7 @@ def _count_by_consumer(connection: Connection, table: Any, condition: Any, limit
 
 def _read_worker_beat_age(connection: Connection, tables: Tables) -> float | None:
     t = tables.instance
-    age = connection.execute(select(func.min(seconds_since(t.c.beat_at))).where(t.c.role.contains("worker"))).scalar()
-    return None if age is None else max(0.0, float(age))
+    # A heartbeat from the future was written before the clock was set back, and is no sign of life.
+    newest = select(func.min(func.abs(seconds_since(t.c.beat_at)))).where(t.c.role.contains("worker"))
+    age = connection.execute(newest).scalar()
+    return None if age is None else float(age)

@@ -18,6 +18,7 @@ from zzol_relay.operations.formatting import format_error
 from zzol_relay.operations.operator import Operator
 from zzol_relay.operations.process_health import SingleFlight
 from zzol_relay.operations.trends import Trends, quantile
+from zzol_relay.streams.deployments import Deployment
 from zzol_relay.streams.diagnostics import RedisState
 
 __all__ = ["Point", "Sample", "Sampler"]
@@ -66,6 +67,7 @@ class Sample:
     history: tuple[Point, ...]
     hidden_shards: int = 0
     pauses: tuple[Pause, ...] = ()
+    neighbours: tuple[Deployment, ...] = ()
 
     @property
     def now(self) -> Point:
@@ -77,9 +79,12 @@ class Sample:
 
 
 class Sampler:
-    """Takes samples, one at a time, on the thread that asks."""
+    """Takes samples, one at a time, on the thread that asks. ``groups``: also read the streams and their groups."""
 
-    def __init__(self, operator: Operator) -> None:
+    def __init__(self, operator: Operator, *, groups: bool = True) -> None:
+        self._groups = groups
+        self._neighbours: tuple[Deployment, ...] = ()
+        self._ask_neighbours = SingleFlight(lambda: operator.parts.neighbours.find(), "zzol-relay-dashboard-neighbours")
         self._operator = operator
         self._lock = threading.Lock()
         self._trends = Trends()
@@ -98,6 +103,8 @@ class Sampler:
             database, database_error = _try(self._database)
             overview, instances = database or (None, ())
             redis, redis_error = _try(self._redis)
+            if database is not None and redis is not None:
+                self._neighbours = tuple(_try(self._ask_neighbours)[0] or ())
             now = time.monotonic()
             if database is not None:
                 self._trends.feed(now, instances)
@@ -117,6 +124,7 @@ class Sampler:
                 history=tuple(self._history),
                 hidden_shards=max(0, len(self._keys) - _SHARDS),
                 pauses=self._pauses,
+                neighbours=self._neighbours,
             )
 
     def _point(self, overview: Overview | None) -> Point:
@@ -140,7 +148,7 @@ class Sampler:
         return overview, instances
 
     def _ask_redis(self) -> RedisState:
-        return self._operator.parts.redis.look(self._keys[:_SHARDS])
+        return self._operator.parts.redis.look(self._keys[:_SHARDS], groups=self._groups)
 
 
 def _try(ask: Callable[[float], T]) -> tuple[T | None, Exception | None]:

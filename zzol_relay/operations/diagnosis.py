@@ -59,11 +59,13 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
         ]  # fmt: skip
     found = [
         *_servers(sample),
+        *_streams(sample),
         *_pauses(sample, settings),
         *_processes(sample, settings),
         *_events(sample),
         *_retries(sample),
         *_consumers(sample, settings),
+        *_projections(sample, settings),
     ]
     return sorted(found, key=lambda finding: _LEVELS.index(finding.level))
 
@@ -108,6 +110,24 @@ def _servers(sample: Sample) -> Iterator[Finding]:
         )  # fmt: skip
 
 
+def _streams(sample: Sample) -> Iterator[Finding]:
+    for stream in sample.redis.streams if sample.redis is not None else ():
+        if stream.fault:
+            yield Finding(
+                f"shard:{stream.key}", "critical", f"A shard cannot take events: the key {stream.fault}.",
+                "Stop the program that wrote this key, and rename or delete the key. The events of this shard wait"
+                " until then. The other shards go on.",
+                "#streams",
+            )  # fmt: skip
+    if others := [f"{each.database}, streams {', '.join(sorted(each.streams))}" for each in sample.neighbours]:
+        yield Finding(
+            "shared-streams", "warning",
+            f"Another deployment has used the same streams in this Redis in the last hour: {'; '.join(others[:3])}.",
+            "Each gets the events of the other. Give each deployment its own key_prefix or its own Redis. If they are"
+            " services that share streams on purpose, give each its own name in the setting source.",
+        )  # fmt: skip
+
+
 def _pauses(sample: Sample, settings: Settings) -> Iterator[Finding]:
     for pause in sample.pauses:
         age = max(0.0, sample.at - pause.since.replace(tzinfo=UTC).timestamp())
@@ -148,17 +168,30 @@ def _processes(sample: Sample, settings: Settings) -> Iterator[Finding]:
         yield Finding(
             "no-worker", "critical", "No worker is running.",
             "Start 'zzol-relay worker'. Without one, nothing is retried or cleaned up, and events that could not be"
-            " published right after their commit stay unsent.",
+            " published right after their commit stay unsent. If one runs, it cannot write to the database:"
+            " 'zzol-relay check --role worker' says why.",
         )  # fmt: skip
     cut_off = [instance.name for instance in running if instance.circuit == "open"]
     if cut_off and sample.redis_error is None:
         yield Finding(
             "circuit", "critical" if len(cut_off) == len(running) else "warning",
-            f"Some processes cannot reach Redis, although it answers here: {', '.join(cut_off[:5])}.",
+            f"Some processes cannot write to Redis, although it answers here: {', '.join(cut_off[:5])}.",
             "Check the network, the credentials and redis_url of these processes. They try again every two seconds and"
             " then send everything that waits.",
         )  # fmt: skip
     worker_is_ready = any(state == "live" and "worker" in instance.role for instance, state in states)
+    stalled = [(each.name, each.reported("health").get("problems")) for each, state in states if state == "live"]
+    stalled = [(name, problems) for name, problems in stalled if problems]
+    if stalled and sample.redis_error is None:
+        (name, problems), more = stalled[0], len(stalled) - 1
+        yield Finding(
+            "stalled", "critical" if len(stalled) == len(running) else "warning",
+            f"The process {name} cannot deliver: {'; '.join(map(str, problems or ())).rstrip('.')}."
+            + (f" Other processes that cannot deliver: {more}." if more else ""),
+            "Solve the problem that it names; 'zzol-relay check' helps. Events wait in the outbox, and go on without a"
+            " restart.",
+            "#instances",
+        )  # fmt: skip
     for instance, state in states:
         reasons = "; ".join(map(str, instance.reported("health").get("reasons") or ["no reason given"]))
         if state == "hung":
@@ -166,7 +199,8 @@ def _processes(sample: Sample, settings: Settings) -> Iterator[Finding]:
                 f"health:{instance.name}", "critical", f"The process {instance.name} hangs: {reasons}.",
                 "Restart this process. Other workers take over the events that it was working on.",
             )  # fmt: skip
-        if state == "not ready":
+        # If Redis is away, no worker is ready. One finding is enough for that.
+        if state == "not ready" and not (sample.redis_error and instance.circuit == "open"):
             yield Finding(
                 f"health:{instance.name}", "warning" if worker_is_ready else "critical",
                 f"The process {instance.name} is not ready: {reasons}.",
@@ -281,6 +315,29 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
                 "Fix the handler, its data, or the service that it calls. The event is tried again automatically. If it"
                 " has become a dead letter, replay it.",
                 f"retries?consumer={name}",
+            )  # fmt: skip
+
+
+def _projections(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    running = [each for each in sample.instances if not is_silent(each, settings)]
+    for name in sorted({name for each in running for name in each.reported("misfits")}):
+        reports = (each.reported("misfits", name) for each in running)
+        worst = max(reports, key=lambda report: (report.get("set_aside", 0), report.get("refused", 0)))
+        example = f"One is {worst.get('key')!r}: {worst.get('error')}."
+        if worst.get("set_aside"):
+            yield Finding(
+                f"projection:{name}", "critical",
+                f"Saved states that the projection {name} cannot read: {worst['set_aside']}. {example}",
+                "Their channels ignore all events. Change the type of the state so that they fit, or repair or delete"
+                " them in Redis, as docs/projections.md shows.",
+            )  # fmt: skip
+        else:
+            yield Finding(
+                f"projection:{name}", "warning",
+                f"Events that the projection {name} refused, because the new state did not fit its type:"
+                f" {worst.get('refused')}. {example}",
+                "They changed nothing. Let apply check or convert their data. This notice ends an hour after the last"
+                " one.",
             )  # fmt: skip
 
 

@@ -14,6 +14,7 @@ from zzol_relay.database.audit import AuditEntry
 from zzol_relay.database.failed_attempts import RETRYING
 from zzol_relay.database.find_events import Delivered
 from zzol_relay.database.outbox import OutboxRecord
+from zzol_relay.database.parking import PARKED_UNTIL
 from zzol_relay.database.retries import Retry
 from zzol_relay.streams.entry import Entry
 
@@ -127,7 +128,14 @@ def _publishing(record: OutboxRecord | DirectEvent) -> Iterator[Step]:
     elif record.status is Status.DEAD_LETTER:
         yield Step(record.due_at, "It is a dead letter, and waits for an operator", "next")
     elif record.status is Status.PENDING:
-        yield Step(record.due_at, "The poller may publish it", "next")
+        if record.last_error and not record.retry_count:
+            yield Step(record.created_at, f"The last error was: {record.last_error}")
+        if record.due_at <= PARKED_UNTIL:
+            yield Step(
+                record.created_at, "It waits for a pause, a broken shard or a dead letter; see the overview", "next"
+            )
+        else:
+            yield Step(record.due_at, "The poller may publish it", "next")
 
 
 def _attempts(failure: Retry) -> Iterator[Step]:

@@ -27,6 +27,7 @@ from zzol_relay.database.statistics import StatisticsStore
 from zzol_relay.operations.clients import Clients
 from zzol_relay.operations.dead_letters import DeadLetters
 from zzol_relay.operations.find import Events
+from zzol_relay.operations.neighbours import Neighbours
 from zzol_relay.operations.pauses import Pauses
 from zzol_relay.operations.republish import Republisher
 from zzol_relay.operations.retries import Retries
@@ -70,9 +71,10 @@ class OperatorTools:
         )
 
     def shards(self) -> list[str]:
-        """The keys of all shards that a relay has published to, or that a process declares."""
+        """The keys of all shards that a relay has published to, or that a process declares or has found broken."""
         found = set(self.overview.stream_keys())
         for instance in self.instances():
+            found.update(instance.reported("broken_shards"))
             for name, shards in instance.declares("streams").items():
                 if isinstance(shards, int) and 0 < shards <= 1024:
                     found.update(stream_keys(self._key_prefix, name, shards))
@@ -97,6 +99,7 @@ class DashboardTools(OperatorTools):
         self.scheduled = ScheduledStore(self._database)
         self.secret = functools.partial(read_secret, self._database)
         self.redis = Inspector(settings)
+        self.neighbours = Neighbours(self._database, self.redis.servers, settings)
 
     def close(self) -> None:
         """Close the connections. They open again when needed."""

@@ -1,7 +1,8 @@
 """Whether this process is live and ready, for the probes of an orchestrator.
 
-Live depends on the process's loops, ready on its state and on the schema. Neither depends on Redis or MySQL being up:
-an outage there must not restart every process or take every one out of service.
+Live depends on the process's loops, ready on its state and on the schema. An outage of Redis or MySQL must not
+restart every process, or take every application out of service. But a worker serves nobody, so it is ready only while
+it can deliver.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from typing import Any, Generic, Literal, TypeVar
@@ -43,12 +44,16 @@ class Health:
     ``live`` is False if a loop hangs: restart the process. ``ready`` is True between start and stop if the tables fit
     this release. ``reasons`` says why one of them is False. ``loops`` maps each loop to the seconds since it last made
     progress.
+
+    ``problems`` says why the process cannot deliver some events or all. An application stays ready then, because it can
+    still serve its users. A worker, which declares no streams, does not.
     """
 
     live: bool
     ready: bool
     reasons: tuple[str, ...]
     loops: dict[str, float]
+    problems: tuple[str, ...] = ()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -196,9 +201,13 @@ class HealthMonitor:
         self.gauges = SingleFlight(self._read_gauges, "zzol-relay-gauges")
         self.liveness = LivenessTracker(allowances)
 
-    def health(self, state: State) -> Health:
+    def health(self, state: State, problems: Sequence[str], *, only_delivers: bool) -> Health:
         """The health of this process. It asks no server, so you can call it as often as you like."""
-        return judge(state, self._schema_problem, self.liveness.ages(), dict(self.liveness.allowances))
+        health = judge(state, self._schema_problem, self.liveness.ages(), dict(self.liveness.allowances))
+        if not problems or not health.ready:
+            return health
+        reasons = (*health.reasons, *problems) if only_delivers else health.reasons
+        return dataclasses.replace(health, ready=not only_delivers, reasons=reasons, problems=tuple(problems))
 
     def schema_fits(self) -> bool:
         """Check the schema, until it fits once: migrations only add to it. Raises the database's errors."""

@@ -48,13 +48,15 @@ class DeliveryResult:
     """What happened to each event.
 
     ``published``: in its stream. ``deferred``, by reason: try again, without counting an attempt. ``failed``:
-    refused, with the error; count an attempt. ``hopeless``: refused for good; make it a dead letter.
+    refused, with the error; count an attempt. ``hopeless``: refused for good; make it a dead letter. ``unusable``:
+    the error of each shard that refuses writes.
     """
 
     published: list[PublishedRow]
     deferred: dict[str, list[OutgoingEvent]]
     failed: list[tuple[OutgoingEvent, str]]
     hopeless: list[tuple[OutgoingEvent, str]]
+    unusable: dict[str, str] = dataclasses.field(default_factory=dict)
 
 
 class Delivery:
@@ -80,7 +82,6 @@ class Delivery:
         took = time.monotonic() - started
         new: list[OutgoingEvent] = []
         duplicates: list[OutgoingEvent] = []
-        unusable: dict[str, str] = {}
         result = DeliveryResult([], {}, [], [])
         for row, outcome in zip(events, outcomes, strict=True):
             kind = outcome.kind
@@ -96,17 +97,27 @@ class Delivery:
                 if kind is OutcomeKind.UNAVAILABLE:
                     self._circuit.open(outcome.detail)
                 elif kind is OutcomeKind.SHARD:
-                    unusable[row.stream_key] = outcome.detail
+                    result.unusable[row.stream_key] = outcome.detail
         if new:
             self._observe(Published(path, tuple(row.event_id for row in new), tuple(row.age + took for row in new)))
         if duplicates:
             self._observe(DuplicatesSuppressed(path, tuple(row.event_id for row in duplicates)))
         if "epoch" in result.deferred:
             self.learn_epochs(result.deferred["epoch"])
+        self._report(result.unusable)
+        return result
+
+    def unusable(self, stream_keys: Iterable[str]) -> dict[str, str]:
+        """Those of these shards that refuse writes, with their errors."""
+        problems = {} if self._circuit.is_open else {key: self._publisher.shard_problem(key) for key in stream_keys}
+        found = {key: each.detail for key, each in problems.items() if each and each.kind is OutcomeKind.SHARD}
+        self._report(found)
+        return found
+
+    def _report(self, unusable: Mapping[str, str]) -> None:
         for key, error in unusable.items():
             _log.error("Redis refuses writes to this shard", extra={"stream_key": key, "error": error})
             self._observe(ShardUnusable(key, error))
-        return result
 
     def learn_epochs(self, events: Iterable[OutgoingEvent], newest: Mapping[str, str] | None = None) -> None:
         """Read the epochs of the shards of these events. See ``OutboxPublisher.learn``."""

@@ -9,13 +9,13 @@ from collections.abc import Callable
 
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.retry_policy import rest_after
-from zzol_relay.core.telemetry import CleanedUp, DeadLettered, Observer, Recovered
+from zzol_relay.core.telemetry import CleanedUp, DeadLettered, LoopSucceeded, Observer, Recovered
 from zzol_relay.database.claims import ClaimStore
 from zzol_relay.database.dead_letter_queue import DeadLetterQueue
 from zzol_relay.database.maintenance import MaintenanceStore
 from zzol_relay.settings import Settings
 
-__all__ = ["Cleanup", "recover_claims"]
+__all__ = ["Cleanup", "recover_claims", "rewind"]
 
 _log = get_logger("zzol_relay.upkeep")
 
@@ -40,6 +40,16 @@ def recover_claims(claims: ClaimStore, settings: Settings, observe: Observer, pr
         total += len(attempts)
         if len(attempts) < settings.batch_rows:
             return total
+
+
+def rewind(claims: ClaimStore, observe: Observer, *, clock_went_back: bool) -> None:
+    """Let events go on that wait only because the database's clock was set back."""
+    total = 0
+    for count in claims.rewind(clock_went_back=clock_went_back):
+        total += count
+        observe(LoopSucceeded("recovery", 0.0))
+    if total:
+        _log.warning("the database's clock was set back; waiting events go on", extra={"rows": total})
 
 
 class Cleanup:

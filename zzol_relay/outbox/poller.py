@@ -11,7 +11,7 @@ import random
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 
 from zzol_relay.core.log import get_logger
@@ -22,6 +22,7 @@ from zzol_relay.core.telemetry import Claimed, ClaimLost, DeadLettered, Deferred
 from zzol_relay.database.claims import Claim, ClaimStore, Failure
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.delivery import Delivery, DeliveryResult
+from zzol_relay.outbox.holds import Holds
 from zzol_relay.settings import Settings
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
 
@@ -30,7 +31,7 @@ __all__ = ["Poller"]
 _log = get_logger("zzol_relay.worker")
 
 SHARD_RETRY = 5.0
-"""Seconds until events are tried again whose shard refuses writes."""
+"""Seconds until a shard that refuses writes is tried again."""
 
 
 class Poller:
@@ -43,6 +44,7 @@ class Poller:
         publisher: OutboxPublisher,
         circuit: CircuitBreaker,
         pauses: KnownPauses,
+        holds: Holds,
         settings: Settings,
         observe: Observer,
     ) -> None:
@@ -51,6 +53,7 @@ class Poller:
         self._publisher = publisher
         self._circuit = circuit
         self._pauses = pauses
+        self._holds = holds
         self._settings = settings
         self._observe = observe
         self._stopping = threading.Event()
@@ -74,6 +77,7 @@ class Poller:
         waiting: set[uuid.UUID] = set()
         with self._turn, ThreadPoolExecutor(1, "zzol-relay-delivery") as sender:
             while more and may_continue() and self._may_claim():
+                self._holds.check_shards(SHARD_RETRY)
                 started = time.monotonic()
                 claim = self._claim(sent)
                 rows, more = claim.rows, claim.more
@@ -93,6 +97,10 @@ class Poller:
                     total += len(self._deliver(claim.token, rows, started))
             return total + (len(sending.result()) if sending is not None else 0)
 
+    def stand_by(self) -> None:
+        """While another process polls, find out whether the shards that were broken still are."""
+        self._holds.check_shards(SHARD_RETRY)
+
     def _may_claim(self) -> bool:
         return not self._stopping.is_set() and not self._pauses.of("all") and self._circuit.check()
 
@@ -104,7 +112,7 @@ class Poller:
         """Claim a batch. Rows whose shards are not known yet go back, for the next claim."""
         # Read before the claim: if Redis loses data in between, it refuses what was proven under the old epoch.
         epochs = self._publisher.epochs()
-        claim = self._claims.claim({row.place for row in in_delivery}, self._pauses.streams)
+        claim = self._claims.claim({row.place for row in in_delivery}, self._holds.current())
         if claim.waiting:
             self._observe(Deferred("poller", claim.waiting, "order"))
         if not claim.rows:
@@ -116,7 +124,9 @@ class Poller:
             row.epoch = epochs.get(row.stream_key, "")
         if unknown := [row for row in claim.rows if not row.epoch]:
             self._delivery.learn_epochs(unknown, self._claims.newest_entries())
-            self._give_back(claim.token, unknown, "epoch")
+            broken = self._delivery.unusable({row.stream_key for row in unknown} - self._publisher.epochs().keys())
+            self._hold(claim.token, unknown, broken)
+            self._give_back(claim.token, [row for row in unknown if row.stream_key not in broken], "epoch")
             return dataclasses.replace(claim, rows=tuple(row for row in claim.rows if row.epoch), more=True)
         return claim
 
@@ -155,19 +165,28 @@ class Poller:
 
     def _settle(self, token: bytes, result: DeliveryResult) -> frozenset[int]:
         for reason, rows in result.deferred.items():
-            self._give_back(token, rows, reason)
+            if reason == "shard":
+                self._hold(token, rows, result.unusable)
+            else:
+                self._give_back(token, rows, reason)
         failures = [Failure(row, error, self._retry_in(row.retry_count + 1)) for row, error in result.failed]
         self._fail(token, failures + [Failure(row, error, None) for row, error in result.hopeless])
         return self._delivery.settle(token, result.published, "poller")
 
-    def _give_back(self, token: bytes, rows: Sequence[OutgoingEvent], reason: str) -> None:
+    def _hold(self, token: bytes, rows: Sequence[OutgoingEvent], broken: Mapping[str, str]) -> None:
+        """Give back the rows of ``broken`` shards, and claim no more of them until their shards work again."""
+        self._holds.add_broken(broken)
+        for key, error in broken.items():
+            self._give_back(token, [row for row in rows if row.stream_key == key], "shard", f"{key}: {error}")
+
+    def _give_back(self, token: bytes, rows: Sequence[OutgoingEvent], reason: str, error: str = "") -> None:
         if not rows:
             return
-        delay = {"order": self._settings.predecessor_wait, "shard": SHARD_RETRY}.get(reason, 0.0)
+        delay = self._settings.predecessor_wait if reason == "order" else 0.0
         # Nothing is wrong with these, so they can go next. After an outage they go to the end of the queue instead: a
         # shard that still does not answer must not delay all others.
-        in_front = reason in ("epoch", "stopping")
-        kept = self._claims.give_back(token, sorted(row.id for row in rows), delay, in_front=in_front)
+        in_front = reason in ("epoch", "stopping", "shard")
+        kept = self._claims.give_back(token, sorted(row.id for row in rows), delay, in_front=in_front, error=error)
         if given := tuple(row.event_id for row in self._still_ours(rows, kept)):
             self._observe(Deferred("poller", given, reason))  # type: ignore[arg-type]
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from zzol_relay.core.log import get_logger
+from zzol_relay.core.masking import mask_url
 from zzol_relay.core.telemetry import Observer
 from zzol_relay.database.claims import ClaimStore
 from zzol_relay.database.maintenance import MaintenanceStore
@@ -17,6 +19,8 @@ __all__ = ["PollerLease"]
 
 _log = get_logger("zzol_relay.worker")
 _DUTY = "poller"
+_FAILURES = 3
+"""After this many failures in a row, the process counts as unable to poll."""
 
 
 class PollerLease:
@@ -34,8 +38,9 @@ class PollerLease:
         holder: bytes,
         observe: Observer,
         on_start: Callable[[], None],
+        on_clock: Callable[[], None],
     ) -> None:
-        """``on_start`` is called when this process may begin to poll."""
+        """``on_start`` is called when this process may begin to poll, ``on_clock`` when ``clock_went_back`` is set."""
         self._upkeep = upkeep
         self._claims = claims
         self._circuit = circuit
@@ -43,21 +48,56 @@ class PollerLease:
         self._holder = holder
         self._observe = observe
         self._on_start = on_start
+        self._on_clock = on_clock
         self._until = 0.0
+        self._not_before = 0.0
+        self._failures: dict[str, tuple[int, str]] = {}
+        self.clock_went_back = False
+        """Set when the database's clock was set back. The caller clears it."""
 
     @property
     def held(self) -> bool:
         """Whether this process should poll."""
         return time.monotonic() < self._until
 
+    @property
+    def problems(self) -> list[str]:
+        """Why this process fails again and again to poll, or to ask for the lease."""
+        failing = list(self._failures.items())
+        return [f"the loop {loop} fails: {error}" for loop, (count, error) in failing if count >= _FAILURES]
+
+    @contextmanager
+    def attempt(self, loop: str) -> Iterator[None]:
+        """Count the failures of ``loop`` in this block. If they go on, other processes get a chance to poll."""
+        try:
+            yield
+        except Exception as error:
+            count = self._failures.get(loop, (0, ""))[0] + 1
+            # The text of SQLAlchemy's own errors has the parameters of the statement.
+            self._failures[loop] = count, mask_url(repr(getattr(error, "orig", error)))[:300]
+            if loop == _DUTY and count % _FAILURES == 0:
+                self._not_before = time.monotonic() + self._settings.poller_lease
+            raise
+        self._failures.pop(loop, None)
+
     def run_once(self) -> None:
         """Renew the lease, or take it if nobody has it. Call this several times per lease."""
-        if self._circuit.is_open:
-            # Another process may still reach Redis.
+        with self.attempt("poller-lease"):
+            self._renew()
+
+    def _renew(self) -> None:
+        if self._circuit.is_open or time.monotonic() < self._not_before:
+            # Another process may still reach Redis, or have the privileges that this one lacks.
             self.release()
             return
         held, started = self.held, time.monotonic()
+        went_back = self._upkeep.clock_went_back(_DUTY)
         before = self._upkeep.take_duty(_DUTY, self._holder, self._settings.poller_lease)
+        if before is None:
+            self._failures.pop(_DUTY, None)
+        elif went_back:
+            self.clock_went_back = True
+            self._on_clock()
         if before not in (None, b"", self._holder):
             _log.warning("the process that ran the poller died or hung; this one takes over")
             recover_claims(self._claims, self._settings, self._observe, before)

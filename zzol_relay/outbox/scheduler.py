@@ -1,18 +1,23 @@
-"""Decides with APScheduler when the background jobs of a relay run. What a job does is elsewhere."""
+"""Decides when the background jobs of a relay run. What a job does is elsewhere.
+
+Intervals follow the monotonic clock, so they go on when the host's clock is set. Only daily jobs follow the wall clock:
+APScheduler wakes them.
+"""
 
 from __future__ import annotations
 
+import atexit
 import dataclasses
 import logging
+import os
 import random
 import threading
 import time
 from collections.abc import Callable, Sequence
-from datetime import UTC, datetime, timedelta
-from typing import Any
+from datetime import UTC
 
-from apscheduler.executors.pool import ThreadPoolExecutor
-from apscheduler.schedulers.background import BackgroundScheduler
+from apscheduler.executors.debug import DebugExecutor
+from apscheduler.schedulers.blocking import BlockingScheduler
 from apscheduler.triggers.cron import CronTrigger
 
 from zzol_relay.core.log import get_logger
@@ -26,6 +31,7 @@ _log = get_logger("zzol_relay.scheduler")
 
 _RETRY_DELAY = 0.5
 _RETRY_DELAY_MAX = 30.0
+_EXIT_WAIT = 5.0
 _EXECUTOR = "zzol_relay"
 
 
@@ -37,10 +43,6 @@ class Job:
     run: Callable[[], object]
     interval: float
 
-    def next_run(self, now: datetime) -> datetime:
-        """When it runs again if its last run ends now."""
-        return now + timedelta(seconds=self.interval)
-
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DailyJob:
@@ -51,117 +53,104 @@ class DailyJob:
     at: str
     timezone: str
 
-    def next_run(self, now: datetime) -> datetime:
+    def trigger(self) -> CronTrigger:
         hour, minute = self.at.split(":")
-        after: datetime = CronTrigger(hour=hour, minute=minute, timezone=self.timezone).get_next_fire_time(now, now)
-        return after
+        return CronTrigger(hour=hour, minute=minute, timezone=self.timezone)
 
 
-class _Threads(ThreadPoolExecutor):  # type: ignore[misc]
-    def submit_job(self, job: Any, run_times: Any) -> None:
-        try:
-            super().submit_job(job, run_times)
-        except RuntimeError as error:
-            # Python closes all thread pools when the main thread ends. APScheduler would log a traceback.
-            if "shutdown" not in str(error):
-                raise
-            _log.warning("a loop ends with the main thread; call relay.stop() before", extra={"loop": job.id})
+class _Calendar(BlockingScheduler):  # type: ignore[misc]
+    """Not ``BackgroundScheduler``: if gevent patches after the import, its shutdown waits for its thread for ever."""
+
+    def _main_loop(self) -> None:
+        self.thread = threading.Thread(target=super()._main_loop, name="zzol-relay-calendar", daemon=True)
+        self.thread.start()
 
 
 class Scheduler:
-    """Runs jobs on threads of its own until ``stop()``. If a job raises, it is logged and runs again after a while."""
+    """Runs each job on a thread of its own until ``stop()``. If a job raises, it runs again after a while."""
 
     def __init__(self, jobs: Sequence[Job | DailyJob], observe: Observer) -> None:
-        self._jobs = {job.name: job for job in jobs}
+        self._jobs = jobs
         self._observe = observe
         self._failures: dict[str, int] = {}
         self._random = random.Random()
-        self._changed = threading.Condition()
-        self._running: set[str] = set()
-        self._woken: set[str] = set()
+        self._woken = {job.name: threading.Event() for job in jobs}
+        self._threads: list[threading.Thread] = []
         self._stopping = False
+        self._pid = os.getpid()
         for name in ("apscheduler.scheduler.zzol_relay", "apscheduler.executors.zzol_relay"):
-            # APScheduler logs several lines a poll at INFO. Ours say more.
+            # APScheduler logs several lines a run at INFO. Ours say more.
             if logging.getLogger(name).level == logging.NOTSET:
                 logging.getLogger(name).setLevel(logging.WARNING)
-        self._scheduler = BackgroundScheduler(
+        self._calendar = _Calendar(
             logger=logging.getLogger("apscheduler.scheduler.zzol_relay"),
-            executors={_EXECUTOR: _Threads(max(1, len(self._jobs)))},
+            # It only wakes a job, which needs no further thread.
+            executors={_EXECUTOR: DebugExecutor()},
+            # By default a busy process skips a run that is a second late.
+            job_defaults={"misfire_grace_time": None, "coalesce": True},
             timezone=UTC,
-            daemon=True,
         )
 
     def start(self) -> None:
-        now = datetime.now(UTC)
-        for job in self._jobs.values():
-            self._schedule(job, now if isinstance(job, Job) else job.next_run(now))
-        self._scheduler.start()
+        atexit.register(self._stop_at_exit)
+        for job in self._jobs:
+            thread = threading.Thread(target=self._run, args=(job,), name=f"zzol-relay-{job.name}", daemon=True)
+            thread.start()
+            self._threads.append(thread)
+            if isinstance(job, DailyJob):
+                self._calendar.add_job(self.wake, job.trigger(), args=(job.name,), executor=_EXECUTOR)
+        if self._calendar.get_jobs():
+            self._calendar.start()
+            self._threads.append(self._calendar.thread)
 
     def wake(self, name: str) -> None:
         """Run a job now. If it is running, run it once more right after."""
-        with self._changed:
-            if name in self._running:
-                self._woken.add(name)
-            elif name in self._jobs:
-                self._schedule(self._jobs[name], datetime.now(UTC))
+        if name in self._woken:
+            self._woken[name].set()
 
     def stop(self, timeout: float) -> None:
         """Start no more runs. Waits up to ``timeout`` seconds for those in progress."""
-        with self._changed:
-            self._stopping = True
-            self._changed.wait_for(lambda: not self._running, timeout)
-        if self._scheduler.running:
+        deadline = time.monotonic() + timeout
+        atexit.unregister(self._stop_at_exit)
+        self._stopping = True
+        for woken in self._woken.values():
+            woken.set()
+        if self._calendar.running:
             # APScheduler fails if it is shut down while it starts a job. Removing the jobs waits until it has done so.
-            self._scheduler.pause()
-            self._scheduler.remove_all_jobs()
-            self._scheduler.shutdown(wait=False)
+            self._calendar.pause()
+            self._calendar.remove_all_jobs()
+            self._calendar.shutdown(wait=False)
+        for thread in self._threads:
+            if thread is not threading.current_thread():
+                thread.join(max(0.0, deadline - time.monotonic()))
 
-    def _schedule(self, job: Job | DailyJob, at: datetime) -> None:
-        if self._stopping:
-            return
-        self._scheduler.add_job(
-            self._run,
-            "date",
-            run_date=at,
-            args=(job,),
-            id=job.name,
-            executor=_EXECUTOR,
-            replace_existing=True,
-            # By default a busy process skips a run that is a second late.
-            misfire_grace_time=None,
-            # APScheduler drops a run that is due before the thread of the last one has returned. That no two runs
-            # overlap is decided in _run.
-            max_instances=1000,
-        )
+    def _stop_at_exit(self) -> None:
+        # A forked child inherits this hook, but not the threads.
+        if os.getpid() == self._pid:
+            _log.warning("the loops end with the main thread; call relay.stop() before")
+            self.stop(_EXIT_WAIT)
 
     def _run(self, job: Job | DailyJob) -> None:
-        with self._changed:
-            if job.name in self._running or self._stopping:
-                self._woken.add(job.name)
+        woken = self._woken[job.name]
+        interval = job.interval if isinstance(job, Job) else None
+        pause = None if interval is None else 0.0
+        while not self._stopping:
+            woken.wait(pause)
+            woken.clear()
+            if self._stopping:
                 return
-            self._running.add(job.name)
-        retry_in: float | None = _RETRY_DELAY_MAX
-        try:
             retry_in = self._run_once(job)
-        finally:
-            # Under the lock, so that this does not replace the run of a wake() in between.
-            with self._changed:
-                self._running.discard(job.name)
-                woken = job.name in self._woken
-                self._woken.discard(job.name)
-                now = datetime.now(UTC)
-                if retry_in is not None:
-                    self._schedule(job, now + timedelta(seconds=retry_in))
-                else:
-                    self._schedule(job, now if woken else job.next_run(now))
-                self._changed.notify_all()
+            pause = interval if retry_in is None else retry_in
+            if retry_in is not None:
+                # A wake-up during a run that failed must not cancel the pause.
+                woken.clear()
 
     def _run_once(self, job: Job | DailyJob) -> float | None:
         """Run the job. If it raised, return the seconds until it should be tried again."""
         started = time.monotonic()
         try:
             job.run()
-        except Exception as error:
+        except BaseException as error:  # also SystemExit, which would end the thread
             failures = self._failures[job.name] = self._failures.get(job.name, 0) + 1
             retry_in = backoff(failures, self._random.random(), base=_RETRY_DELAY, cap=_RETRY_DELAY_MAX)
             outage = outage_text(error)

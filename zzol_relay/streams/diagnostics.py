@@ -44,12 +44,13 @@ class GroupLag:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class StreamLength:
-    """One shard. ``length`` is None if the stream does not exist."""
+    """One shard. ``length`` is None if the stream does not exist. ``fault``: why it cannot take entries."""
 
     key: str
     length: int | None
     last_id: str
     groups: tuple[GroupLag, ...]
+    fault: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -68,21 +69,29 @@ class Inspector:
     """Reads the state of Redis for the dashboard."""
 
     def __init__(self, settings: Settings) -> None:
-        self._servers = Servers(settings.redis_url, timeout=settings.redis_timeout)
+        self.servers = Servers(settings.redis_url, timeout=settings.redis_timeout)
 
-    def look(self, keys: Sequence[str]) -> RedisState:
-        """The state of Redis and of these shards. Raises ``BrokerUnavailableError``."""
+    def look(self, keys: Sequence[str], *, groups: bool = True) -> RedisState:
+        """The state of Redis and of these shards; without ``groups``, only their faults.
+
+        Raises ``BrokerUnavailableError``.
+        """
         try:
-            infos = [_info(client) for client in self._servers.all()]
+            infos = [_info(client) for client in self.servers.all()]
             streams: dict[str, StreamLength] = {}
-            for client, indexes in self._servers.split(keys):
+            for client, indexes in self.servers.split(keys):
                 pipeline = client.pipeline(transaction=False)
                 for index in indexes:
-                    pipeline.eval(scripts.STREAM_STATE, 1, keys[index])
-                for index, reply in zip(indexes, pipeline.execute(), strict=True):
-                    streams[keys[index]] = _stream(keys[index], reply)
+                    pipeline.type(keys[index])
+                    pipeline.type(ShardKeys(keys[index]).shard)
+                    if groups:
+                        pipeline.eval(scripts.STREAM_STATE, 1, keys[index])
+                replies = iter(pipeline.execute())
+                for key in (keys[index] for index in indexes):
+                    fault = _fault(key, next(replies), next(replies))
+                    streams[key] = dataclasses.replace(_stream(key, next(replies) if groups else ()), fault=fault)
         except RedisError as error:
-            self._servers.refresh()
+            self.servers.refresh()
             raise BrokerUnavailableError(describe(error)) from error
         fullest = max(infos, key=lambda info: info.get("used_memory", 0) / (info.get("maxmemory", 0) or float("inf")))
         policies = {str(info.get("maxmemory_policy", "")) for info in infos}
@@ -97,7 +106,7 @@ class Inspector:
 
     def close(self) -> None:
         """Close the connections."""
-        self._servers.close()
+        self.servers.close()
 
 
 def read_redis(settings: Settings, role: Role = "app", consumed: Collection[str] = ()) -> dict[str, RedisFacts]:
@@ -152,6 +161,13 @@ def _info(client: redis.Redis) -> dict[str, Any]:
 
 def _version(info: dict[str, Any]) -> str:
     return str(info.get("valkey_version") or info.get("redis_version") or "")
+
+
+def _fault(key: str, stream_type: str, hash_type: str) -> str:
+    for name, found, wanted in ((key, stream_type, "stream"), (ShardKeys(key).shard, hash_type, "hash")):
+        if found not in (wanted, "none"):
+            return f"{name} holds a {found}, not a {wanted}"
+    return ""
 
 
 def _stream(key: str, reply: Any) -> StreamLength:

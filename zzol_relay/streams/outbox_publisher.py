@@ -151,7 +151,7 @@ class OutboxPublisher:
             self.servers.refresh()
         self._remember_newest(events, outcomes)
         # An error is the event's own fault only if its shard accepts other writes right afterwards.
-        shard_problem = functools.cache(self._shard_problem)
+        shard_problem = functools.cache(self.shard_problem)
         for i, outcome in enumerate(outcomes):
             if outcome.kind is OutcomeKind.EVENT:
                 outcomes[i] = shard_problem(events[i].stream_key) or outcome
@@ -260,7 +260,7 @@ class OutboxPublisher:
             if shard is not None and entry_order(entry) > entry_order(shard.newest):
                 shard.newest = entry
 
-    def _shard_problem(self, key: str) -> Outcome | None:
+    def shard_problem(self, key: str) -> Outcome | None:
         """What keeps events out of this shard; None if it accepts them."""
         try:
             client = self.servers.of(key)
@@ -303,7 +303,13 @@ class OutboxPublisher:
         for key in keys:
             shard = self._shards[key]
             connection.send_command(*epoch_command(key, shard.newest, retention_ms=self._retentions.get(key)))
-            epoch, last_id, verdict, survived = connection.read_response()
+            try:
+                epoch, last_id, verdict, survived = connection.read_response()
+            except ResponseError as error:
+                # Another program has overwritten the shard's hash. Only the events of this shard have to wait.
+                if error_code(error) == "WRONGTYPE":
+                    continue
+                raise
             with self._lock:
                 lost = verdict in ("behind", "hole") or (verdict == "new" and shard.newest != "")
                 changed = shard.epoch is not None and epoch != shard.epoch

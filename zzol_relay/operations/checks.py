@@ -1,0 +1,43 @@
+"""The lines of ``zzol-relay check`` that say why events wait, or go to the wrong place."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+from zzol_relay.core.lifecycle import UNPUBLISHED
+from zzol_relay.core.server_requirements import Check
+from zzol_relay.operations.deployment_state import Sampler
+from zzol_relay.operations.diagnosis import diagnose
+from zzol_relay.operations.operator import DashboardTools, Operator
+from zzol_relay.settings import Settings
+from zzol_relay.streams.outbox_publisher import OutboxPublisher
+
+__all__ = ["check_delivery"]
+
+_CAUSES = ("paused", "no-worker", "circuit", "health", "stalled", "blocked", "retries", "late")
+"""The findings that explain why events wait in the outbox."""
+
+
+def check_delivery(settings: Settings) -> list[Check]:
+    """Empty if a server does not answer or the tables cannot be read; other checks report that."""
+    with closing(OutboxPublisher(settings)) as publisher:
+        operator = Operator(lambda: DashboardTools(settings.database_url, settings, publisher, lambda: None), settings)
+        with closing(operator):
+            # A worker's user may not read consumer groups.
+            sample = Sampler(operator, groups=False).look()
+    if sample.overview is None or sample.redis is None:
+        return []
+    findings = diagnose(sample, settings)
+    waiting = any(sample.overview.backlog.by_status.get(status.value) for status in UNPUBLISHED)
+
+    def line(name: str, kinds: tuple[str, ...], if_well: str, *, fails: bool = False) -> Check:
+        found = [each for each in findings if each.name.partition(":")[0] in kinds]
+        if not found:
+            return Check(name, "ok", if_well)
+        return Check(name, "fail" if fails else "warn", " ".join(each.problem for each in found[:5]), found[0].advice)
+
+    return [
+        line("stream keys", ("shard",), "no other program uses them", fails=True),
+        line("shared streams", ("shared-streams",), "no other deployment of this service uses them"),
+        line("waiting events", _CAUSES if waiting else (), "nothing holds them up"),
+    ]

@@ -1,0 +1,84 @@
+"""Finds other deployments that use the same streams in the same Redis. Each would get the other's events.
+
+Services that share streams on purpose differ in the setting ``source``, and are not reported.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+
+import msgspec
+
+from zzol_relay.core.errors import BrokerUnavailableError
+from zzol_relay.core.log import get_logger
+from zzol_relay.database.connection import Database
+from zzol_relay.database.identity import read_identity, read_processes
+from zzol_relay.settings import Settings
+from zzol_relay.streams.cluster import Servers
+from zzol_relay.streams.deployments import Deployment, announce, read_deployments
+
+__all__ = ["Neighbours"]
+
+_log = get_logger("zzol_relay.health")
+
+_INTERVAL = 10.0
+_RUNNING = 30
+"""A deployment whose entry is younger than this, in seconds, is running."""
+
+
+class Neighbours:
+    """Processes ``announce`` their deployment, and the tools of operators ``find`` the others."""
+
+    def __init__(self, database: Database, servers: Servers, settings: Settings) -> None:
+        self._db = database
+        self._servers = servers
+        self._settings = settings
+        self._next = 0.0
+        self._logged: set[str] = set()
+
+    def announce(self, process: bytes, streams: Iterable[str]) -> None:
+        """Tell the others about this deployment, and log each new neighbour. Call it after each heartbeat."""
+        if time.monotonic() < self._next:
+            return
+        own = Deployment(
+            *read_identity(self._db, create=True), self._settings.source, process.hex(), frozenset(streams)
+        )
+        self._next = time.monotonic() + _INTERVAL
+        with suppress(BrokerUnavailableError):
+            announce(self._servers, self._settings.key_prefix, own)
+            found = self._find(own.id, own.database)
+            for other in found:
+                if other.database not in self._logged:
+                    _log.warning(
+                        "another deployment uses the same streams in this Redis; 'zzol-relay check' says what to do",
+                        extra={"database": other.database, "streams": ",".join(sorted(other.streams))},
+                    )
+            self._logged = {other.database for other in found}
+
+    def find(self) -> list[Deployment]:
+        """The neighbours, each with the streams that it shares with us. Raises the errors of both servers."""
+        return self._find(*read_identity(self._db, create=False))
+
+    def _find(self, id_: str, database: str) -> list[Deployment]:
+        now, listed = read_deployments(self._servers, self._settings.key_prefix)
+        if all((each.id, each.database) == (id_, database) for each in listed):
+            return []
+        processes = read_processes(self._db)
+
+        def is_other(each: Deployment) -> bool:
+            # A failover changes the place of our tables, and making them anew changes the id. But a copy has the same
+            # id too, and two servers may have the same name. Only a process that we do not know tells these apart.
+            differences = (each.id != id_) + (each.database != database)
+            return differences == 2 or (differences == 1 and now - each.at < _RUNNING and each.process not in processes)
+
+        ours = [each for each in listed if not is_other(each)]
+        found = []
+        for other in filter(is_other, listed):
+            alike = [each.streams & other.streams for each in ours if each.source == other.source]
+            # Before our first start, nobody knows our streams.
+            first = other.streams if not ours and other.source == self._settings.source else frozenset()
+            if shared := first.union(*alike):
+                found.append(msgspec.structs.replace(other, streams=shared))
+        return found

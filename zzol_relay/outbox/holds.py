@@ -1,0 +1,97 @@
+"""Which events the poller leaves alone for now: those of paused streams, broken shards and blocked channels."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.pauses import KnownPauses
+from zzol_relay.core.retry_policy import rest_after
+from zzol_relay.core.telemetry import LoopSucceeded, Observer, ShardUnusable
+from zzol_relay.database.claims import ClaimStore
+from zzol_relay.database.parking import Hold, ParkingStore
+from zzol_relay.settings import Settings
+from zzol_relay.streams.outbox_publisher import OutboxPublisher
+from zzol_relay.streams.outcome import OutcomeKind
+
+__all__ = ["Holds"]
+
+_log = get_logger("zzol_relay.worker")
+
+_SHARE = 0.1
+"""The share of time for searches that find nothing to park."""
+_LONGEST_REST = 30.0
+_PURGE = 5.0
+"""Seconds for which the server may keep the old index entries of parked rows."""
+
+
+class Holds:
+    """Knows the causes, and parks the rows. ``broken`` maps the key of a shard to the error of Redis."""
+
+    def __init__(
+        self,
+        parking: ParkingStore,
+        claims: ClaimStore,
+        publisher: OutboxPublisher,
+        pauses: KnownPauses,
+        settings: Settings,
+        observe: Observer,
+    ) -> None:
+        self._parking = parking
+        self._claims = claims
+        self._publisher = publisher
+        self._pauses = pauses
+        self._settings = settings
+        self._observe = observe
+        self.broken: Mapping[str, str] = {}
+        self._blocked: frozenset[Hold] = frozenset()
+        self._checked_at = 0.0
+        self._rest_until = 0.0
+        self._purged_at = 0.0
+
+    def current(self) -> list[Hold]:
+        paused = [Hold(self._settings.key_prefix, stream) for stream in self._pauses.streams]
+        return [*paused, *(Hold(stream_key=key) for key in self.broken), *self._blocked]
+
+    def add_broken(self, shards: Mapping[str, str]) -> None:
+        if shards:
+            self.broken = {**self.broken, **shards}
+
+    def check_shards(self, every: float) -> None:
+        """Ask Redis whether the broken shards work again, unless that was done within ``every`` seconds."""
+        if not self.broken or time.monotonic() < self._checked_at + every:
+            return
+        self._checked_at = time.monotonic()
+        for key in self.broken:
+            problem = self._publisher.shard_problem(key)
+            if problem is None:
+                _log.warning("a shard accepts writes again", extra={"stream_key": key})
+                self.broken = {other: error for other, error in self.broken.items() if other != key}
+                self._claims.search_from_start()
+            elif problem.kind is OutcomeKind.SHARD:
+                self._observe(ShardUnusable(key, problem.detail))
+
+    def park(self, on_duty: Callable[[], bool]) -> None:
+        """Park the rows that are held, while ``on_duty()``."""
+        # Fewer rows than a batch are simply postponed.
+        blocks = on_duty() and self._settings.on_dead_letter == "block"
+        before = self._blocked
+        self._blocked = self._parking.blocked_channels(self._settings.batch_rows) if blocks else frozenset()
+        if before - self._blocked or time.monotonic() < self._purged_at:
+            self._claims.search_from_start()
+        if time.monotonic() < self._rest_until:
+            return
+        searched = 0.0
+        for hold in (holds := self.current()):
+            while on_duty() and hold in self.current():
+                started = time.monotonic()
+                parked = self._parking.park(hold, holds)
+                if parked < self._parking.batch:
+                    searched += time.monotonic() - started
+                    break
+                # Searches from the start are rare when they are slow. These rows are no reason to miss a late commit.
+                self._claims.search_from_start()
+                self._purged_at = time.monotonic() + _PURGE
+                self._observe(LoopSucceeded("parking", time.monotonic() - started))
+        self._rest_until = time.monotonic() + rest_after(searched, _SHARE, longest=_LONGEST_REST)
