@@ -6,12 +6,13 @@ with ``_FILE`` names a file that holds the value (``ZZOL_DATABASE_URL_FILE``).
 
 from __future__ import annotations
 
-import difflib
+import functools
 import os
 import re
 import reprlib
 import zoneinfo
 from collections.abc import Iterable, Iterator, Mapping
+from datetime import timedelta
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_type_hints
 
@@ -19,26 +20,48 @@ import msgspec
 from msgspec import Meta
 
 from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.key_forms import unwrapped
+from zzol_relay.core.log import get_logger
 from zzol_relay.core.masking import mask_url
+from zzol_relay.core.values import read, suggestion, text_of
 
-__all__ = ["ENV_PREFIX", "SECRETS", "Settings", "Stream", "by_name", "origins"]
+__all__ = ["ENV_PREFIX", "SECRETS", "Settings", "Stream", "by_name", "origins", "server_variables"]
+
+_log = get_logger("zzol_relay.settings")
 
 ENV_PREFIX = "ZZOL_"
+
+_OF_THE_SERVER = frozenset({"host", "port", "probe_port", "origins", "presence"})
+"""Variables with these names are for ``zzol-relay serve``. Other processes may share its environment."""
 
 _OF_KUBERNETES = re.compile(
     r"\w+_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)=|\w+_PORT=(tcp|udp|sctp)://"
 )
 """Kubernetes sets these variables in every pod for each service. A service may be called ``zzol-...``."""
 
+_NAME = "letters, digits, dots, _ and -"
+
 Seconds = Annotated[float, Meta(gt=0, extra={"unit": "s"})]
 SecondsOrZero = Annotated[float, Meta(ge=0, extra={"unit": "s"})]
 Count = Annotated[int, Meta(gt=0)]
 Bytes = Annotated[int, Meta(gt=0, extra={"unit": "bytes"})]
 Secret = Annotated[str, Meta(extra={"secret": True})]
-KeyPrefix = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,31}$")]
-TablePrefix = Annotated[str, Meta(pattern=r"^([a-z][a-z0-9_]{0,23})?$")]
-SchemaName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_$-]{0,63}$")]
-TimeOfDay = Annotated[str, Meta(pattern=r"^([01][0-9]|2[0-3]):[0-5][0-9]$")]
+KeyPrefix = Annotated[
+    str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,31}$", extra={"example": f"up to 32 {_NAME}, like game-1"})
+]
+TablePrefix = Annotated[
+    str,
+    Meta(pattern=r"^([a-z][a-z0-9_]{0,23})?$", extra={"example": "up to 24 small letters, digits and _, like zzol_"}),
+]
+SchemaName = Annotated[
+    str, Meta(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_$-]{0,63}$", extra={"example": "up to 64 letters, digits, _, $ and -"})
+]
+StreamName = Annotated[
+    str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$", extra={"example": f"up to 64 {_NAME}, like room"})
+]
+TimeOfDay = Annotated[
+    str, Meta(pattern=r"^([01][0-9]|2[0-3]):[0-5][0-9]$", extra={"example": "00:00 to 23:59", "time_of_day": True})
+]
 
 
 class Stream(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,18 +75,16 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
     ``groups``: set this if consumers read the stream. Events then stay until all consumers have handled them.
     """
 
-    name: Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$")]
+    name: StreamName
     shards: Annotated[int, Meta(ge=1, le=1024)] = 1
-    retention: Annotated[float, Meta(ge=0)] = 600.0
+    retention: SecondsOrZero = 600.0
     groups: bool = False
 
     def __post_init__(self) -> None:
-        # msgspec checks values only when it converts them.
-        for name, kind in get_type_hints(type(self), include_extras=True).items():
-            try:
-                msgspec.convert(getattr(self, name), kind)
-            except msgspec.ValidationError as error:
-                raise ConfigurationError(f"stream {self.name!r}: {name}: {error}") from None
+        for name, kind in _kinds(type(self)).items():
+            value = read(f"stream {self.name!r}: {name}", getattr(self, name), kind)
+            if value != getattr(self, name):
+                msgspec.structs.force_setattr(self, name, value)
 
     @property
     def trim_ms(self) -> int:
@@ -90,7 +111,7 @@ def by_name(streams: Iterable[Stream]) -> dict[str, Stream]:
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The settings of a relay. All times are in seconds."""
+    """The settings of a relay. All times are in seconds, or have a unit: ``"500ms"``, ``"10m"``."""
 
     database_url: str = ""
     """SQLAlchemy URL of the database that holds the outbox. The command line needs it; ``Relay`` gets an engine."""
@@ -204,6 +225,12 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """``zzol-relay serve`` checks the clients' tokens with it: a secret of at least 32 bytes, or a public key (PEM)."""
     second_token_key: Secret = ""
     """It is accepted too, while you change ``token_key``."""
+    token_audience: str = ""
+    """If you set it, ``zzol-relay serve`` accepts only tokens that have it in ``aud``."""
+    token_issuer: str = ""
+    """If you set it, ``zzol-relay serve`` accepts only tokens that have it as ``iss``."""
+    token_leeway: SecondsOrZero = 5.0
+    """The clock of the service that signs tokens may differ by this much."""
 
     database_pool: Count = 4
     """How many database connections the relay may use. They are separate from your engine's. The process that
@@ -241,6 +268,12 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Consumers remember the last sequence of an inactive channel for this long."""
 
     def __post_init__(self) -> None:
+        for name, kind in _kinds(Settings).items():
+            value = getattr(self, name)
+            if name in ("database_url", "redis_url", "cleanup_timezone", "token_audience", "token_issuer"):
+                msgspec.structs.force_setattr(self, name, unwrapped(value) if isinstance(value, str) else value)
+            elif isinstance(value, str | timedelta) and name not in _texts():
+                msgspec.structs.force_setattr(self, name, read(name, value, kind))
         if self.dedup_window <= self.poller_delay + self.claim_lease:
             raise ConfigurationError(
                 f"dedup_window ({self.dedup_window:g} s) must be longer than poller_delay + claim_lease"
@@ -252,10 +285,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             raise ConfigurationError("retention must not be shorter than dedup_window")
         if self.commit_wait >= self.poller_delay:
             raise ConfigurationError("commit_wait must be shorter than poller_delay")
-        try:
-            zoneinfo.ZoneInfo(self.cleanup_timezone)
-        except (zoneinfo.ZoneInfoNotFoundError, ValueError, OSError):
-            raise ConfigurationError(f"cleanup_timezone {self.cleanup_timezone!r} is not an IANA time zone") from None
+        msgspec.structs.force_setattr(self, "cleanup_timezone", _time_zone(self.cleanup_timezone))
 
     def __repr__(self) -> str:
         shown = {name: getattr(self, name) for name in self.__struct_fields__}
@@ -271,16 +301,16 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         Raises ``ConfigurationError`` if a name is unknown, a value is invalid, or a file cannot be read.
         """
         known = frozenset(cls.__struct_fields__)
-        values: dict[str, Any] = {}
+        given: dict[str, tuple[str, Any]] = {}
         for name, variable, value in _named(os.environ if environ is None else environ):
-            values[name] = _read_secret(variable, value) if _is_file(name, variable) else value
+            if name in given:
+                _log.warning("two variables name one setting", extra={"used": variable, "ignored": given[name][0]})
+            given[name] = (f"{name} ({variable})", _value(name, variable, value))
         for name, argument in arguments.items():
             _check_name(name, known, name)
-            values[name] = argument
-        try:
-            return msgspec.convert(values, cls, strict=False)
-        except msgspec.ValidationError as error:
-            raise ConfigurationError(f"settings: {error}") from None
+            given[name] = (name, argument)
+        kinds = _kinds(cls)
+        return cls(**{name: read(*given[name], kinds[name]) for name in given if name in known})
 
 
 SECRETS = frozenset(name for name in Settings.__struct_fields__ if Settings.__annotations__[name] in (Secret, "Secret"))
@@ -292,13 +322,39 @@ def origins(environ: Mapping[str, str], given: Iterable[str] = ()) -> dict[str, 
     names in ``given``."""
     found = dict.fromkeys(Settings.__struct_fields__, "default")
     for name, variable, value in _named(environ):
-        found[name] = f"{variable}: {value}" if _is_file(name, variable) else variable
+        if name in found:
+            found[name] = f"{variable}: {value}" if _is_file(name, variable) else variable
     return found | dict.fromkeys(given, "option")
+
+
+def server_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    """The values of the variables for ``zzol-relay serve`` that are not settings, such as ``port`` of ``ZZOL_PORT``."""
+    return {name: _value(name, *rest) for name, *rest in _named(environ) if name in _OF_THE_SERVER}
+
+
+@functools.cache
+def _kinds(owner: type) -> dict[str, Any]:
+    return get_type_hints(owner, include_extras=True)
+
+
+@functools.cache
+def _texts() -> frozenset[str]:
+    return frozenset(name for name, kind in get_type_hints(Settings).items() if kind in (str, str | None))
+
+
+def _time_zone(name: str) -> str:
+    try:
+        return zoneinfo.ZoneInfo(name).key
+    except (zoneinfo.ZoneInfoNotFoundError, ValueError, OSError):
+        zones = {zone.lower(): zone for zone in zoneinfo.available_timezones()}
+    if name.lower() not in zones:
+        raise ConfigurationError(f"cleanup_timezone {name!r} is not an IANA time zone, such as UTC or Asia/Seoul")
+    return zones[name.lower()]
 
 
 def _named(environ: Mapping[str, str]) -> Iterator[tuple[str, str, str]]:
     """The setting, variable and value of each variable of ours. Raises if a variable names no setting."""
-    known = frozenset(Settings.__struct_fields__)
+    known = _OF_THE_SERVER.union(Settings.__struct_fields__)
     for variable, value in environ.items():
         if variable.startswith(ENV_PREFIX) and not _OF_KUBERNETES.match(f"{variable}={value}"):
             name = variable[len(ENV_PREFIX) :].lower()
@@ -312,16 +368,18 @@ def _is_file(name: str, variable: str) -> bool:
     return len(variable) > len(ENV_PREFIX) + len(name)
 
 
-def _read_secret(variable: str, path: str) -> str:
+def _value(name: str, variable: str, value: str) -> str:
+    """The value of a variable, or the text of the file that it names."""
+    if not _is_file(name, variable):
+        return value
+    path = value if os.path.exists(value) else unwrapped(value)
     try:
-        return Path(path).read_text(encoding="utf-8").strip()
+        return text_of(Path(path).read_bytes()).strip()
     except (OSError, UnicodeDecodeError) as error:
-        raise ConfigurationError(f"{variable}: cannot read {path}: {error}") from None
+        reason = getattr(error, "strerror", "it is not UTF-8")
+        raise ConfigurationError(f"{variable}: cannot read {mask_url(path)}: {reason}") from None
 
 
 def _check_name(name: str, known: frozenset[str], shown: str) -> None:
-    if name in known:
-        return
-    close = difflib.get_close_matches(name, known, n=1)
-    hint = f"; did you mean {close[0]!r}?" if close else ""
-    raise ConfigurationError(f"{shown!r} is not a setting{hint}")
+    if name not in known:
+        raise ConfigurationError(f"{shown!r} is not a setting{suggestion(name, known)}")

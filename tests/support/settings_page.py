@@ -22,6 +22,23 @@ of range are refused when the relay is created. Variables that Kubernetes sets f
 
 `zzol-relay settings` shows the current values and where each one comes from. Passwords are masked.
 
+## How to write a value
+
+Arguments, variables and the [server's file](serve.md#configuration) take the same spellings, in any case.
+
+| Kind | Examples |
+|---|---|
+| Duration | `0.5` (seconds), `500ms`, `90s`, `10m`, `1h30m`, `7d`, `2 weeks`, or a `timedelta` |
+| Size | `4096` (bytes), `256KiB`, `4MB`. `MB` is 1,000,000 bytes; `MiB`, `Mi` and `M` are 1,048,576. |
+| Integer | `10000`, `10_000`, `10,000` |
+| Switch | `true`, `yes`, `on`, `1`; `false`, `no`, `off`, `0` |
+| URL | see [Connections](connections.md) |
+
+Quotes, a line end or a byte order mark around such a value do no harm. A key or password with them is accepted both
+with and without them, and the log has a warning. Tokens are signed with the key as it is written.
+
+## All settings
+
 | Setting | Environment | Default | Values | Meaning |
 |---|---|---|---|---|
 """

@@ -36,7 +36,7 @@ def test_durations_are_read(text, seconds):
     assert parse_duration(text) == seconds
 
 
-@pytest.mark.parametrize("text", ["", "soon", "-5m", "1e9", "5 weeks"])
+@pytest.mark.parametrize("text", ["", "soon", "-5m", "1e99", "inf", "5 months"])
 def test_wrong_durations_are_refused(text):
     with pytest.raises(ConfigurationError, match="write 90s, 15m, 2h or 1d"):
         parse_duration(text)

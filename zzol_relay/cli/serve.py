@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Any
@@ -19,7 +20,7 @@ from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.server_requirements import Check
 from zzol_relay.server import schema
 from zzol_relay.server.config import Config, api_keys, has_dashboard, load_config, load_settings, read_file, tokens_of
-from zzol_relay.settings import Settings
+from zzol_relay.settings import Settings, server_variables
 
 __all__ = ["serve"]
 
@@ -60,7 +61,7 @@ def serve(
     file = options.file if path is None else read_file(path)
     given = {name: getattr(options.settings, name) for name in options.given}
     settings = load_settings(file, given | _given(api_key=api_key, token_key=token_key))
-    values = {"presence": dev, **file, **_given(host=host, port=port, origins=origin)}
+    values = {"presence": dev, **file, **server_variables(os.environ), **_given(host=host, port=port, origins=origin)}
     names = stream or []
     config = load_config(values, dict.fromkeys(["room", *names], _OPEN_STREAM) if dev else {name: {} for name in names})
     with private_servers(settings, config) if dev else contextlib.nullcontext(settings) as settings:

@@ -7,7 +7,9 @@ import re
 __all__ = ["mask_url"]
 
 _PASSWORD = re.compile(r"(://[^:/?#@\s]*:)[^\s'\"]*@")
-_QUERY_PASSWORD = re.compile(r"([?&]\w*pass(?:word|wd)=)[^&\s'\"]*", re.IGNORECASE)
+_QUERY_PASSWORD = re.compile(r"([?&,;][\w-]*(?:pass(?:word|wd)|pwd)=)[^&\s'\"]*", re.IGNORECASE)
+_WHOLE = re.compile(r"\A((?:jdbc:)?[\w+-]+://[^:/?#@\s]*:|[\w.-]+:(?!//|\w+://|\s)).*@", re.DOTALL)
+"""A text that is nothing but a URL. Its password may have spaces and quotes, and its scheme may be missing."""
 
 
 def mask_url(text: str) -> str:
@@ -15,4 +17,4 @@ def mask_url(text: str) -> str:
 
     This does not parse the URLs, because a password with an unescaped ``/``, ``#`` or ``@`` would then be shown.
     """
-    return _QUERY_PASSWORD.sub(r"\1***", _PASSWORD.sub(r"\1***@", text))
+    return _QUERY_PASSWORD.sub(r"\1***", _PASSWORD.sub(r"\1***@", _WHOLE.sub(r"\1***@", text)))

@@ -17,6 +17,7 @@ from itsdangerous import BadSignature, URLSafeTimedSerializer
 from starlette.requests import Request
 
 from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.key_forms import key_forms
 from zzol_relay.dashboard.rate_limit import LoginLimiter, network_of
 
 __all__ = ["KNOWN_FOR", "SESSION", "Access", "Authenticator", "Role", "Sessions", "Viewer", "client_of"]
@@ -78,6 +79,9 @@ class Access:
                 raise ConfigurationError(f"dashboard {name} has fewer than {_SHORTEST[name]} characters")
         if len(set(given.values())) < len(given):
             raise ConfigurationError("the dashboard's passwords and token must differ from each other")
+        for name in given:
+            # Warn now, and not at the first login.
+            _forms(self, name)
 
     @property
     def has_login(self) -> bool:
@@ -86,11 +90,15 @@ class Access:
 
     def role_of(self, password: str) -> Role | None:
         """The role for a password or token. It always takes the same time."""
-        secrets_: tuple[tuple[str, Role], ...] = (
-            (self.readonly_password, "readonly"), (self.token, "admin"), (self.password, "admin"),
-        )  # fmt: skip
-        found = [role for secret, role in secrets_ if _same(secret, password)]
-        return found[-1] if found else None
+        roles: dict[str, Role] = {"readonly_password": "readonly", "token": "admin", "password": "admin"}
+        found = [
+            (number, role == "admin", role)
+            for name, role in roles.items()
+            for number, form in enumerate(_forms(self, name))
+            if _same(form, password)
+        ]
+        # A cleaned form may equal another password. Then the literal one counts, or the one with fewer rights.
+        return min(found)[2] if found else None
 
 
 class Sessions:
@@ -126,7 +134,8 @@ class Sessions:
     def has_token(self, request: Request) -> bool:
         """Whether the request carries the token. Other ``Authorization`` headers may come from a proxy."""
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
-        return scheme.lower() == "bearer" and _same(self.access.token, token)
+        known = any(_same(form, token) for form in _forms(self.access, "token"))
+        return scheme.lower() == "bearer" and known and self.access.role_of(token) == "admin"
 
     async def login_delay(self, request: Request) -> float | None:
         """Seconds to wait before the password of this request is checked, or None to refuse the attempt.
@@ -170,6 +179,12 @@ class Sessions:
 def client_of(request: Request) -> str:
     """The client's address. Behind a proxy, the server must be set up to read it from the proxy's headers."""
     return request.client.host if request.client is not None else ""
+
+
+def _forms(access: Access, name: str) -> tuple[str, ...]:
+    """What is accepted for ``password``, ``readonly_password`` or ``token``."""
+    secret: str = getattr(access, name)
+    return key_forms(f"dashboard_{name}", secret, shortest=_SHORTEST[name])
 
 
 def _same(secret: str, given: str) -> bool:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import re
 import uuid
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
+from zzol_relay.core import values
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.database.statistics import CAP
 
@@ -20,8 +20,7 @@ __all__ = [
     "parse_time",
 ]
 
-_DURATION = re.compile(r"(\d{1,9}(?:\.\d+)?)\s*(s|min|m|h|d|)")
-_SECONDS = {"": 1.0, "s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
+_CENTURY = 100 * 365 * 86400
 
 
 def format_count(number: int | None) -> str:
@@ -68,10 +67,9 @@ def format_error(error: BaseException) -> str:
 
 def parse_duration(text: str) -> float:
     """The seconds of ``90``, ``90s``, ``15m``, ``2h`` or ``1d``. Raises ``ConfigurationError``."""
-    match = _DURATION.fullmatch(text.strip().lower())
-    if match is None:
-        raise ConfigurationError(f"{text!r} is not a duration; write 90s, 15m, 2h or 1d")
-    return float(match[1]) * _SECONDS[match[2]]
+    if (seconds := values.duration(text)) > _CENTURY:
+        raise ConfigurationError(f"{text!r} is more than 100 years; write 90s, 15m, 2h or 1d")
+    return seconds
 
 
 def parse_event_id(text: str) -> uuid.UUID | None:
@@ -84,10 +82,4 @@ def parse_event_id(text: str) -> uuid.UUID | None:
 
 def parse_time(text: str) -> datetime:
     """An ISO 8601 time (UTC unless it names a time zone), or a duration before now. Raises ``ConfigurationError``."""
-    if _DURATION.fullmatch(text.strip().lower()):
-        return datetime.now(UTC) - timedelta(seconds=parse_duration(text))
-    try:
-        found = datetime.fromisoformat(text.strip())
-    except ValueError:
-        raise ConfigurationError(f"{text!r} is neither an ISO 8601 time nor a duration such as 2h") from None
-    return found if found.utcoffset() is not None else found.replace(tzinfo=UTC)
+    return values.moment(text, datetime.now(UTC))

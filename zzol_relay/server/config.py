@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import dataclasses
-import difflib
-import importlib.util
 import os
 import re
 import tomllib
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, get_type_hints
 
 import msgspec
 from msgspec import Meta
 
 from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.key_forms import key_forms, unwrapped
+from zzol_relay.core.values import read, read_limit, suggestion, text_of
 from zzol_relay.hub import Limits, Tokens
 from zzol_relay.hub.origins import checked_origins
 from zzol_relay.settings import SECRETS, Settings, Stream, origins
@@ -31,7 +31,6 @@ __all__ = [
     "tokens_of",
 ]
 
-T = TypeVar("T")
 Port = Annotated[int, Meta(ge=0, le=65535)]
 
 _SHORTEST_API_KEY = 20
@@ -76,9 +75,9 @@ def read_file(path: Path | None) -> dict[str, Any]:
     if path is None:
         return {}
     try:
-        values = tomllib.loads(_read(path))
+        values = tomllib.loads(_read(path).removeprefix("\ufeff"))
     except tomllib.TOMLDecodeError as error:
-        raise ConfigurationError(f"{path} is not TOML: {error}") from None
+        raise ConfigurationError(f"{path} is not TOML: {error}{_toml_hint(str(error))}") from None
     _check_names(str(path), values, (*Config.__struct_fields__, *Settings.__struct_fields__, *_FROM_FILES))
     for name in values.keys() & _FROM_FILES.keys():
         if _FROM_FILES[name] in values:
@@ -89,13 +88,7 @@ def read_file(path: Path | None) -> dict[str, Any]:
 
 def load_settings(file: Mapping[str, Any], options: Mapping[str, Any]) -> Settings:
     unset = {name for name, origin in origins(os.environ).items() if origin == "default"}
-    settings = Settings.load(**{**{name: file[name] for name in file.keys() & unset}, **options})
-    url = settings.database_url
-    _check_database_url(url)
-    # SQLAlchemy's default driver is not one of our dependencies.
-    if importlib.util.find_spec("MySQLdb") is None:
-        url = re.sub(r"^(mysql|mariadb)://", r"\1+pymysql://", url)
-    return msgspec.structs.replace(settings, database_url=url)
+    return Settings.load(**{**{name: file[name] for name in file.keys() & unset}, **options})
 
 
 def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> Config:
@@ -104,12 +97,18 @@ def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> C
     for name, table in {**more_streams, **_table("[streams.NAME]", values.get("streams", {}))}.items():
         where = f"[streams.{name}]"
         _check_names(where, _table(where, table), set(ServedStream.__struct_fields__) - {"name"})
-        streams[name] = _convert(where, {**table, "name": name}, ServedStream)
+        stream = ServedStream(**_converted(f"{where}: ", {**table, "name": name}, ServedStream))
+        streams[stream.name] = stream
     if not streams:
         raise ConfigurationError("there is no stream: add [streams.room] to the file of --config, or use --stream room")
     limits = _table("[limits]", values.get("limits", {}))
-    _check_names("[limits]", limits, [field.name for field in dataclasses.fields(ServerLimits)])
-    config = _convert("configuration", {**values, "streams": streams}, Config)
+    kinds = get_type_hints(ServerLimits)
+    _check_names("[limits]", limits, kinds)
+    limits = {name: read_limit(name, value, whole=kinds[name] is int) for name, value in limits.items()}
+    plain = {name: values[name] for name in values.keys() & set(Config.__struct_fields__) - {"streams", "limits"}}
+    if isinstance(plain.get("host"), str):
+        plain["host"] = unwrapped(plain["host"]).strip("[]")
+    config = Config(**_converted("", plain, Config), streams=streams, limits=ServerLimits(**limits))
     checked_origins(config.origins)
     return config
 
@@ -118,36 +117,51 @@ def tokens_of(settings: Settings, *, dev: bool = False) -> Tokens:
     if not settings.token_key:
         raise ConfigurationError(f"there is no key for the clients' tokens: set ZZOL_TOKEN_KEY(_FILE); {_MAKE_ONE}")
     keys = {"token_key": settings.token_key, "second_token_key": settings.second_token_key}
-    # With dev, a short secret is fine. HMAC itself fills a key up with zeros, so the signatures stay the same.
-    return Tokens({name: key.encode().ljust(64 if dev else 0, b"\0") for name, key in keys.items() if key})
+    given = {name: key.encode() for name, key in keys.items() if key}
+    if dev:
+        given = _padded(given)
+    return Tokens(
+        given,
+        audience=settings.token_audience or None,
+        issuer=settings.token_issuer or None,
+        leeway=settings.token_leeway,
+    )
+
+
+def _padded(keys: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Makes short secrets long enough. HMAC itself fills a key up with zeros, so the signatures stay the same."""
+    return {
+        name + "_cleaned" * number: form.ljust(64, b"\0")
+        for name, key in keys.items()
+        for number, form in enumerate(key_forms(name, key))
+    }
 
 
 def api_keys(settings: Settings, *, dev: bool = False) -> list[str]:
     """The keys of the HTTP API. Without any, it refuses every call."""
-    keys = [key for key in (settings.api_key, settings.second_api_key) if key]
-    if not dev and any(len(key) < _SHORTEST_API_KEY for key in keys):
+    keys = {"api_key": settings.api_key, "second_api_key": settings.second_api_key}
+    shortest = 1 if dev else _SHORTEST_API_KEY
+    # A header cannot carry line ends or spaces around its value, so only the cleaned form could ever match.
+    if any(key and len(key.strip()) < shortest for key in keys.values()):
         raise ConfigurationError(f"an API key needs at least {_SHORTEST_API_KEY} characters; {_MAKE_ONE}")
-    return keys
+    return [form for name, key in keys.items() for form in key_forms(name, key, shortest=shortest)]
 
 
 def has_dashboard(settings: Settings) -> bool:
     return bool(settings.dashboard_password or settings.dashboard_readonly_password or settings.dashboard_token)
 
 
-def _check_database_url(url: str) -> None:
-    if url.startswith("jdbc:"):
-        raise ConfigurationError("database_url is a JDBC URL; write mysql://user:password@host:3306/database")
-    # The rest of the password would count as the host, and appear in error messages.
-    if re.match(r"[\w+]+://[^:/]*:[^@]*@[^/?]*@", url):
-        raise ConfigurationError("database_url: write each @ in the password as %40")
-    # Options of JDBC are in camel case. Those of our drivers never are.
-    if options := re.findall(r"[?&]([a-z]+[A-Z]\w*)=", url.rpartition("@")[2]):
-        raise ConfigurationError(f"database_url takes no options of JDBC; remove {', '.join(options)}")
+def _toml_hint(error: str) -> str:
+    if re.match("Invalid value|Expected newline", error):
+        return '; put text in straight quotes ("10m", "yes"), and write true and false in small letters'
+    if "Unescaped" in error or "hex value" in error:
+        return "; put text with a backslash in single quotes"
+    return "; write NAME = VALUE" if "Expected '='" in error else ""
 
 
 def _read(path: Path) -> str:
     try:
-        return path.read_text(encoding="utf-8")
+        return text_of(path.read_bytes())
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigurationError(f"cannot read {path}: {getattr(error, 'strerror', 'it is not UTF-8')}") from None
 
@@ -164,16 +178,12 @@ def _check_names(where: str, names: Collection[str], known: Collection[str]) -> 
             continue
         if name in (*Config.__struct_fields__, *Settings.__struct_fields__):
             raise ConfigurationError(f"{where}: move {name!r} to the top of the file, above the first [table]")
-        close = difflib.get_close_matches(name, known, n=1)
-        raise ConfigurationError(f"{where}: {name!r} is unknown" + (f"; did you mean {close[0]!r}?" if close else ""))
+        hint = suggestion(name, known)
+        if where.startswith("["):
+            hint += f"{' The' if hint else '; the'} known names are {', '.join(sorted(known))}"
+        raise ConfigurationError(f"{where}: {name!r} is unknown{hint or '; zzol-relay settings lists the settings'}")
 
 
-def _convert(where: str, values: Mapping[str, Any], kind: type[T]) -> T:
-    try:
-        return msgspec.convert(values, kind)
-    except msgspec.ValidationError as error:
-        problem, _, path = str(error).partition(" - at `$.")
-        name = path.rstrip("`")
-        field = get_type_hints(kind).get(name)
-        hint = f"; use one of {', '.join(map(repr, get_args(field)))}" if get_origin(field) is Literal else ""
-        raise ConfigurationError(f"{where}: {name}: {problem}{hint}") from None
+def _converted(where: str, values: Mapping[str, Any], owner: type) -> dict[str, Any]:
+    kinds = get_type_hints(owner, include_extras=True)
+    return {name: read(where + name, value, kinds[name]) for name, value in values.items()}
