@@ -10,10 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from sqlalchemy import Connection, Engine, make_url
+from sqlalchemy import Connection, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from zzol_relay.database import migrate as internal
+from zzol_relay.database.url import backend_of
 from zzol_relay.settings import Settings
 
 __all__ = ["IncludeName", "include_name", "migrate", "migration_sql", "pending_revisions", "upgrade"]
@@ -88,5 +89,5 @@ def migration_sql(
 
     Raises ``SchemaError`` if this release does not know the revision ``since``.
     """
-    dialect = make_url(engine).get_backend_name() if isinstance(engine, str) else engine.dialect.name
+    dialect = backend_of(engine) if isinstance(engine, str) else engine.dialect.name
     return internal.migration_sql(dialect, settings or Settings.load(**options), since)

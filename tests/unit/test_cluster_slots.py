@@ -14,11 +14,11 @@ REPLY = [
 
 def test_a_cluster_url_makes_the_url_of_each_node():
     """Every node gets the user and the TLS options. The default port is Redis's."""
-    url = cluster_url("clusters://app:p%40ss@a:7000,b,[::1]:7001?ssl_ca_certs=/ca.pem")
+    url = cluster_url("clusters://app:p%40ss@a:7000,b,[::1]:7001?ssl_ca_certs=/dev/null")
     assert url is not None
     assert url.seeds == (("a", 7000), ("b", 6379), ("::1", 7001))
-    assert url.node(("c", 1)) == "rediss://app:p%40ss@c:1/0?ssl_ca_certs=/ca.pem"
-    assert url.node(("::1", 1)) == "rediss://app:p%40ss@[::1]:1/0?ssl_ca_certs=/ca.pem"
+    assert url.node(("c", 1)) == "rediss://app:p%40ss@c:1/0?ssl_ca_certs=/dev/null"
+    assert url.node(("::1", 1)) == "rediss://app:p%40ss@[::1]:1/0?ssl_ca_certs=/dev/null"
     assert cluster_url("redis://a:1") is None
 
 

@@ -35,9 +35,9 @@ def test_streams_that_are_none(streams, tmp_path):
 
 def test_a_driver_that_is_not_installed(monkeypatch):
     monkeypatch.setitem(sys.modules, "MySQLdb", None)
-    with pytest.raises(ConfigurationError, match=re.escape("'mysql://' is not installed (MySQLdb)")) as refused:
-        Relay("mysql://app:secret@127.0.0.1/game", STREAMS)
-    assert "mysql+pymysql://" in str(refused.value)
+    with pytest.raises(ConfigurationError, match=re.escape("'mysql+mysqldb://' is not installed (MySQLdb)")) as refused:
+        Relay("mysql+mysqldb://app:secret@127.0.0.1/game", STREAMS)
+    assert "mysql+pymysql+mysqldb://" in str(refused.value)
     assert "secret" not in str(refused.value)
 
 

@@ -9,7 +9,6 @@ from contextlib import contextmanager
 from typing import Annotated, Any
 
 import typer
-from sqlalchemy.exc import ArgumentError
 
 from zzol_relay.app import Relay
 from zzol_relay.cli import logs
@@ -64,13 +63,7 @@ def make_relay(settings: Settings) -> Relay:
     """A relay without streams of its own. Raises ``ConfigurationError`` if a URL is missing or wrong."""
     if not settings.database_url:
         raise ConfigurationError("no database URL: use --database-url, ZZOL_DATABASE_URL or ZZOL_DATABASE_URL_FILE")
-    try:
-        return Relay(settings.database_url, settings=settings, worker=True)
-    except (ArgumentError, ValueError):
-        # The original message may quote a part of the password.
-        raise ConfigurationError(
-            "database_url or redis_url is not a valid URL; percent-encode special characters in names and passwords"
-        ) from None
+    return Relay(settings.database_url, settings=settings, worker=True)
 
 
 def confirm(question: str, yes: bool) -> None:

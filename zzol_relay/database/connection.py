@@ -7,6 +7,7 @@ changing credentials therefore work without further configuration.
 
 from __future__ import annotations
 
+import functools
 import inspect
 import math
 import os
@@ -20,7 +21,7 @@ from datetime import datetime
 from typing import Any, TypeVar
 
 import pymysql
-from sqlalchemy import Connection, Engine, Executable, create_engine, event, make_url, select
+from sqlalchemy import Connection, Engine, Executable, create_engine, event, select
 from sqlalchemy.engine import URL, ExceptionContext
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -32,7 +33,9 @@ from zzol_relay.core.masking import mask_url
 from zzol_relay.core.telemetry import DeadlockRetried, Observer
 from zzol_relay.database.dialect import SQLITE_FUNCTIONS, utc_now
 from zzol_relay.database.errors import error_code, is_missing_column, is_missing_table, is_read_only, is_retryable
+from zzol_relay.database.login import with_mysqlclient, with_pymysql
 from zzol_relay.database.tables import Tables
+from zzol_relay.database.url import read_url
 from zzol_relay.settings import Settings
 
 __all__ = ["Database", "connector", "database_identity", "unsupported_driver"]
@@ -73,7 +76,7 @@ class Database:
         self._observe = observe
         self._pool_entries: weakref.WeakSet[ConnectionPoolEntry] = weakref.WeakSet()
         self._dedicated: dict[Any, int] = {}
-        url = make_url(self.source) if isinstance(self.source, str) else self.source.url
+        url = read_url(self.source) if isinstance(self.source, str) else self.source.url
         self.is_sqlite = url.get_backend_name() == "sqlite"
         if not self.is_sqlite and url.get_backend_name() not in ("mysql", "mariadb"):
             raise ConfigurationError(
@@ -232,7 +235,7 @@ def unsupported_driver(url: URL) -> str | None:
 
 def database_identity(source: Engine | str) -> tuple[object, ...]:
     """A value that is equal for engines on the same database, and different for others."""
-    url = make_url(source) if isinstance(source, str) else source.url
+    url = read_url(source) if isinstance(source, str) else source.url
     backend = "mysql" if url.get_backend_name() == "mariadb" else url.get_backend_name()
     host = None if backend == "sqlite" else url.host or "localhost"
     port = url.port or (3306 if backend == "mysql" else None)
@@ -297,8 +300,9 @@ def _opener(engine: Engine, timeout: float) -> Callable[[Any], Any]:
             if connection is not None:
                 return connection
         if dialect.is_async:
-            return pymysql.connect(**_with_timeouts(_for_pymysql(keywords), "pymysql", timeout))
-        return dialect.connect(*arguments, **_with_timeouts(keywords, dialect.driver, timeout))
+            return with_pymysql(pymysql.connect, _with_timeouts(_for_pymysql(keywords), "pymysql", timeout))
+        login = with_pymysql if dialect.driver == "pymysql" else with_mysqlclient
+        return login(functools.partial(dialect.connect, *arguments), _with_timeouts(keywords, dialect.driver, timeout))
 
     return connect
 

@@ -16,29 +16,10 @@ from redis.crc import key_slot
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError
 
-from zzol_relay.core.errors import ConfigurationError
-from zzol_relay.core.masking import mask_url
-from zzol_relay.streams.redis_client import Address, OnConnect, connect
+from zzol_relay.streams.redis_client import OnConnect, connect
+from zzol_relay.streams.url import Address, RedisUrl, read_url
 
-__all__ = ["ClusterNodes", "ClusterUrl", "Servers", "SlotMap", "cluster_url", "slot_of", "timeout_share"]
-
-_SCHEMES = {"cluster": "redis", "clusters": "rediss"}
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class ClusterUrl:
-    """The parts of a ``cluster://`` URL. ``seeds`` are the nodes it names; all nodes take the same user and options."""
-
-    seeds: tuple[Address, ...]
-    scheme: str
-    userinfo: str
-    query: str
-
-    def node(self, address: Address) -> str:
-        """The URL of one node."""
-        host, port = address
-        host = f"[{host}]" if ":" in host else host
-        return f"{self.scheme}://{self.userinfo}{host}:{port}/0{self.query}"
+__all__ = ["ClusterNodes", "Servers", "SlotMap", "cluster_url", "slot_of", "timeout_share"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -69,7 +50,7 @@ class SlotMap:
 class ClusterNodes:
     """Finds the node of a cluster that holds a key. Any thread may use it."""
 
-    def __init__(self, url: ClusterUrl, timeout: float) -> None:
+    def __init__(self, url: RedisUrl, timeout: float) -> None:
         self._url = url
         self._timeout = timeout
         self._lock = threading.Lock()
@@ -192,32 +173,7 @@ def timeout_share(timeout: float, addresses: Sequence[Address]) -> float:
     return max(0.1, timeout / (len(addresses) + 1))
 
 
-def cluster_url(url: str) -> ClusterUrl | None:
-    """The parts of ``cluster://[user:password@]host:port,host:port`` (``clusters://`` for TLS); None for any other URL.
-
-    Raises ``ConfigurationError``.
-    """
-    scheme, found, rest = url.partition("://")
-    if not found or scheme not in _SCHEMES:
-        return None
-    rest, mark, query = rest.partition("?")
-    authority, _, path = rest.partition("/")
-    userinfo, at, hosts = authority.rpartition("@")
-    if path not in ("", "0"):
-        raise ConfigurationError(f"redis_url {mask_url(url)!r}: a cluster has only database 0")
-    seeds = tuple(_address(part, url) for part in hosts.split(","))
-    return ClusterUrl(seeds, _SCHEMES[scheme], userinfo + at, mark + query)
-
-
-def _address(text: str, url: str) -> Address:
-    host, colon, port = text.rpartition(":") if not text.endswith("]") else (text, "", "")
-    if not colon:
-        host, port = text, "6379"
-    try:
-        number = int(port)
-    except ValueError:
-        raise ConfigurationError(f"redis_url {mask_url(url)!r}: a port is not a number") from None
-    host = host.strip("[]")
-    if not host:
-        raise ConfigurationError(f"redis_url {mask_url(url)!r}: use cluster://host:port,host:port")
-    return host, number
+def cluster_url(url: str) -> RedisUrl | None:
+    """The parts of the URL if it names a cluster, else None. Raises ``ConfigurationError``."""
+    parts = read_url(url)
+    return parts if parts.kind == "cluster" else None

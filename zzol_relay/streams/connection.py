@@ -18,10 +18,11 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import InvalidResponse, RedisError, ResponseError
 
 from zzol_relay.core.errors import BrokerError, BrokerUnavailableError
-from zzol_relay.streams.cluster import ClusterNodes, cluster_url
-from zzol_relay.streams.redis_client import Address, check_url
+from zzol_relay.streams.cluster import ClusterNodes
+from zzol_relay.streams.failovers import FailoverWatch
 from zzol_relay.streams.redis_errors import describe, is_moved, is_outage
-from zzol_relay.streams.sentinel import Primary, primary_of, sentinel_url
+from zzol_relay.streams.sentinel import Primary, primary_of
+from zzol_relay.streams.url import Address, read_url
 
 __all__ = ["AsyncClient", "Command", "Connection", "Connector", "checked", "pack"]
 
@@ -37,27 +38,24 @@ class Connector:
     """
 
     def __init__(self, url: str, *, timeout: float, key: str = "") -> None:
+        self._url = url
         self._timeout = timeout
         self._locate: Callable[[], Address] | None = None
         self._primary: Primary | None = None
-        sentinel, cluster = sentinel_url(url), cluster_url(url)
-        login: dict[str, Any] = {}
-        if sentinel is not None:
-            self._primary = primary_of(sentinel, timeout)
-            self._locate, login = self._primary.ask, sentinel.login
-            url = "redis://"
-        elif cluster is not None:
-            nodes = ClusterNodes(cluster, timeout)
+        parts = read_url(url)
+        if parts.kind == "sentinel":
+            self._primary = primary_of(parts, timeout)
+            self._locate = self._primary.ask
+        elif parts.kind == "cluster":
+            nodes = ClusterNodes(parts, timeout)
 
             def locate() -> Address:
                 nodes.refresh()
                 return nodes.primary(key)
 
             self._locate = locate
-            url = cluster.node(cluster.seeds[0])
-        check_url(url)
         # redis-py reads the URL, so that it means the same here as for the clients of ``redis_client``.
-        self._pool = redis.asyncio.ConnectionPool.from_url(url, **login)
+        self._pool = redis.asyncio.ConnectionPool.from_url(parts.node())
 
     async def open(self) -> Connection:
         """Connect and log in. Raises ``OSError`` (also on timeout) or ``RedisError``."""
@@ -66,18 +64,21 @@ class Connector:
             # Never connected: it only holds what the URL says.
             options: Any = self._pool.make_connection()
             loop = asyncio.get_running_loop()
+            protocol = functools.partial(Connection, FailoverWatch(self._url))
             if hasattr(options, "path"):
-                _, connection = await loop.create_unix_connection(Connection, options.path)
+                _, connection = await loop.create_unix_connection(protocol, options.path)
             else:
                 host, port = address or (options.host, options.port)
                 tls = options.ssl_context.get() if hasattr(options, "ssl_context") else None
-                transport, connection = await loop.create_connection(Connection, host, port, ssl=tls)
+                transport, connection = await loop.create_connection(protocol, host, port, ssl=tls)
                 if self._primary is not None:
                     connection.replaced = functools.partial(self._primary.has_left, (host, port))
                 if options.socket_keepalive:
                     _keep_alive(transport.get_extra_info("socket"), options.socket_keepalive_options)
             try:
-                await connection.log_in(options.username, options.password, options.db, self._timeout)
+                await connection.log_in(
+                    options.username, options.password, options.db, self._timeout, options.client_name
+                )
             except BaseException:
                 connection.close()
                 raise
@@ -87,10 +88,10 @@ class Connector:
 class Connection(asyncio.Protocol):
     """One connection to one server. One exchange runs at a time. ``Connector.open`` makes it."""
 
-    def __init__(self) -> None:
-        self.replaced: Callable[[], bool] = lambda: False
-        """Whether Sentinel has named another primary since the connection was opened."""
-        self._reader = Reader(protocolError=InvalidResponse, replyError=ResponseError)
+    def __init__(self, watch: FailoverWatch) -> None:
+        self.replaced: Callable[[], bool] = watch.replaced
+        """Whether another server has become the primary since the connection was opened."""
+        self._reader = Reader(protocolError=InvalidResponse, replyError=watch.error_reply)
         self._on_reply: Callable[[Any], None] | None = None
         self._done: asyncio.Future[None] | None = None
         self._failure: BaseException | None = None
@@ -101,11 +102,15 @@ class Connection(asyncio.Protocol):
         """Whether the connection cannot be used any more: it was closed or replaced, or got an unexpected reply."""
         return self._failure is not None or self.replaced()
 
-    async def log_in(self, username: str | None, password: str | None, db: int | str, timeout: float) -> None:
+    async def log_in(
+        self, username: str | None, password: str | None, db: int | str, timeout: float, name: str | None = None
+    ) -> None:
         """Authenticate and choose the database. Raises ``ConnectionError`` (redis-py's) if Redis refuses."""
         commands: list[Command] = []
-        if password:
-            commands.append(("AUTH", username, password) if username else ("AUTH", password))
+        if username or password:
+            commands.append(("AUTH", username, password or "") if username else ("AUTH", password))
+        if name:
+            commands.append(("CLIENT", "SETNAME", name))
         if int(db):
             commands.append(("SELECT", int(db)))
         # Names us in CLIENT LIST, if this Redis and our user allow it. Any reply shows that Redis is not hanging,

@@ -11,7 +11,6 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any
-from urllib.parse import parse_qs, urlsplit
 
 import redis
 from hiredis import Reader, pack_command
@@ -21,22 +20,20 @@ from redis.exceptions import InvalidResponse, RedisError, ResponseError
 from redis.maint_notifications import MaintNotificationsConfig
 from redis.retry import Retry
 
-from zzol_relay.core.errors import ConfigurationError
-from zzol_relay.core.masking import mask_url
+from zzol_relay.streams.failovers import follow_failovers
 from zzol_relay.streams.redis_errors import describe, error_code, is_moved
-from zzol_relay.streams.sentinel import SentinelConnection, primary_of, sentinel_url
+from zzol_relay.streams.sentinel import SentinelConnection, SentinelTlsConnection, primary_of
+from zzol_relay.streams.url import Address, read_url
 
 __all__ = [
     "Address",
     "NotConnectedError",
     "OnConnect",
     "OpenConnections",
-    "check_url",
     "connect",
     "exchange",
 ]
 
-Address = tuple[str, int]
 OnConnect = Callable[[Any], None]
 """Called with each new redis-py connection before its first command. If it raises, connecting fails."""
 
@@ -55,8 +52,7 @@ class NotConnectedError(RedisConnectionError):
 def connect(url: str, *, timeout: float, on_connect: OnConnect | None = None) -> redis.Redis:
     """A client for one server; it connects at the first command.
 
-    ``url`` begins with ``redis://``, ``rediss://`` (TLS), ``unix://`` or ``sentinel://``. The query of a ``rediss://``
-    URL may name PEM files: ``ssl_ca_certs``, ``ssl_certfile`` and ``ssl_keyfile``. Raises ``ConfigurationError``.
+    ``url`` names a server or its Sentinels. Raises ``ConfigurationError``.
     """
     options: dict[str, Any] = {
         "socket_timeout": timeout,
@@ -68,12 +64,14 @@ def connect(url: str, *, timeout: float, on_connect: OnConnect | None = None) ->
     }
     if on_connect is not None:
         options["redis_connect_func"] = _after_handshake(on_connect)
-    sentinel = sentinel_url(url)
-    if sentinel is not None:
-        options |= {"connection_class": SentinelConnection, "primary": primary_of(sentinel, timeout), **sentinel.login}
-        url = "redis://"
-    check_url(url)
-    return redis.Redis.from_url(url, maint_notifications_config=MaintNotificationsConfig(enabled=False), **options)
+    parts = read_url(url)
+    if parts.kind == "sentinel":
+        kind = SentinelTlsConnection if parts.login.tls else SentinelConnection
+        options |= {"connection_class": kind, "primary": primary_of(parts, timeout)}
+    quiet = MaintNotificationsConfig(enabled=False)
+    client = redis.Redis.from_url(parts.node(), maint_notifications_config=quiet, **options)
+    follow_failovers(client.connection_pool, url)
+    return client
 
 
 def exchange(client: redis.Redis, commands: Iterable[tuple[Any, ...]]) -> list[Any]:
@@ -137,9 +135,8 @@ class OpenConnections:
             except IndexError:
                 return None
             with suppress(RedisError, OSError):
-                replaced = isinstance(connection, SentinelConnection) and connection.replaced
                 # What can be read now is the connection's end.
-                if connection._sock and not replaced and not connection.can_read():
+                if connection._sock and not connection.replaced and not connection.can_read():
                     return connection
             self._drop(connection)
         return None
@@ -191,24 +188,6 @@ def _talk_until(sock: Any, commands: Sequence[tuple[Any, ...]], deadline: float)
         while (reply := reader.gets()) is not False:
             replies.append(reply)
     return replies
-
-
-def check_url(url: str) -> None:
-    """Raises ``ConfigurationError`` if the URL has an unknown scheme or names a file that cannot be read."""
-    if urlsplit(url).scheme not in ("redis", "rediss", "unix"):
-        raise ConfigurationError(
-            f"redis_url {mask_url(url)!r}: use redis://, rediss://, unix://, sentinel://host:port,host:port/service"
-            " or cluster://host:port,host:port"
-        )
-    for name, values in parse_qs(urlsplit(url).query).items():
-        if name in ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile"):
-            # redis-py would not say which file is missing, and only when it connects.
-            try:
-                with open(values[0], "rb"):
-                    pass
-            except OSError as error:
-                message = f"redis_url {mask_url(url)!r}: {name} cannot be read: {error.strerror}"
-                raise ConfigurationError(message) from None
 
 
 def _after_handshake(on_connect: OnConnect) -> OnConnect:

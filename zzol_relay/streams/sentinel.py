@@ -10,20 +10,19 @@ import dataclasses
 import functools
 import threading
 import time
+from contextlib import suppress
 from typing import Any
-from urllib.parse import parse_qs, unquote
 
 import redis
 from redis.backoff import NoBackoff
+from redis.exceptions import AuthenticationError, RedisError
 from redis.exceptions import ConnectionError as RedisConnectionError
-from redis.exceptions import RedisError
 from redis.retry import Retry
 
-from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.masking import mask_url
+from zzol_relay.streams.url import Login, RedisUrl
 
-__all__ = ["Primary", "SentinelConnection", "SentinelUrl", "primary_of", "sentinel_url"]
+__all__ = ["Primary", "SentinelConnection", "SentinelTlsConnection", "primary_of"]
 
 _log = get_logger("zzol_relay.streams")
 
@@ -31,30 +30,19 @@ _Address = tuple[str, int]
 _ASK_INTERVAL = 0.5
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class SentinelUrl:
-    """The parts of ``sentinel://[user:password@]host:port,host:port/service[/db]``."""
-
-    hosts: tuple[_Address, ...]
-    service: str
-    username: str | None
-    password: str | None = dataclasses.field(repr=False)
-    db: int
-
-    @property
-    def login(self) -> dict[str, Any]:
-        """redis-py's options for the primary."""
-        return {"username": self.username, "password": self.password, "db": self.db}
-
-
 class Primary:
     """Where the primary is. Any thread may use it. It holds no lock and no connection, so it survives a fork."""
 
-    def __init__(self, url: SentinelUrl, timeout: float) -> None:
-        self._service = url.service
-        self._sentinels = url.hosts
+    def __init__(self, url: RedisUrl, timeout: float) -> None:
+        self._service = url.name
+        self._sentinels = url.seeds
+        self._logins = [url.sentinel_login]
+        if url.login.password and not url.sentinel_login.password:
+            # Sentinels that want a password often have the one of the primary.
+            shared = dataclasses.replace(url.sentinel_login, username=url.login.username, password=url.login.password)
+            self._logins.append(shared)
         # If one Sentinel is silent, there must be time left to ask the others and to connect to the primary.
-        self._timeout = timeout / (len(url.hosts) + 1)
+        self._timeout = timeout / (len(url.seeds) + 1)
         self._address: _Address | None = None
         self._ask_at = 0.0
         self._asking: threading.Thread | None = None
@@ -100,9 +88,19 @@ class Primary:
         self._failing = True
 
     def _ask_one(self, host: str, port: int) -> _Address:
+        for login in self._logins:
+            with suppress(AuthenticationError):
+                address = self._ask_as(login, (host, port))
+                self._logins = list(dict.fromkeys((login, *self._logins)))
+                return address
+        raise RedisConnectionError(
+            "it refuses the login; add ?sentinel_password=... and perhaps &sentinel_username=..."
+        )
+
+    def _ask_as(self, login: Login, sentinel: _Address) -> _Address:
         limits: dict[str, Any] = {"socket_timeout": self._timeout, "socket_connect_timeout": self._timeout}
-        with redis.Redis(
-            host, port, retry=Retry(NoBackoff(), 0), protocol=2, decode_responses=True, **limits
+        with redis.Redis.from_url(
+            login.url(sentinel), retry=Retry(NoBackoff(), 0), protocol=2, decode_responses=True, **limits
         ) as client:
             fields = client.execute_command("SENTINEL", "MASTER", self._service)
             # While a failover is still going on, only this command names the new primary.
@@ -135,28 +133,11 @@ class SentinelConnection(redis.Connection):
         super().connect()  # type: ignore[no-untyped-call]
 
 
+class SentinelTlsConnection(SentinelConnection, redis.SSLConnection):
+    """The same, with TLS."""
+
+
 @functools.lru_cache(maxsize=32)
-def primary_of(url: SentinelUrl, timeout: float) -> Primary:
+def primary_of(url: RedisUrl, timeout: float) -> Primary:
     """The same object for all connections of a process, so that they leave a former primary together."""
     return Primary(url, timeout)
-
-
-def sentinel_url(url: str) -> SentinelUrl | None:
-    """The parts of a ``sentinel://`` URL; None for any other URL. Raises ``ConfigurationError``."""
-    if not url.startswith("sentinel://"):
-        return None
-    rest, _, query = url.removeprefix("sentinel://").partition("?")
-    authority, _, path = rest.partition("/")
-    userinfo, _, hosts = authority.rpartition("@")
-    username, _, password = userinfo.partition(":")
-    service, _, db = path.partition("/")
-    try:
-        addresses = tuple(
-            (host, int(port or 26379)) for host, _, port in (part.partition(":") for part in hosts.split(","))
-        )
-        database = int(db or parse_qs(query).get("db", ["0"])[0])
-    except ValueError:
-        raise ConfigurationError(f"redis_url {mask_url(url)!r}: a port or database is not a number") from None
-    if not service or not all(host for host, _ in addresses):
-        raise ConfigurationError(f"redis_url {mask_url(url)!r}: use sentinel://host:port,host:port/service[/db]")
-    return SentinelUrl(addresses, service, unquote(username) or None, unquote(password) or None, database)

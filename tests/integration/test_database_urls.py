@@ -1,0 +1,160 @@
+"""Database URLs as other tools write them, on real servers, with and without a certificate."""
+
+import secrets
+import ssl
+
+import pytest
+from sqlalchemy import create_engine, text
+from sqlalchemy.exc import OperationalError
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from tests.support.cli import run_cli
+from tests.support.tls import Authority
+from zzol_relay import ConfigurationError, Settings
+from zzol_relay.database.connection import Database
+from zzol_relay.embedded import DatabaseServer
+from zzol_relay.migrations import migration_sql
+
+
+@pytest.fixture(scope="module")
+def tls_server(authority):
+    issued = authority.issue("urls")
+    options = (f"ssl-ca={authority.ca}", f"ssl-cert={issued.cert}", f"ssl-key={issued.key}")
+    with DatabaseServer(kind="mariadb", options=options) as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def plain_server():
+    with DatabaseServer(kind="mariadb", options=["skip-ssl"]) as server:
+        yield server
+
+
+@pytest.fixture(params=["pymysql", "mysqldb", "aiomysql", "asyncmy"])
+def driver(request):
+    if request.param == "mysqldb":
+        pytest.importorskip("MySQLdb")
+    return request.param
+
+
+def url_of(server, query="", scheme="mysql+pymysql"):
+    return server.url.replace("mysql+pymysql", scheme).partition("?")[0] + f"?{query}"
+
+
+def encrypted(source):
+    database = Database(source, Settings())
+    try:
+        return bool(database.read("test", text("SHOW SESSION STATUS LIKE 'Ssl_cipher'"))[0][1])
+    finally:
+        database.dispose()
+
+
+def new_user(server, password, more=""):
+    name = f"u{secrets.token_hex(4)}"
+    engine = create_engine(server.url)
+    with engine.begin() as connection:
+        connection.execute(text(f"CREATE USER {name}@'127.0.0.1' IDENTIFIED BY :word {more}"), {"word": password})
+    engine.dispose()
+    return f"mysql+pymysql://{name}:{password}@127.0.0.1:{server.port}/"
+
+
+def test_each_spelling_of_tls_encrypts(tls_server, authority, driver):
+    ca = authority.ca
+    for query in (
+        "ssl-mode=REQUIRED", "ssl=true", "sslmode=require", "tls=skip-verify", "useSSL=true", f"ssl_ca={ca}",
+        "sslaccept=accept_invalid_certs", f"sslaccept=strict&sslcert={ca}", f"ssl-mode=verify_identity&ssl-ca={ca}",
+        f"ssl_disabled=false&ssl_ca={ca}", f"ssl_ca={ca}&ssl_verify_cert=true&ssl_verify_identity=true",
+        f'ssl={{"rejectUnauthorized":true}}&ssl_ca={ca}',
+    ):  # fmt: skip
+        assert encrypted(url_of(tls_server, query, f"mysql+{driver}")), query
+    for query in ("ssl=false", "ssl-mode=DISABLED", f"ssl_disabled=true&ssl_ca={ca}"):
+        assert not encrypted(url_of(tls_server, query, f"mysql+{driver}")), query
+
+
+def test_a_certificate_of_another_authority_is_refused(tls_server, driver, tmp_path):
+    ca = Authority(tmp_path, "another").ca
+    for query in ("sslaccept=strict", "tls=true", f"ssl_ca={ca}", f"ssl-mode=REQUIRED&ssl-ca={ca}"):
+        with pytest.raises(OperationalError, match=r"(?i)certificate"):
+            encrypted(url_of(tls_server, query, f"mysql+{driver}"))
+
+
+def test_the_name_in_the_certificate_is_checked(tls_server, authority):
+    url = url_of(tls_server, f"ssl_ca={authority.ca}").replace("127.0.0.1", "localhost")
+    for more in ("", "&ssl_mode=VERIFY_IDENTITY", "&ssl_verify_identity=true"):
+        with pytest.raises(OperationalError, match="is for another name"):
+            encrypted(url + more)
+    for more in ("&ssl_mode=VERIFY_CA", "&ssl_check_hostname=false"):
+        assert encrypted(url + more)
+
+
+def test_a_client_certificate(tls_server, authority, driver):
+    mine = authority.issue("of-url")
+    url = new_user(tls_server, "secret", "REQUIRE X509").replace("pymysql", driver) + f"?ssl-ca={authority.ca}"
+    assert encrypted(f"{url}&ssl-cert={mine.cert}&ssl-key={mine.key}")
+    with pytest.raises(OperationalError, match="Access denied"):
+        encrypted(url)
+
+
+def test_required_tls_never_falls_back(plain_server, driver):
+    with pytest.raises(OperationalError, match="TLS"):
+        encrypted(url_of(plain_server, "ssl-mode=REQUIRED", f"mysql+{driver}"))
+    assert not encrypted(url_of(plain_server, "ssl-mode=PREFERRED", f"mysql+{driver}"))
+
+
+async def test_the_engines_of_the_manual(tls_server, authority, driver):
+    url = url_of(tls_server, scheme=f"mysql+{driver}")
+    if driver in ("pymysql", "mysqldb"):
+        mode = {"ssl_mode": "VERIFY_IDENTITY"} if driver == "mysqldb" else {}
+        engine = create_engine(url, connect_args={"ssl": {"ca": str(authority.ca)}, **mode})
+    else:
+        engine = create_async_engine(url, connect_args={"ssl": ssl.create_default_context(cafile=authority.ca)})
+    assert encrypted(engine)
+
+
+def test_engines_that_pymysql_would_misread(tls_server, authority):
+    assert encrypted(create_async_engine(url_of(tls_server, scheme="mysql+asyncmy"), connect_args={"ssl": True}))
+    assert encrypted(create_async_engine(url_of(tls_server, "ssl=true", "mysql+asyncmy")))
+    assert encrypted(create_engine(url_of(tls_server, f"ssl_ca={authority.ca}&ssl_disabled=false")))
+    assert encrypted(url_of(tls_server, "ssl_disabled=false"))
+
+
+@pytest.mark.parametrize("password", ["Sale50%Dec", "100%", "비밀번호", "café", "a/b#c?d"])
+def test_passwords_as_they_are(tls_server, password):
+    assert encrypted(new_user(tls_server, password) + "?ssl=true")
+
+
+def test_the_command_line_takes_the_url_of_another_tool_and_says_what_it_ignores(tls_server, caplog):
+    url = url_of(tls_server, "connection_limit=5&encoding=utf8mb4&connect_timeout=10s&parseTime=true", "mysql2")
+    assert not encrypted(f"{url}&ssl=0")
+    assert "connection_limit has no effect; set database_pool" in caplog.text
+    assert run_cli("migrate", ZZOL_DATABASE_URL=f'"{url}"\r').code == 0
+    assert "CREATE TABLE" in migration_sql(url)
+
+
+def test_no_option_turns_autocommit_on(tls_server):
+    database = Database(url_of(tls_server, "autocommit=false"), Settings())
+    assert "autocommit" not in database.url.query
+
+
+@pytest.mark.parametrize(
+    ("url", "said"),
+    [
+        ("mysql://u:hunter2@127.0.0.1/d?ssl_mod=REQUIRED", "did you mean 'ssl_mode'"),
+        ("mysql://u:hunter2@127.0.0.1/d?xyzzy=1", "'xyzzy' is unknown; remove it"),
+        ("mysql://u:hunter2@127.0.0.1/d?ssl-mode=on", "use one of 'DISABLED'"),
+        ("mysql://u:hunter2@127.0.0.1/d?ssl=true&ssl=false", "twice"),
+        ("mysql://u:hunter2@127.0.0.1/d?ssl=false&sslaccept=strict", "remove one"),
+        ("mysql://u:hunter2@127.0.0.1/d?ssl_ca=/nowhere.pem", "ssl_ca cannot be read"),
+        (f"mysql://u:hunter2@127.0.0.1/d?ssl_ca={__file__}", "must be PEM"),
+        ("mysql://u:hunter2@127.0.0.1/d?charset=klingon", "write utf8mb4"),
+        ("mysql://u:hunter2@127.0.0.1/d?connect_timeout=soon", "not a duration"),
+        ("mysql://u:hunter2@127.0.0.1:99999/d", "65535"),
+        ("mysql://u:p@hunter2@127.0.0.1/d", "%40"),
+        ("u:hunter2@tcp(127.0.0.1:3306)/d", "write mysql://"),
+        ("jdbc:mysql://127.0.0.1/d?password=hunter2", "write mysql://"),
+    ],
+)
+def test_mistakes_are_named_before_anything_connects(url, said):
+    with pytest.raises(ConfigurationError, match=said) as caught:
+        Database(url, Settings())
+    assert "hunter2" not in str(caught.value)
