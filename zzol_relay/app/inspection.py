@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 
+from zzol_relay.app.forks import notice_fork
 from zzol_relay.app.process import RelayProcess
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.pauses import Pause
@@ -81,6 +82,7 @@ class InspectedRelay(RelayProcess):
 
     def status(self) -> RelayStatus:
         """The backlog, this process, and all processes of the deployment. Reads the database."""
+        notice_fork()
         backlog = StatisticsStore(self._database).backlog()
         return RelayStatus(backlog, self.circuit, self.counters, self._instances.all(), self.health())
 
@@ -93,6 +95,7 @@ class InspectedRelay(RelayProcess):
 
         Raises ``TimeoutError`` if the database does not answer within ``timeout`` seconds, and errors of SQLAlchemy.
         """
+        notice_fork()
         return self._health.gauges(timeout)
 
     def errors(self) -> dict[str, int]:

@@ -11,6 +11,7 @@ from typing import Any, Literal, TypeVar
 from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import Session
 
+from zzol_relay.app.forks import notice_fork
 from zzol_relay.app.inspection import InspectedRelay
 from zzol_relay.app.snapshots import take_snapshot
 from zzol_relay.consumers.consumer import Consumer, Handler, UnknownPolicy, known_types
@@ -86,6 +87,7 @@ class Relay(InspectedRelay):
 
         ``at`` schedules the event for a time, or after a delay. It gets its sequence then.
         """
+        notice_fork()
         event = event_of(channel, type, data)
         if at is not None:
             return self._recorder.schedule(target, event, at)
@@ -93,6 +95,7 @@ class Relay(InspectedRelay):
 
     def cancel(self, target: Target, event_id: uuid.UUID | str) -> bool:
         """Cancel a scheduled event in the transaction of ``target``. False if it does not wait any more."""
+        notice_fork()
         return self._recorder.cancel(target, event_id)
 
     def record_all(self, target: Target, events: Iterable[Event]) -> list[Event]:
@@ -101,6 +104,7 @@ class Relay(InspectedRelay):
         If you record events of several channels in one transaction, use this. Single calls of ``record()`` could
         deadlock with another transaction.
         """
+        notice_fork()
         return self._recorder.record_all(target, events)
 
     def begin(self, engine: Engine) -> AbstractContextManager[Connection]:
@@ -112,6 +116,7 @@ class Relay(InspectedRelay):
                 connection.execute(...)
                 relay.record(connection, "room:ABCD", "created")
         """
+        notice_fork()
         return self._recorder.begin(engine)
 
     # Publishing events without a transaction
@@ -134,6 +139,7 @@ class Relay(InspectedRelay):
 
         Use a relay's async methods on one event loop only.
         """
+        notice_fork()
         return await self._realtime.direct.publish(event_of(channel, type, data, latest), once=once)
 
     def publish_soon(
@@ -143,12 +149,14 @@ class Relay(InspectedRelay):
 
         Raises ``BrokerUnavailableError`` if Redis is unavailable, or if ``direct_queue`` events are already waiting.
         """
+        notice_fork()
         return self._realtime.direct.publish_soon(event_of(channel, type, data, latest), once=once)
 
     def publish_sync(
         self, channel: str | Event, type: str = "", data: Any = None, *, once: bool = False, latest: str | None = None
     ) -> str:
         """Like ``publish``, for code without asyncio. You can call it from any thread, and before ``start()``."""
+        notice_fork()
         return self._realtime.direct_sync.publish(event_of(channel, type, data, latest), once=once)
 
     async def request(

@@ -268,7 +268,8 @@ def connector(engine: Engine, timeout: float) -> Callable[[Any], Any]:
         for name in ("_read_timeout", "_write_timeout"):
             if hasattr(connection, name):
                 setattr(connection, name, timeout)
-        if type(getattr(connection, "_sock", None)) is socket.socket:
+        # Not socket.socket: gevent may have replaced that since this module was imported.
+        if type(getattr(connection, "_sock", None)) is _Socket.__base__:
             connection._sock.__class__ = _Socket
         return connection
 
