@@ -37,7 +37,7 @@ def test_a_driver_that_is_not_installed(monkeypatch):
     monkeypatch.setitem(sys.modules, "MySQLdb", None)
     with pytest.raises(ConfigurationError, match=re.escape("'mysql+mysqldb://' is not installed (MySQLdb)")) as refused:
         Relay("mysql+mysqldb://app:secret@127.0.0.1/game", STREAMS)
-    assert "mysql+pymysql+mysqldb://" in str(refused.value)
+    assert "mysql+pymysql://" in str(refused.value)
     assert "secret" not in str(refused.value)
 
 
