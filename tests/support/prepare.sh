@@ -167,6 +167,10 @@ need_load_balancers() {
     done
 }
 
+need_faketime() {
+    compgen -G '/usr/lib/*/faketime/libfaketime.so.1' >/dev/null || install libfaketime || lacks "libfaketime"
+}
+
 need_clients() {
     local target=$venv/clients wanted=tests/support/clients
     has npm || install nodejs npm || true
@@ -256,6 +260,7 @@ else
     need_promtool
     need_languages
     need_load_balancers
+    need_faketime
     need_clients
     need_mysqlclient
     trees

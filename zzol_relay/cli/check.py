@@ -14,10 +14,13 @@ from zzol_relay.cli.output import print_json, print_table
 from zzol_relay.core.privileges import Role
 from zzol_relay.core.server_requirements import Check, judge_database, judge_redis
 from zzol_relay.database.server_facts import read_database
+from zzol_relay.operations.checks import check_delivery
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams.diagnostics import read_redis
 
 __all__ = ["check", "check_servers"]
+
+_NEEDED_FOR_DELIVERY = ("database", "redis", "schema", "privileges")
 
 
 def check(
@@ -36,6 +39,8 @@ def check(
     make_relay(options.settings).stop()
     options.start_logging("warning")
     checks = check_servers(options.settings, role)
+    if not any(each.verdict == "fail" and each.name in _NEEDED_FOR_DELIVERY for each in checks):
+        checks += check_delivery(options.settings)
     if json:
         print_json(checks)
     else:
