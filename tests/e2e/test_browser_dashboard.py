@@ -2,6 +2,7 @@
 
 import contextlib
 import re
+import time
 from collections.abc import Callable, Iterator
 from typing import Any
 from urllib.parse import quote
@@ -9,6 +10,7 @@ from urllib.parse import quote
 import msgspec
 import orjson
 import pytest
+from itsdangerous import TimestampSigner
 from playwright.sync_api import Browser, Dialog, Page, expect, sync_playwright
 from sqlalchemy.orm import Session
 
@@ -44,7 +46,7 @@ class OnCall:
         self.page = page
         self.url = url
         self.problems: list[str] = []
-        page.set_default_timeout(15_000)
+        page.set_default_timeout(30_000)
         page.on("pageerror", lambda error: self.problems.append(str(error)))
         page.on("dialog", self._refuse)
         page.on("console", lambda said: self.problems.append(said.text) if _is_problem(said) else None)
@@ -203,11 +205,11 @@ def test_a_failing_consumer_is_paused_mended_and_retried(engine, start_consumer,
     effects.wait_for(3)
 
 
-def test_a_reader_sees_no_buttons_and_is_asked_again_when_the_session_ends(engine, make_relay, open_page):
+def test_a_reader_sees_no_buttons_and_is_asked_again_when_the_session_ends(engine, make_relay, open_page, monkeypatch):
     relay: Relay = make_relay(engine, STREAMS, mode="polling", worker=False, start=False)
     record(relay, engine)
     make_dead(engine, error="too large")
-    on_call: OnCall = open_page(relay, session_lifetime=7.0)
+    on_call: OnCall = open_page(relay, session_lifetime=600.0)
     page = on_call.page
     page.goto(f"{on_call.url}/dead-letters?error=large")
     on_call.fits()
@@ -224,6 +226,7 @@ def test_a_reader_sees_no_buttons_and_is_asked_again_when_the_session_ends(engin
     page.keyboard.press("o")
     expect(page.get_by_role("heading", name="Overview")).to_be_visible()
     # The news end with the session, and lead to the login.
+    monkeypatch.setattr(TimestampSigner, "get_timestamp", lambda signer: int(time.time()) + 601)
     expect(page.get_by_role("button", name="Log in")).to_be_visible(timeout=30_000)
 
 

@@ -147,7 +147,7 @@ class Stage:
     async def open(cls, browser: Browser, size: str, **options: Any) -> Self:
         context = await browser.new_context(viewport=SIZES[size], **options)  # type: ignore[arg-type]
         page = await context.new_page()
-        page.set_default_timeout(10_000)
+        page.set_default_timeout(30_000)
         stage = cls(page)
         await page.route(f"{ORIGIN}/**", stage._file)
         await page.route_web_socket("**/ws", stage._connected)
@@ -167,6 +167,13 @@ class Stage:
         )
         self.play(play)
         await self.page.goto(f"{ORIGIN}/" if play is None else f"{ORIGIN}/ABCD")
+
+    async def stop_time(self) -> None:
+        """From now on the page's timers run only when the test moves ``page.clock``. Install that before ``show``."""
+        now = await self.page.evaluate("Date.now() / 1000")
+        # The clock runs on while the call is under way, and cannot be paused in the past.
+        await self.page.clock.set_fixed_time(now)
+        await self.page.clock.pause_at(now)
 
     def tell(self, play: Play, type_: str, **data: Any) -> None:
         """Send an event, with the room as it is now."""
@@ -271,16 +278,22 @@ async def test_who_pays_is_shown_when_the_wheel_stands_still(browser):
     """Players who load the page later see it at once."""
     stage = await Stage.open(browser, "phone", reduced_motion="no-preference")
     play = wheel(4, "cards")
+    await stage.page.clock.install()
     await stage.show(play, "p0")
     await stage.page.wait_for_selector("h1:has-text('Who pays?')")
+    # The wheel turns until the test ends its animation.
+    await stage.stop_time()
+    await stage.page.eval_on_selector(".wheel", "wheel => { wheel.style.transitionDuration = '1000s'; }")
     play.act("room.went_on", "p0", phase=play.state.phase)
     assert play.state.payer
     stage.tell(play, "room.went_on")
     await stage.page.wait_for_selector(".wheel.spun")
     assert await stage.page.locator(".roulette.over, .payer, .bill:visible").count() == 0
     assert await stage.page.inner_text("h1") == "Who pays?"
+    await stage.page.eval_on_selector(".wheel", "wheel => wheel.getAnimations().forEach((turn) => turn.finish())")
     await stage.page.wait_for_selector(".roulette.over .payer")
     await stage.page.wait_for_selector(".bill")
+    await stage.page.clock.resume()
     await stage.show(play, "p0")
     await stage.page.wait_for_selector(".wheel.there")
     assert await stage.page.locator(".roulette.over .payer").count() == 1
@@ -307,14 +320,18 @@ async def test_the_keyboard_focus_stays_when_others_act(browser):
 async def test_a_race_can_be_run_by_keyboard(key, browser):
     """The page collects taps, and sends at most five messages a second."""
     stage = await Stage.open(browser, "desktop")
+    await stage.page.clock.install()
     await stage.show(running(), "p0")
     await stage.page.wait_for_selector("#tap:not(:disabled)")
+    await stage.stop_time()
     for _ in range(10):
         await stage.page.keyboard.press(key)
+        await stage.page.clock.run_for(50)
+    await stage.page.clock.run_for(500)
     await until(lambda: sum(said["count"] for said in stage.asked if said["op"] == "tap") >= 10)
     taps = [said["count"] for said in stage.asked if said["op"] == "tap"]
     assert sum(taps) == 10
-    assert len(taps) < 10
+    assert 2 <= len(taps) <= 5
 
 
 async def test_the_page_shows_a_lost_connection_and_then_resumes(browser):
