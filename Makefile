@@ -24,6 +24,9 @@ DOCS_READY := $(VENV)/.ready-docs
 TEST_PROCESSES ?= 3
 # In the order of the directories, because docs and e2e have the longest files.
 PYTEST := -m pytest -n $(TEST_PROCESSES) --dist loadfile --no-loadscope-reorder
+# The library's unit tests, and one file for each main path of an event.
+QUICK_TESTS := tests/unit --ignore=tests/unit/game --ignore-glob='*/test_cli_*' \
+	$(patsubst %,tests/integration/test_%.py,recording worker publish_script consumers) tests/hub/test_commands.py
 BENCH_ARGS ?= --quick
 
 # mypy checks the source. ruff checks the tests too.
@@ -45,6 +48,12 @@ demo: $(DEMO_READY) ## Play the game through an outage of Redis; DB=mysql or sql
 serve: $(SERVE_READY) ## Run the server for any language, with a private database and Redis; SERVE_ARGS=… is passed on
 	@tests/support/prepare.sh demo mysql || tests/support/prepare.sh demo
 	@exec $(BIN)/zzol-relay serve --dev $(SERVE_ARGS)
+
+.PHONY: quick
+quick: $(DEV_READY) ## Lint, and run the tests that matter most, in about a minute; PYTEST_ARGS=… is passed on
+	$(BIN)/ruff check $(CODE)
+	$(BIN)/ruff format --check $(CODE)
+	$(PY) -m pytest -p tests.support.quick -q $(QUICK_TESTS) $(PYTEST_ARGS)
 
 .PHONY: test
 test: $(DEV_READY) ## Prepare the services, check, and run all tests; PYTEST_ARGS=… is passed on
@@ -96,6 +105,10 @@ bench: $(DEV_READY) ## Run all benchmarks briefly and print one table; BENCH_ARG
 .PHONY: dist
 dist: $(DEV_READY) ## Build the wheel and the source package into dist/
 	$(PY) -m hatchling build
+
+.PHONY: released
+released: $(DEV_READY) ## Pin the public surface of a release, and test upgrades from it; COMMIT=… (default: HEAD)
+	@$(PY) -m tests.support.releases '$(or $(COMMIT),HEAD)'
 
 .PHONY: clean
 clean: ## Remove .venv, caches and everything built
