@@ -50,6 +50,7 @@ def test_snapshot_publications_history_and_rpc(asgi, clients, start, port, recor
     clients.check("history", "chat:A", 2, False, live(clients[0])[1]["offset"], gives=lambda client: live(client)[2:4])
     clients.check("history", "room:커피", 10, False, 0, gives=[])
 
+    clients.check("publish", "room:커피", "hi \ud83d", gives={"error": 107})
     clients.check("publish", "room:커피", lambda client: client.name)
     clients.wait(lambda client: sorted(client.data("room:커피")), [client.name for client in clients])
     clients.wait(lambda client: client.data("room:커피"), clients[0].data("room:커피"))

@@ -83,7 +83,7 @@ def test_a_fragment_must_be_json():
 def test_what_other_programs_wrote_is_read_or_fails_with_the_documented_error():
     assert subscribed('[Infinity, "\\ud83d"]') == [float("inf"), "\ud83d"]
     for text in ("[" * 100_000, "{", "9" * 5000):
-        with pytest.raises(ValueError):  # noqa: PT011
+        with pytest.raises(ValueError):
             subscribed(text)
         with pytest.raises(InvalidEventError):
             consumed(text)

@@ -65,7 +65,7 @@ def read_float(text: str) -> float:
     if not number:
         # Decimal cannot read every exponent.
         return _LongFloat(text) if text.lower().partition("e")[0].strip("-0.") else number
-    if (len(text) <= 16 and abs(number) > 1e-300) or text == repr(number):
+    if (len(text) <= 16 and abs(number) > 1e-300) or text.encode() == orjson.dumps(number):
         return number
     # C and older PHP print a float with 17 digits, 0.1 as 0.10000000000000001.
     return number if Decimal(text) in (Decimal(repr(number)), Decimal(f"{number:.17g}")) else _LongFloat(text)
@@ -85,12 +85,13 @@ def decode_data(text: bytes) -> Any:
 
 
 def _may_have_lost_digits(value: object, text: bytes) -> bool:
-    """Two quick tests, because it is slow to look at each float."""
+    """Quick tests, because it is slow to look at each float."""
     try:
-        if orjson.dumps(value) == text:
-            return False
+        again = orjson.dumps(value)
     except orjson.JSONEncodeError:
-        pass
+        again = b""
+    if again == text or again.translate(None, b" ") == text.translate(None, b" "):
+        return False
     # A float holds any 15 digits, unless it is tiny.
     shape = text.translate(_DIGITS_AS_ZEROS, b".")
     return b"0000000000000000" in shape or b"e-000" in shape

@@ -31,24 +31,20 @@ class InboundEvent(Event):
 
 def decode_event(stream: str, entry_id: str, fields: Mapping[str, bytes], deliveries: int) -> InboundEvent:
     """Make an event of a stream entry. Raises ``InvalidEventError`` if the entry is not a valid event."""
-
-    def text(name: str) -> str | None:
-        value = fields.get(name)
-        return value.decode() if value else None
-
+    get = fields.get
     try:
-        subject, sequence = text("subject"), text("sequence")
+        sequence = get("sequence")
         event = InboundEvent(
-            channel=subject or stream,
-            type=text("type") or "",
-            data=decode_data(fields.get("data", b"null")),
+            channel=get("subject", b"").decode() or stream,
+            type=get("type", b"").decode(),
+            data=decode_data(get("data", b"null")),
             sequence=int(sequence) if sequence else None,
-            schema_version=int(text("schemaversion") or 1),
-            event_id=uuid.UUID(text("id") or ""),
-            occurred_at=datetime.fromisoformat(text("time") or ""),
-            correlation_id=text("correlationid"),
-            causation_id=text("causationid"),
-            traceparent=text("traceparent"),
+            schema_version=int(get("schemaversion") or 1),
+            event_id=uuid.UUID(get("id", b"").decode()),
+            occurred_at=datetime.fromisoformat(get("time", b"").decode()),
+            correlation_id=get("correlationid", b"").decode() or None,
+            causation_id=get("causationid", b"").decode() or None,
+            traceparent=get("traceparent", b"").decode() or None,
             entry_id=entry_id,
             deliveries=deliveries,
             replayed="replay" in fields or "restored" in fields,

@@ -1,0 +1,104 @@
+"""What a client sends reaches the callbacks as it is, or that one command is refused."""
+
+import json
+from decimal import Decimal
+
+import pytest
+
+from tests.support.hub import TOKENS
+from tests.support.waiting import until
+from tests.support.wire import Wire
+from zzol_relay.hub.codes import CloseCode
+
+BOTH = pytest.mark.parametrize("binary", [False, True], ids=["json", "protobuf"])
+UNREADABLE = [
+    b'"hi \\ud83d"', b'{"\\udc00": 1}', b'"\xff"', b"[NaN]", b"1e999", b"9" * 400, b"9" * 5000,
+    b"[" * 255 + b"]" * 255, b"[" * 5000 + b"]" * 5000,
+]  # fmt: skip
+
+
+def client_of(server, binary):
+    return Wire.open(server.url, TOKENS.issue("ann", allow=["room"]), binary)
+
+
+@BOTH
+async def test_data_that_cannot_be_read_fails_its_command_and_no_other(serve, binary):
+    got = []
+    server = await serve(
+        publish=lambda member, data: got.append(data), rpc=lambda client, method, data: got.append(data),
+        send=lambda client, data: got.append(data), messages_per_second=1000,
+    )  # fmt: skip
+    async with client_of(server, binary) as wire:
+        await wire.ask("subscribe", channel="room:A")
+        for number, data in enumerate(UNREADABLE, 1):
+            first = 10 * number
+            commands = [
+                wire.command(first, "publish", data, channel="room:A"),
+                wire.command(first + 1, "rpc", data),
+                wire.command(first + 2, "subscribe", data, channel="room:B"),
+                wire.command(0, "send", data),
+                wire.command(first + 3, "publish", b"%d" % number, channel="room:A"),
+            ]
+            await wire.websocket.send(b"".join(commands))
+            errors = [(await wire.reply(first + step)).error for step in range(4)]
+            assert [(each.code, each.temporary) for each in errors] == [(107, False)] * 3 + [(0, False)], data[:20]
+    assert got == list(range(1, len(UNREADABLE) + 1))
+    assert server.refused() == ["bad_request"] * 4 * len(UNREADABLE)
+
+
+@BOTH
+async def test_half_an_emoji_in_a_channel_or_a_method_fails_its_command(serve, binary):
+    async with client_of(await serve(rpc=lambda *call: None), binary) as wire:
+        for id_, (name, field) in enumerate((("subscribe", "channel"), ("rpc", "method")), 10):
+            # As protobuf.js and JSON.stringify() write it.
+            half = (b"XXX", b"\xed\xa0\xbd" if binary else b"\\ud83d")
+            await wire.websocket.send(wire.command(id_, name, **{field: "room:XXX"}).replace(*half))
+            assert (await wire.reply(id_)).error.code == 107
+        assert not (await wire.ask("subscribe", channel="room:A")).error.code
+
+
+@BOTH
+async def test_a_callback_can_publish_and_return_every_number_that_it_gets(serve, binary):
+    async def publish(member, data):
+        assert [type(each) for each in data[:3]] == [int, float, int]
+        await server.relay.publish(member.channel, "said", data)
+        member.send(data)
+
+    server = await serve(publish=publish)
+    text = b"[100000000000000000001,1.10,7,0.1234567890123456789012,1e-400]"
+    async with client_of(server, binary) as wire:
+        await wire.ask("subscribe", channel="room:A")
+        assert not (await wire.ask("publish", text, channel="room:A")).error.code
+        await until(lambda: len(wire.live["room:A"]) == 2)
+    for publication in wire.live["room:A"]:
+        assert json.loads(bytes(publication.data), parse_float=Decimal) == json.loads(text, parse_float=Decimal)
+
+
+async def test_data_that_the_relay_refuses_is_no_temporary_error(serve):
+    async def publish(member, data):
+        await server.relay.publish(member.channel, "said", {"wrapped": data})
+
+    server = await serve(publish=publish, settings={"max_payload_bytes": 1024})
+    async with client_of(server, False) as wire:
+        await wire.ask("subscribe", channel="room:A")
+        for data, code in ((b'"%b"' % (b"x" * 2000), 106), (b"[" * 254 + b"0" + b"]" * 254, 107)):
+            error = (await wire.ask("publish", data, channel="room:A")).error
+            assert (error.code, error.temporary) == (code, False)
+
+
+@BOTH
+async def test_send_with_an_id_is_passed_on_and_gets_no_answer(serve, binary):
+    """The Java library gives it one."""
+    got = []
+    server = await serve(send=lambda client, data: got.append(data))
+    async with client_of(server, binary) as wire:
+        await wire.websocket.send(wire.command(77, "send", b"1") + wire.command(78, "send", b'"\\ud83d"'))
+        await wire.ask("subscribe", channel="room:A")
+        assert (got, wire.replies.keys() & {77, 78}) == ([1], set())
+
+
+@pytest.mark.parametrize("message", ['{"id":2,"rpc":{', '{"rpc":{"data":NaN}}', '{"id":"2","rpc":{}}', "\\ud83d"])
+async def test_a_message_that_cannot_be_answered_ends_the_connection(serve, message):
+    peer = await (await serve(rpc=lambda *call: None)).peer()
+    await peer.websocket.send(message)
+    assert await peer.closed() == CloseCode.BAD_REQUEST
