@@ -16,6 +16,7 @@ from zzol_relay.hub.callbacks import Callbacks
 from zzol_relay.hub.hub import Hub
 from zzol_relay.hub.tokens import ClientAuthenticator
 from zzol_relay.projections import Projection
+from zzol_relay.projections.state_type import Misfits
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams.direct_publisher import DirectPublisher, SyncDirectPublisher
 from zzol_relay.streams.guard import Guards
@@ -69,6 +70,10 @@ class RealTime:
         feed = self._feed(stream)
         self._projections.append(Projection(name, self._streams[stream], feed, self.direct.publish, **options))
         return self._projections[-1]
+
+    def misfits(self) -> dict[str, Misfits]:
+        """By projection, the states that do not fit their type. Any thread may ask."""
+        return {each.name: found for each in tuple(self._projections) if (found := each._misfits()) is not None}
 
     def subscription_states(self) -> tuple[SubscriptionState, ...]:
         return self._readers.states()

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import math
+import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence, ValuesView
 from typing import Any, Self, TypeVar
-
-import msgspec
 
 from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError, InvalidEventError, PublishUncertainError
 from zzol_relay.core.event_defaults import complete
@@ -15,6 +15,7 @@ from zzol_relay.core.events import Event, event_of
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import ListenerFailed
 from zzol_relay.projections.shard import Context, Shard
+from zzol_relay.projections.state_type import Misfits, StateType
 from zzol_relay.projections.states import Apply, Change
 from zzol_relay.projections.timers import Timer, Timers
 from zzol_relay.settings import Stream
@@ -34,6 +35,8 @@ _SNAPSHOT_INTERVAL = 10.0
 _CHANGES = 20_000
 _CHANGES_OF_A_SHARD = 1_000
 """How many changes are remembered in all, and at least for each shard."""
+_SHOW_REFUSED = 3600.0
+"""Operators see refused events for so many seconds after the last one."""
 
 
 class Projection(Mapping[str, S]):
@@ -61,14 +64,15 @@ class Projection(Mapping[str, S]):
         self.errors = 0
         self._feed = feed
         self._publish = publish
-        self._apply, self._timers, self._on_change, self._restore = apply, timers, on_change, restore
-        self._decoder = msgspec.json.Decoder(state)
+        self._apply, self._timers, self._on_change = apply, timers, on_change
+        self._type = StateType(state, restore)
+        self._refused, self._refused_at = Misfits(0, 0, "", ""), -math.inf
         self._store = ProjectionStore(feed.settings, name, version)
         self._subscription = Subscription(feed, [self._receive], self._lost, by_shard=True, on_demand=True)
         interval = min(_SNAPSHOT_INTERVAL, stream.retention / 5 or _SNAPSHOT_INTERVAL)
         keep = max(_CHANGES_OF_A_SHARD, _CHANGES // len(feed.keys))
         context = Context(
-            name, self._store, self._subscription, interval, keep, self._apply_safely, self._decode, self._timers_of,
+            name, self._store, self._subscription, interval, keep, self._apply_safely, self._type, self._timers_of,
             in_use, self._changed, self._loaded, feed.observe,
         )  # fmt: skip
         self._shards = {key: Shard(key, context, Timers(name, stream.name, publish, self._failed)) for key in feed.keys}
@@ -80,7 +84,7 @@ class Projection(Mapping[str, S]):
     async def start(self) -> Self:
         """Load the states, and keep them up to date. If Redis is away, this returns, and they are loaded later.
 
-        Raises ``ConfigurationError`` if a snapshot does not fit the type of the state.
+        Raises ``ConfigurationError`` if a snapshot was saved with another type of state.
         """
         if self._tasks:
             return self
@@ -96,6 +100,9 @@ class Projection(Mapping[str, S]):
                 if shard.error is not None:
                     break
         except BaseException:
+            for shard in shards:
+                # Save nothing: the type may be wrong, and the states that it has set aside have missed entries.
+                shard.states = None
             await self.stop()
             raise
         finally:
@@ -258,15 +265,14 @@ class Projection(Mapping[str, S]):
     def _lost(self, loss: Loss) -> None:
         self._shards[loss.stream_key].lost(loss)
 
-    def _decode(self, data: bytes) -> S:
-        try:
-            state = self._decoder.decode(data)
-            return state if self._restore is None else self._restore(state)
-        except msgspec.DecodeError as error:
-            raise ConfigurationError(
-                f"the snapshot of the projection {self.name!r} does not fit its state: {error}. Give new fields a"
-                " default, or raise its version to compute the states anew from what the stream still has"
-            ) from None
+    def _misfits(self) -> Misfits | None:
+        """What the heartbeat tells operators. Any thread may ask."""
+        aside = [states.set_aside for shard in self._shards.values() if (states := shard.states) and states.set_aside]
+        refused = self._refused if time.monotonic() - self._refused_at < _SHOW_REFUSED else None
+        if not aside:
+            return refused
+        key, misfit = next(iter(aside[0].items()))
+        return Misfits(sum(map(len, aside)), refused.refused if refused else 0, key, misfit.error)
 
     def _apply_safely(self, state: S | None, entry: Entry) -> tuple[S | None, Any]:
         try:
@@ -274,11 +280,21 @@ class Projection(Mapping[str, S]):
         except Exception as error:
             self._failed(f"apply raised; the entry {entry.id} changes nothing", error)
             return state, None
+        # Every process refuses the same entries, so they still agree.
+        if (fault := self._type.fault(state, after)) is not None:
+            self._refused = Misfits(0, self._refused.refused + 1, entry.key or "", fault)
+            self._refused_at = time.monotonic()
+            self._failed(f"the new state does not fit its type; the entry {entry.id} changes nothing", TypeError(fault))
+            return state, None
         return after, outcome
 
     def _timers_of(self, state: S | None) -> tuple[Timer, ...]:
         try:
-            return () if state is None or self._timers is None else tuple(self._timers(state))
+            timers = () if state is None or self._timers is None else tuple(self._timers(state))
+            for timer in timers:
+                if math.isnan(timer.at):
+                    raise ValueError("the time of a timer is not a number")
+            return timers
         except Exception as error:
             self._failed("timers raised; the channel has no timers until it changes", error)
             return ()

@@ -16,12 +16,11 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Generic, TypeVar
 
-import msgspec
-
 from zzol_relay.core.entry_ids import entry_order
-from zzol_relay.core.errors import BrokerUnavailableError
+from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.telemetry import EntriesMissed, LoopFailed, Observer
+from zzol_relay.core.telemetry import EntriesMissed, ListenerFailed, LoopFailed, Observer
+from zzol_relay.projections.state_type import Misfit, StateType, is_other_type
 from zzol_relay.projections.states import Apply, Change, States
 from zzol_relay.projections.timers import Timer, Timers
 from zzol_relay.streams.entry import Entry
@@ -56,7 +55,7 @@ class Context(Generic[S]):
     snapshot_interval: float
     keep: int
     apply: Apply[S]
-    decode: Callable[[bytes], S]
+    type: StateType[S]
     timers: Callable[[S | None], tuple[Timer, ...]]
     in_use: Callable[[str], bool] | None
     changed: Callable[[Entry, Change[S]], None]
@@ -160,12 +159,26 @@ class Shard(Generic[S]):
                 self._forget()
                 context.subscription.close(self.key)
             return
-        await self._save(lease, context.snapshot_interval + (0 if lease.owner else _ROUND))
-        if self.states is None or (lease.header.epoch == self._epoch and lease.header.basis > self._basis):
+        repaired = await self._was_repaired(lease)
+        if not repaired:
+            # A process that has all states saves first.
+            lacks_some = self.states is not None and self.states.set_aside
+            await self._save(lease, context.snapshot_interval + _ROUND * (3 if lacks_some else not lease.owner))
+        if self.states is None or repaired or (lease.header.epoch == self._epoch and lease.header.basis > self._basis):
             await context.subscription.open(self.key)
             if not await self._load(accept_gap=False):
                 await asyncio.sleep(_GAP_WAIT)
                 await self._load(accept_gap=True)
+
+    async def _was_repaired(self, lease: Lease) -> bool:
+        """Whether an operator or another process has replaced a saved state that we have set aside."""
+        if self.states is None or not (misfits := self.states.set_aside):
+            return False
+        # After Redis has lost data, our states may be the only copy.
+        if lease.header.epoch != self._epoch or lease.header.basis < self._basis:
+            return False
+        saved = await self._context.store.read_some(self.key, list(misfits))
+        return saved != [misfit.saved for misfit in misfits.values()]
 
     def _is_used(self) -> bool:
         in_use = self._context.in_use
@@ -198,11 +211,13 @@ class Shard(Generic[S]):
                 return True
         header = Header(self._epoch, self._basis, states.position, lease.now)
         whole = self._saved is None or old.epoch != self._epoch
-        changed = states.by_key if whole else {key: states.by_key.get(key) for key in states.unsaved}
+        changed: Mapping[str, S | Misfit | None] = (
+            {**states.by_key, **states.set_aside} if whole else {key: states.by_key.get(key) for key in states.unsaved}
+        )
         # If this attempt fails, the next one saves everything.
         self._saved = None
         states.unsaved.clear()
-        encoded = await _convert(changed, _encode)
+        encoded = await _convert(changed, self._context.type.encode)
         if not await self._context.store.save(self.key, header, encoded, replaces=old, whole=whole):
             return False
         self._saved = header
@@ -213,7 +228,8 @@ class Shard(Generic[S]):
         context, losses = self._context, self._losses
         epoch = context.subscription.epoch(self.key)
         header, data = await context.store.read(self.key)
-        states = States(await _convert(data, context.decode), header.position, context.apply, context.keep)
+        states = States(await _convert(data, context.type.decode), header.position, context.apply, context.keep)
+        self._report_misfits(states)
         basis = header.basis if header.epoch == epoch else max(header.basis, entry_order(header.position))
         try:
             while True:
@@ -248,9 +264,22 @@ class Shard(Generic[S]):
         context.loaded()
         return True
 
-
-def _encode(state: object) -> bytes:
-    return b"" if state is None else msgspec.json.encode(state)
+    def _report_misfits(self, states: States[S]) -> None:
+        """Raises ``ConfigurationError`` if the type of the state has changed."""
+        if not states.set_aside:
+            return
+        context = self._context
+        key, misfit = next(iter(states.set_aside.items()))
+        if is_other_type(states.set_aside, len(states.by_key)):
+            raise ConfigurationError(
+                f"the snapshot of the projection {context.name!r} does not fit its state: {misfit.error}. Give new"
+                " fields a default, or raise its version to compute the states anew from what the stream still has"
+            )
+        _log.error(
+            "saved states do not fit their type; their channels ignore all events until you repair them",
+            extra={"key": self.key, "states": len(states.set_aside), "example": key, "error": misfit.error},
+        )
+        context.observe(ListenerFailed(context.subscription.stream, misfit.error))
 
 
 async def _convert(by_key: Mapping[str, S], convert: Callable[[S], T]) -> dict[str, T]:

@@ -9,6 +9,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.projections.state_type import Misfit
 from zzol_relay.streams.entry import Entry
 
 __all__ = ["Apply", "Change", "States"]
@@ -31,10 +32,14 @@ class Change(msgspec.Struct, Generic[S], frozen=True, gc=False):
 
 
 class States(Generic[S]):
-    """The states ``by_key`` after the entry ``position``. Remembers the last ``keep`` changes that had an outcome."""
+    """The states ``by_key`` after the entry ``position``. Remembers the last ``keep`` changes that had an outcome.
 
-    def __init__(self, by_key: dict[str, S], position: str, apply: Apply[S], keep: int) -> None:
-        self.by_key = by_key
+    Saved states that could not be read are ``set_aside``. Entries of their channels change nothing.
+    """
+
+    def __init__(self, saved: dict[str, S | Misfit], position: str, apply: Apply[S], keep: int) -> None:
+        self.by_key = {key: state for key, state in saved.items() if not isinstance(state, Misfit)}
+        self.set_aside = {key: state for key, state in saved.items() if isinstance(state, Misfit)}
         self.position = position
         self.recent: OrderedDict[str, Change[S]] = OrderedDict()
         self.unsaved: set[str] = set()
@@ -49,6 +54,8 @@ class States(Generic[S]):
         key = entry.key
         if key is None:
             return None
+        if key in self.set_aside:
+            return Change(entry.id, key, None, None, None)
         self.unsaved.add(key)
         before = self.by_key.get(key)
         state, outcome = self._apply(before, entry)

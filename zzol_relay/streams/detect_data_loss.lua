@@ -1,4 +1,7 @@
+#!lua flags=allow-oom
 -- Read the epoch of a shard, and begin a new one if Redis has lost entries.
+--
+-- It also runs while Redis is full, because readers must go on.
 --
 -- KEYS  1 the stream
 --       2 hash of the shard (epoch, birth, retention_ms, lost_to, survived)

@@ -1,4 +1,7 @@
+#!lua flags=allow-oom
 -- Take or renew the lease on one shard of a projection, and look at its snapshot.
+--
+-- It also runs while Redis is full: projections must go on.
 --
 -- KEYS  1 hash of the projection in this shard (snapshot, state:<key>, owner, used, ends)
 -- ARGV  1 name of the process
@@ -9,7 +12,9 @@
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 local owner, used, ends, header = unpack(redis.call('HMGET', KEYS[1], 'owner', 'used', 'ends', 'snapshot'))
-local mine = not owner or owner == ARGV[1] or tonumber(ends) <= now or (ARGV[2] == '1' and used ~= '1')
+-- A lease that ends far in the future is from before Redis's clock was set back.
+local ended = not owner or tonumber(ends) <= now or tonumber(ends) > now + ARGV[3] + 10000
+local mine = ended or owner == ARGV[1] or (ARGV[2] == '1' and used ~= '1')
 if mine then
   redis.call('HSET', KEYS[1], 'owner', ARGV[1], 'used', ARGV[2], 'ends', string.format('%.0f', now + ARGV[3]))
 end

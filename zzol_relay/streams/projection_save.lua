@@ -1,4 +1,7 @@
+#!lua flags=allow-oom
 -- Update the snapshot of one shard of a projection, unless another process was faster or Redis has lost data.
+--
+-- It also runs while Redis is full: the snapshot must have the entries before they are trimmed.
 --
 -- KEYS  1 hash of the projection in this shard
 --       2 hash of the shard (epoch)

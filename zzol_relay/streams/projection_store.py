@@ -75,6 +75,11 @@ class ProjectionStore:
         states = {name.removeprefix("state:"): value for name, value in fields.items() if name.startswith("state:")}
         return _header(fields.get("snapshot")), states
 
+    async def read_some(self, shard: str, keys: Sequence[str]) -> list[bytes | None]:
+        """The saved states with these keys."""
+        (reply,) = await self._client(shard).execute(("HMGET", shard + self._suffix, *(f"state:{key}" for key in keys)))
+        return list(reply)
+
     async def save(
         self, shard: str, header: Header, states: dict[str, bytes], *, replaces: Header, whole: bool
     ) -> bool:
