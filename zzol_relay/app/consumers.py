@@ -129,7 +129,11 @@ class Consumers:
         settings, stream = self._settings, consumer.stream
         lanes = Lanes(
             capacity=settings.consumer_capacity,
-            depth=settings.consumer_channel_capacity,
+            # Even if each transaction hangs in a full lane, there is room for one more.
+            depth=min(
+                settings.consumer_channel_capacity,
+                max(1, settings.consumer_capacity // (settings.consumer_concurrency + 1)),
+            ),
             batch=settings.consumer_batch,
             patience=settings.consumer_gap_wait,
             suspect=min(3, settings.max_attempts + 1),

@@ -1,8 +1,8 @@
 """Runs a consumer's transactions, and decides what happens to entries that fail.
 
 ``def`` handlers run on threads, ``async def`` handlers on the event loop; the code around them is the same. Lanes share
-a transaction as long as they are fast. If it fails, everything is rolled back and each entry is tried in a transaction
-of its own, so that only the entry that is to blame is charged.
+a transaction as long as they are fast. If a handler fails, the entries before it are committed. If the whole
+transaction fails, each entry is tried in one of its own, so that only the entry that is to blame is charged.
 """
 
 from __future__ import annotations
@@ -66,6 +66,10 @@ class OutageError(Exception):
     """The database or Redis is unavailable. Nothing was changed, and no entry is to blame."""
 
 
+class _NothingToCommitError(Exception):
+    """The first handler of a transaction failed. Rolling back also tells the application's listeners so."""
+
+
 class Execution:
     """Runs the transactions of one consumer on the application's ``engine``."""
 
@@ -97,6 +101,7 @@ class Execution:
         self._bind: Any = engine if self._is_sqlite else _read_committed(engine)
         self._has_own_level = not self._is_sqlite and "isolation_level" in engine.get_execution_options()
         self._threads: ThreadPoolExecutor | None = None
+        self._warned_of_commit = False
 
     @property
     def concurrency(self) -> int:
@@ -114,14 +119,24 @@ class Execution:
             self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def run(self, first: Batch) -> list[BatchResult]:
-        """Handle a batch, and other lanes with it. Everything in the results is committed. Raises ``OutageError``."""
+        """Handle a batch, and other lanes with it. Everything in the results is committed."""
         batches = [first]
+        failures: list[tuple[Received, Exception]] = []
         try:
-            results = await self._in_transaction(functools.partial(self._handle, batches))
+            results = await self._in_transaction(functools.partial(self._handle, batches, failures))
+        except _NothingToCommitError:
+            results = [BatchResult(batch) for batch in batches]
         except Exception as error:
-            return await self._after_failure(batches, error)
-        for batch in batches:
-            self._deadlocks.pop(batch.lane, None)
+            return await self._after_rollback(batches, error)
+        for result in results:
+            if result.handled:
+                self._deadlocks.pop(result.batch.lane, None)
+        for received, failure in failures:
+            done = results[-1]
+            results[-1] = last = await self._after_failure(Batch(done.batch.lane, (received,), alone=True), failure)
+            last.handled += done.handled
+            last.waiting += done.waiting
+            last.counts += done.counts
         return results
 
     async def replay_next(self) -> bool:
@@ -134,6 +149,8 @@ class Execution:
             found: list[ConsumerDeadLetter] = []
             try:
                 await self._in_transaction(functools.partial(self._replay, found, rejected))
+                for dead in found:
+                    self._deadlocks.pop(f"replay {dead.id}", None)
                 return bool(found)
             except RejectedError as error:
                 # Record it in a new transaction: this one was rolled back with the handler's changes.
@@ -141,7 +158,7 @@ class Execution:
             except Exception as error:
                 if _is_unavailable(error) or not found:
                     raise OutageError(repr(error)) from error
-                if is_retryable(error):
+                if is_retryable(error) and self._may_repeat(f"replay {found[0].id}"):
                     return False
                 about = {"consumer": self._consumer.name, "dead_letter": found[0].id}
                 _log.warning("replaying a dead letter failed", extra=about, exc_info=error)
@@ -190,8 +207,13 @@ class Execution:
                     session.invalidate()
                 raise
 
-    def _handle(self, batches: list[Batch], transaction: Transaction) -> list[BatchResult]:
-        """Handle the first batch, then batches of other lanes, which are added to ``batches``, for a short time."""
+    def _handle(
+        self, batches: list[Batch], failures: list[tuple[Received, Exception]], transaction: Transaction
+    ) -> list[BatchResult]:
+        """Handle the first batch, then batches of other lanes, which are added to ``batches``, for a short time.
+
+        If an entry of the last batch fails, it is added to ``failures``.
+        """
         results = []
         begun = time.monotonic()
         batch: Batch | None = batches[0]
@@ -208,9 +230,23 @@ class Execution:
             now = time.monotonic()
             result.seconds = (now - started) / max(1, result.counts["applied"])
             results.append(result)
-            batch = None if batches[0].alone or now >= begun + _SHARED_TIME else self._lanes.take(joining=True)
+            shares = transaction.can_go_on and not batches[0].alone and now < begun + _SHARED_TIME
+            batch = self._lanes.take(joining=True) if shares else None
             if batch is not None:
                 batches.append(batch)
+        if transaction.was_committed and not self._warned_of_commit:
+            self._warned_of_commit = True
+            _log.warning(
+                "a handler ran a statement that commits, such as COMMIT or CREATE TABLE; remove it, or a crash can"
+                " apply events twice",
+                extra={"consumer": self._consumer.name},
+            )
+        if transaction.failure is not None:
+            failures.append(transaction.failure)
+            if isinstance(failure := transaction.failure[1], StatementError):
+                failure.hide_parameters = True
+            if not transaction.applied:
+                raise _NothingToCommitError
         return results
 
     def _replay(self, found: list[ConsumerDeadLetter], rejected: dict[int, str], transaction: Transaction) -> None:
@@ -219,29 +255,41 @@ class Execution:
             found.append(dead)
             transaction.replay(dead, rejected.get(dead.id))
 
-    async def _after_failure(self, batches: list[Batch], error: Exception) -> list[BatchResult]:
-        """Decide what happens to the batches of a transaction that was rolled back."""
-        batch = batches[0]
-        several = len(batches) > 1 or len(batch.entries) > 1
+    async def _after_rollback(self, batches: list[Batch], error: Exception) -> list[BatchResult]:
+        """Decide what happens to the batches of a transaction that failed as a whole."""
+        if len(batches) == 1 and len(batches[0].entries) == 1:
+            results = [await self._after_failure(batches[0], error)]
+        else:
+            # Try each entry alone to find out which one is to blame.
+            outage = repr(error) if _is_unavailable(error) else ""
+            results = [BatchResult(each, alone=True, outage=outage) for each in batches]
+        results[0].stops_all = bool(results[0].outage)
+        return results
+
+    def _may_repeat(self, name: str) -> bool:
+        """Count a conflict with another transaction. False if there were so many that they count as an attempt."""
+        count = self._deadlocks[name] = self._deadlocks.get(name, 0) + 1
+        # SQLite allows one writer. Another writer is not the entry's fault.
+        if count <= _DEADLOCKS or self._is_sqlite:
+            return True
+        del self._deadlocks[name]
+        return False
+
+    async def _after_failure(self, batch: Batch, error: Exception) -> BatchResult:
+        """Decide what happens to the only entry of this batch, which has failed."""
+        (received,) = batch.entries
         if isinstance(error, PausedError):
             # The handler publishes to a paused stream. That costs no attempt, and other lanes go on.
-            if not several:
-                await self._note(batch.entries[0], error, _RETRY_STOPPED)
-            return [BatchResult(each, alone=True, retry_in=0.0 if several else _RETRY_STOPPED) for each in batches]
-        if is_missing_table(error) and not several:
+            await self._note(received, error, _RETRY_STOPPED)
+            return BatchResult(batch, alone=True, retry_in=_RETRY_STOPPED)
+        if is_missing_table(error):
             # This costs no attempt, but it does not end by itself as an outage does.
-            await self._note(batch.entries[0], error, self._settings.reconnect_delay_max)
-        self._check_outage(batches, error)
-        if several:
-            # Try each entry alone to find out which one is to blame.
-            return [BatchResult(each, alone=True) for each in batches]
-        (received,) = batch.entries
-        if is_retryable(error):
-            count = self._deadlocks[batch.lane] = self._deadlocks.get(batch.lane, 0) + 1
-            # SQLite allows one writer. Another writer is not the entry's fault.
-            if count <= _DEADLOCKS or self._is_sqlite:
-                pause = self._random.uniform(0.002, 0.02) * min(count, _DEADLOCKS)
-                return [BatchResult(batch, alone=True, retry_in=pause)]
+            await self._note(received, error, self._settings.reconnect_delay_max)
+        if _is_unavailable(error):
+            return BatchResult(batch, alone=batch.alone, outage=repr(error))
+        if is_retryable(error) and self._may_repeat(batch.lane):
+            pause = self._random.uniform(0.002, 0.02) * min(self._deadlocks[batch.lane], _DEADLOCKS)
+            return BatchResult(batch, alone=True, retry_in=pause)
         self._deadlocks.pop(batch.lane, None)
         about: dict[str, Any] = {
             "consumer": self._consumer.name,
@@ -270,7 +318,7 @@ class Execution:
             # It was discarded meanwhile. This finds that in the inbox, and only finishes the entry.
             return await self._record(batch, lambda transaction: transaction.dead_letter(batch, text))
         _log.warning("handling an entry failed", extra={**about, "again_in": round(pause, 3)}, exc_info=error)
-        return [BatchResult(batch, alone=True, retry_in=pause, failed=True, error=text)]
+        return BatchResult(batch, alone=True, retry_in=pause, failed=True, error=text)
 
     async def _note(self, received: Received, error: Exception, retry_in: float | None) -> bool:
         """Note a failed attempt for operators. Returns False if one of them has discarded the event."""
@@ -294,26 +342,17 @@ class Execution:
         event = event_of(self._consumer, received)
         return None if event is None else event.data
 
-    async def _record(self, batch: Batch, work: Callable[[Transaction], BatchResult]) -> list[BatchResult]:
+    async def _record(self, batch: Batch, work: Callable[[Transaction], BatchResult]) -> BatchResult:
         """Record a rejection or a dead letter. If that fails, the entry is handled again later."""
         try:
-            return [await self._in_transaction(work)]
+            return await self._in_transaction(work)
         except Exception as error:
-            self._check_outage([batch], error)
+            if _is_unavailable(error):
+                return BatchResult(batch, alone=True, outage=repr(error), stops_all=True)
             if not is_retryable(error):
                 about = {"consumer": self._consumer.name, "entry_id": batch.entries[0].id}
                 _log.error("could not record the outcome of an entry; it is tried again", extra=about, exc_info=error)
-            return [BatchResult(batch, alone=True, retry_in=_RETRY_STOPPED)]
-
-    def _check_outage(self, batches: list[Batch], error: Exception) -> None:
-        """Give all lanes back and raise ``OutageError`` if the database or Redis is unavailable."""
-        if not _is_unavailable(error):
-            return
-        # One event alone may be the reason, for example if its table is missing. It must not stop the others.
-        several = len(batches) > 1 or len(batches[0].entries) > 1
-        for batch in batches:
-            self._lanes.give_back(BatchResult(batch, alone=batch.alone or several))
-        raise OutageError(repr(error)) from error
+            return BatchResult(batch, alone=True, retry_in=_RETRY_STOPPED)
 
 
 def _is_unavailable(error: BaseException) -> bool:

@@ -1,8 +1,14 @@
 """Lanes: queues that keep the entries of a channel in order and let other channels pass.
 
 All entries of a channel are in one lane. A lane is handled by one transaction at a time; different lanes are handled
-side by side. A slow lane does not fill the memory: beyond a few entries it keeps only their ids, and the entries are
-fetched from Redis again later.
+side by side. The backlog of a lane cannot use up the room of the others, because it is kept in three ways:
+
+1. Its next entries are in memory.
+2. Of those behind them only the ids are kept, and ``load`` brings the entries back.
+3. Of all further ones only the first and the last id are kept, and ``found`` brings them back. Redis has them among the
+   pending entries of the group.
+
+A lane that has to wait gives up the first two as soon as half of their room is in use.
 
 ``take`` and ``holds`` may be called on any thread, the other methods on the event loop only.
 """
@@ -19,6 +25,7 @@ import zlib
 from collections import Counter, deque
 from collections.abc import Collection, Iterable
 
+from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.events import MAX_CHANNEL
 from zzol_relay.streams.consumer_group import Received
 
@@ -27,6 +34,13 @@ __all__ = ["Batch", "BatchResult", "Lanes", "channel_of", "lane_of"]
 _SLOW = 0.01
 """A lane that took longer than this for an entry, in seconds, does not share a transaction with other lanes."""
 _UNORDERED_LANES = 64
+_IDS_PER_ENTRY = 20
+"""How many ids are kept for each entry that may be in memory."""
+_RETRIES_AT_ONCE = 16
+"""At most so many lanes whose delay has ended stand in the queue before a lane that has not failed."""
+
+_Key = tuple[str, str]
+"""The key of a shard, and the id of an entry."""
 
 
 def lane_of(stream: str, received: Received) -> str:
@@ -84,6 +98,10 @@ class BatchResult:
     dead: bool = False
     """The only entry became a dead letter."""
     error: str = ""
+    outage: str = ""
+    """Why the entries could not be handled, if something that they need is unavailable. This counts as no delivery."""
+    stops_all: bool = False
+    """The outage concerns the transaction itself, so other lanes would fail too."""
 
     def finish(self, received: Received, outcome: str) -> None:
         self.handled.append(received)
@@ -91,42 +109,53 @@ class BatchResult:
 
 
 @dataclasses.dataclass(slots=True)
+class _Slot:
+    """An entry in a lane. Unless it is ``loaded``, ``received`` has only its id."""
+
+    received: Received
+    loaded: bool = False
+    waiting_since: float | None = None
+
+
+@dataclasses.dataclass(slots=True)
 class _Lane:
     name: str
-    entries: deque[Received] = dataclasses.field(default_factory=deque)
-    unloaded: deque[Received] = dataclasses.field(default_factory=deque)
-    """Entries behind ``entries`` of which only the id is kept."""
-    waiting: list[Received] = dataclasses.field(default_factory=list)
-    waiting_since: dict[tuple[str, str], float] = dataclasses.field(default_factory=dict)
-    busy: bool = False
-    """A transaction is handling it."""
+    slots: deque[_Slot] = dataclasses.field(default_factory=deque)
+    waiting: list[_Slot] = dataclasses.field(default_factory=list)
+    """Entries that wait for earlier events."""
+    skipped: dict[str, tuple[str, str]] = dataclasses.field(default_factory=dict)
+    """By shard, the first and the last id between which the lane has more entries behind ``slots``."""
+    taken: int = 0
+    """How many of its entries a transaction is handling."""
     queued: bool = False
+    delayed: bool = False
     alone: int = 0
     """How many of the next entries need their own transaction."""
     seconds: float = 0.0
 
-    @property
-    def empty(self) -> bool:
-        return not (self.entries or self.unloaded or self.waiting or self.busy)
-
     def stop_waiting(self) -> None:
         """Put the waiting entries back in front of the others."""
-        self.entries.extendleft(reversed(self.waiting))
+        self.slots.extendleft(reversed(self.waiting))
         self.waiting = []
+
+    def skip(self, received: Received) -> None:
+        first, last = self.skipped.get(received.key, (received.id, received.id))
+        self.skipped[received.key] = min(first, received.id, key=entry_order), max(last, received.id, key=entry_order)
 
 
 class Lanes:
     """The lanes of one consumer in this process.
 
-    They hold up to ``capacity`` entries, and for each lane ``depth`` entries and as many waiting ones. ``batch`` is how
-    many entries of a lane are taken at once. An entry waits ``patience`` seconds for earlier ones. An entry that was
-    delivered ``suspect`` times may have crashed its process, so it is taken alone.
+    They hold up to ``capacity`` entries, and ``depth`` for each lane. ``batch`` is how many entries of a lane are taken
+    at once. An entry waits ``patience`` seconds for earlier ones. An entry that was delivered ``suspect`` times may
+    have crashed its process, so it is taken alone.
     """
 
     def __init__(self, *, capacity: int, depth: int, batch: int, patience: float = 10.0, suspect: int = 3) -> None:
         self.ready = asyncio.Event()
         """Set when a lane can be taken, or ``next_in`` has changed."""
         self._capacity = capacity
+        self._max_ids = _IDS_PER_ENTRY * capacity
         self._depth = depth
         self._batch = batch
         self._patience = patience
@@ -135,8 +164,13 @@ class Lanes:
         self._lanes: dict[str, _Lane] = {}
         self._queue: deque[_Lane] = deque()
         self._delayed: list[tuple[float, int, _Lane]] = []
+        # Lanes whose delay has ended, until they are taken.
+        self._retrying: set[str] = set()
+        # By shard, the names of lanes that may need entries from it, the oldest request first.
+        self._to_load: dict[str, dict[str, None]] = {}
+        self._to_find: dict[str, dict[str, None]] = {}
         self._order = itertools.count()
-        self._held: set[tuple[str, str]] = set()
+        self._held: set[_Key] = set()
         self._loaded = 0
         self._closed = False
 
@@ -144,45 +178,39 @@ class Lanes:
     def free(self) -> int:
         """How many more entries can be added."""
         with self._lock:
-            # Ids without their entry are small, but they are limited too.
-            return max(0, min(self._capacity - self._loaded, 20 * self._capacity - len(self._held)))
+            return max(0, min(self._capacity - self._loaded, self._max_ids - len(self._held)))
 
-    def holds(self, received: Received) -> bool:
-        return _key(received) in self._held
+    def holds(self, stream_key: str, entry_id: str) -> bool:
+        return (stream_key, entry_id) in self._held
 
     def close(self) -> None:
         """Let ``take`` return nothing from now on."""
         self._closed = True
 
     def add(self, name: str, received: Received) -> bool:
-        """Add an entry at the end of its lane. False if it was added before."""
+        """Add an entry at the end of its lane. False if the lane holds it already."""
         with self._lock:
             if _key(received) in self._held:
                 return False
-            self._held.add(_key(received))
-            lane = self._lanes.setdefault(name, _Lane(name))
-            if lane.unloaded or len(lane.entries) >= self._depth:
-                lane.unloaded.append(dataclasses.replace(received, entry=None))
-                return True
-            lane.entries.append(received)
-            self._loaded += 1
-            self._enqueue(lane)
-        self.ready.set()
+            lane = self._lanes.get(name) or self._lanes.setdefault(name, _Lane(name))
+            if lane.skipped or not self._has_room(lane):
+                lane.skip(received)
+            else:
+                self._append(lane, received)
+            self._settle(lane)
         return True
 
     def drop_shard(self, stream_key: str) -> None:
         """Forget the entries of a shard that another process reads now."""
         with self._lock:
-            self._held = {key for key in self._held if key[0] != stream_key}
             for lane in tuple(self._lanes.values()):
-                before = len(lane.entries) + len(lane.waiting)
-                lane.entries = deque(one for one in lane.entries if one.key != stream_key)
-                lane.waiting = [one for one in lane.waiting if one.key != stream_key]
-                lane.unloaded = deque(one for one in lane.unloaded if one.key != stream_key)
-                lane.waiting_since = {key: since for key, since in lane.waiting_since.items() if key[0] != stream_key}
-                self._loaded -= before - len(lane.entries) - len(lane.waiting)
-                if lane.empty:
-                    del self._lanes[lane.name]
+                ours = [slot for slot in (*lane.slots, *lane.waiting) if slot.received.key == stream_key]
+                if lane.skipped.pop(stream_key, None) or ours:
+                    for slot in ours:
+                        self._forget(slot)
+                    lane.slots = deque(slot for slot in lane.slots if slot.received.key != stream_key)
+                    lane.waiting = [slot for slot in lane.waiting if slot.received.key != stream_key]
+                    self._settle(lane)
 
     def take(self, *, joining: bool = False) -> Batch | None:
         """Take the next entries of the lane that has been ready for longest. Return them with ``give_back``.
@@ -192,21 +220,27 @@ class Lanes:
         with self._lock:
             if self._closed:
                 return None
-            self._queue_delayed()
-            for _ in range(len(self._queue)):
-                lane = self._queue.popleft()
-                if not lane.entries:
+            if not joining:
+                self._end_delays()
+            passed: list[_Lane] = []
+            try:
+                while self._queue:
+                    lane = self._queue.popleft()
+                    if not (lane.slots and lane.slots[0].loaded):
+                        lane.queued = False
+                        continue
+                    batch = self._next_batch(lane)
+                    redelivered = any(one.deliveries > 1 for one in batch.entries)
+                    if joining and (batch.alone or lane.seconds > _SLOW or lane.waiting or redelivered):
+                        passed.append(lane)
+                        continue
                     lane.queued = False
-                    continue
-                batch = self._next_batch(lane)
-                redelivered = any(one.deliveries > 1 for one in batch.entries)
-                if joining and (batch.alone or lane.seconds > _SLOW or lane.waiting or redelivered):
-                    self._queue.append(lane)
-                    continue
-                lane.queued = False
-                lane.busy = True
-                return batch
-            return None
+                    lane.taken = len(batch.entries)
+                    self._retrying.discard(lane.name)
+                    return batch
+                return None
+            finally:
+                self._queue.extendleft(reversed(passed))
 
     def give_back(self, result: BatchResult) -> None:
         """Return a lane after its batch was handled, or failed."""
@@ -216,36 +250,36 @@ class Lanes:
         now = time.monotonic()
         with self._lock:
             lane = self._lanes[batch.lane]
-            lane.busy = False
-            self._held -= handled
-            for key in handled:
-                lane.waiting_since.pop(key, None)
             # Look at the lane's own entries: some of the batch may have been dropped meanwhile.
-            remaining: deque[Received] = deque()
-            for one in lane.entries:
+            remaining: list[_Slot] = []
+            keep = 1
+            for _ in range(min(lane.taken, len(lane.slots))):
+                slot = lane.slots.popleft()
+                one = slot.received
                 if _key(one) in handled:
-                    self._loaded -= 1
+                    self._forget(slot)
                 elif _key(one) in waiting:
-                    lane.waiting.append(one)
-                    lane.waiting_since.setdefault(_key(one), now)
-                elif result.failed and _key(one) == _key(batch.entries[0]):
-                    remaining.append(dataclasses.replace(one, deliveries=one.deliveries + 1))
+                    lane.waiting.append(slot)
+                    slot.waiting_since = slot.waiting_since or now
                 else:
-                    remaining.append(one)
-            lane.entries = remaining
+                    remaining.append(slot)
+                    if result.failed and _key(one) == _key(batch.entries[0]):
+                        slot.received = dataclasses.replace(one, deliveries=one.deliveries + 1)
+                        keep = len(remaining)
+            lane.slots.extendleft(reversed(remaining))
+            lane.taken = 0
             if handled and lane.waiting:
                 # They may have waited for one of the handled entries.
+                keep += len(lane.waiting)
                 lane.stop_waiting()
             taken = len(batch.entries)
             lane.alone = max(lane.alone, taken) if result.alone else max(0, lane.alone - taken)
             lane.seconds = result.seconds
             if result.retry_in > 0:
                 heapq.heappush(self._delayed, (now + result.retry_in, next(self._order), lane))
-                lane.queued = True
-            else:
-                self._enqueue(lane)
-            if lane.empty:
-                del self._lanes[lane.name]
+                lane.delayed = True
+            self._make_room(lane, keep)
+            self._settle(lane)
         self.ready.set()
 
     def retry_now(self, names: Collection[str]) -> None:
@@ -255,39 +289,98 @@ class Lanes:
             heapq.heapify(self._delayed)
         self.ready.set()
 
-    def to_load(self) -> list[tuple[str, tuple[Received, ...]]]:
-        """Lanes that need their next entries from Redis, and the ids of these entries."""
+    def needed_shards(self) -> list[str]:
+        """The shards for which ``to_load`` or ``to_find`` may have work."""
         with self._lock:
-            return [
-                (lane.name, tuple(itertools.islice(lane.unloaded, self._depth - len(lane.entries))))
-                for lane in self._lanes.values()
-                # Waiting entries are limited too, so that one lane cannot fill the memory.
-                if lane.unloaded and len(lane.entries) <= self._depth // 2 and len(lane.waiting) < self._depth
-            ]
+            return [key for wanted in (self._to_load, self._to_find) for key, names in wanted.items() if names]
 
-    def load(self, name: str, fetched: Iterable[Received]) -> None:
-        """Add entries to a lane that ``to_load`` asked for."""
+    def to_load(self, stream_key: str) -> dict[str, list[str]]:
+        """By lane, the ids of the entries that it needs from this shard. Pass them to ``load``."""
+        found: dict[str, list[str]] = {}
+        with self._lock:
+            names, room = self._to_load.get(stream_key, {}), self._capacity - self._loaded
+            for name in list(itertools.islice(names, max(0, room))):
+                missing = self._missing(self._lanes[name]) if name in self._lanes else []
+                if ids := [one.id for one in missing if one.key == stream_key][:room]:
+                    found[name] = ids
+                    room -= len(ids)
+                    if room <= 0:
+                        break
+                else:
+                    del names[name]
+        return found
+
+    def load(self, stream_key: str, names: Iterable[str], fetched: Iterable[Received]) -> None:
+        """Give these lanes the entries that ``to_load`` asked for."""
         by_key = {_key(one): one for one in fetched}
         with self._lock:
-            lane = self._lanes.get(name)
-            if lane is None:
-                return
-            while lane.unloaded and (one := by_key.get(_key(lane.unloaded[0]))) is not None:
-                known = lane.unloaded.popleft()
-                lane.entries.append(dataclasses.replace(one, deliveries=max(one.deliveries, known.deliveries)))
-                self._loaded += 1
-            self._enqueue(lane)
-        self.ready.set()
+            for name in names:
+                self._to_load[stream_key].pop(name, None)
+                lane = self._lanes.get(name)
+                if lane is None or lane.delayed:
+                    continue
+                for slot in itertools.islice(lane.slots, self._depth):
+                    if not slot.loaded and (one := by_key.get(_key(slot.received))) is not None:
+                        deliveries = max(one.deliveries, slot.received.deliveries)
+                        slot.received, slot.loaded = dataclasses.replace(one, deliveries=deliveries), True
+                        self._loaded += 1
+                self._settle(lane)
+
+    def to_find(self, stream_key: str) -> tuple[str, str] | None:
+        """The first and last id of pending entries among which a lane needs its next ones. Pass them to ``found``."""
+        with self._lock:
+            names = self._to_find.get(stream_key, {})
+            while names:
+                lane = self._lanes.get(name := next(iter(names)))
+                del names[name]
+                if lane is not None and stream_key in lane.skipped and self._runs_low(lane):
+                    names[name] = None
+                    return lane.skipped[stream_key]
+            return None
+
+    def found(self, stream_key: str, first: str, last: str, pending: Iterable[tuple[str, Received]]) -> None:
+        """Take all pending entries from ``first`` to ``last``, in order and with their lanes.
+
+        Each lane whose skipped entries begin there takes its own, so that one search serves many lanes.
+        """
+        low, high = entry_order(first), entry_order(last)
+        with self._lock:
+            served: dict[str, list[Received]] = {name: [] for name in self._to_find.get(stream_key, ())}
+            for name, one in pending:
+                served.setdefault(name, []).append(one)
+            for name, entries in served.items():
+                lane = self._lanes.get(name)
+                if lane is None or stream_key not in lane.skipped:
+                    continue
+                begin, end = lane.skipped[stream_key]
+                if not low <= entry_order(begin) <= high:
+                    continue
+                rest = f"{high[0]}-{high[1] + 1}"
+                for one in entries:
+                    if entry_order(begin) <= entry_order(one.id) <= entry_order(end) and _key(one) not in self._held:
+                        if not self._has_room(lane):
+                            rest = one.id
+                            break
+                        self._append(lane, one)
+                if entry_order(rest) > entry_order(end):
+                    del lane.skipped[stream_key]
+                else:
+                    lane.skipped[stream_key] = rest, end
+                self._settle(lane)
+
+    def first_skipped(self, stream_key: str) -> str | None:
+        """The id from which on the lanes have entries of this shard that they do not hold."""
+        with self._lock:
+            firsts = [lane.skipped[stream_key][0] for lane in self._lanes.values() if stream_key in lane.skipped]
+        return min(firsts, key=entry_order, default=None)
 
     def end_long_waits(self) -> None:
         """Let entries go on that have waited ``patience`` seconds for earlier ones."""
-        limit = time.monotonic() - self._patience
         with self._lock:
-            for lane in self._lanes.values():
-                if lane.waiting and not lane.busy and min(lane.waiting_since.values()) <= limit:
+            for lane in [lane for lane in self._lanes.values() if lane.waiting and not lane.taken]:
+                if any(map(self._has_waited, lane.waiting)):
                     lane.stop_waiting()
-                    self._enqueue(lane)
-                    self.ready.set()
+                    self._settle(lane)
 
     def next_in(self) -> float | None:
         """Seconds until a lane can be taken, None if no lane has a time for it."""
@@ -296,31 +389,99 @@ class Lanes:
                 return None
             if self._queue:
                 return 0.0
-            return max(0.0, self._delayed[0][0] - time.monotonic()) if self._delayed else None
+            if not self._delayed or len(self._retrying) >= _RETRIES_AT_ONCE:
+                return None
+            return max(0.0, self._delayed[0][0] - time.monotonic())
 
     def _next_batch(self, lane: _Lane) -> Batch:
-        alone = lane.alone > 0 or lane.entries[0].deliveries >= self._suspect
-        entries = tuple(itertools.islice(lane.entries, 1 if alone else self._batch))
-        if not alone:
-            entries = tuple(itertools.takewhile(lambda one: one.deliveries < self._suspect, entries))
-        if not lane.waiting_since:
-            return Batch(lane.name, entries, alone)
-        limit = time.monotonic() - self._patience
-        waited = frozenset(one.id for one in entries if lane.waiting_since.get(_key(one), limit + 1) <= limit)
-        return Batch(lane.name, entries, alone, waited)
+        def fits(slot: _Slot) -> bool:
+            return slot.loaded and slot.received.deliveries < self._suspect
 
-    def _queue_delayed(self) -> None:
+        alone = lane.alone > 0 or not fits(lane.slots[0])
+        slots = [lane.slots[0]] if alone else list(itertools.takewhile(fits, itertools.islice(lane.slots, self._batch)))
+        waited = frozenset(slot.received.id for slot in slots if self._has_waited(slot))
+        return Batch(lane.name, tuple(slot.received for slot in slots), alone, waited)
+
+    def _has_waited(self, slot: _Slot) -> bool:
+        return slot.waiting_since is not None and time.monotonic() - slot.waiting_since >= self._patience
+
+    def _end_delays(self) -> None:
         now = time.monotonic()
-        while self._delayed and self._delayed[0][0] <= now:
+        while self._delayed and self._delayed[0][0] <= now and len(self._retrying) < _RETRIES_AT_ONCE:
             _, _, lane = heapq.heappop(self._delayed)
-            lane.queued = False
-            self._enqueue(lane)
+            lane.delayed = False
+            # Its shard may have been dropped meanwhile.
+            if self._lanes.get(lane.name) is lane:
+                self._retrying.add(lane.name)
+                self._settle(lane)
 
-    def _enqueue(self, lane: _Lane) -> None:
-        if lane.entries and not lane.busy and not lane.queued:
+    def _settle(self, lane: _Lane) -> None:
+        """After any change of a lane: queue it, ask for the entries that it needs, or remove it."""
+        if not lane.slots and lane.name in self._retrying:
+            self._retrying.remove(lane.name)
+            self.ready.set()
+        if not (lane.slots or lane.waiting or lane.skipped or lane.taken):
+            del self._lanes[lane.name]
+            return
+        if lane.delayed:
+            return
+        if lane.slots and lane.slots[0].loaded and not lane.taken and not lane.queued:
             lane.queued = True
             self._queue.append(lane)
+            self.ready.set()
+        if missing := self._missing(lane):
+            self._to_load.setdefault(missing[0].key, {})[lane.name] = None
+        if lane.skipped and self._runs_low(lane):
+            self._to_find.setdefault(next(iter(lane.skipped)), {})[lane.name] = None
+
+    def _missing(self, lane: _Lane) -> list[Received]:
+        """The entries to load, if few are left in memory. A lane that may fail again gets only one."""
+        depth = 0 if lane.delayed else 1 if lane.name in self._retrying else self._depth
+        if all(slot.loaded for slot in itertools.islice(lane.slots, (depth + 1) // 2)):
+            return []
+        return [slot.received for slot in itertools.islice(lane.slots, depth) if not slot.loaded]
+
+    def _runs_low(self, lane: _Lane) -> bool:
+        if lane.delayed or lane.name in self._retrying:
+            return False
+        return len(lane.slots) <= self._depth // 2 and self._has_room(lane)
+
+    def _has_room(self, lane: _Lane) -> bool:
+        """Whether the lane may keep one more id."""
+        size = len(lane.slots) + len(lane.waiting)
+        if size < (1 if lane.delayed else self._depth):
+            return True
+        return len(self._held) < self._max_ids // 2 and size < self._max_ids // 8
+
+    def _append(self, lane: _Lane, received: Received) -> None:
+        slot = _Slot(received, loaded=True)
+        is_next = len(lane.slots) < self._depth and (not lane.slots or lane.slots[-1].loaded)
+        self._loaded += 1
+        if not is_next or self._loaded > (self._capacity // 2 if lane.delayed else self._capacity):
+            self._unload(slot)
+        self._held.add(_key(received))
+        lane.slots.append(slot)
+
+    def _make_room(self, lane: _Lane, keep: int) -> None:
+        """Take from a lane what it cannot use now, if room is short. It keeps the ids of ``keep`` entries."""
+        if self._loaded > self._capacity // 2:
+            for slot in itertools.chain(lane.waiting, lane.slots if lane.delayed else ()):
+                self._unload(slot)
+        if lane.delayed and len(self._held) > self._max_ids // 2:
+            while len(lane.slots) > keep:
+                slot = lane.slots.pop()
+                self._forget(slot)
+                lane.skip(slot.received)
+
+    def _unload(self, slot: _Slot) -> None:
+        if slot.loaded:
+            slot.received, slot.loaded = dataclasses.replace(slot.received, entry=None), False
+            self._loaded -= 1
+
+    def _forget(self, slot: _Slot) -> None:
+        self._loaded -= slot.loaded
+        self._held.discard(_key(slot.received))
 
 
-def _key(received: Received) -> tuple[str, str]:
+def _key(received: Received) -> _Key:
     return (received.key, received.id)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import random
 import secrets
 import time
@@ -15,8 +16,8 @@ import uuid
 from collections.abc import Awaitable, Callable, Sequence
 
 from zzol_relay.consumers.consumer import Consumer
-from zzol_relay.consumers.execution import Execution, OutageError
-from zzol_relay.consumers.lanes import Batch, BatchResult, Lanes, lane_of
+from zzol_relay.consumers.execution import Execution
+from zzol_relay.consumers.lanes import Batch, BatchResult, Lanes
 from zzol_relay.consumers.shard_reader import ShardReader
 from zzol_relay.core.errors import BrokerError
 from zzol_relay.core.log import get_logger
@@ -26,7 +27,7 @@ from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed, Cons
 from zzol_relay.database.failed_attempts import FailedAttempts
 from zzol_relay.database.instances import Failing
 from zzol_relay.settings import Settings
-from zzol_relay.streams.consumer_group import Group, Received
+from zzol_relay.streams.consumer_group import Group
 from zzol_relay.streams.tasks import end_tasks
 
 __all__ = ["ConsumerRunner"]
@@ -57,7 +58,6 @@ class ConsumerRunner:
         self._groups = {group.key: group for group in groups}
         self._lanes = lanes
         self._execution = execution
-        self._stream = consumer.stream.name
         self._failures = failures
         self._pauses = pauses
         self._settings = settings
@@ -72,10 +72,11 @@ class ConsumerRunner:
             for number, group in enumerate(groups)
         )
         self._batch_done = asyncio.Event()
-        self._lanes_changed = asyncio.Event()
-        self._to_ack = asyncio.Event()
-        self._acks: dict[str, list[str]] = {}
-        self._failing: dict[tuple[str, str], tuple[Received, Failing]] = {}
+        self._to_refill = {key: asyncio.Event() for key in self._groups}
+        self._to_ack = {key: asyncio.Event() for key in self._groups}
+        self._acks: dict[str, list[str]] = {key: [] for key in self._groups}
+        # By shard and entry id: the lane, and how the entry has failed.
+        self._failing: dict[tuple[str, str], tuple[str, Failing]] = {}
         self._readers: list[asyncio.Task[None]] = []
         self._others: list[asyncio.Task[None]] = []
         self._busy = 0
@@ -90,7 +91,7 @@ class ConsumerRunner:
     def failing(self) -> Failing | None:
         """The event that has failed most often and will be tried again. Thread-safe."""
         # Entries that another process has taken over are reported there.
-        failing = [failing for received, failing in list(self._failing.values()) if self._lanes.holds(received)]
+        failing = [failing for key, (_, failing) in self._failing.copy().items() if self._lanes.holds(*key)]
         return max(failing, key=lambda one: one.attempts, default=None)
 
     def start(self) -> None:
@@ -99,8 +100,10 @@ class ConsumerRunner:
         self._readers = [self._spawn(shard.loop, shard.read) for shard in self._shards]
         name = f"consumer {self.name}"
         self._others = [
-            self._spawn(f"{name} acks", self._acknowledge),
-            self._spawn(f"{name} lanes", self._load_lanes),
+            # Each shard has its own loops, because it may be on a server that is away.
+            *(self._spawn(f"{name} acks", functools.partial(self._acknowledge, key)) for key in self._groups),
+            *(self._spawn(f"{name} lanes", functools.partial(self._refill, shard)) for shard in self._shards),
+            self._spawn(f"{name} lanes", self._end_long_waits),
             self._spawn(f"{name} replays", self._replay),
             self._spawn(f"{name} retries", self._retry_on_request),
             *(self._spawn(f"{name} upkeep {shard.group.key}", shard.maintain) for shard in self._shards),
@@ -121,7 +124,7 @@ class ConsumerRunner:
         for shard in self._shards:
             try:
                 async with asyncio.timeout(max(0.1, deadline - time.monotonic())):
-                    await shard.group.ack(self._acks.pop(shard.group.key, []))
+                    await shard.group.ack(self._acks[shard.group.key])
                     await shard.leave()
             except Exception as error:
                 _log.warning(
@@ -146,10 +149,14 @@ class ConsumerRunner:
                 await self._pause(name, failures, repr(error))
 
     async def _pause(self, loop: str, failures: int, error: str) -> None:
+        await asyncio.sleep(self._report(loop, failures, error))
+
+    def _report(self, loop: str, failures: int, error: str) -> float:
+        """Report a failure, and return the seconds until the next try."""
         base, cap = self._settings.reconnect_delay, self._settings.reconnect_delay_max
         pause = backoff(failures, self._random.random(), base=base, cap=cap)
         self._observe(LoopFailed(loop, error, pause))
-        await asyncio.sleep(pause)
+        return pause
 
     async def _wait_until_free(self) -> None:
         self._batch_done.clear()
@@ -170,6 +177,7 @@ class ConsumerRunner:
             await self._wait_while_paused()
             self._lanes.ready.clear()
             batch = self._lanes.take()
+            self._ask_for_entries()
             if batch is None:
                 await _wait(self._lanes.ready, self._lanes.next_in())
                 continue
@@ -177,15 +185,6 @@ class ConsumerRunner:
             try:
                 await self._count_redelivery(batch)
                 results = await self._execution.run(batch)
-                self._outages = 0
-            except OutageError as error:
-                self._outages += 1
-                self._note_failure(batch.entries[0], str(error))
-                if self._outages == 1:
-                    about = {"consumer": self.name, "error": str(error)}
-                    _log.warning("the database or Redis is unavailable; entries wait", extra=about)
-                await self._pause(f"consumer {self.name}", self._outages, str(error))
-                continue
             except BaseException:
                 self._lanes.give_back(BatchResult(batch, retry_in=_PAUSE, alone=True))
                 raise
@@ -194,7 +193,18 @@ class ConsumerRunner:
                 self._batch_done.set()
             for result in results:
                 self._finish(result)
-            await asyncio.sleep(0)
+            if stopped := next((result for result in results if result.stops_all), None):
+                self._outages += 1
+                if self._outages == 1:
+                    self._warn_of_outage(stopped.outage)
+                await self._pause(f"consumer {self.name}", self._outages, stopped.outage)
+            else:
+                self._outages = 0
+                await asyncio.sleep(0)
+
+    def _warn_of_outage(self, error: str) -> None:
+        about = {"consumer": self.name, "error": error}
+        _log.warning("the database or Redis is unavailable; entries wait", extra=about)
 
     async def _count_redelivery(self, batch: Batch) -> None:
         """Store the number of deliveries in Redis before the handler runs: it may crash the process."""
@@ -208,11 +218,19 @@ class ConsumerRunner:
     def _finish(self, result: BatchResult) -> None:
         """Acknowledge and report what was handled, and give the lane back."""
         for received in result.handled:
-            self._acks.setdefault(received.key, []).append(received.id)
+            self._acks[received.key].append(received.id)
+            self._to_ack[received.key].set()
             self._failing.pop((received.key, received.id), None)
         first = result.batch.entries[0]
+        if result.outage:
+            attempts = self._note_failure(result.batch, result.outage)
+            if not result.stops_all:
+                # Only this handler misses something. Its lane waits, and the worker goes on with others.
+                result.retry_in = self._report(f"consumer {self.name}", attempts, result.outage)
+                if attempts == 1:
+                    self._warn_of_outage(result.outage)
         if result.failed:
-            self._note_failure(first, result.error)
+            self._note_failure(result.batch, result.error)
             self._observe(ConsumerFailed(self.name, first.id, result.error, first.deliveries))
         if result.dead:
             self._observe(ConsumerDeadLettered(self.name, first.id, result.error))
@@ -220,10 +238,15 @@ class ConsumerRunner:
             self._observe(ConsumerHandled(self.name, **{"applied": 0, **result.counts}))
         self._lanes.give_back(result)
         self._batch_done.set()
-        self._lanes_changed.set()
-        self._to_ack.set()
+        self._ask_for_entries()
 
-    def _note_failure(self, received: Received, error: str) -> None:
+    def _ask_for_entries(self) -> None:
+        for key in self._lanes.needed_shards():
+            self._to_refill[key].set()
+
+    def _note_failure(self, batch: Batch, error: str) -> int:
+        """Returns how often the first entry has failed."""
+        received = batch.entries[0]
         key = (received.key, received.id)
         before = self._failing.get(key)
         # An outage does not count as a delivery, but it counts here.
@@ -231,33 +254,31 @@ class ConsumerRunner:
         # SQLAlchemy appends the statement and its parameters on further lines. Leave them out: they may be secret.
         line = error.partition("\n")[0][:_MAX_ERROR]
         event_id = received.entry.event_id if received.entry is not None else ""
-        self._failing = {key: kept for key, kept in self._failing.items() if self._lanes.holds(kept[0])}
-        self._failing[key] = (received, Failing(event_id or received.id, attempts, line))
+        self._failing[key] = (batch.lane, Failing(event_id or received.id, attempts, line))
+        return attempts
 
-    async def _acknowledge(self) -> None:
-        """Acknowledge handled entries. If that fails, they stay in ``_acks`` for the next try."""
+    async def _acknowledge(self, key: str) -> None:
+        """Acknowledge the handled entries of a shard. If that fails, they stay in ``_acks`` for the next try."""
+        ids = self._acks[key]
         while True:
-            for key, ids in tuple(self._acks.items()):
-                count = len(ids)
+            while count := len(ids):
                 await self._groups[key].ack(ids[:count])
                 del ids[:count]
-                if not ids:
-                    self._acks.pop(key, None)
-            if not self._acks:
-                self._to_ack.clear()
-                await self._to_ack.wait()
+            self._to_ack[key].clear()
+            await self._to_ack[key].wait()
 
-    async def _load_lanes(self) -> None:
-        """Fetch the entries of lanes that kept only ids, and end waits that took too long."""
+    async def _refill(self, shard: ShardReader) -> None:
+        wanted = self._to_refill[shard.group.key]
         while True:
-            self._lanes_changed.clear()
-            for lane, wanted in self._lanes.to_load():
-                ids: dict[str, list[str]] = {}
-                for one in wanted:
-                    ids.setdefault(one.key, []).append(one.id)
-                self._lanes.load(lane, [one for key in ids for one in await self._groups[key].fetch(ids[key])])
+            wanted.clear()
+            if not await shard.refill():
+                await _wait(wanted, _PAUSE)
+
+    async def _end_long_waits(self) -> None:
+        while True:
+            await asyncio.sleep(min(_PAUSE, self._settings.consumer_gap_wait))
             self._lanes.end_long_waits()
-            await _wait(self._lanes_changed, _PAUSE)
+            self._ask_for_entries()
 
     async def _replay(self) -> None:
         while True:
@@ -276,18 +297,19 @@ class ConsumerRunner:
         """End the delay of failed events that an operator has retried or discarded."""
         while True:
             await asyncio.sleep(_REPLAY_INTERVAL)
+            self._failing = {key: kept for key, kept in self._failing.items() if self._lanes.holds(*key)}
             waiting = {}
-            for key, (received, failing) in self._failing.items():
+            for key, (lane, failing) in self._failing.items():
                 # An entry that is not an event has no such id.
                 with contextlib.suppress(ValueError):
-                    waiting[uuid.UUID(failing.event_id)] = key, received, failing
+                    waiting[uuid.UUID(failing.event_id)] = key, lane, failing
             if waiting:
                 lanes = set()
                 for event_id in await asyncio.to_thread(self._failures.due, self.name, waiting):
-                    key, received, failing = waiting[event_id]
+                    key, lane, failing = waiting[event_id]
                     # If it has failed again meanwhile, it has a new delay.
-                    if self._failing.get(key) == (received, failing):
-                        lanes.add(lane_of(self._stream, received))
+                    if self._failing.get(key) == (lane, failing):
+                        lanes.add(lane)
                 self._lanes.retry_now(lanes)
 
 

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable
 
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.lanes import Lanes, lane_of
+from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import ConsumerBehind, EntriesTakenOver, GroupRestored, LoopSucceeded, Observer
 from zzol_relay.settings import Settings
@@ -113,6 +114,17 @@ class ShardReader:
         self._lanes.drop_shard(self.group.key)
         await self.group.give_turn(self._token, self._turn)
 
+    async def refill(self) -> bool:
+        """Bring back entries that the lanes had no room for. False if they need none."""
+        key, stream = self.group.key, self._consumer.stream.name
+        if wanted := self._lanes.to_load(key):
+            self._lanes.load(key, wanted, await self.group.fetch([id_ for ids in wanted.values() for id_ in ids]))
+        if span := self._lanes.to_find(key):
+            pending = await self.group.pending(*span, _MAX_READ)
+            last = pending[-1].id if len(pending) == _MAX_READ else span[1]
+            self._lanes.found(key, span[0], last, [(lane_of(stream, one), one) for one in pending])
+        return bool(wanted or span)
+
     async def maintain(self) -> None:
         """Keep the turn and the member name, report how far the consumer is behind, and trim the shard."""
         trimmed = by_time = 0.0
@@ -181,11 +193,21 @@ class ShardReader:
         """Take over all entries that some process has read, but not acknowledged or touched for ``idle`` seconds."""
         self._last_takeover = time.monotonic()
         cursor, taken = "0-0", 0
+
+        def is_skipped(id_: str) -> bool:
+            return skipped is not None and entry_order(id_) >= entry_order(skipped)
+
+        def is_ours(id_: str) -> bool:
+            return self._lanes.holds(self.group.key, id_) or is_skipped(id_)
+
+        # Within a turn, do not read the backlog of a waiting channel again and again.
+        skipped = self._lanes.first_skipped(self.group.key) if idle else None
         while self._has_turn:
             await self._wait_for_lanes()
-            cursor, received = await self.group.claim(cursor, idle, min(_MAX_READ, self._lanes.free))
+            cursor, received = await self.group.claim(cursor, idle, min(_MAX_READ, self._lanes.free), is_ours)
             taken += self._add(received)
-            if cursor == "0-0":
+            self._beat()
+            if cursor == "0-0" or is_skipped(cursor):
                 break
         if taken:
             self._observe(EntriesTakenOver(self._consumer.name, taken))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import time
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -19,6 +20,7 @@ from sqlalchemy.orm import Session
 
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.lanes import Batch, BatchResult, channel_of, lane_of
+from zzol_relay.consumers.savepoint import run_in_savepoint
 from zzol_relay.consumers.sequence_check import Decision, decide, has_gap, is_done, next_checkpoint
 from zzol_relay.core.errors import ForbiddenTransitionError, InvalidEventError, RelayError
 from zzol_relay.core.inbound_event import InboundEvent, decode_event
@@ -36,6 +38,9 @@ __all__ = [
     "keep_thread_alive",
     "received_again",
 ]
+
+_TURN = 0.1
+"""Seconds after which a lane begins no further event in this transaction, so that other lanes get their turn."""
 
 
 class HandlerSession(Session):
@@ -90,7 +95,9 @@ def _current_task() -> asyncio.Task[Any] | None:
 class Transaction:
     """The steps of one open transaction. ``execution`` begins, commits or rolls it back.
 
-    ``call_handler`` runs the consumer's handler in this transaction.
+    ``call_handler`` runs the consumer's handler in this transaction. ``applied`` counts the handlers that have
+    succeeded. ``failure`` is the entry that failed and its error; what came before it can still be committed.
+    ``was_committed``: a handler ran a statement that commits, and so the lane is no longer locked.
     """
 
     def __init__(
@@ -106,6 +113,13 @@ class Transaction:
         self._dead_letters = dead_letters
         self._session = session
         self._call_handler = call_handler
+        self.applied = 0
+        self.failure: tuple[Received, Exception] | None = None
+        self.was_committed = False
+
+    @property
+    def can_go_on(self) -> bool:
+        return self.failure is None and not self.was_committed
 
     @property
     def connection(self) -> Connection:
@@ -114,13 +128,17 @@ class Transaction:
     def handle(self, batch: Batch, retry_in: float) -> BatchResult:
         """Handle the entries of one lane in order. A lane that must stop waits ``retry_in`` seconds."""
         consumer, result = self._consumer, BatchResult(batch)
-        events = self._known_events(result, retry_in)
+        events, invalid = self._known_events(result, retry_in)
         if not events:
+            self.failure = invalid
             return result
+        until = time.monotonic() + _TURN
         if consumer.on_gap == "wait":
             events.sort(key=lambda pair: pair[1].sequence or 0)
         with self._inbox.enter(self.connection, batch.lane, [_id(event) for _, event in events]) as progress:
             for received, event in events:
+                if self.was_committed or (result.counts["applied"] and time.monotonic() > until):
+                    return result
                 decision = decide(
                     event.sequence,
                     progress.last,
@@ -139,16 +157,21 @@ class Transaction:
                 elif decision is Decision.WAIT:
                     result.waiting.append(received)
                 elif decision is Decision.APPLY:
-                    if has_gap(event.sequence, progress.last):
+                    gap = has_gap(event.sequence, progress.last)
+                    error = self._apply(dataclasses.replace(event, gap=True) if gap else event, progress)
+                    if error is not None:
+                        self.failure = received, error
+                        return result
+                    if gap:
                         result.counts["gaps"] += 1
-                        event = dataclasses.replace(event, gap=True)
-                    self._apply(event)
                     _advance(progress, event)
                     progress.note(event, "applied")
                     result.finish(received, "applied")
                 else:
                     progress.note(event, decision.value)
                     result.finish(received, decision.value)
+        if not result.retry_in:
+            self.failure = invalid
         return result
 
     def reject(self, batch: Batch, reason: str) -> BatchResult:
@@ -198,13 +221,13 @@ class Transaction:
             outcome, policy = progress.outcomes.get(_id(event)), consumer.on_replay
             decision = decide(event.sequence, progress.last, outcome, "apply", replayed=True, on_replay=policy)
             if decision is Decision.APPLY:
-                if rejected is None:
-                    self._apply(event)
+                if rejected is None and (error := self._apply(event, progress)) is not None:
+                    raise error
                 progress.note(event, "applied" if rejected is None else "rejected", rejected)
                 _advance(progress, event)
         if decision is Decision.DECLINED:
-            error = 'declined: later events of its channel were handled, and the consumer has on_replay="decline"'
-            self._dead_letters.put_back(self.connection, dead.id, error)
+            text = 'declined: later events of its channel were handled, and the consumer has on_replay="decline"'
+            self._dead_letters.put_back(self.connection, dead.id, text)
         else:
             self._dead_letters.finish(self.connection, dead.id)
 
@@ -215,14 +238,21 @@ class Transaction:
             _advance(progress, event)
         return is_done(outcome, event.replayed)
 
-    def _known_events(self, result: BatchResult, retry_in: float) -> list[tuple[Received, InboundEvent]]:
-        events = []
+    def _known_events(
+        self, result: BatchResult, retry_in: float
+    ) -> tuple[list[tuple[Received, InboundEvent]], tuple[Received, Exception] | None]:
+        """The events for the handler, up to the first entry that cannot be decoded; and that entry with its error."""
+        events: list[tuple[Received, InboundEvent]] = []
         for received in result.batch.entries:
             if received.entry is None:
                 # It was trimmed from the stream before it was handled.
                 result.finish(received, "lost")
                 continue
-            event = self._decode(received)
+            try:
+                event = self._decode(received)
+                _id(event)
+            except Exception as error:
+                return events, (received, error)
             if self._consumer.knows(event):
                 events.append((received, event))
                 continue
@@ -231,7 +261,7 @@ class Transaction:
                 result.retry_in = retry_in
                 break
             result.handled.append(received)
-        return events
+        return events, None
 
     def _decode(self, received: Received) -> InboundEvent:
         assert received.entry is not None
@@ -239,9 +269,22 @@ class Transaction:
         event = decode_event(consumer.stream.name, received.id, received.entry.fields, received.deliveries)
         return event if consumer.upcast is None or not consumer.knows(event) else consumer.upcast(event)
 
-    def _apply(self, event: InboundEvent) -> None:
+    def _apply(self, event: InboundEvent, progress: Progress) -> Exception | None:
+        """Run the handler. Returns its error if only its own changes were undone."""
+        connection = self.connection
+        # The session itself commits through its transaction, not through these.
+        vars(connection).update(commit=self._session.commit, rollback=self._session.rollback)
+        self._inbox.mark(connection, progress)
+        error, self.was_committed = run_in_savepoint(
+            self._session, lambda: self._call(event), lambda: self._inbox.has_mark(connection, progress)
+        )
+        self.applied += error is None
+        return error
+
+    def _call(self, event: InboundEvent) -> None:
         try:
-            self._call_handler(event)
+            with keep_thread_alive():
+                self._call_handler(event)
         except ForbiddenTransitionError as error:
             if event.gap:
                 advice = "events before it are missing: replay them first, then this one"
@@ -250,9 +293,6 @@ class Transaction:
             else:
                 raise
             raise OutOfOrderError(f"{error}; {advice}") from error
-        # The next handler gets a session without pending changes and cached objects.
-        self._session.flush()
-        self._session.expire_all()
 
 
 def received_again(dead: ConsumerDeadLetter) -> Received:

@@ -7,12 +7,15 @@ import logging
 from sqlalchemy.exc import DBAPIError, InterfaceError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
-from zzol_relay.core.errors import SchemaError
+from zzol_relay.core.errors import RelayError, SchemaError
 from zzol_relay.core.masking import mask_url
 
 __all__ = [
+    "ConnectionLostError",
+    "RolledBackError",
     "error_code",
     "is_missing_column",
+    "is_missing_savepoint",
     "is_missing_table",
     "is_outage",
     "is_read_only",
@@ -22,17 +25,38 @@ __all__ = [
 ]
 
 _DRIVERS = frozenset({"pymysql", "MySQLdb", "asyncmy"})
-_DEADLOCK = 1213
-_LOCK_WAIT_TIMEOUT = 1205
 _NO_TABLE = 1146
 _NO_COLUMN = 1054
-_READ_ONLY = frozenset({1290, 1792, 1836})
-_CONNECTION_FAILED = frozenset({
-    1040, 1053, 1077,  # too many connections, server shuts down
-    1927, 3169,  # session was killed
-    2002, 2003, 2006, 2013, 4031,  # cannot connect, connection lost or closed
-    1044, 1045, 1049, 1129, 1130, 1203, 1226, 1524, 1862, 3118, 4151,  # login refused
+_NO_SAVEPOINT = 1305
+_CONFLICT = frozenset({
+    1205, 1213,  # lock timeout, deadlock; Galera reports its conflicts as deadlocks
+    1020,  # MariaDB: the row has changed since the snapshot
+    3101,  # Group Replication: conflict with another member
 })  # fmt: skip
+_READ_ONLY = frozenset({
+    1290, 1792, 1836, 1874, 1881,  # the server or InnoDB is read-only, or in forced recovery
+    1047,  # Galera: the node is not in the primary component, or is still joining
+    1820,  # the password has expired; the session stays restricted after it was changed
+})  # fmt: skip
+_UNAVAILABLE = frozenset({
+    1040, 1041, 1135, 1637,  # too many connections, threads or transactions; out of memory
+    1053, 1077, 1079, 3032, 3168,  # server shuts down, or is in offline mode
+    1317, 1927, 3169,  # statement or session was killed
+    1152, 1158, 1159, 1160, 1161, 1184,  # server aborted the connection
+    2002, 2003, 2005, 2006, 2012, 2013, 2026, 2055, 4031,  # cannot connect, connection lost or closed
+    1044, 1045, 1049, 1129, 1130, 1203, 1226, 1524, 1698, 1862, 3118, 3159, 3955, 4150, 4151,  # login refused
+    1021, 1026, 1114, 1598,  # disk is full, or the binary log cannot be written
+    1180, 3100, 3796, 3797, 3798, 3799,  # the cluster cannot commit, or the member is not online
+    9001, 9002, 9004,  # ProxySQL reaches no server
+})  # fmt: skip
+
+
+class ConnectionLostError(RelayError):
+    """The connection was lost in a transaction, and the application caught the driver's error."""
+
+
+class RolledBackError(RelayError):
+    """The transaction was rolled back, and the application caught the error or did it itself."""
 
 
 def error_code(error: BaseException) -> int | None:
@@ -42,20 +66,20 @@ def error_code(error: BaseException) -> int | None:
 
 
 def is_retryable(error: BaseException) -> bool:
-    """Whether the same transaction can succeed if it runs again: after a deadlock or a lock timeout."""
+    """Whether the same transaction can succeed if it runs again: after a conflict with another one."""
     if not isinstance(error, DBAPIError):
-        return False
-    return error_code(error) in (_DEADLOCK, _LOCK_WAIT_TIMEOUT) or "database is locked" in str(error.orig)
+        return isinstance(error, RolledBackError)
+    return error_code(error) in _CONFLICT or "database is locked" in str(error.orig)
 
 
 def is_read_only(error: BaseException) -> bool:
-    """Whether the server is read-only. Connect again: after a failover another server accepts writes."""
+    """Whether the session cannot write. Connect again: after a failover another server accepts writes."""
     return error_code(error) in _READ_ONLY
 
 
 def is_outage(error: BaseException) -> bool:
     """Whether the database cannot be used at all now, whatever the statement was."""
-    if isinstance(error, PoolTimeoutError):
+    if isinstance(error, PoolTimeoutError | ConnectionLostError):
         return True
     if isinstance(error, DBAPIError):
         if error.connection_invalidated or isinstance(error, InterfaceError):
@@ -63,7 +87,7 @@ def is_outage(error: BaseException) -> bool:
     # SQLAlchemy passes the driver's own error on if the connection breaks while it sets the isolation level.
     elif type(error).__module__.partition(".")[0] not in _DRIVERS:
         return False
-    return error_code(error) in _CONNECTION_FAILED | _READ_ONLY
+    return error_code(error) in _UNAVAILABLE | _READ_ONLY
 
 
 def outage_text(error: BaseException) -> str | None:
@@ -87,6 +111,11 @@ def is_missing_table(error: BaseException) -> bool:
 def is_missing_column(error: BaseException) -> bool:
     """Whether the statement named a column that does not exist: the schema is older than this release."""
     return isinstance(error, DBAPIError) and (error_code(error) == _NO_COLUMN or "no such column" in str(error.orig))
+
+
+def is_missing_savepoint(error: DBAPIError) -> bool:
+    """Whether the savepoint that a statement named has ended with its transaction."""
+    return error_code(error) == _NO_SAVEPOINT or "no such savepoint" in str(error.orig)
 
 
 def log_failure(log: logging.LoggerAdapter[logging.Logger], message: str, error: Exception, **extra: object) -> None:

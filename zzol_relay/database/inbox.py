@@ -13,6 +13,7 @@ import dataclasses
 import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from datetime import datetime
 from typing import Any
 
 from sqlalchemy import BindParameter, Connection, bindparam, delete, func, select
@@ -33,12 +34,17 @@ class Progress:
     ``blocked_at`` is the sequence of a dead letter that blocks the lane: events from there on have to wait. It is 0
     for a dead letter without a sequence, and None if nothing blocks.
 
+    ``entered`` is the database's time when the lane was entered.
+
     Change ``last`` and call ``note`` while you handle events. ``Inbox.enter`` writes both.
     """
 
     last: int
     outcomes: dict[uuid.UUID, str]
     blocked_at: int | None
+    lane: str
+    entered: datetime
+    marked: bool = False
     rows: dict[uuid.UUID, dict[str, Any]] = dataclasses.field(default_factory=dict)
 
     def blocks(self, sequence: int | None) -> bool:
@@ -71,7 +77,9 @@ class Inbox:
         c, i = self._checkpoint.c, self._inbox.c
         of_lane = (c.consumer == consumer, c.channel == bindparam("lane"))
         ids: BindParameter[bytes] = bindparam("ids", expanding=True)
-        self._lock = select(c.last_sequence).where(*of_lane).with_for_update()
+        self._lock = select(c.last_sequence, utc_now()).where(*of_lane).with_for_update()
+        self._mark = self._checkpoint.update().where(*of_lane)
+        self._marked = select(c.updated_at).where(*of_lane)
         self._outcomes = select(i.event_id, i.outcome).where(i.consumer == consumer, i.event_id.in_(ids))
         self._insert = self._inbox.insert().values(consumer=consumer, processed_at=utc_now())
         self._advance = self._checkpoint.update().where(*of_lane).values(updated_at=utc_now())
@@ -79,15 +87,17 @@ class Inbox:
     @contextmanager
     def enter(self, connection: Connection, lane: str, event_ids: Sequence[uuid.UUID]) -> Iterator[Progress]:
         """Lock the lane until the transaction ends, and read what was done in it. Write what the block adds."""
-        last = connection.execute(self._lock, {"lane": lane}).scalar_one_or_none()
-        if last is None:
+        row = connection.execute(self._lock, {"lane": lane}).one_or_none()
+        if row is None:
             # A locking read of a missing row locks nothing, so insert it.
             connection.execute(self._new_checkpoint(connection, lane))
-            last = connection.execute(self._lock, {"lane": lane}).scalar_one()
+            row = connection.execute(self._lock, {"lane": lane}).one()
+        last, now = row
         # Read after the lock, so that the rows of another process are committed.
         found = connection.execute(self._outcomes, {"ids": [id_.bytes for id_ in event_ids]})
         outcomes = {uuid.UUID(bytes=bytes(id_)): outcome for id_, outcome in found}
-        progress = Progress(last, dict(outcomes), self._blocked_at(connection, lane) if self._blocks else None)
+        blocked_at = self._blocked_at(connection, lane) if self._blocks else None
+        progress = Progress(last, dict(outcomes), blocked_at, lane, now)
 
         yield progress
 
@@ -101,6 +111,16 @@ class Inbox:
             connection.execute(self._insert, list(progress.rows.values()))
         if progress.last != last:
             connection.execute(self._advance, {"lane": lane, "last_sequence": progress.last})
+
+    def mark(self, connection: Connection, progress: Progress) -> None:
+        """Write to the checkpoint, so that ``has_mark`` can tell how the transaction has ended."""
+        if not progress.marked:
+            connection.execute(self._mark, {"lane": progress.lane, "updated_at": progress.entered})
+            progress.marked = True
+
+    def has_mark(self, connection: Connection, progress: Progress) -> bool:
+        """After the transaction has ended: whether it was committed."""
+        return bool(connection.execute(self._marked, {"lane": progress.lane}).scalar() == progress.entered)
 
     def _new_checkpoint(self, connection: Connection, lane: str) -> Any:
         t = self._checkpoint

@@ -6,7 +6,7 @@ asyncio. This module only talks to Redis. ``zzol_relay.consumers`` decides what 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from redis.exceptions import ResponseError
@@ -17,7 +17,6 @@ from zzol_relay.streams.connection import AsyncClient
 from zzol_relay.streams.diagnostics import GroupLag, group_lag
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.keys import ShardKeys
-from zzol_relay.streams.redis_errors import error_code
 
 __all__ = ["Group", "GroupGone", "Received", "Trimmed", "Turn"]
 
@@ -73,13 +72,7 @@ class Group:
 
     async def ensure(self, start: str | None = None) -> bool:
         """Create the group at ``start`` if it does not exist. Returns whether it was missing."""
-        try:
-            await self._execute("XGROUP", "CREATE", self.key, self.name, start or self._start, "MKSTREAM")
-        except ResponseError as error:
-            if error_code(error) == "BUSYGROUP":
-                return False
-            raise
-        return True
+        return bool(await self._turns("create", "", 0, self.name, start or self._start))
 
     async def take_turn(self, token: str, turn: int, number: int) -> Turn:
         """Ask for a new turn to read the shard. Only one member has it at a time.
@@ -124,16 +117,19 @@ class Group:
                 return str(info[b"last-delivered-id"].decode())
         return "0-0"
 
-    async def claim(self, cursor: str, idle: float, count: int) -> tuple[str, list[Received]]:
+    async def claim(
+        self, cursor: str, idle: float, count: int, is_ours: Callable[[str], bool] = lambda id_: False
+    ) -> tuple[str, list[Received]]:
         """Take over pending entries that any member has left alone for ``idle`` seconds.
 
         Returns the next cursor ('0-0' at the end) and up to ``count`` entries from ``cursor`` on, in order. They count
-        one more delivery, which ``note`` must store when it takes place.
+        one more delivery, which ``note`` must store when it takes place. Entries for which ``is_ours`` is true are
+        left out.
         """
         reply = await self._execute(
             "XAUTOCLAIM", self.key, self.name, self.member, round(idle * 1000), cursor, "COUNT", count, "JUSTID"
         )
-        found = await self.fetch([id_.decode() for id_ in reply[1]])
+        found = await self.fetch([id_ for id_ in map(bytes.decode, reply[1]) if not is_ours(id_)])
         again = [dataclasses.replace(one, deliveries=one.deliveries + 1) for one in found]
         # Redis removes ids whose entries are gone, and names them only this once.
         return reply[0].decode(), [self._received(id_, None) for id_ in reply[2]] + again
@@ -160,6 +156,15 @@ class Group:
         return [
             self._received(id_, found[0][1] if found else None, max(1, int(held[0][3])) if held else 1)
             for id_, found, held in zip(ids, entries, pending, strict=True)
+        ]
+
+    async def pending(self, first: str, last: str, count: int) -> list[Received]:
+        """Up to ``count`` pending entries from the id ``first`` to ``last``, in order."""
+        held = await self._execute("XPENDING", self.key, self.name, first, last, count)
+        entries = await self._client.execute(*(("XRANGE", self.key, one[0], one[0]) for one in held)) if held else []
+        return [
+            self._received(one[0], found[0][1] if found else None, max(1, int(one[3])))
+            for one, found in zip(held, entries, strict=True)
         ]
 
     async def state(self) -> GroupLag:

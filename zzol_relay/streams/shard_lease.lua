@@ -1,10 +1,14 @@
+#!lua flags=allow-oom
 -- Decide which member of a consumer group may read a shard. Only one reads at a time, so that the entries of a channel
 -- stay in order.
+--
+-- It also runs while Redis is full: consumers must go on, or nothing can be trimmed.
 --
 -- KEYS  1 the stream
 --       2 the member that reads now (a lease)
 --       3 all living members (sorted set: token, end of its lease in milliseconds)
 -- ARGV  1 action  2 token of the member  3 number of this turn, counted by the member  4 and more: arguments
+--         create group, id of the entry to begin after        create the group; replies 1 if it was missing
 --         take   lease in milliseconds, number of the shard   start a new turn; replies {ours, due}
 --         keep   the same                                     extend this turn; replies {ours, due}
 --         read   group, member name, count                    replies {1, entries}, or {0} if the turn has ended
@@ -19,6 +23,14 @@
 local action, token = ARGV[1], ARGV[2]
 local turn = token .. ':' .. ARGV[3]
 local holder = redis.call('GET', KEYS[2])
+
+if action == 'create' then
+  local reply = redis.pcall('XGROUP', 'CREATE', KEYS[1], ARGV[4], ARGV[5], 'MKSTREAM')
+  if not reply.err then
+    return 1
+  end
+  return reply.err:find('BUSYGROUP') and 0 or reply
+end
 
 if action == 'read' then
   if holder ~= turn then
@@ -43,6 +55,13 @@ local now = time[1] * 1000 + math.floor(time[2] / 1000)
 redis.call('ZADD', KEYS[3], now + ARGV[4], token)
 redis.call('PEXPIRE', KEYS[3], ARGV[4] * 2)
 redis.call('ZREMRANGEBYSCORE', KEYS[3], '-inf', now)
+-- If Redis's clock was set back, the leases of dead members would last that much longer. Living ones renew theirs.
+for _, member in ipairs(redis.call('ZRANGE', KEYS[3], now + ARGV[4] + 60000, '+inf', 'BYSCORE')) do
+  redis.call('ZADD', KEYS[3], now + ARGV[4], member)
+  if holder and holder:sub(1, #member + 1) == member .. ':' then
+    redis.call('PEXPIRE', KEYS[2], ARGV[4])
+  end
+end
 local living = redis.call('ZRANGE', KEYS[3], 0, -1)
 table.sort(living)
 local due = living[ARGV[5] % #living + 1] == token

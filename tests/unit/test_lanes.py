@@ -1,0 +1,67 @@
+"""Lanes hand out each entry once and in order, within their limits, whatever fails."""
+
+import random
+
+import pytest
+
+from zzol_relay.consumers.lanes import BatchResult, Lanes
+from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.streams.consumer_group import Received
+from zzol_relay.streams.entry import Entry
+
+PAGE = 20
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_in_any_order_of_steps(seed):
+    """The channel ``stuck`` never goes on. The answers of Redis arrive late."""
+    chance = random.Random(seed)
+    capacity = chance.choice([4, 10, 30])
+    lanes = Lanes(capacity=capacity, depth=max(1, capacity // 3), batch=3)
+    names = ["stuck"] * 6 + ["busy"] * 3 + list("abcde")
+    stream = {f"{number // 3 + 1}-{number % 3}": chance.choice(names) for number in range(900)}
+    unread, pending, handled, running, answers = list(stream)[::-1], {}, [], [], []
+
+    def read():
+        for _ in range(min(lanes.free, len(unread), 7)):
+            id_ = unread.pop()
+            pending[id_] = Received("k", id_, Entry(id_, ()))
+            lanes.add(stream[id_], pending[id_])
+
+    def take():
+        if len(running) < 2 and (batch := lanes.take(joining=chance.random() < 0.2)):
+            assert all(one.entry is not None for one in batch.entries)
+            running.append(batch)
+
+    def finish():
+        if running:
+            batch = running.pop(chance.randrange(len(running)))
+            done = [] if batch.lane == "stuck" else list(batch.entries[: chance.randint(0, 3)])
+            for one in done:
+                handled.append(pending.pop(one.id).id)
+            lanes.give_back(BatchResult(batch, handled=done, retry_in=0 if done else 600))
+
+    def refill():
+        if answers:
+            answers.pop()()
+        elif chance.random() < 0.5:
+            if wanted := lanes.to_load("k"):
+                fetched = [pending[id_] for ids in wanted.values() for id_ in ids]
+                answers.append(lambda: lanes.load("k", wanted, fetched))
+        elif span := lanes.to_find("k"):
+            low, high = map(entry_order, span)
+            page = [one for one in pending.values() if low <= entry_order(one.id) <= high][:PAGE]
+            last = page[-1].id if len(page) == PAGE else span[1]
+            answers.append(lambda: lanes.found("k", span[0], last, [(stream[one.id], one) for one in page]))
+
+    def retry():
+        lanes.retry_now({chance.choice(names)})
+
+    expected = [id_ for id_, name in stream.items() if name != "stuck"]
+    for _ in range(100_000):
+        chance.choice([read, take, finish, refill, retry])()
+        assert lanes._loaded <= 2 * capacity
+        assert len(lanes._held) <= 21 * capacity
+        if len(handled) == len(expected):
+            break
+    assert sorted(handled, key=stream.get) == sorted(expected, key=stream.get)
