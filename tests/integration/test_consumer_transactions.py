@@ -187,6 +187,7 @@ async def test_an_async_handler_that_fails_leaves_no_row_and_no_event(engine, ma
     assert column(engine, "SELECT COUNT(*) FROM zzol_outbox_event") == [3]
 
 
+@ON_ONE_DATABASE
 def test_on_sqlite_only_the_event_that_failed_runs_again(sqlite_engine, make_shop, redis_client):
     relay, effects, calls = make_shop(on=sqlite_engine), Effects(sqlite_engine), []
 
