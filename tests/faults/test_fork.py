@@ -293,3 +293,28 @@ def test_a_stopped_relay_stays_stopped(fork):
     join(in_child(lambda: print("CHILD", *relay.health().reasons, flush=True)))
     """)
     assert child.wait_for_line("CHILD") == "CHILD stopping or stopped"
+
+
+@pytest.mark.parametrize("first", ["relay.start()", "record(relay, 0)", "relay.publish_sync('room:A', 't', 0)"])
+def test_a_fork_that_python_is_not_told_of_is_noticed(first, fork):
+    """uWSGI forks like this. Its workers must share neither the relay's name, nor its id, nor its connections."""
+    child = fork(f"""
+    import ctypes
+    relay = Relay(engine, streams, worker=False, redis_timeout=10, **options)
+    relay.publish_sync("room:A", "t", "parent")
+    relay.beat()
+    parents = relay._realtime.direct_sync
+    os.fork = ctypes.PyDLL(None).fork
+
+    def work():
+        {first}
+        assert relay.name.endswith(f":{{os.getpid()}}"), relay.name
+        assert relay._realtime.direct_sync is not parents
+        relay.beat()
+        print("INSTANCES", len(relay.status().instances), flush=True)
+        relay.stop()
+
+    join(in_child(work))
+    relay.publish_sync("room:A", "t", "parent again")
+    """)
+    assert child.output(60) == ["INSTANCES 2"]

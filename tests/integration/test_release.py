@@ -1,4 +1,4 @@
-"""The last release and this version work side by side, so that processes can be replaced one by one."""
+"""Release 0.1 and this version work side by side, so that processes can be replaced one by one."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ pytestmark = [pytest.mark.timeout(120), ON_ONE_DATABASE]
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory with the package of the last release, built from its commit."""
+    """A directory with the package of release 0.1, built from its commit."""
     home = tmp_path_factory.mktemp("release")
     source = subprocess.run(["git", "archive", RELEASED_COMMIT], cwd=ROOT, capture_output=True, check=False)
     if source.returncode:
-        pytest.skip(f"this clone does not have the commit of the last release, {RELEASED_COMMIT}")
+        pytest.skip(f"this clone does not have the commit of release 0.1, {RELEASED_COMMIT}")
     (home / "source").mkdir()
     subprocess.run(["tar", "-x", "-C", home / "source"], input=source.stdout, check=True)
     # fmt: off

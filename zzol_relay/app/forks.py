@@ -6,6 +6,7 @@ threads are greenlets, and one that waits on a queue or a lock from before block
 
 from __future__ import annotations
 
+import concurrent.futures.thread
 import os
 import threading
 import weakref
@@ -16,6 +17,8 @@ from zzol_relay.core.log import get_logger
 __all__ = ["notice_fork", "reset_after_fork", "reset_if_patched"]
 
 _log = get_logger("zzol_relay")
+
+_UNPATCHED_LOCK = type(threading.Lock())
 
 
 class _Relay(Protocol):
@@ -47,6 +50,11 @@ def notice_fork() -> None:
 def reset_if_patched(relay: _Relay) -> None:
     """Call this before a relay starts. gunicorn patches its workers after the fork, and so after our reset."""
     if _relays[relay] is not threading.Lock:
+        # Thread pools hold this lock while a thread starts, and so while other greenlets run. gevent replaces it only
+        # from 26.8 on.
+        pools = vars(concurrent.futures.thread)
+        if isinstance(pools.get("_global_shutdown_lock"), _UNPATCHED_LOCK):
+            pools["_global_shutdown_lock"] = threading.Lock()
         _reset(relay)
 
 

@@ -1,0 +1,91 @@
+"""Under gevent, threads are greenlets. gunicorn with ``--preload`` patches after the relay was imported and made."""
+
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.outbox import column
+from tests.support.streams import entries_in_order, statuses
+from tests.support.waiting import wait_until
+from tests.support.web import answers, request
+from zzol_relay.embedded import free_port
+
+APPLICATION = """
+import os
+from sqlalchemy import create_engine, text
+from sqlalchemy.orm import Session
+from zzol_relay import Relay, Stream
+
+engine = create_engine(os.environ["DATABASE_URL"])
+relay = Relay(engine, [Stream(name="room", groups=True)], redis_url=os.environ["REDIS_URL"], redis_timeout=10)
+
+@relay.consumer("note", stream="room")
+def note(session, event):
+    session.execute(text("INSERT INTO effect (channel) VALUES (:channel)"), {"channel": event.key})
+
+def app(environ, start_response):
+    channel = "room:" + environ["PATH_INFO"][1:]
+    with Session(engine) as session, session.begin():
+        relay.record(session, channel, "recorded")
+    relay.publish_sync(channel, "published")
+    start_response("200 OK", [])
+    return []
+"""
+CONFIGURATION = """
+def post_worker_init(worker):
+    from application import engine, relay
+    engine.dispose(close=False)
+    relay.start()
+    print("started", flush=True)
+
+def worker_exit(server, worker):
+    from application import relay
+    relay.stop()
+"""
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("options", [[], ["--preload"]], ids=["patched first", "preloaded"])
+def test_a_gevent_worker_of_gunicorn(options, tmp_path, engine, effects, redis_client, child_env, run_child):
+    (tmp_path / "application.py").write_text(APPLICATION)
+    (tmp_path / "configuration.py").write_text(CONFIGURATION)
+    port = free_port()
+    server = run_child(
+        "from gunicorn.app.wsgiapp import run; run()", "--pythonpath", str(tmp_path),
+        "-c", str(tmp_path / "configuration.py"), "-k", "gevent", "--bind", f"127.0.0.1:{port}", *options,
+        "application:app", XDG_RUNTIME_DIR=str(tmp_path), **child_env,
+    )  # fmt: skip
+    server.wait_for_line("started", 60)
+    answers(server, port)
+    with ThreadPoolExecutor(4) as clients:
+        assert set(clients.map(lambda number: request(port, f"/{number}")[0], range(8))) == {200}
+    effects.wait_for(16)
+    wait_until(lambda: statuses(engine) == {"PUBLISHED": 8})
+    assert len(entries_in_order(redis_client)) == 16
+    server.kill(signal.SIGTERM)
+    assert server.wait(60) == 0
+    assert column(engine, "SELECT name FROM zzol_relay_instance") == [], server.errors
+
+
+def test_greenlets_can_start_threads_of_pools_at_the_same_time(sqlite_engine, sqlite_url, redis_server, run_child):
+    """The poller and the consumers do. Before 26.8, gevent left a lock of ``concurrent.futures`` unpatched."""
+    script = """
+        import concurrent.futures.thread as pools, sys
+        from zzol_relay import Relay
+
+        relay = Relay(sys.argv[1], redis_url=sys.argv[2], worker=False)
+        unpatched = pools._global_shutdown_lock
+        import gevent.monkey
+        gevent.monkey.patch_all()
+        pools._global_shutdown_lock = unpatched
+
+        def add(number):
+            with pools.ThreadPoolExecutor(1) as pool:
+                return pool.submit(sum, [number, 1]).result()
+
+        with relay:
+            print([each.get() for each in [gevent.spawn(add, number) for number in range(3)]])
+    """
+    assert run_child(script, sqlite_url, redis_server.url).output(45) == ["[1, 2, 3]"]
