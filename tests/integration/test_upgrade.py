@@ -1,4 +1,4 @@
-"""A release stores one of everything. This version migrates, reads it all, and finishes the work beside that release."""
+"""A release stores one of everything. This version migrates, reads it all, and finishes the work beside it."""
 
 import asyncio
 import json
