@@ -310,7 +310,12 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             _check_name(name, known, name)
             given[name] = (name, argument)
         kinds = _kinds(cls)
-        return cls(**{name: read(*given[name], kinds[name]) for name in given if name in known})
+        values = {name: read(*given[name], kinds[name]) for name in given if name in known}
+        for name in values.keys() & {"table_prefix", "schema", "key_prefix", "source", "consumer_name"}:
+            # Stored data may have the name as it is.
+            if values[name] and values[name] != unwrapped(values[name]):
+                _log.warning("quotes, spaces or a line end are used as a part of a name", extra={"setting": name})
+        return cls(**values)
 
 
 SECRETS = frozenset(name for name in Settings.__struct_fields__ if Settings.__annotations__[name] in (Secret, "Secret"))

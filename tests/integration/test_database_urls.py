@@ -1,5 +1,6 @@
 """Database URLs as other tools write them, on real servers, with and without a certificate."""
 
+import queue
 import secrets
 import ssl
 
@@ -10,7 +11,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.support.cli import run_cli
 from tests.support.tls import Authority
-from zzol_relay import ConfigurationError, Settings
+from zzol_relay import ConfigurationError, Settings, Stream
 from zzol_relay.database.connection import Database
 from zzol_relay.embedded import DatabaseServer
 from zzol_relay.migrations import migration_sql
@@ -65,6 +66,7 @@ def test_each_spelling_of_tls_encrypts(tls_server, authority, driver):
         "sslaccept=accept_invalid_certs", f"sslaccept=strict&sslcert={ca}", f"ssl-mode=verify_identity&ssl-ca={ca}",
         f"ssl_disabled=false&ssl_ca={ca}", f"ssl_ca={ca}&ssl_verify_cert=true&ssl_verify_identity=true",
         f'ssl={{"rejectUnauthorized":true}}&ssl_ca={ca}',
+        "ssl-mode=PREFERRED", "ssl_disabled=false",
     ):  # fmt: skip
         assert encrypted(url_of(tls_server, query, f"mysql+{driver}")), query
     for query in ("ssl=false", "ssl-mode=DISABLED", f"ssl_disabled=true&ssl_ca={ca}"):
@@ -101,6 +103,31 @@ def test_required_tls_never_falls_back(plain_server, driver):
     assert not encrypted(url_of(plain_server, "ssl-mode=PREFERRED", f"mysql+{driver}"))
 
 
+@pytest.mark.parametrize("_database_kind", ["mysql"], indirect=True)
+def test_the_certificate_that_mysql_makes_itself(database_server, driver, authority):
+    scheme, own = f"mysql+{driver}", database_server.directory / "data" / "ca.pem"
+    for query in ("ssl-mode=REQUIRED", f"ssl-mode=REQUIRED&ssl-ca={own}"):
+        assert encrypted(url_of(database_server, query, scheme))
+    for query in (f"ssl-mode=VERIFY_IDENTITY&ssl-ca={own}", f"ssl-mode=VERIFY_CA&ssl-ca={authority.ca}"):
+        with pytest.raises(OperationalError, match=r"(?i)certificate"):
+            encrypted(url_of(database_server, query, scheme))
+
+
+def test_consumers_of_a_relay_with_a_url_have_tls(tls_server, make_relay):
+    url = url_of(tls_server, "ssl-mode=REQUIRED", "mysql2")
+    assert run_cli("migrate", ZZOL_DATABASE_URL=url).code == 0
+    relay = make_relay(url, [Stream(name="room", groups=True)], start=False, redis_timeout=20)
+    ciphers = queue.Queue()
+
+    @relay.consumer("look", stream="room")
+    def look(session, event):
+        ciphers.put(session.execute(text("SHOW SESSION STATUS LIKE 'Ssl_cipher'")).one()[1])
+
+    with relay:
+        relay.publish_sync("room:a", "tap", 1)
+        assert ciphers.get(timeout=60)
+
+
 async def test_the_engines_of_the_manual(tls_server, authority, driver):
     url = url_of(tls_server, scheme=f"mysql+{driver}")
     if driver in ("pymysql", "mysqldb"):
@@ -131,9 +158,11 @@ def test_the_command_line_takes_the_url_of_another_tool_and_says_what_it_ignores
     assert "CREATE TABLE" in migration_sql(url)
 
 
-def test_no_option_turns_autocommit_on(tls_server):
-    database = Database(url_of(tls_server, "autocommit=false"), Settings())
-    assert "autocommit" not in database.url.query
+def test_options_that_would_be_misread_do_not_reach_the_driver(caplog):
+    """PyMySQL takes "false" for true, and JDBC counts milliseconds."""
+    database = Database("mysql+pymysql://127.0.0.1/d?autocommit=false&connectTimeout=5000&useUnicode=no", Settings())
+    assert database.url.query == {}
+    assert caplog.text.count("has no effect") == 3
 
 
 @pytest.mark.parametrize(

@@ -96,8 +96,9 @@ def test_spellings_of_one_server(url, watched, authority):
 
 
 def test_an_option_counts_for_every_connection_or_is_reported(redis_server, caplog):
-    found = who(f"{redis_server.url}?client_name=game&family=0&health_check_interval=7")
+    found = who(f"{redis_server.url}?client_name=game&family=0&socketTimeout=5000&health_check_interval=7")
     assert [each["name"] for each in found] == ["game", "game"]
+    assert "socketTimeout has no effect" in caplog.text
     assert "family has no effect" in caplog.text
     assert "health_check_interval has no effect on the connections for asyncio" in caplog.text
 

@@ -1,6 +1,8 @@
 """Values as people type them are read, or refused with the right spelling."""
 
+import contextlib
 import logging
+import random
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -11,8 +13,10 @@ from tests.support.cli import run_cli
 from zzol_relay import ConfigurationError, Settings, Stream
 from zzol_relay.core.masking import mask_url
 from zzol_relay.dashboard import Access
+from zzol_relay.database.connection import Database
 from zzol_relay.operations.formatting import parse_time
 from zzol_relay.server.config import api_keys, load_config, load_settings, read_file, tokens_of
+from zzol_relay.streams.connection import Connector
 
 KEY = "0123456789abcdef0123456789abcdef"
 PASTED = ["\ufeff{}", "{}\r", "{}\n", "{}\r\n", '"{}"', "'{}'", '\ufeff"{}"\r\n', " {} "]
@@ -116,6 +120,7 @@ def test_the_file_as_people_write_it(tmp_path, encoding):
         ("[limits]\nxyzzy = 1", "the known names are api_body, .*, subscriptions"),
         ("[limits]\nconnections = '5k'", "connections: '5k' is not a whole number"),
         ("[limits]\nmessages_per_second = '5s'", "is not a number"),
+        ("shards =\u00a02", "no-break space"),
         ("retention = 10m", "line 2.*put text in straight quotes"),
     ],
 )
@@ -170,6 +175,11 @@ def test_cleaning_gives_no_rights_and_makes_no_key_too_short():
     assert Access(password="a" + " " * 8).role_of("a") is None
 
 
+def test_a_name_that_may_be_in_use_keeps_its_line_end_with_a_warning(caplog):
+    assert Settings.load({"ZZOL_KEY_PREFIX": "game\n"}).key_prefix == "game\n"
+    assert "setting=key_prefix" in caplog.text
+
+
 def test_a_pasted_key_is_reported_without_its_value(caplog):
     with caplog.at_level(logging.WARNING):
         api_keys(Settings(second_api_key=f"\ufeff{KEY}\r"))
@@ -188,3 +198,25 @@ def test_a_pasted_key_is_reported_without_its_value(caplog):
 )
 def test_passwords_of_other_forms_are_masked(url):
     assert "hunter2" not in mask_url(url)
+
+
+PIECES = [
+    *":/@?&=#%,[] \r\0é²", "127.0.0.1", "::1", "0", "99999999999", "-1", "%De", "ssl", "db", "port", "true", "inf",
+    "connect_timeout", "ssl_ca", "ssl_cipher", "charset", "ssl_include_verify_flags", "socket_timeout", "host",
+]  # fmt: skip
+
+
+def test_no_url_ends_in_another_error():
+    """Neither of the two connects."""
+    chance, accepted = random.Random(1), 0
+    for _ in range(600):
+        rest = chance.choice(["", "127.0.0.1/0?", "u:p@127.0.0.1"]) + "".join(
+            chance.choices(PIECES, k=chance.randrange(6))
+        )
+        with contextlib.suppress(ConfigurationError):
+            Database(f"mysql://{rest}", Settings())
+            accepted += 1
+        with contextlib.suppress(ConfigurationError):
+            Connector(f"{chance.choice(['redis', 'rediss', 'unix', 'sentinel', 'cluster'])}://{rest}", timeout=1)
+            accepted += 1
+    assert 100 < accepted < 1100

@@ -32,7 +32,8 @@ def options_in(setting: str, query: str, rename: Callable[[str], str]) -> dict[s
     options: dict[str, str] = {}
     for pair in filter(None, query.replace("&amp;", "&").split("&")):
         written, _, value = (unescaped(part.replace("+", " ")) for part in pair.partition("="))
-        name = rename(written)
+        # Tools that write a timeout in camel case count milliseconds.
+        name = written if written.endswith("Timeout") else rename(written)
         if not value:
             warn(setting, f"the option {name} has no value, and so no effect")
             continue

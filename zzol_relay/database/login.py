@@ -85,6 +85,13 @@ def with_pymysql(connect: Callable[..., Any], keywords: dict[str, Any]) -> Any:
 
 def with_mysqlclient(connect: Callable[..., Any], keywords: dict[str, Any]) -> Any:
     """Call ``connect``, which takes the arguments of mysqlclient."""
+    if keywords.get("ssl_mode") == "PREFERRED":
+        # With MariaDB's library, mysqlclient would not even try TLS.
+        try:
+            return connect(**{**keywords, "ssl_mode": "REQUIRED"})
+        except Exception as error:
+            if error.args[:1] != (CR.CR_SSL_CONNECTION_ERROR,):
+                raise
     connection = connect(**keywords)
     if keywords.get("ssl_mode") in MODES[2:] and not connection.server_capabilities & CLIENT.SSL:
         connection.close()

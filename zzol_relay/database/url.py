@@ -48,7 +48,6 @@ _SHARED: dict[str, Callable[[str], Any]] = {
     "connect_timeout": lambda value: math.ceil(min(duration(value), 86400)),
     "client_flag": integer,
     "local_infile": boolean,
-    "use_unicode": boolean,
     # The drivers take any text for true, except an empty one.
     "binary_prefix": lambda value: boolean(value) or "",
 }
@@ -65,11 +64,12 @@ _NO_EFFECT = {
     plain_name(name): advice
     for names, advice in {
         "connection_limit pool pool_size max_overflow max_connections": "; set database_pool",
-        "read_timeout write_timeout socket_timeout pool_timeout timeout": "; set database_timeout",
+        "read_timeout write_timeout socket_timeout pool_timeout timeout connectTimeout": "; set database_timeout",
         "autocommit reconnect autoReconnect pool_recycle pool_pre_ping echo max_allowed_packet compress auth_plugin"
         " multi_statements multipleStatements allowMultiQueries parseTime loc timezone serverTimezone serverVersion"
-        " characterEncoding allowPublicKeyRetrieval zeroDateTimeBehavior rewriteBatchedStatements useLegacyDatetimeCode"
-        " cachePrepStmts useServerPrepStmts interpolateParams statement_cache_size statement_cache_capacity": "",
+        " useUnicode characterEncoding allowPublicKeyRetrieval zeroDateTimeBehavior rewriteBatchedStatements"
+        " useLegacyDatetimeCode cachePrepStmts useServerPrepStmts interpolateParams"
+        " statement_cache_size statement_cache_capacity": "",
     }.items()
     for name in names.split()
 }
@@ -194,9 +194,9 @@ def _tls(options: dict[str, str], driver: str) -> dict[str, str]:
         raise ConfigurationError(f"{_SETTING}: mysqlclient has no ssl_key_password; use mysql+pymysql://")
     try:
         tls_context(mode, {name.removeprefix("ssl_"): value for name, value in options.items()})
-    except OSError as error:
+    except (OSError, ValueError) as error:
         raise ConfigurationError(
-            f"{_SETTING}: {', '.join(options)} cannot be used ({error.strerror or error}); the files must be PEM"
+            f"{_SETTING}: {', '.join(options)} cannot be used ({error}); the files must be PEM"
         ) from None
     return {**options, "ssl_mode": mode}
 

@@ -74,10 +74,11 @@ def read_file(path: Path | None) -> dict[str, Any]:
     """The values of the file, with each ``NAME_file`` replaced by ``NAME``. Without a path there are none."""
     if path is None:
         return {}
+    text = _read(path).removeprefix("\ufeff")
     try:
-        values = tomllib.loads(_read(path).removeprefix("\ufeff"))
+        values = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise ConfigurationError(f"{path} is not TOML: {error}{_toml_hint(str(error))}") from None
+        raise ConfigurationError(f"{path} is not TOML: {error}{_toml_hint(str(error), text)}") from None
     _check_names(str(path), values, (*Config.__struct_fields__, *Settings.__struct_fields__, *_FROM_FILES))
     for name in values.keys() & _FROM_FILES.keys():
         if _FROM_FILES[name] in values:
@@ -151,12 +152,15 @@ def has_dashboard(settings: Settings) -> bool:
     return bool(settings.dashboard_password or settings.dashboard_readonly_password or settings.dashboard_token)
 
 
-def _toml_hint(error: str) -> str:
+def _toml_hint(error: str, text: str) -> str:
+    place = re.search(r"at line (\d+)", error)
+    if place and "\u00a0" in text.split("\n")[int(place[1]) - 1]:
+        return "; this line has a no-break space, as web pages do: type its spaces again"
     if re.match("Invalid value|Expected newline", error):
         return '; put text in straight quotes ("10m", "yes"), and write true and false in small letters'
     if "Unescaped" in error or "hex value" in error:
         return "; put text with a backslash in single quotes"
-    return "; write NAME = VALUE" if "Expected '='" in error else ""
+    return "; write NAME = VALUE" if re.match("Expected '='|Invalid statement", error) else ""
 
 
 def _read(path: Path) -> str:

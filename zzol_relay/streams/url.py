@@ -58,7 +58,7 @@ _PASSED: dict[str, Callable[[str], Any]] = {**_TLS, **_PARTLY, "client_name": st
 _NO_EFFECT = frozenset(map(plain_name, (
     "protocol", "decode_responses", "legacy_responses", "encoding", "encoding_errors", "retry_on_timeout",
     "retry_on_error", "timeout", "family", "pool_size", "pool_timeout", "dial_timeout", "read_timeout", "write_timeout",
-    "connect_timeout", "max_retries", "abortConnect",
+    "connect_timeout", "max_retries", "abortConnect", "socketTimeout", "commandTimeout", "syncTimeout",
 )))  # fmt: skip
 """Options that tune other tools, or that the relay decides itself. None of them concerns security."""
 _OWN = ("ssl", "db", "username", "password", "host", "port", "sentinel_ssl", "sentinel_username", "sentinel_password")
