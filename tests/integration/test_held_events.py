@@ -12,6 +12,7 @@ from tests.support.waiting import wait_until
 from zzol_relay import Stream
 from zzol_relay.core.telemetry import Claimed, Published, ShardUnusable
 from zzol_relay.database.claims import ClaimStore
+from zzol_relay.database.migrate import head_revision
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 
@@ -34,6 +35,12 @@ def backlog(engine, digits):  # noqa: F811
     )
     execute(engine, ONE_CHANNEL)
     execute(engine, f"INSERT INTO zzol_outbox_channel VALUES ('room:A', {HELD})")
+
+
+def mark_migrated(engine):
+    """The tables of the tests are made without migrations, and ``check`` would stop at that."""
+    execute(engine, "CREATE TABLE IF NOT EXISTS zzol_alembic_version (version_num VARCHAR(32) PRIMARY KEY)")
+    execute(engine, "INSERT IGNORE INTO zzol_alembic_version VALUES (:head)", head=head_revision())
 
 
 def record_other(app, engine):
@@ -106,6 +113,7 @@ def test_a_key_of_another_type_is_shown_everywhere(
     assert (health.live, health.ready, KEY in health.reasons[0]) == (True, False, True)
     assert "WRONGTYPE" in column(engine, "SELECT last_error FROM zzol_outbox_event ORDER BY id")[0]
 
+    mark_migrated(engine)
     env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}
     wait_until(lambda: "health:w" in [finding.name for finding in app.diagnose()])
     for command in (["status", "--health"], ["check"]):
@@ -153,6 +161,7 @@ def test_a_poller_that_keeps_failing_is_not_ready_and_lets_another_one_poll(engi
 def test_check_says_why_events_wait(engine, app, database_url, redis_server):
     record(app, engine)
     app.pauses.pause("stream", "room", reason="a migration", force=True)
+    mark_migrated(engine)
     answer = run_cli("check", "--json", ZZOL_DATABASE_URL=database_url, ZZOL_REDIS_URL=redis_server.url)
     warnings = " ".join(each["found"] for each in answer.json if each["verdict"] == "warn")
     assert ("a migration" in warnings, "No worker" in warnings) == (True, True)

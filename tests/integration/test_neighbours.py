@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.integration.test_held_events import mark_migrated
 from tests.support.cli import run_cli
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute, record
@@ -32,6 +33,7 @@ def test_two_deployments_are_told(engine, sqlite_engine, make_relay, database_ur
     wait_until(lambda: len(entries(redis_client)) == 2)
     one.stop()
     other.stop()
+    mark_migrated(engine)
     answer = run_cli("check", "--json", ZZOL_DATABASE_URL=database_url, ZZOL_REDIS_URL=redis_server.url)
     assert [each["verdict"] for each in answer.json if each["name"] == "shared streams"] == ["warn"]
 

@@ -15,7 +15,7 @@ from datetime import datetime
 from typing import Any
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, bindparam, case, func, null, select
+from sqlalchemy import BindParameter, ColumnElement, Connection, bindparam, case, func, null, select
 
 from zzol_relay.core.events import Event
 from zzol_relay.core.lifecycle import Status
@@ -51,6 +51,10 @@ class DueRows:
             t.c.due_at <= utc_now(), t.c.due_at >= utc_after(bindparam("from")), t.c.due_at > PARKED_UNTIL
         )
         self._parked = queries(t.c.due_at <= PARKED_UNTIL)
+        ids: BindParameter[int] = bindparam("ids", expanding=True, literal_execute=True)
+        by_id = select_outgoing(t, inline_bytes).where(t.c.id.in_(ids), pending, t.c.due_at <= utc_now())
+        self._lock_by_id = tables.by_id(by_id.with_for_update(skip_locked=True))
+        self._batch = batch
         self._none_due_before = 0.0
         self._search_all = True
         self._next_full_search = 0.0
@@ -71,14 +75,14 @@ class DueRows:
         released = [*free, *(self._t.c.due_at != hold.parked_at for hold in holds)]
         self._turn_of_released = self.has_released and not self._turn_of_released
         if self._turn_of_released:
-            if rows := _lock(connection, self._parked, released, {}):
+            if rows := self._lock(connection, self._parked, released, {}):
                 return rows
             self.has_released = self._turn_of_released = False
         started = time.monotonic()
         full = self._search_all or started >= self._next_full_search
         self._search_all = False
         reach = {"from": -round(1e6 * (_FOREVER if full else started - self._none_due_before + _OVERLAP))}
-        rows = _lock(connection, self._due, free, reach)
+        rows = self._lock(connection, self._due, free, reach)
         # No row is due before it was created.
         self._none_due_before = started - (rows[0].age if rows else 0.0)
         if full:
@@ -88,18 +92,29 @@ class DueRows:
             self._next_full_search = ended + pause
         if not rows and self.has_released:
             self._turn_of_released = True
-            rows = _lock(connection, self._parked, released, {})
+            rows = self._lock(connection, self._parked, released, {})
             self.has_released = bool(rows)
         return rows
 
-
-def _lock(
-    connection: Connection, queries: tuple[Any, Any], only: Sequence[ColumnElement[bool]], values: dict[str, int]
-) -> list[OutgoingEvent]:
-    any_row, lock = (query.where(*only) for query in queries) if only else queries
-    if connection.execute(any_row, values).first() is None:
-        return []
-    return [to_outgoing(*row) for row in connection.execute(lock, values).all()]
+    def _lock(
+        self,
+        connection: Connection,
+        queries: tuple[Any, Any],
+        only: Sequence[ColumnElement[bool]],
+        values: dict[str, int],
+    ) -> list[OutgoingEvent]:
+        any_row, lock = (query.where(*only) for query in queries) if only else queries
+        if not only:
+            if connection.execute(any_row, values).first() is None:
+                return []
+            return [to_outgoing(*row) for row in connection.execute(lock, values).all()]
+        # Many held rows may not be parked yet. Step over them once, and without locks.
+        ids = connection.execute(any_row.limit(self._batch), values).scalars().all()
+        if not ids:
+            return []
+        rows = connection.execute(self._lock_by_id, {"ids": ids}).all() or connection.execute(lock, values).all()
+        places = {id_: place for place, id_ in enumerate(ids)}
+        return sorted((to_outgoing(*row) for row in rows), key=lambda row: places.get(row.id, len(ids)))
 
 
 def select_outgoing(t: Any, inline_bytes: int) -> Any:

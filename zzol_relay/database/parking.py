@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import zlib
-from collections.abc import Collection
+from collections.abc import Collection, Iterator, Sequence
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -61,7 +61,7 @@ def update_by_id(outbox: Table) -> Update:
 
 
 class ParkingStore:
-    """Each method is one short transaction."""
+    """All transactions are short."""
 
     batch = 1000
 
@@ -78,19 +78,24 @@ class ParkingStore:
         rows = self._db.read("parking", longest.order_by(behind.desc()).limit(_BLOCKED_CHANNELS))
         return frozenset(Hold(channel=name, after=sequence) for name, sequence in rows)
 
-    def park(self, hold: Hold, holds: Collection[Hold]) -> int:
-        """Park a batch of the due rows of ``hold``; returns its size. What is parked for one of ``holds`` stays."""
+    def park(self, hold: Hold, holds: Collection[Hold]) -> Iterator[int]:
+        """Park the due rows of ``hold``, and yield the size of each batch. What is parked for one of ``holds`` stays."""
         t = self._db.tables.outbox
         due = (t.c.status == Status.PENDING.value, t.c.due_at <= utc_now())
         elsewhere = (t.c.due_at != each.parked_at for each in holds)
-        chosen = self._db.tables.by_due(select(t.c.id).where(*due, *elsewhere, hold.covers(t)).limit(self.batch))
+        chosen = self._db.tables.by_due(select(t.c.id, t.c.due_at).where(*due, *elsewhere, hold.covers(t)))
         ids: BindParameter[int] = bindparam("ids", expanding=True, literal_execute=True)
         park = update_by_id(t).where(t.c.id.in_(ids), *due).values(due_at=hold.parked_at)
 
-        def work(connection: Connection) -> int:
-            found = sorted(connection.execute(chosen).scalars())
+        def work(connection: Connection) -> Sequence[Any]:
+            # Each batch starts where the last one ended: the server keeps the old index entries for a while.
+            found = connection.execute(chosen.where(t.c.due_at >= begin).limit(self.batch)).all()
             if found:
-                connection.execute(park, {"ids": found})
-            return len(found)
+                connection.execute(park, {"ids": sorted(row.id for row in found)})
+            return found
 
-        return self._db.run("parking", work)
+        begin = PARKED_FROM
+        while len(rows := self._db.run("parking", work)) == self.batch:
+            begin = rows[-1].due_at
+            yield len(rows)
+        yield len(rows)

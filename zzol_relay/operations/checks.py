@@ -19,14 +19,15 @@ _CAUSES = ("paused", "no-worker", "circuit", "health", "stalled", "blocked", "re
 
 
 def check_delivery(settings: Settings) -> list[Check]:
-    """Empty if a server does not answer or the tables cannot be read; other checks report that."""
+    """Call it when both servers have answered."""
     with closing(OutboxPublisher(settings)) as publisher:
         operator = Operator(lambda: DashboardTools(settings.database_url, settings, publisher, lambda: None), settings)
         with closing(operator):
             # A worker's user may not read consumer groups.
             sample = Sampler(operator, groups=False).look()
     if sample.overview is None or sample.redis is None:
-        return []
+        error = sample.schema_fault or sample.database_error or sample.redis_error
+        return [Check("waiting events", "warn", f"not checked: {error}", "remove the cause, and check again")]
     findings = diagnose(sample, settings)
     waiting = any(sample.overview.backlog.by_status.get(status.value) for status in UNPUBLISHED)
 

@@ -19,9 +19,9 @@ __all__ = ["Holds"]
 
 _log = get_logger("zzol_relay.worker")
 
-_SHARE = 0.1
+_SHARE = 0.25
 """The share of time for searches that find nothing to park."""
-_LONGEST_REST = 30.0
+_LONGEST_REST = 2.0
 _PURGE = 5.0
 """Seconds for which the server may keep the old index entries of parked rows."""
 
@@ -84,9 +84,8 @@ class Holds:
             return
         searched = 0.0
         for hold in (holds := self.current()):
-            while on_duty() and hold in self.current():
-                started = time.monotonic()
-                parked = self._parking.park(hold, holds)
+            started = time.monotonic()
+            for parked in self._parking.park(hold, holds) if on_duty() else ():
                 if parked < self._parking.batch:
                     searched += time.monotonic() - started
                     break
@@ -94,4 +93,7 @@ class Holds:
                 self._claims.search_from_start()
                 self._purged_at = time.monotonic() + _PURGE
                 self._observe(LoopSucceeded("parking", time.monotonic() - started))
+                started = time.monotonic()
+                if not on_duty() or hold not in self.current():
+                    break
         self._rest_until = time.monotonic() + rest_after(searched, _SHARE, longest=_LONGEST_REST)
