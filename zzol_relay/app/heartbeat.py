@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from zzol_relay.app.consumers import Consumers
+from zzol_relay.app.realtime import RealTime
 from zzol_relay.core.observers import Counters
 from zzol_relay.operations.process_health import Health
 from zzol_relay.settings import Settings, Stream
@@ -14,7 +15,13 @@ __all__ = ["heartbeat"]
 
 
 def heartbeat(
-    health: Health, counters: Counters, streams: Mapping[str, Stream], consumers: Consumers, settings: Settings
+    health: Health,
+    counters: Counters,
+    streams: Mapping[str, Stream],
+    consumers: Consumers,
+    realtime: RealTime,
+    broken_shards: Mapping[str, str],
+    settings: Settings,
 ) -> dict[str, Any]:
     """Other releases read this too, so only add to it."""
     loops = {loop: round(age, 3) for loop, age in health.loops.items()}
@@ -37,5 +44,7 @@ def heartbeat(
             },
         },
         "failing": consumers.failing(),
+        "misfits": realtime.misfits(),
+        "broken_shards": dict(list(broken_shards.items())[:32]),
         "respects_pauses": True,
     }

@@ -378,8 +378,15 @@ class RelayProcess:
 
     def beat(self) -> None:
         """Report the state of this process to the table ``relay_instance``."""
-        counters = heartbeat(self.health(), self._counters, self._streams, self._consumers, self.settings)
-        counters["broken_shards"] = dict(list(self._holds.broken.items())[:32])
+        counters = heartbeat(
+            self.health(),
+            self._counters,
+            self._streams,
+            self._consumers,
+            self._realtime,
+            self._holds.broken,
+            self.settings,
+        )
         self._instances.beat(self._id, self.name, __version__, self._role, self.circuit, counters)
 
     # The state of this process

@@ -79,7 +79,7 @@ class ParkingStore:
         return frozenset(Hold(channel=name, after=sequence) for name, sequence in rows)
 
     def park(self, hold: Hold, holds: Collection[Hold]) -> Iterator[int]:
-        """Park the due rows of ``hold``, and yield the size of each batch. What is parked for one of ``holds`` stays."""
+        """Park the due rows of ``hold``, and yield the size of each batch. Rows parked for ``holds`` stay."""
         t = self._db.tables.outbox
         due = (t.c.status == Status.PENDING.value, t.c.due_at <= utc_now())
         elsewhere = (t.c.due_at != each.parked_at for each in holds)
