@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.values import read_limit
 
 __all__ = ["CommandLimiter", "Limits", "TokenBucket"]
 
@@ -72,6 +73,9 @@ class Limits:
     def __post_init__(self) -> None:
         for field in dataclasses.fields(self):
             value = getattr(self, field.name)
+            if not isinstance(value, int | float):
+                value = read_limit(field.name, value, whole=field.type in (int, "int"))
+                object.__setattr__(self, field.name, value)
             # "not value > 0" refuses NaN too.
             if not value > 0:
                 raise ConfigurationError(f"Limits.{field.name} must be above 0, not {value!r}")

@@ -1,0 +1,19 @@
+"""The server's settings for tokens reach the hub."""
+
+import time
+
+import pytest
+
+from tests.support.server import TOKEN_KEY, token
+from zzol_relay.hub import TokenError
+from zzol_relay.server.config import tokens_of
+from zzol_relay.settings import Settings
+
+
+def test_audience_issuer_leeway_and_a_pasted_key():
+    assert tokens_of(Settings(token_key=f'"{TOKEN_KEY}"\r\n')).check(token(aud="any")).user == "ann"
+    tokens = tokens_of(Settings(token_key=TOKEN_KEY, token_audience="hub", token_issuer="login", token_leeway=600))
+    assert tokens.check(token(aud="hub", iss="login", nbf=int(time.time()) + 300)).user == "ann"
+    for claims in ({"aud": "other", "iss": "login"}, {"aud": "hub"}):
+        with pytest.raises(TokenError):
+            tokens.check(token(**claims))
