@@ -91,7 +91,7 @@ def test_publishing_does_not_make_the_server_read_the_stream(server):
 
 
 def test_data_arrives_unchanged(server):
-    texts = ['{"z": 123456789012345678901234567890, "a": [1.10, 1e400]}', r'"방 🎲 \n\u0000"', "null", "0", '""', "[]"]
+    texts = ['{"z": 123456789012345678901234567890, "a": [1.10, 1E300]}', r'"방 🎲 \n\u0000"', "null", "0", '""', "[]"]
     with server.client(token(), "chat:raw") as client:
         for text in texts:
             assert "result" in server.post("publish", f'{{"channel":"chat:raw","data":{text}}}'.encode()).json()

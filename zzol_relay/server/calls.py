@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import uuid
 from collections.abc import Awaitable
 from typing import Annotated, Any
@@ -25,6 +26,11 @@ _log = get_logger("zzol_relay.server")
 Reply = dict[str, Any]
 
 INTERNAL, UNKNOWN_CHANNEL, LIMIT_EXCEEDED, BAD_REQUEST = 100, 102, 106, 107
+
+_CHANNELS_AT_ONCE = 32
+"""Of one broadcast. So all calls together fit into ``direct_queue``, and none holds up the others."""
+_SMALL = 1024
+"""Larger events wait until they fit into their half of ``direct_queue_bytes``."""
 
 # Never change it: two versions must turn an idempotency key into the same event id.
 _EVENT_IDS = uuid.UUID("6f1d3c0e-52b7-4a8e-9c41-7e0a5d2b8f63")
@@ -112,6 +118,8 @@ class Calls:
         self._hub = hub
         self._streams = config.streams
         self._limits = config.limits
+        settings = relay.settings
+        self._large = asyncio.Semaphore(max(1, settings.direct_queue_bytes // 2 // settings.max_payload_bytes))
 
     async def publish(self, request: Publish) -> Reply:
         return await self._publish(request.channel, request, JsonText(bytes(request.data)))
@@ -121,8 +129,11 @@ class Calls:
             text = f"more than {self._limits.api_channels} channels; split the call, or raise the limit api_channels"
             raise RefusedError(text, code=LIMIT_EXCEEDED)
         data = JsonText(bytes(request.data))
-        replies = (reply_of(self._publish(channel, request, data)) for channel in request.channels)
-        return {"responses": await asyncio.gather(*replies)}
+        responses: list[Reply] = []
+        for first in range(0, len(request.channels), _CHANNELS_AT_ONCE):
+            channels = request.channels[first : first + _CHANNELS_AT_ONCE]
+            responses += await asyncio.gather(*(reply_of(self._publish(each, request, data)) for each in channels))
+        return {"responses": responses}
 
     async def presence(self, request: Presence) -> Reply:
         self._check(request.channel)
@@ -147,7 +158,8 @@ class Calls:
         tags, key = message.tags or Tags(), message.idempotency_key
         event_id = uuid.uuid5(_EVENT_IDS, f"{channel}\n{key}") if key else None
         event = Event(channel, tags.type, data, event_id=event_id, latest=tags.latest)
-        entry_id = await self._relay.publish(event, once=bool(key))
+        async with self._large if len(message.data) > _SMALL else contextlib.nullcontext():
+            entry_id = await self._relay.publish(event, once=bool(key))
         try:
             offset, epoch = await self._hub.position(channel, entry_id)
         except (BrokerError, RefusedError) as error:
