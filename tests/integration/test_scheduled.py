@@ -7,7 +7,7 @@ from typing import Any
 
 import pymysql
 import pytest
-from sqlalchemy import Engine, event
+from sqlalchemy import Engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
@@ -101,19 +101,17 @@ def test_each_event_is_cancelled_or_recorded_once_by_competing_processes(relay, 
 @ON_ONE_DATABASE
 def test_a_process_that_dies_half_way_records_nothing(relay, worker, engine):
     schedule(relay, engine, 1)
-
-    @event.listens_for(relay._database.engine, "before_cursor_execute", retval=True)
-    def die(connection, cursor, statement, parameters, *rest):
-        return ("KILL CONNECTION_ID()", ()) if "UPDATE zzol_outbox_scheduled" in statement else (statement, parameters)
-
+    die = "FOR EACH ROW KILL CONNECTION_ID()"
+    execute(engine, f"CREATE TRIGGER die BEFORE UPDATE ON zzol_outbox_scheduled {die}")
     with pytest.raises(DBAPIError):
         relay.run_once()
+    execute(engine, "DROP TRIGGER die")
     wait_until(worker.run_once)
     assert outbox_rows(engine, "sequence") == [(1,)]
 
 
 def test_open_transactions_delay_only_their_own_channels(relay_tables, make_relay, engine, redis_client, monkeypatch):
-    monkeypatch.setattr("zzol_relay.database.scheduled.BATCH", 2)
+    monkeypatch.setattr("zzol_relay.database.due_events.BATCH", 2)
     relay = make_relay(engine, start=False)
     ids = [schedule(relay, engine, n, channel=f"room:open-{key}") for n, key in enumerate("aaaabbc")]
     with Session(engine) as session, ThreadPoolExecutor(1) as pool:

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import dataclasses
+import time
+import uuid
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 
-from sqlalchemy import Connection
-
 from zzol_relay.core.errors import InvalidEventError
 from zzol_relay.core.events import Event, validate
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.ordering import OutgoingEvent
 from zzol_relay.core.telemetry import LoopFailed, LoopSucceeded, Observer, ScheduledRecorded
 from zzol_relay.database.connection import Database
-from zzol_relay.database.outbox import OutboxWriter
-from zzol_relay.database.scheduled import BATCH, ScheduledEventError, ScheduledStore
-from zzol_relay.database.tables import UNCLAIMED
+from zzol_relay.database.due_events import BATCH, DueEvents, ScheduledEventError
+from zzol_relay.outbox.busy_channels import BusyChannels
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.poller_lease import PollerLease
 from zzol_relay.outbox.scheduler import Job
@@ -29,6 +27,8 @@ __all__ = ["ScheduledEvents", "occurring_at"]
 _log = get_logger("zzol_relay.worker")
 
 _RETRY = 60.0
+_LATE = 5.0
+"""Seconds after which a channel that stays locked is reported, and between two reports."""
 _LONGEST = timedelta(days=100 * 365)
 
 
@@ -57,8 +57,7 @@ class ScheduledEvents:
         circuit: CircuitBreaker,
         wake: Callable[[str], None],
     ) -> None:
-        self._store = ScheduledStore(database)
-        self._writer = OutboxWriter(database.tables, UNCLAIMED, 0.0)
+        self._store = DueEvents(database, self._key_of)
         self._streams = streams
         self._key_prefix = settings.key_prefix
         self._observe = observe
@@ -66,7 +65,10 @@ class ScheduledEvents:
         self._circuit = circuit
         self._stopping = False
         self._wake = wake
-        self._busy: set[str] = set()
+        self._busy: dict[str, float] = {}
+        """The channels that were locked, and since when."""
+        self._queue = BusyChannels()
+        self._reported = 0.0
         self.jobs = (
             Job("scheduled", self.run_once, settings.poll_interval),
             Job("scheduled-busy", self._wait_for_channels, settings.heartbeat_interval),
@@ -85,28 +87,49 @@ class ScheduledEvents:
         busy: set[str] = set()
         while always or self._on_duty():
             with self._postponing():
-                count, skipped = self._store.record_due(self._record, busy)
+                count, skipped = self._store.record(busy)
                 self._report(count)
                 busy |= skipped
                 if count < BATCH and not skipped:
                     break
-        self._busy = busy
-        if busy:
+        now = time.monotonic()
+        self._busy = {channel: self._busy.get(channel, now) for channel in busy if ":" in channel}
+        if self._busy:
             self._wake("scheduled-busy")
 
     def _wait_for_channels(self) -> None:
         """Queue for the other channels. One with many writers may never be free."""
-        for channel in self._busy:
-            if channel in self._busy and self._on_duty():
-                with self._postponing():
-                    self._report(self._store.record_when_free(self._record, channel))
-                self._observe(LoopSucceeded("scheduled-busy", 0.0))
+        self._queue.begin_round()
+        while (busy := tuple(self._busy)) and self._on_duty():
+            turn = self._queue.next(self._store.sequences(busy))
+            if turn is None:
+                break
+            with self._postponing():
+                count = self._store.record_when_free(*turn)
+                if count:
+                    self._queue.served(turn[0])
+                    self._busy[turn[0]] = time.monotonic()
+                    self._report(count)
+                elif count == 0:
+                    self._busy.pop(turn[0], None)
+            self._observe(LoopSucceeded("scheduled-busy", 0.0))
+            self._report_late()
 
-    def _record(self, connection: Connection, row: OutgoingEvent) -> None:
+    def _key_of(self, channel: str, event_id: uuid.UUID) -> str | None:
         # The number of shards may have changed while the event waited.
-        if stream := self._streams.get(row.event.stream):
-            row.stream_key = stream_key(self._key_prefix, stream.name, shard_of(row.event.partition, stream.shards))
-        self._writer.insert(connection, row, leased=False)
+        event = Event(channel, "", event_id=event_id)
+        stream = self._streams.get(event.stream)
+        return stream and stream_key(self._key_prefix, stream.name, shard_of(event.partition, stream.shards))
+
+    def _report_late(self) -> None:
+        now = time.monotonic()
+        late = [channel for channel, since in tuple(self._busy.items()) if now - since >= _LATE]
+        if late and now - self._reported >= _LATE:
+            self._reported = now
+            others = f" and of {len(late) - 1} other channels" if late[1:] else ""
+            error = f"an open transaction holds up the scheduled events of {late[0]}{others}"
+            _log.warning("scheduled events are late", extra={"error": error})
+            self._observe(LoopFailed("scheduled-busy", error, 0.0))
 
     def _report(self, count: int) -> None:
         if count:
@@ -123,6 +146,3 @@ class ScheduledEvents:
             extra = {"event_id": str(error.event_id), "error": str(error), "retry_in": _RETRY}
             _log.error("could not record a scheduled event; remove the cause, or cancel it", extra=extra)
             self._observe(LoopFailed("scheduled", str(error), _RETRY))
-        except TimeoutError as error:
-            _log.warning("scheduled events are late", extra={"error": str(error)})
-            self._observe(LoopFailed("scheduled-busy", str(error), 0.0))
