@@ -52,9 +52,15 @@ class _Due(NamedTuple):
 
 
 class DueEvents:
-    """``key_of(channel, event_id)`` gives the Redis key of an event, or None to keep the one it was scheduled with."""
+    """``key_of(channel, event_id)`` gives the Redis key of an event, or None to keep the one it was scheduled with.
 
-    def __init__(self, database: Database, key_of: Callable[[str, uuid.UUID], str | None]) -> None:
+    ``recorded(count)`` is called after each commit.
+    """
+
+    def __init__(
+        self, database: Database, key_of: Callable[[str, uuid.UUID], str | None], recorded: Callable[[int], None]
+    ) -> None:
+        self._recorded = recorded
         self._db = database
         self._key_of = key_of
         self._t, self._channels, self._outbox = (
@@ -123,13 +129,20 @@ class DueEvents:
         """Returns the events that it could not take."""
         if not due:
             return []
-        try:
+
+        def work(connection: Connection) -> list[_Due]:
             if self._db.is_sqlite:
-                return self._db.run("scheduled", lambda connection: self._record_on_sqlite(connection, due))
-            return self._db.run("scheduled", lambda connection: self._record_on_server(connection, due, first))
+                return self._record_on_sqlite(connection, due)
+            return self._record_on_server(connection, due, first)
+
+        try:
+            left = self._db.run("scheduled", work)
         except IntegrityError as error:
             if len(due) == 1:
                 raise self._refusal(due[0], error) from error
+        else:
+            self._recorded(len(due) - len(left))
+            return left
         # Find the event that was refused. Nothing may overtake one that was left.
         left = self._record(due[: len(due) // 2], *first)
         return [*left, *due[len(due) // 2 :]] if left else self._record(due[len(due) // 2 :], *first)
@@ -139,8 +152,8 @@ class DueEvents:
         # The message ends with the name of the unique key; SQLite's with the last column of it.
         if str(error.orig).rstrip("')\"").endswith("sequence"):
             reason = (
-                f"the counter of {event.channel} in {self._channels.name} is behind the outbox. Set last_sequence to the"
-                " highest sequence among the channel's events"
+                f"the counter of {event.channel} in {self._channels.name} is behind the outbox. Set last_sequence to"
+                " the highest sequence among the channel's events"
             )
         return ScheduledEventError(event.event_id, reason)
 

@@ -175,8 +175,8 @@ class Procedures:
 
     def _repair(self, procedure: _Installed | None) -> str:
         return (
-            f"they run as their owner{f' {procedure.definer}' if procedure else ''}. Create that user if it is gone, and"
-            " grant it what docs/grants.md lists, and also EXECUTE and ALTER ROUTINE on the database. Or"
+            f"they run as their owner{f' {procedure.definer}' if procedure else ''}. Create that user if it is gone,"
+            " and grant it what docs/grants.md lists, and also EXECUTE and ALTER ROUTINE on the database. Or"
             f" {self._anew}"
         )
 
@@ -201,7 +201,8 @@ class Procedures:
         for attempt in range(_TRIES):
             wait = f"SET STATEMENT lock_wait_timeout = {int(attempt >= _QUIET_TRIES)} FOR"
             try:
-                return self._execute(f"{wait} CREATE OR REPLACE {self._definition(name)}")
+                self._execute(f"{wait} CREATE OR REPLACE {self._definition(name)}")
+                return
             except DBAPIError as error:
                 if not is_retryable(error) or attempt == _TRIES - 1:
                     raise

@@ -57,7 +57,7 @@ class ScheduledEvents:
         circuit: CircuitBreaker,
         wake: Callable[[str], None],
     ) -> None:
-        self._store = DueEvents(database, self._key_of)
+        self._store = DueEvents(database, self._key_of, self._report)
         self._streams = streams
         self._key_prefix = settings.key_prefix
         self._observe = observe
@@ -88,7 +88,6 @@ class ScheduledEvents:
         while always or self._on_duty():
             with self._postponing():
                 count, skipped = self._store.record(busy)
-                self._report(count)
                 busy |= skipped
                 if count < BATCH and not skipped:
                     break
@@ -109,7 +108,6 @@ class ScheduledEvents:
                 if count:
                     self._queue.served(turn[0])
                     self._busy[turn[0]] = time.monotonic()
-                    self._report(count)
                 elif count == 0:
                     self._busy.pop(turn[0], None)
             self._observe(LoopSucceeded("scheduled-busy", 0.0))
@@ -118,8 +116,9 @@ class ScheduledEvents:
     def _key_of(self, channel: str, event_id: uuid.UUID) -> str | None:
         # The number of shards may have changed while the event waited.
         event = Event(channel, "", event_id=event_id)
-        stream = self._streams.get(event.stream)
-        return stream and stream_key(self._key_prefix, stream.name, shard_of(event.partition, stream.shards))
+        if (stream := self._streams.get(event.stream)) is None:
+            return None
+        return stream_key(self._key_prefix, stream.name, shard_of(event.partition, stream.shards))
 
     def _report_late(self) -> None:
         now = time.monotonic()
