@@ -222,7 +222,7 @@ def _row(letter: OutboxRecord | ConsumerDeadLetter) -> tuple[object, ...]:
 def _text(value: object) -> object:
     if isinstance(value, datetime):
         return format_time(value)
-    return orjson.dumps(value).decode() if isinstance(value, dict | list) else value
+    return orjson.dumps(value).decode() if isinstance(value, dict | list | orjson.Fragment) else value
 
 
 def _audit_row(entry: AuditEntry) -> tuple[object, ...]:

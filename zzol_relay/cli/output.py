@@ -13,6 +13,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 from rich.text import Text
 
+from zzol_relay.core.data import format_data
 from zzol_relay.database.error_groups import ErrorGroup
 from zzol_relay.database.outbox import OutboxRecord
 from zzol_relay.operations.event_history import DirectEvent
@@ -70,8 +71,8 @@ def record_fields(record: OutboxRecord | DirectEvent, *, payload: bool = False) 
     del fields["payload"]
     if payload:
         try:
-            fields["payload"] = orjson.loads(record.payload)
-        except orjson.JSONDecodeError:
+            fields["payload"] = orjson.Fragment(format_data(record.payload))
+        except ValueError:
             # Any program may write to a stream.
             fields["payload"] = record.payload.decode(errors="backslashreplace")
     return fields
