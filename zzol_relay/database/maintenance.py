@@ -11,6 +11,7 @@ from sqlalchemy.dialects import mysql, sqlite
 from zzol_relay.core.lifecycle import SETTLED
 from zzol_relay.database.connection import Database
 from zzol_relay.database.dialect import from_now, utc_now
+from zzol_relay.database.one_trip import change_in_one_trip
 from zzol_relay.settings import Settings
 
 __all__ = ["MaintenanceStore"]
@@ -75,7 +76,10 @@ class MaintenanceStore:
     def delete_scheduled(self) -> int:
         """Delete up to ``cleanup_batch`` scheduled events that ended ``retention`` ago; returns the count."""
         t = self._db.tables.scheduled
-        return self._delete_old(t, t.c.ended_at, self._settings.retention)
+        old = select(t.c.id).where(t.c.ended_at <= from_now(-self._settings.retention)).order_by(t.c.ended_at)
+        ids = [row.id for row in self._db.read("cleanup", old.limit(self._settings.cleanup_batch))]
+        # The application's cancel() may wait for these rows.
+        return change_in_one_trip(self._db, "cleanup", delete(t).where(t.c.id.in_(ids)))[0] if ids else 0
 
     def delete_failures(self) -> int:
         """Delete up to ``cleanup_batch`` notes of failed attempts older than ``inbox_retention``; returns the count."""
