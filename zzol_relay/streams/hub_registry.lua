@@ -61,7 +61,12 @@ local function remove(dead)
 end
 
 -- If the clock was set forward, all hubs look dead, and this one too. It must not remove the others then.
-local expired = tonumber(redis.call('ZSCORE', alive, hub) or now) < now and 1 or 0
+local expired = 0
+for _, each in ipairs(redis.call('ZRANGE', alive, 0, string.format('(%.0f', now), 'BYSCORE')) do
+  if each == hub then
+    expired = 1
+  end
+end
 local version = redis.call('HGET', alive .. ':versions', hub) or '0'
 redis.call('ZADD', alive, ARGV[2] == '0' and 0 or string.format('%.0f', now + ARGV[2]), hub)
 redis.call('HSET', alive .. ':versions', hub, ARGV[3])
