@@ -29,6 +29,7 @@ from zzol_relay import DeadLetterFilter, Event, Relay, migrate
 from zzol_relay.core.privileges import NEEDS, Role
 from zzol_relay.core.telemetry import ConsumerDeadLettered, DataLossDetected, DeadLettered
 from zzol_relay.database.migrate import head_revision
+from zzol_relay.database.one_trip import in_one_trip
 
 SERVERS = pytest.mark.parametrize(
     ("_database_kind", "redis_kind"),
@@ -122,8 +123,8 @@ FOR_CHECK = frozenset({"info", "SELECT outbox_channel ", "SELECT outbox_stream "
 """Some roles need these only for ``zzol-relay check``."""
 USES = {
     "SELECT": r"FROM zzol_{0}\b",
-    "INSERT": r"^INSERT INTO zzol_{0}\b",
-    "UPDATE": r"^UPDATE zzol_{0} SET .*\b{1} ?=|^INSERT INTO zzol_{0} .* ON DUPLICATE KEY UPDATE",
+    "INSERT": r"\bINSERT (IGNORE )?INTO zzol_{0}\b",
+    "UPDATE": r"^UPDATE zzol_{0} .*SET .*\b{1} ?=|^INSERT INTO zzol_{0} .* ON DUPLICATE KEY UPDATE",
     "DELETE": r"^DELETE FROM zzol_{0}\b",
 }
 """For each privilege, the statements that need it on a table, or on one of its columns."""
@@ -137,7 +138,7 @@ def producer(engine: Engine, relay_tables: Any, make_relay: Any) -> Relay:
 
 
 @pytest.fixture
-def make_user(engine: Engine, producer: Relay, redis_server: Any, redis_client: Any, caplog: Any) -> Iterator[Any]:
+def make_user(engine, producer, redis_server, redis_client, caplog, monkeypatch) -> Iterator[Any]:
     """``make_user(role) -> User``. At the end of the test, neither server may have refused anything."""
     made: list[User] = []
 
@@ -147,6 +148,14 @@ def make_user(engine: Engine, producer: Relay, redis_server: Any, redis_client: 
         event.listen(Engine, "before_cursor_execute", user.listen)
         return user
 
+    def listen_and_run(connection: Any, statements: Any) -> Any:
+        for user in made:
+            for each in statements:
+                user.listen(connection, None, each.text)
+        return in_one_trip(connection, statements)
+
+    for module in ("one_trip", "due_events"):
+        monkeypatch.setattr(f"zzol_relay.database.{module}.in_one_trip", listen_and_run)
     with redis_client.monitor() as monitor:
         yield make
     for user in made:
@@ -169,6 +178,7 @@ def prepare_work(engine: Engine, producer: Relay, client: redis.Redis) -> None:
         producer.record(connection, "room:old", "t", at=timedelta(0))
         connection.exec_driver_sql("UPDATE zzol_outbox_scheduled SET due_at = NULL, ended_at = '2020-01-01'")
         producer.record(connection, "room:due", "t", at=timedelta(0))
+        connection.exec_driver_sql("DELETE FROM zzol_outbox_channel WHERE channel = 'room:due'")
         producer.record(connection, Event("room:refused", "t", event_id=poisoned.event_id), at=timedelta(0))
 
 
