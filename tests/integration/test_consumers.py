@@ -85,7 +85,8 @@ def test_members_of_a_group_share_the_shards_and_keep_the_order(engine, redis_cl
     for number in range(1, 31):
         record(relays[number % 2], engine, [order(channel, number) for channel in channels])
     keys = stream_keys("zzol", "orders", 4)
-    wait_until(lambda: effects.count() == 360 and all(group_is_done(redis_client, key=key) for key in keys))
+    wait_until(lambda: effects.count() == 360, timeout=60)
+    wait_until(lambda: all(group_is_done(redis_client, key=key) for key in keys))
     for channel in channels:
         assert effects.of(channel) == list(range(1, 31))
     assert inbox(engine) == {"applied": 360}

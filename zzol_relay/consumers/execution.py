@@ -226,7 +226,7 @@ class Execution:
                 about = {"consumer": self._consumer.name, "entry_id": first.id, "stream_key": first.key}
                 _log.error("entry is a dead letter", extra={**about, "error": error})
             else:
-                result = transaction.handle(batch, _RETRY_STOPPED)
+                result = transaction.handle(batch, _RETRY_STOPPED, lambda: self._lanes.next_in() == 0)
             now = time.monotonic()
             result.seconds = (now - started) / max(1, result.counts["applied"])
             results.append(result)

@@ -10,7 +10,7 @@ side by side. The backlog of a lane cannot use up the room of the others, becaus
 
 A lane that has to wait gives up the first two as soon as half of their room is in use.
 
-``take`` and ``holds`` may be called on any thread, the other methods on the event loop only.
+``take``, ``next_in`` and ``holds`` may be called on any thread, the other methods on the event loop only.
 """
 
 from __future__ import annotations

@@ -39,8 +39,8 @@ __all__ = [
     "received_again",
 ]
 
-_TURN = 0.1
-"""Seconds after which a lane begins no further event in this transaction, so that other lanes get their turn."""
+_TURN = 0.5
+"""Seconds after which a lane begins no further event in this transaction, if other lanes wait for a worker."""
 
 
 class HandlerSession(Session):
@@ -125,7 +125,7 @@ class Transaction:
     def connection(self) -> Connection:
         return self._session.connection()
 
-    def handle(self, batch: Batch, retry_in: float) -> BatchResult:
+    def handle(self, batch: Batch, retry_in: float, others_wait: Callable[[], bool]) -> BatchResult:
         """Handle the entries of one lane in order. A lane that must stop waits ``retry_in`` seconds."""
         consumer, result = self._consumer, BatchResult(batch)
         events, invalid = self._known_events(result, retry_in)
@@ -137,7 +137,7 @@ class Transaction:
             events.sort(key=lambda pair: pair[1].sequence or 0)
         with self._inbox.enter(self.connection, batch.lane, [_id(event) for _, event in events]) as progress:
             for received, event in events:
-                if self.was_committed or (result.counts["applied"] and time.monotonic() > until):
+                if self.was_committed or (result.counts["applied"] and time.monotonic() > until and others_wait()):
                     return result
                 decision = decide(
                     event.sequence,
