@@ -83,7 +83,7 @@ class ParkingStore:
         t = self._db.tables.outbox
         due = (t.c.status == Status.PENDING.value, t.c.due_at <= utc_now())
         elsewhere = (t.c.due_at != each.parked_at for each in holds)
-        chosen = self._db.tables.by_due(select(t.c.id, t.c.due_at).where(*due, *elsewhere, hold.covers(t)))
+        chosen: Any = self._db.tables.by_due(select(t.c.id, t.c.due_at).where(*due, *elsewhere, hold.covers(t)))
         ids: BindParameter[int] = bindparam("ids", expanding=True, literal_execute=True)
         park = update_by_id(t).where(t.c.id.in_(ids), *due).values(due_at=hold.parked_at)
 
