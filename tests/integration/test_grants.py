@@ -91,6 +91,7 @@ class User:
     def listen(self, connection: Any, cursor: Any, statement: str, *rest: Any) -> None:
         """Remember the user's statements, up to their conditions."""
         if connection.engine.url == self.url:
+            statement = statement.replace(f"{self.url.database}.", "")
             self._statements.add(" ".join(statement.split()).partition(" WHERE ")[0])
 
     def unused(self) -> set[str]:
