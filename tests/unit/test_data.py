@@ -5,8 +5,10 @@ import dataclasses
 import enum
 import json
 import pickle
+import statistics
 from decimal import Decimal
 
+import msgspec
 import orjson
 import pytest
 from hypothesis import given, settings
@@ -43,6 +45,21 @@ def test_a_long_decimal_computes_as_a_float_and_keeps_its_digits(read, text):
     assert (number + 1, json.dumps(number)) == (float(text) + 1, json.dumps(float(text)))
     for each in (number, copy.deepcopy(number), pickle.loads(pickle.dumps(number))):
         assert (str(each), encode_data([each], 100)) == (text, f"[{text}]".encode())
+
+
+def test_the_mean_of_long_decimals_is_a_float():
+    mean = statistics.mean(consumed("[0.2500000000000000000001,0.7500000000000000000001]"))
+    assert (type(mean), mean) == (float, 0.5)
+
+
+@READERS
+@pytest.mark.parametrize(
+    "text",
+    ["81.90000000000001", "34.0300000000000011", "1.000000000000000056e-01", "9.999999999999999E22", "4.9E-324"],
+)
+def test_a_float_that_was_printed_with_any_precision_is_plain(read, text):
+    number = read(text)
+    assert msgspec.convert(number, float) == orjson.loads(orjson.dumps(number)) == float(text)
 
 
 @settings(derandomize=True, deadline=None, database=None)

@@ -49,6 +49,10 @@ class _LongFloat(float):
 
     __slots__ = ("_text",)
 
+    def __new__(cls, text: Any) -> Any:
+        # The statistics module converts its results to the type of its input.
+        return super().__new__(cls, text) if isinstance(text, str) else float(text)
+
     def __init__(self, text: str) -> None:
         self._text = text
 
@@ -67,8 +71,10 @@ def read_float(text: str) -> float:
         return _LongFloat(text) if text.lower().partition("e")[0].strip("-0.") else number
     if (len(text) <= 16 and abs(number) > 1e-300) or text.encode() == orjson.dumps(number):
         return number
-    # C and older PHP print a float with 17 digits, 0.1 as 0.10000000000000001.
-    return number if Decimal(text) in (Decimal(repr(number)), Decimal(f"{number:.17g}")) else _LongFloat(text)
+    # Programs print a float with any number of digits: 0.1 as 0.10000000000000001, 81.9 as 81.90000000000001.
+    digits = len(text.lower().partition("e")[0].replace(".", "").strip("-0"))
+    printed = (Decimal(repr(number)), Decimal(f"{number:.{digits}g}"))
+    return number if Decimal(text) in printed else _LongFloat(text)
 
 
 _decode = msgspec.json.Decoder().decode
