@@ -103,6 +103,12 @@ def test_required_tls_never_falls_back(plain_server, driver):
     assert not encrypted(url_of(plain_server, "ssl-mode=PREFERRED", f"mysql+{driver}"))
 
 
+def test_turning_a_check_off_does_not_require_tls(plain_server, tls_server, driver):
+    for query in ("ssl_verify_cert=false", "ssl_verify_identity=false", "ssl_check_hostname=false"):
+        assert not encrypted(url_of(plain_server, query, f"mysql+{driver}")), query
+        assert encrypted(url_of(tls_server, query, f"mysql+{driver}")), query
+
+
 @pytest.mark.parametrize("_database_kind", ["mysql"], indirect=True)
 def test_the_certificate_that_mysql_makes_itself(database_server, driver, authority):
     scheme, own = f"mysql+{driver}", database_server.directory / "data" / "ca.pem"

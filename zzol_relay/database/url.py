@@ -175,7 +175,7 @@ def _tls(options: dict[str, str], driver: str) -> dict[str, str]:
     if "ssl_key" in options and "ssl_cert" not in options:
         raise ConfigurationError(f"{_SETTING}: ssl_key needs ssl_cert")
     host_checks = [checks[name] for name in checks if name != "ssl_verify_cert"]
-    modes = [*asked.values()] or ["REQUIRED"]
+    modes = [*asked.values()] or ["REQUIRED" if options else "PREFERRED"]
     modes += ["VERIFY_CA"] * checks.get("ssl_verify_cert", False) + ["VERIFY_IDENTITY"] * any(host_checks)
     mode = max(modes, key=MODES.index)
     if mode == "VERIFY_IDENTITY" and not all(checks.values()):
