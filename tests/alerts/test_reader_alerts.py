@@ -161,8 +161,10 @@ async def test_ClientsDropped(start, prometheus, runbook, redis_client):
     async with serving(app, user_connections=80, max_buffered=1000) as server:
         for _ in range(80):
             await server.deaf_peer()
-        add(redis_client, "A", "x" * 1_000_000)
-        await until(lambda: app.facts.of(HubDelivered))
+        # One large message is allowed on top of max_buffered.
+        for count in (1, 2):
+            add(redis_client, "A", "x" * 1_000_000)
+            await until(lambda count=count: len(app.facts.of(HubDelivered)) == count)
         add(redis_client, "A", "more")
         await until(lambda: server.closed() == ["slow"] * 80)
     prometheus.repeat(11)
