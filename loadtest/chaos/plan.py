@@ -20,6 +20,8 @@ ACTIVITIES = {
     "hidden-deadlocks": "deadlocks that a stored procedure catches, so that the application sees no error",
     "direct": "direct events beside the transactions",
     "failing-handlers": "consumer handlers that raise after they have written",
+    "lost-transactions": "consumer handlers that lose their transaction and go on, as after a caught deadlock",
+    "pauses": "the stream of the consumer's answers is paused and resumed",
 }
 """What the processes do."""
 FAULTS = {
