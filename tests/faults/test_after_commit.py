@@ -154,9 +154,11 @@ def test_a_lost_reply_leaves_one_entry(engine, make_relay, redis_proxy, redis_cl
     assert values(redis_client) == [0, 1]
 
 
-def test_two_threads_on_one_channel_each_find_their_event_in_the_stream(engine, make_relay, redis_client):
+def test_two_threads_on_one_channel_each_find_their_event_in_the_stream(engine, make_relay, redis_client, monkeypatch):
     """If another thread is still publishing the event before it, the commit waits for that."""
-    relay: Relay = make_relay(engine, STREAMS, worker=False, commit_wait=1.5)
+    # On a busy machine Redis would count as slow, and then no commit waits.
+    monkeypatch.setattr("zzol_relay.outbox.after_commit._SLOW", 60.0)
+    relay: Relay = make_relay(engine, STREAMS, worker=False, commit_wait=20.0, poller_delay=60.0, redis_timeout=20.0)
     missing: list[str] = []
 
     def work(name: str) -> None:

@@ -118,7 +118,9 @@ def test_a_read_only_database_fails(engine, migrated, durable_redis):
 
 def test_a_statement_based_binary_log_fails(durable_redis):
     """InnoDB then refuses writes at READ COMMITTED, so no worker can claim an event."""
-    with DatabaseServer(kind="mariadb", options=["log-bin=binlog", "binlog-format=STATEMENT"]) as server:
+    with DatabaseServer(
+        kind="mariadb", options=["log-bin=binlog", "binlog-format=STATEMENT", "sync-binlog=1"]
+    ) as server:
         engine = create_engine(server.url, poolclass=NullPool)
         with pytest.raises(DBAPIError, match="BINLOG_FORMAT = STATEMENT"):
             migrate(server.url)

@@ -56,9 +56,13 @@ def _extras(text: str) -> str:
 
 @functools.lru_cache(maxsize=64)
 def _warn(name: str, extras: str, usable: bool) -> None:
-    _log.warning(
-        "a key has characters that are probably not meant; it is accepted with and without them"
-        if usable
-        else "a key has characters that are probably not meant; they count, because it is too short without them",
-        extra={"setting": name, "has": extras},
-    )
+    about = {"setting": name, "has": extras}
+    if usable:
+        _log.warning(
+            "a key has characters that are probably not meant; it is accepted with and without them", extra=about
+        )
+    else:
+        _log.warning(
+            "a key has characters that are probably not meant; they count, because it is too short without them",
+            extra=about,
+        )

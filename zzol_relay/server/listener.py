@@ -131,8 +131,11 @@ class _WebSockets:
         if refusal and refusal.status_code == HTTPStatus.FORBIDDEN and time.monotonic() >= self._next_log:
             self._next_log = time.monotonic() + _LOG_INTERVAL
             origin = ",".join(request.headers.get_all("Origin"))[:200].encode("ascii", "replace").decode()
-            advice = "add it to origins (--origin)" if origin != "null" else "serve it from an address, not from a file"
-            _log.warning(f"refused a web page; if it is yours, {advice}", extra={"origin": origin})
+            about = {"origin": origin}
+            if origin == "null":
+                _log.warning("refused a web page; if it is yours, serve it from an address, not a file", extra=about)
+            else:
+                _log.warning("refused a web page; if it is yours, add it to origins (--origin)", extra=about)
         return refusal
 
     # A connection calls the following methods of its server.
