@@ -56,7 +56,9 @@ def install(
             raise ConfigurationError("the procedures need at least one stream: --stream NAME")
         for name, row in wanted.items():
             if not change and (difference := _other_keys(name, row, known)):
-                raise ConfigurationError(f"{difference}. If you mean it, run 'zzol-relay sql-api install --change'")
+                raise ConfigurationError(
+                    f"{difference}. If you mean it, run 'zzol-relay sql-api install --change' with the same streams"
+                )
         done = procedures.install()
         for name, row in wanted.items():
             if known.get(name) != row:
