@@ -225,6 +225,7 @@ async def test_every_reader_gets_what_any_door_accepts(serve, server_env, engine
         assert {entry.event_id: (entry.channel, entry.type, meaning_of(entry.json())) for entry in entries} == values
         await until(lambda: len(consumed) + relay.consumer_dead_letters.count() == len(sent), PATIENCE)
         assert values_of(consumed) == values
+        assert {id_: (each.channel, each.type, spelling(each.raw_data)) for id_, each in consumed.items()} == texts
         assert await projected(states) == values
 
         # Clients: live, in the history, and after a reconnect.

@@ -63,8 +63,8 @@ def spelling(text: Any) -> str:
 
 
 def meaning(text: Any) -> str:
-    """Equal for JSON with exactly the same values."""
-    return meaning_of(json.loads(text if isinstance(text, str) else bytes(text).decode(), parse_float=Decimal))
+    """Equal for JSON with the same integers, strings and floats."""
+    return meaning_of(json.loads(text if isinstance(text, str) else bytes(text).decode()))
 
 
 def meaning_of(value: Any) -> str:

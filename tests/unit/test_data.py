@@ -1,11 +1,8 @@
 """Numbers keep their digits, and ordinary data keeps its types."""
 
-import copy
 import dataclasses
 import enum
 import json
-import pickle
-import statistics
 from decimal import Decimal
 
 import msgspec
@@ -38,26 +35,17 @@ def test_a_long_integer_stays_what_it_is(read):
     assert repr(read('{"n": 100000000000000000001}')) == "{'n': 100000000000000000001}"
 
 
-@READERS
-@pytest.mark.parametrize("text", ["0.1234567890123456789012", "99999999999999.99", "-1E-400", "1e-" + "9" * 30])
-def test_a_long_decimal_computes_as_a_float_and_keeps_its_digits(read, text):
-    (number,) = read(f"[{text}]")
-    assert (number + 1, json.dumps(number)) == (float(text) + 1, json.dumps(float(text)))
-    for each in (number, copy.deepcopy(number), pickle.loads(pickle.dumps(number))):
-        assert (str(each), encode_data([each], 100)) == (text, f"[{text}]".encode())
-
-
-def test_the_mean_of_long_decimals_is_a_float():
-    mean = statistics.mean(consumed("[0.2500000000000000000001,0.7500000000000000000001]"))
-    assert (type(mean), mean) == (float, 0.5)
+def test_a_consumer_finds_all_digits_of_a_long_decimal_in_the_raw_data():
+    text = b"[1735171200.123456789, 1.10]"
+    assert decode_event("room", "1-0", FIELDS | {"data": text}, 1).raw_data == text
 
 
 @READERS
 @pytest.mark.parametrize(
     "text",
-    ["81.90000000000001", "34.0300000000000011", "1.000000000000000056e-01", "9.999999999999999E22", "4.9E-324"],
+    ["81.90000000000001", "1.000000000000000056e-01", "4.9E-324", "1735171200.123456789", "-1E-400"],
 )
-def test_a_float_that_was_printed_with_any_precision_is_plain(read, text):
+def test_a_decimal_of_any_length_is_a_float_that_other_libraries_take(read, text):
     number = read(text)
     assert msgspec.convert(number, float) == orjson.loads(orjson.dumps(number)) == float(text)
 

@@ -12,7 +12,6 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from decimal import Decimal
 from enum import Enum
 from typing import Any
 
@@ -21,7 +20,7 @@ import orjson
 
 from zzol_relay.core.errors import InvalidEventError, PayloadTooLargeError
 
-__all__ = ["JsonText", "decode_data", "encode_data", "format_data", "keep_digits", "read_data", "read_float"]
+__all__ = ["JsonText", "decode_data", "encode_data", "format_data", "read_data"]
 
 _MAX_DEPTH = 254
 """orjson writes no more levels."""
@@ -30,7 +29,6 @@ _TOO_LARGE = 2**1024 - 2**970
 _SHORT = 308
 """Text of this length is too short for an integer that is too large, and for too many levels."""
 _OPTIONS = orjson.OPT_PASSTHROUGH_DATETIME
-_DIGITS_AS_ZEROS = bytes.maketrans(b"123456789E", b"000000000e")
 _STRING = re.compile(rb'"(?:[^"\\]++|\\.)*+"')
 
 
@@ -44,63 +42,18 @@ class JsonText:
         _check(self.text)
 
 
-class _LongFloat(float):
-    """A number with more digits than a float holds. It computes as a float, and prints and encodes all its digits."""
-
-    __slots__ = ("_text",)
-
-    def __new__(cls, text: Any) -> Any:
-        # The statistics module converts its results to the type of its input.
-        return super().__new__(cls, text) if isinstance(text, str) else float(text)
-
-    def __init__(self, text: str) -> None:
-        self._text = text
-
-    def __repr__(self) -> str:
-        return self._text
-
-    def __reduce__(self) -> tuple[type, tuple[str]]:
-        return _LongFloat, (self._text,)
-
-
-def read_float(text: str) -> float:
-    """The ``float_hook`` with which msgspec loses no digits."""
-    number = float(text)
-    if not number:
-        # Decimal cannot read every exponent.
-        return _LongFloat(text) if text.lower().partition("e")[0].strip("-0.") else number
-    if (len(text) <= 16 and abs(number) > 1e-300) or text.encode() == orjson.dumps(number):
-        return number
-    # Programs print a float with any number of digits: 0.1 as 0.10000000000000001, 81.9 as 81.90000000000001.
-    digits = len(text.lower().partition("e")[0].replace(".", "").strip("-0"))
-    printed = (Decimal(repr(number)), Decimal(f"{number:.{digits}g}"))
-    return number if Decimal(text) in printed else _LongFloat(text)
-
-
 _decode = msgspec.json.Decoder().decode
-_decode_each_float = msgspec.json.Decoder(float_hook=read_float).decode
 
 
 def decode_data(text: bytes) -> Any:
-    """Decode JSON without losing a digit. Raises ``ValueError`` if it is not JSON."""
+    """Decode JSON. Unlike with orjson, integers keep all digits. Raises ``ValueError`` if it is not JSON.
+
+    Other numbers become plain floats, because orjson and msgspec refuse a type that would keep their digits.
+    """
     try:
-        value = _decode(text)
-        return _decode_each_float(text) if _may_have_lost_digits(value, text) else value
+        return _decode(text)
     except (msgspec.DecodeError, RecursionError) as error:
         raise ValueError(str(error)) from None
-
-
-def _may_have_lost_digits(value: object, text: bytes) -> bool:
-    """Quick tests, because it is slow to look at each float."""
-    try:
-        again = orjson.dumps(value)
-    except orjson.JSONEncodeError:
-        again = b""
-    if again == text or again.translate(None, b" ") == text.translate(None, b" "):
-        return False
-    # A float holds any 15 digits, unless it is tiny.
-    shape = text.translate(_DIGITS_AS_ZEROS, b".")
-    return b"0000000000000000" in shape or b"e-000" in shape
 
 
 def read_data(text: bytes) -> Any:
@@ -142,13 +95,6 @@ def _check(text: bytes) -> None:
         raise InvalidEventError("data", f"nested more than {_MAX_DEPTH} levels deep") from None
 
 
-def keep_digits(value: object) -> msgspec.Raw:
-    """The ``enc_hook`` with which msgspec can encode all that ``decode_data`` returns."""
-    if isinstance(value, _LongFloat):
-        return msgspec.Raw(repr(value))
-    raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
-
-
 def encode_data(data: object, limit: int) -> bytes:
     """Encode ``data`` as JSON. Raises ``PayloadTooLargeError`` if the result has more than ``limit`` bytes.
 
@@ -173,8 +119,6 @@ def encode_data(data: object, limit: int) -> bytes:
 
 
 def _encode_other(value: object) -> object:
-    if isinstance(value, _LongFloat):
-        return orjson.Fragment(repr(value))
     if isinstance(value, datetime):
         if value.utcoffset() is None:
             raise InvalidEventError("data", f"the datetime {value.isoformat()} has no time zone")

@@ -20,24 +20,25 @@ class InboundEvent(Event):
 
     ``deliveries`` counts how often this consumer has received it, including this time. ``gap`` is true if events before
     it are missing. ``replayed`` is true if an operator sent it again: the consumer may have handled later events of the
-    channel already.
+    channel already. ``raw_data`` is the JSON as it was sent, with all digits of its numbers.
     """
 
     entry_id: str
     deliveries: int = 1
     gap: bool = False
     replayed: bool = False
+    raw_data: bytes = dataclasses.field(default=b"", repr=False, compare=False)
 
 
 def decode_event(stream: str, entry_id: str, fields: Mapping[str, bytes], deliveries: int) -> InboundEvent:
     """Make an event of a stream entry. Raises ``InvalidEventError`` if the entry is not a valid event."""
     get = fields.get
     try:
-        sequence = get("sequence")
+        sequence, data = get("sequence"), get("data", b"null")
         event = InboundEvent(
             channel=get("subject", b"").decode() or stream,
             type=get("type", b"").decode(),
-            data=decode_data(get("data", b"null")),
+            data=decode_data(data),
             sequence=int(sequence) if sequence else None,
             schema_version=int(get("schemaversion") or 1),
             event_id=uuid.UUID(get("id", b"").decode()),
@@ -48,6 +49,7 @@ def decode_event(stream: str, entry_id: str, fields: Mapping[str, bytes], delive
             entry_id=entry_id,
             deliveries=deliveries,
             replayed="replay" in fields or "restored" in fields,
+            raw_data=data,
         )
         validate(event)
         if event.stream != stream:

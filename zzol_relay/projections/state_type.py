@@ -11,8 +11,6 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from zzol_relay.core.data import keep_digits, read_float
-
 __all__ = ["Misfit", "Misfits", "StateType", "is_other_type"]
 
 S = TypeVar("S")
@@ -20,7 +18,7 @@ S = TypeVar("S")
 _LARGE = 64
 """Of a container with more items, only the new ones are checked."""
 _CONTAINERS = (dict, list, tuple)
-_ENCODER = msgspec.json.Encoder(enc_hook=keep_digits)
+_ENCODER = msgspec.json.Encoder()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -45,7 +43,7 @@ class StateType(Generic[S]):
     """``restore`` is the application's function for states that were read."""
 
     def __init__(self, state: type[S], restore: Callable[[S], S] | None) -> None:
-        self._decoder = msgspec.json.Decoder(state, float_hook=read_float)
+        self._decoder = msgspec.json.Decoder(state)
         self._restore = restore
 
     def encode(self, state: S | Misfit | None) -> bytes:

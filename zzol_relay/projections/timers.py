@@ -16,7 +16,6 @@ from typing import Any, NamedTuple
 import msgspec
 import orjson
 
-from zzol_relay.core.data import keep_digits
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError, PausedError, PublishUncertainError
 from zzol_relay.core.events import Event
@@ -133,7 +132,7 @@ class Timers:
 
     async def _fire(self, key: str, timer: Timer) -> None:
         channel = f"{timer.stream or self._stream}:{key}"
-        data = msgspec.json.encode(timer.data, enc_hook=keep_digits, order="deterministic")
+        data = msgspec.json.encode(timer.data, order="deterministic")
         event_id = uuid.uuid5(_NAMESPACE, repr((self._name, channel, timer.at, timer.type, data)))
         while True:
             entry = await self._publish(Event(channel, timer.type, orjson.Fragment(data), event_id=event_id), once=True)
