@@ -135,7 +135,8 @@ def next_version(tmp_path) -> str:
         "def upgrade(): op.execute('ALTER TABLE zzol_outbox_event ADD COLUMN added_later INT')"
     )
     for script in package.rglob("*.lua"):
-        script.write_text(f"local next_version = true\n{script.read_text()}")
+        # A line with flags has to stay the first.
+        script.write_text(re.sub(r"\A(#!.*\n)?", r"\g<0>local next_version = true\n", script.read_text()))
     procedures = package / "database/procedures.py"
     procedures.write_text(re.sub(r"(?m)^VERSION = .*", f"VERSION = {VERSION + 1}", procedures.read_text()))
     return str(package.parent)
