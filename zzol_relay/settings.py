@@ -22,7 +22,7 @@ from msgspec import Meta
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.key_forms import unwrapped
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.masking import mask_url
+from zzol_relay.core.masking import mask_value
 from zzol_relay.core.values import read, suggestion, text_of
 
 __all__ = ["ENV_PREFIX", "SECRETS", "Settings", "Stream", "by_name", "origins", "server_variables"]
@@ -289,8 +289,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     def __repr__(self) -> str:
         shown = {name: getattr(self, name) for name in self.__struct_fields__}
-        shown["database_url"] = mask_url(self.database_url)
-        shown["redis_url"] = mask_url(self.redis_url)
+        shown["database_url"] = mask_value(self.database_url)
+        shown["redis_url"] = mask_value(self.redis_url)
         shown |= {name: "***" for name in SECRETS if shown[name]}
         return f"Settings({', '.join(f'{name}={value!r}' for name, value in shown.items())})"
 
@@ -382,7 +382,7 @@ def _value(name: str, variable: str, value: str) -> str:
         return text_of(Path(path).read_bytes()).strip()
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", "it is not UTF-8")
-        raise ConfigurationError(f"{variable}: cannot read {mask_url(path)}: {reason}") from None
+        raise ConfigurationError(f"{variable}: cannot read {mask_value(path)}: {reason}") from None
 
 
 def _check_name(name: str, known: frozenset[str], shown: str) -> None:

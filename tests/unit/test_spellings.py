@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from tests.support.cli import run_cli
 from zzol_relay import ConfigurationError, Settings, Stream
-from zzol_relay.core.masking import mask_url
+from zzol_relay.core.masking import mask_value
 from zzol_relay.dashboard import Access
 from zzol_relay.database.connection import Database
 from zzol_relay.operations.formatting import parse_time
@@ -197,7 +197,7 @@ def test_a_pasted_key_is_reported_without_its_value(caplog):
     ],
 )
 def test_passwords_of_other_forms_are_masked(url):
-    assert "hunter2" not in mask_url(url)
+    assert "hunter2" not in mask_value(url)
 
 
 PIECES = [

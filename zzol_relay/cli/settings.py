@@ -9,7 +9,7 @@ import typer
 
 from zzol_relay.cli.context import Json, options_of
 from zzol_relay.cli.output import print_json, print_table
-from zzol_relay.core.masking import mask_url
+from zzol_relay.core.masking import mask_value
 from zzol_relay.settings import SECRETS, Settings, origins
 
 __all__ = ["settings"]
@@ -32,4 +32,4 @@ def settings(context: typer.Context, json: Json = False) -> None:
 def _masked(name: str, value: Any) -> Any:
     if name in SECRETS:
         return "***" if value else ""
-    return mask_url(value) if isinstance(value, str) else value
+    return mask_value(value) if isinstance(value, str) else value

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import re
 
-__all__ = ["mask_url"]
+__all__ = ["mask_url", "mask_value"]
 
 _PASSWORD = re.compile(r"(://[^:/?#@\s]*:)[^\s'\"]*@")
 _QUERY_PASSWORD = re.compile(r"([?&,;][\w-]*(?:pass(?:word|wd)|pwd)=)[^&\s'\"]*", re.IGNORECASE)
 _WHOLE = re.compile(r"\A((?:jdbc:)?[\w+-]+://[^:/?#@\s]*:|[\w.-]+:(?!//|\w+://|\s)).*@", re.DOTALL)
-"""A text that is nothing but a URL. Its password may have spaces and quotes, and its scheme may be missing."""
 
 
 def mask_url(text: str) -> str:
@@ -17,4 +16,12 @@ def mask_url(text: str) -> str:
 
     This does not parse the URLs, because a password with an unescaped ``/``, ``#`` or ``@`` would then be shown.
     """
-    return _QUERY_PASSWORD.sub(r"\1***", _PASSWORD.sub(r"\1***@", _WHOLE.sub(r"\1***@", text)))
+    return _QUERY_PASSWORD.sub(r"\1***", _PASSWORD.sub(r"\1***@", text))
+
+
+def mask_value(value: str) -> str:
+    """Like ``mask_url``, for a setting that is at most one URL.
+
+    Its password may have spaces and quotes, and its scheme may be missing. In a longer text, this would hide too much.
+    """
+    return mask_url(_WHOLE.sub(r"\1***@", value))

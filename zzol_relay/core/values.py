@@ -21,7 +21,7 @@ from msgspec import Meta
 
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.key_forms import unwrapped
-from zzol_relay.core.masking import mask_url
+from zzol_relay.core.masking import mask_value
 
 __all__ = ["boolean", "choice", "duration", "integer", "moment", "read", "read_limit", "size", "suggestion", "text_of"]
 
@@ -222,4 +222,4 @@ def _word(value: object) -> str:
 
 
 def _shown(value: object) -> str:
-    return "an empty value" if value == "" else reprlib.repr(mask_url(value) if isinstance(value, str) else value)
+    return "an empty value" if value == "" else reprlib.repr(mask_value(value) if isinstance(value, str) else value)
