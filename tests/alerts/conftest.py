@@ -46,6 +46,8 @@ def start(prometheus, engine, make_relay):
 
     def start(name="app", streams=STREAMS, handler=None, **options):
         quick = {"poller_delay": 0.3, "heartbeat_interval": 0.1, "consumer_lease": 2.0, "redis_timeout": 5.0}
+        # While promtool runs, it blocks the event loop of the test's subscriptions.
+        quick["subscription_timeout"] = 600.0
         relay = make_relay(engine, streams, name=name, start=False, **quick | options)
         if handler is not None:
             relay.consumer("ranking", stream="room")(handler)
