@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.cli import run_cli
 from tests.support.pages import Page
+from tests.support.waiting import wait_until
 from zzol_relay import migrate
 
 PAGE = Page("operations.md")
@@ -17,7 +18,9 @@ COMMANDS = [command for command in PAGE.commands if f"```sh\n{command}```" in OU
 @pytest.mark.parametrize("command", COMMANDS, ids=range(len(COMMANDS)))
 def test_commands(command, engine, database_url, redis_server, make_relay):
     migrate(engine)
-    make_relay(engine).beat()  # a worker runs
+    worker = make_relay(engine)
+    wait_until(lambda: worker.health().ready)
+    worker.facts.wait_for_beats("heartbeat", 2)
     deployment = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}
     for line in command.splitlines():
         assert any(_succeeds(attempt, deployment) for attempt in line.split(" || ")), line
