@@ -188,6 +188,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Redis ignores an event that is sent again within this time."""
     sequence_ttl: Seconds = 24 * 3600.0
     """Redis remembers the last sequence of each channel for this long."""
+    restore: Literal["auto", "manual"] = "auto"
+    """What happens to recorded events that Redis has lost. ``auto``: the poller sends them again, and later events of
+    their channels wait for them. ``manual``: you are alerted, and run ``zzol-relay republish``."""
+    restore_bytes: Bytes = 256 * 1024 * 1024
+    """After one loss, the poller sends at most about this much of a stream again. You are alerted for the rest."""
 
     redis_timeout: Seconds = 1.0
     """Redis has to answer within this time."""

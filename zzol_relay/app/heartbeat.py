@@ -47,4 +47,5 @@ def heartbeat(
         "misfits": realtime.misfits(),
         "broken_shards": dict(list(broken_shards.items())[:32]),
         "respects_pauses": True,
+        "repairs_losses": True,
     }

@@ -25,31 +25,37 @@ from zzol_relay.core.event_defaults import complete
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.observers import Counters, Observers
 from zzol_relay.core.pauses import KnownPauses
-from zzol_relay.core.telemetry import Observer
+from zzol_relay.core.shard_state import PublishedEntry
+from zzol_relay.core.telemetry import LoopSucceeded, Observer
 from zzol_relay.database.claims import ClaimStore
 from zzol_relay.database.connection import Database
 from zzol_relay.database.dead_letter_queue import DeadLetterQueue
 from zzol_relay.database.errors import log_failure
 from zzol_relay.database.failed_attempts import FailedAttempts
 from zzol_relay.database.instances import InstanceStore
+from zzol_relay.database.layouts import LayoutStore
 from zzol_relay.database.losses import LossStore
 from zzol_relay.database.maintenance import MaintenanceStore
 from zzol_relay.database.outbox import OutboxWriter
 from zzol_relay.database.parking import ParkingStore
 from zzol_relay.database.pauses import PauseStore
+from zzol_relay.database.repair import RepairStore
 from zzol_relay.database.statistics import StatisticsStore
+from zzol_relay.database.verification import VerificationStore
 from zzol_relay.operations.neighbours import Neighbours
 from zzol_relay.operations.operator import DashboardTools, Operator, OperatorTools
 from zzol_relay.operations.process_health import Health, HealthMonitor
-from zzol_relay.operations.republish import LossDetector
 from zzol_relay.outbox.after_commit import AfterCommit
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.delivery import Delivery
+from zzol_relay.outbox.gaps import Gaps
 from zzol_relay.outbox.holds import Holds
+from zzol_relay.outbox.loss_check import LossCheck
 from zzol_relay.outbox.maintenance import Cleanup, recover_claims, rewind
 from zzol_relay.outbox.poller import Poller
 from zzol_relay.outbox.poller_lease import PollerLease
 from zzol_relay.outbox.recorder import Recorder
+from zzol_relay.outbox.repair import Repair
 from zzol_relay.outbox.scheduled_events import ScheduledEvents
 from zzol_relay.outbox.scheduler import DailyJob, Job, Scheduler
 from zzol_relay.outbox.watcher import Watcher
@@ -58,6 +64,7 @@ from zzol_relay.streams.cluster import Servers
 from zzol_relay.streams.keys import stream_keys
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
 from zzol_relay.streams.trim_when_full import trim_when_full
+from zzol_relay.streams.verification import Verifier
 from zzol_relay.tracing import traced
 from zzol_relay.version import __version__
 
@@ -116,11 +123,10 @@ class RelayProcess:
         self._instances = InstanceStore(self._database)
         self._upkeep = MaintenanceStore(self._database, settings)
         self._pauses = KnownPauses(PauseStore(self._database).all, self._resume)
+        self._layouts = LayoutStore(self._database)
+        self._has_declared = False
         self._build_publishing()
         self._cleanup = Cleanup(self._upkeep, DeadLetterQueue(self._database, settings), settings, self._id, observe)
-        self._losses = LossDetector(
-            LossStore(self._database, settings), self._publisher, lambda: self.counters.get("data_losses", 0)
-        )
         self._neighbours = Neighbours(self._database, self._redis, settings)
         self._build_jobs()
         tools = OperatorTools(self._database, self._publisher, settings, self.wake, observe)
@@ -144,7 +150,19 @@ class RelayProcess:
             observe=observe,
             on_close=self.wake,
         )
-        delivery = Delivery(self._publisher, self._circuit, self._claims, observe)
+        verifier, repairs = Verifier(self._redis), RepairStore(self._database)
+        self._loss_check = LossCheck(
+            VerificationStore(self._database),
+            self._layouts,
+            LossStore(self._database, settings),
+            verifier,
+            settings.key_prefix,
+            lambda: Repair(repairs, verifier, self._instances, settings, self._resume),
+            observe,
+            self._follow_epochs,
+        )
+        gaps = Gaps(self._database, verifier, settings, self._suspect)
+        delivery = Delivery(self._publisher, self._circuit, self._claims, gaps, observe)
         self._after_commit = AfterCommit(
             delivery, self._id, self._claims, self._publisher, self._circuit, self._pauses, settings, observe, self.wake
         )
@@ -161,7 +179,7 @@ class RelayProcess:
             settings,
             self._id,
             observe,
-            self.wake,
+            self._begin_polling,
             lambda: self._wake("recovery"),
         )
         self._scheduled = ScheduledEvents(
@@ -191,6 +209,7 @@ class RelayProcess:
             jobs += [
                 Job("poller-lease", self._keep_poller_lease, settings.poller_lease / 4),
                 Job("poller", self._poll, settings.poll_interval),
+                Job("loss-check", self._check_for_losses, 2 * settings.poll_interval),
                 Job("parking", self._park, settings.poll_interval),
                 *self._scheduled.jobs,
                 Job("recovery", self._recover, settings.recovery_interval),
@@ -352,6 +371,9 @@ class RelayProcess:
     def run_once(self) -> int:
         """Publish all events that are due, on this thread. Returns how many. Works without ``start()``."""
         self._pauses.refresh()
+        self._declare()
+        if self._circuit.check():
+            self._loss_check.run_once(at_once=True)
         self._scheduled.run_once(always=True)
         self._claims.search_from_start()
         return self._poller.run_once()
@@ -427,6 +449,33 @@ class RelayProcess:
         else:
             self._poller.stand_by()
 
+    def _begin_polling(self) -> None:
+        self._wake("loss-check")
+        self.wake()
+
+    def _check_for_losses(self) -> None:
+        def may_continue() -> bool:
+            # A long search does not hang.
+            self._observers(LoopSucceeded("loss-check", 0.0))
+            return self._state == "started" and self._poller_lease.held and not self._circuit.is_open
+
+        if self._poller_lease.held:
+            with self._poller_lease.attempt("loss-check"):
+                self._loss_check.run_once(may_continue)
+
+    def _suspect(self, row: PublishedEntry) -> None:
+        self._loss_check.suspect(row)
+        self._wake("loss-check")
+
+    def _follow_epochs(self) -> None:
+        with suppress(BrokerUnavailableError):
+            self._publisher.learn()
+
+    def _declare(self) -> None:
+        if not self._has_declared:
+            self._layouts.declare(self._streams.values())
+            self._has_declared = True
+
     def _park(self) -> None:
         self._holds.park(lambda: self._state == "started" and self._poller_lease.held)
 
@@ -467,7 +516,7 @@ class RelayProcess:
         # No error if the tables are missing, so that the relay is ready soon after the migration.
         if self._health.schema_fits():
             self.beat()
-            self._losses.run_once()
+            self._declare()
             if not self._circuit.is_open:
                 self._neighbours.announce(
                     self._id, {*self._streams, *(each.stream.name for each in self._consumers.declared.values())}
@@ -478,15 +527,13 @@ class RelayProcess:
             self._cleanup.run_once(not_within=not_within)
 
     def _learn_epochs(self) -> None:
-        """Read the state of each shard in Redis. This also detects that Redis has lost data."""
-        newest: dict[str, str] = {}
+        """Read the epoch of each shard in Redis, and what publishing has to know from the database."""
         try:
-            newest = self._claims.newest_entries()
-            # Publishing begins after this, so it has to know them.
             self._pauses.refresh()
+            self._declare()
         except Exception as error:
-            log_failure(_log, "could not read the newest published entries and the pauses", error)
-        self._publisher.learn((), newest)
+            log_failure(_log, "could not read the pauses and declare the streams", error)
+        self._publisher.learn()
 
     def _probe_redis(self) -> None:
         if "OOM" in self._circuit.reason:

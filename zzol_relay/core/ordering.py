@@ -28,7 +28,7 @@ class Mode(StrEnum):
     NEXT = "next"
     """Publish if the event before it was the last one published in its channel."""
     HEAD = "head"
-    """Publish if no later event of the channel was published. The database has proven the rest."""
+    """Publish if no later event of the channel was published. The database has proven that no earlier one waits."""
     REPLAY = "replay"
     """An operator sends the event again. It need not be in order."""
     RESTORE = "restore"
@@ -44,7 +44,9 @@ class OutgoingEvent:
     ``data`` is None if the payload is too large to be read with the row. ``size`` is that of the payload in bytes, and
     ``age`` the seconds since the row was created.
 
-    ``mode`` says how Redis checks the order, and ``epoch`` is the state of Redis in which that was decided.
+    ``mode`` says how Redis checks the order, and ``epoch`` is the state of Redis in which that was decided. In the
+    mode HEAD, Redis must have the channel up to the sequence ``follows``. ``former_entry_ids`` are the entries of this
+    event that Redis has lost, the newest first, with spaces between them.
     """
 
     id: int
@@ -58,6 +60,8 @@ class OutgoingEvent:
     age: float = 0.0
     mode: Mode = Mode.UNORDERED
     epoch: str = ""
+    follows: int = 0
+    former_entry_ids: str = ""
 
     @property
     def event_id(self) -> uuid.UUID:
@@ -164,7 +168,8 @@ def _mode(
 ) -> Mode | None:
     """The mode to publish a row in, or None if nothing outside its batch proves its order."""
     if row.replays and policy == "skip":
-        return Mode.REPLAY
+        # If Redis has lost a replay, it comes back behind the events that were before it.
+        return None if row.former_entry_ids and not predecessor_done(predecessor, policy) else Mode.REPLAY
     if not row.event.ordered:
         return Mode.UNORDERED
     if row.place_before in in_delivery:

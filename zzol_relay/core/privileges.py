@@ -30,7 +30,10 @@ class Needs:
 
 
 # Only these columns may change. Nobody may update the event itself.
-_DELIVERED = ("status", "retry_count", "last_error", "due_at", "claim_token", "stream_entry_id", "published_by")
+_DELIVERED = (
+    "status", "retry_count", "last_error", "due_at", "claim_token", "stream_entry_id", "published_by",
+    "former_entry_ids",
+)  # fmt: skip
 _SCHEDULED = ("due_at", "ended_at", "last_error")
 _OPERATED = ("status", "retry_count", "due_at", "claim_token", "replays", "stream_entry_id")
 
@@ -44,6 +47,8 @@ _MAINTENANCE: dict[str, TableNeeds] = {
     "relay_failure": EVERYTHING,
     "relay_pause": _READ,
     "relay_shard": {"SELECT": (), "INSERT": (), "UPDATE": ()},
+    "relay_check": {"SELECT": (), "INSERT": (), "UPDATE": ()},
+    "relay_stream": {"SELECT": (), "INSERT": (), "UPDATE": ()},
 }
 _INBOX_MAINTENANCE: dict[str, TableNeeds] = {
     "inbox_event": {"SELECT": (), "DELETE": ()},
@@ -89,7 +94,7 @@ NEEDS: dict[Role, Needs] = {
             **_INBOX_MAINTENANCE,
             **_MAINTENANCE,
         },
-        _PUBLISH | {"pexpire", "ping"},
+        _PUBLISH | {"xinfo|groups", "xpending", "xgroup|create", "pexpire", "ping"},
     ),
     "operator": Needs(
         {
@@ -107,6 +112,8 @@ NEEDS: dict[Role, Needs] = {
             "relay_audit": {"SELECT": (), "INSERT": ()},
             "relay_secret": {"SELECT": (), "INSERT": ()},
             "relay_shard": {"SELECT": (), "INSERT": (), "UPDATE": ()},
+            "relay_check": _READ,
+            "relay_stream": _READ,
         },
         _PUBLISH | {"ping", "xinfo|groups", "xpending", "xrevrange", "hgetall", "zcard", "zrange"},
     ),

@@ -75,7 +75,7 @@ class Deferred(TelemetryEvent):
 
     path: PublishPath
     event_ids: tuple[uuid.UUID, ...]
-    reason: Literal["circuit", "outage", "order", "overflow", "shard", "stopping", "epoch", "error", "paused"]
+    reason: Literal["circuit", "outage", "order", "overflow", "shard", "stopping", "epoch", "error", "paused", "gap"]
 
 
 class Settled(TelemetryEvent):
@@ -122,7 +122,7 @@ class Recovered(TelemetryEvent):
 
 
 class Restored(TelemetryEvent):
-    """``republish`` sent events again that Redis had lost."""
+    """The poller or ``republish`` sent events again that Redis had lost."""
 
     event_ids: tuple[uuid.UUID, ...]
 

@@ -124,7 +124,7 @@ def select_outgoing(t: Any, inline_bytes: int) -> Any:
     fields = func.json_array(
         t.c.id, func.hex(t.c.event_id), t.c.stream_key, t.c.channel, t.c.sequence, t.c.prev_sequence, t.c.event_type,
         size, t.c.schema_version, t.c.retry_count, t.c.replays, t.c.occurred_at,
-        t.c.correlation_id, t.c.causation_id, t.c.traceparent, seconds_since(t.c.created_at),
+        t.c.correlation_id, t.c.causation_id, t.c.traceparent, seconds_since(t.c.created_at), t.c.former_entry_ids,
     )  # fmt: skip
     return select(fields, case((size <= inline_bytes, t.c.payload), else_=null()))
 
@@ -133,6 +133,7 @@ def to_outgoing(fields: str, data: bytes | None) -> OutgoingEvent:
     (
         id_, event_id, stream_key, channel, sequence, prev_sequence, event_type,
         size, schema_version, retry_count, replays, occurred_at, correlation_id, causation_id, traceparent, age,
+        former,
     ) = orjson.loads(fields)  # fmt: skip
     event = Event(
         channel,
@@ -156,4 +157,6 @@ def to_outgoing(fields: str, data: bytes | None) -> OutgoingEvent:
         size=size,
         # Negative if the database's clock was set back.
         age=max(0.0, float(age)),
+        # The last id is cut off if they did not all fit.
+        former_entry_ids=former.rpartition(" ")[0] if former else "",
     )

@@ -23,7 +23,6 @@ from zzol_relay.database.clock import rewind
 from zzol_relay.database.connection import Database
 from zzol_relay.database.dialect import from_now, utc_now
 from zzol_relay.database.failed_attempts import FailedAttempt, note_attempts
-from zzol_relay.database.outbox import newest_per_key
 from zzol_relay.database.parking import Hold
 from zzol_relay.database.predecessor_query import (
     Predecessor,
@@ -132,13 +131,6 @@ class ClaimStore:
     def predecessors(self, ids: Sequence[int]) -> dict[int, Predecessor]:
         """See ``read_predecessors``."""
         return self._db.run("predecessors", lambda connection: read_predecessors(connection, self._t, ids))
-
-    def newest_entries(self, limit: int = 1000) -> dict[str, str]:
-        """By stream key, the highest entry id among the ``limit`` rows that were published last."""
-        t = self._t
-        newest = select(t.c.stream_key, t.c.stream_entry_id).where(t.c.status == Status.PUBLISHED.value)
-        newest = newest.order_by(t.c.status.desc(), t.c.due_at.desc(), t.c.id.desc()).limit(limit)
-        return newest_per_key((key, entry) for key, entry in self._db.read("newest_entries", newest) if entry)
 
     def payloads(self, ids: Sequence[int]) -> dict[int, bytes]:
         """By row id, the payloads that were too large to be read with the claim."""

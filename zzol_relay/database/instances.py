@@ -44,6 +44,10 @@ class Instance:
     started_at: datetime
     beat_age: float
 
+    def is_silent(self, heartbeat_interval: float) -> bool:
+        """Whether it has sent no heartbeat for so long that it has probably died."""
+        return self.beat_age > max(30.0, 6 * heartbeat_interval)
+
     def reported(self, *path: str) -> dict[str, Any]:
         """The dictionary at this path in ``counters``. Empty if there is none: other releases may report otherwise."""
         found = self.counters

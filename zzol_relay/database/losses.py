@@ -1,45 +1,40 @@
-"""Remembers that Redis has lost entries, until an operator has dealt with it.
-
-Redis gives a shard a new epoch when entries are missing. The database keeps the last known epoch of each shard, so any
-process that compares the two notices the loss, even if nobody was connected when it happened.
-"""
+"""Remembers what Redis has lost: for an hour if it was repaired, else until an operator has dealt with it."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import datetime
 
-from sqlalchemy import ColumnElement, Connection, func, select, update
+from sqlalchemy import ColumnElement, Connection, case, select, update
 from sqlalchemy.exc import IntegrityError
 
-from zzol_relay.core.entry_ids import added_at
-from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.error_report import MAX_ERROR
 from zzol_relay.database.audit import write_audit
 from zzol_relay.database.connection import Database
-from zzol_relay.database.dialect import seconds_since, utc_now
+from zzol_relay.database.dialect import from_now, seconds_since, utc_now
 from zzol_relay.database.outbox import in_stream
 from zzol_relay.database.tables import Tables
 from zzol_relay.settings import Settings
 
-__all__ = ["DataLoss", "LossStore", "read_loss"]
+__all__ = ["DataLoss", "LossStore", "Repaired", "read_loss", "read_repaired"]
 
-_CLOCK_DIFFERENCE = timedelta(minutes=5)
-"""How far the clocks of Redis and of the database may differ."""
+_REPORTED_FOR = 3600.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DataLoss:
     """Redis has lost entries of ``stream_keys`` that were published after ``since``.
 
-    The last loss was found at ``found_at``, ``age`` seconds ago. Times are UTC, without time zone.
+    The last loss was found at ``found_at``, ``age`` seconds ago. Times are UTC, without time zone. ``why`` says why
+    the events were not sent again automatically.
     """
 
     stream_keys: tuple[str, ...]
     since: datetime
     found_at: datetime
     age: float
+    why: str = ""
 
     @property
     def remedy(self) -> str:
@@ -47,10 +42,30 @@ class DataLoss:
         return f"zzol-relay republish --since {self.since:%Y-%m-%dT%H:%MZ}"
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class Repaired:
+    """Redis had lost so many ``events`` of ``stream_keys``. The last was queued again ``age`` seconds ago."""
+
+    stream_keys: tuple[str, ...]
+    events: int
+    age: float
+
+
+def read_repaired(connection: Connection, tables: Tables) -> Repaired | None:
+    """The last repair of each shard, as one; None if there was none in the last hour."""
+    c = tables.shard.c
+    recent = select(c.stream_key, c.repaired, seconds_since(c.repaired_at)).order_by(c.stream_key)
+    rows = connection.execute(recent.where(c.repaired_at > from_now(-_REPORTED_FOR))).all()
+    if not rows:
+        return None
+    keys, counts, ages = zip(*rows, strict=True)
+    return Repaired(keys, sum(counts), max(0.0, float(min(ages))))
+
+
 def read_loss(connection: Connection, tables: Tables) -> DataLoss | None:
     """All open losses as one; None if there is none."""
     t = tables.shard
-    chosen = select(t.c.stream_key, t.c.lost_since, t.c.lost_at, seconds_since(t.c.lost_at).label("age"))
+    chosen = select(t.c.stream_key, t.c.lost_since, t.c.lost_at, t.c.lost_why, seconds_since(t.c.lost_at).label("age"))
     rows = connection.execute(chosen.where(t.c.lost_at.is_not(None)).order_by(t.c.stream_key)).all()
     if not rows:
         return None
@@ -59,6 +74,7 @@ def read_loss(connection: Connection, tables: Tables) -> DataLoss | None:
         min(row.lost_since for row in rows),
         max(row.lost_at for row in rows),
         max(0.0, min(float(row.age) for row in rows)),
+        "; ".join(sorted({row.lost_why for row in rows if row.lost_why})[:3]),
     )
 
 
@@ -70,41 +86,20 @@ class LossStore:
         self._t = database.tables.shard
         self._prefix = settings.key_prefix
 
-    def note(self, shards: Mapping[str, tuple[str, str, bool]]) -> bool:
-        """Compare the epochs in Redis with those in the database; returns whether a loss was found.
-
-        ``shards`` maps a stream key to three values: its epoch in Redis, the id of the last entry before the loss (0-0
-        if unknown), and whether the caller saw the loss itself. The last one matters for shards that are new here.
-        """
+    def open(self, stream_key: str, since: datetime, why: str) -> None:
+        """Leave the events of a shard that were published after ``since`` to the operator."""
         t = self._t
+        # If an earlier loss is still open, the republish must cover both.
+        earliest = case((t.c.lost_since < since, t.c.lost_since), else_=since)
+        opened = update(t).where(t.c.stream_key == stream_key)
+        opened = opened.values(lost_since=earliest, lost_at=utc_now(), lost_why=why[:MAX_ERROR])
 
-        def work(connection: Connection) -> bool:
-            known = connection.execute(select(t.c.stream_key)).scalars().all()
-            for key in sorted(shards.keys() - set(known)):
-                epoch, _, lost = shards[key]
-                # Another process may insert the row first. An empty epoch differs from any other, so the loop below
-                # finds the loss.
-                with suppress(IntegrityError), connection.begin_nested():
-                    connection.execute(t.insert().values(stream_key=key, epoch="" if lost else epoch))
-            found = 0
-            for row in connection.execute(select(t)).all():
-                epoch, last_entry, _ = shards.get(row.stream_key, (row.epoch, "", False))
-                if epoch != row.epoch:
-                    since = max(self._oldest_publish(connection), added_at(last_entry) - _CLOCK_DIFFERENCE)
-                    # If an earlier loss is still open, the republish must cover both.
-                    values = {"epoch": epoch, "lost_at": utc_now(), "lost_since": min(since, row.lost_since or since)}
-                    changed = update(t).where(t.c.stream_key == row.stream_key, t.c.epoch == row.epoch)
-                    found += connection.execute(changed.values(values)).rowcount
-            return found > 0
+        def work(connection: Connection) -> None:
+            with suppress(IntegrityError), connection.begin_nested():
+                connection.execute(t.insert().values(stream_key=stream_key, epoch=""))
+            connection.execute(opened)
 
-        return self._db.run("losses", work)
-
-    def _oldest_publish(self, connection: Connection) -> datetime:
-        """When the oldest event was published that the outbox still holds."""
-        t = self._db.tables.outbox
-        first = self._db.tables.by_due(select(t.c.due_at).where(t.c.status == Status.PUBLISHED.value).limit(1))
-        oldest: datetime = connection.execute(select(func.coalesce(first.scalar_subquery(), utc_now()))).scalar_one()
-        return oldest
+        self._db.run("losses", work)
 
     def loss(self) -> DataLoss | None:
         """All open losses as one; None if there is none."""
@@ -138,4 +133,5 @@ class LossStore:
         return self._db.run("losses", work)
 
     def _close(self, connection: Connection, which: list[ColumnElement[bool]]) -> int:
-        return connection.execute(update(self._t).where(*which).values(lost_since=None, lost_at=None)).rowcount
+        closed = update(self._t).where(*which).values(lost_since=None, lost_at=None, lost_why=None)
+        return connection.execute(closed).rowcount

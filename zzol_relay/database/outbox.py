@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import uuid
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
 
@@ -12,7 +12,6 @@ from sqlalchemy import ColumnElement, Connection, CursorResult, Row, bindparam, 
 from sqlalchemy.dialects import mysql, sqlite
 from sqlalchemy.exc import IntegrityError, StatementError
 
-from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import InvalidEventError, SequenceError
 from zzol_relay.core.events import Event
 from zzol_relay.core.lifecycle import Status
@@ -21,7 +20,7 @@ from zzol_relay.database.dialect import utc_after, utc_now
 from zzol_relay.database.foreign_session import on_latest
 from zzol_relay.database.tables import Tables
 
-__all__ = ["OutboxRecord", "OutboxWriter", "in_stream", "last_result", "newest_per_key", "to_record"]
+__all__ = ["OutboxRecord", "OutboxWriter", "in_stream", "last_result", "to_record"]
 
 _MAX_IDS = 1000
 """Row ids in one ``IN (...)``. With very many, MySQL would read the whole table."""
@@ -216,14 +215,6 @@ class OutboxWriter:
 def last_result(connection: Connection) -> object | None:
     """An object that the driver replaces with each command. None if the driver has none: only PyMySQL has."""
     return getattr(connection.connection.dbapi_connection, "_result", None)
-
-
-def newest_per_key(pairs: Iterable[tuple[str, str]]) -> dict[str, str]:
-    """The highest entry id per stream key."""
-    newest: dict[str, str] = {}
-    for key, entry in pairs:
-        newest[key] = max(newest.get(key, ""), entry, key=entry_order)
-    return newest
 
 
 def in_stream(stream_key: Any, prefix: str, stream: str) -> ColumnElement[bool]:

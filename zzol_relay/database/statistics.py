@@ -18,7 +18,7 @@ from zzol_relay.core.lifecycle import SETTLED, UNPUBLISHED, Status
 from zzol_relay.database.connection import Database
 from zzol_relay.database.dialect import seconds_since
 from zzol_relay.database.failed_attempts import is_retrying
-from zzol_relay.database.losses import DataLoss, read_loss
+from zzol_relay.database.losses import DataLoss, Repaired, read_loss, read_repaired
 from zzol_relay.database.tables import Tables
 
 __all__ = ["CAP", "MAX_RETRIES", "Backlog", "Overview", "StatisticsStore"]
@@ -36,7 +36,8 @@ class Backlog:
     """Rows by status, and how long the oldest unpublished one has waited, in seconds by the database's clock.
 
     A count of 100,001 means "more than 100,000"; the oldest row may then be older than ``oldest_unpublished_age``.
-    ``data_loss`` says what Redis has lost, until an operator republishes or dismisses it.
+    ``data_loss`` says what Redis has lost and the relay could not repair, until an operator republishes or dismisses
+    it. ``repaired`` says what it has repaired in the last hour.
     ``consumer_dead_letters`` counts by consumer. ``worker_beat_age`` is the age of the newest heartbeat of any worker,
     None if all workers have signed off. ``scheduled_late`` is how long the next scheduled event is overdue, or 0.
     """
@@ -48,6 +49,7 @@ class Backlog:
     consumer_dead_letters: dict[str, int] = dataclasses.field(default_factory=dict)
     worker_beat_age: float | None = None
     scheduled_late: float = 0.0
+    repaired: Repaired | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -138,10 +140,13 @@ def _read_backlog(connection: Connection, tables: Tables, statuses: Iterable[Sta
         counts[status.value] = number
         if lowest is not None and status in UNPUBLISHED:
             oldest.append(lowest)
-    age = None
+    age, repaired = None, read_repaired(connection, tables)
     if oldest:
         # No index holds created_at, but ids grow in the order of creation.
-        age = connection.execute(select(func.max(seconds_since(t.c.created_at))).where(t.c.id.in_(oldest))).scalar()
+        first = select(seconds_since(t.c.created_at), t.c.former_entry_ids).where(t.c.id.in_(oldest))
+        # An event that Redis has lost waits since the repair began.
+        ages = (repaired.age if former and repaired else since for since, former in connection.execute(first))
+        age = max(ages, default=None)
     newest = select(t.c.due_at).where(t.c.status == Status.PUBLISHED.value)
     newest = newest.order_by(t.c.status.desc(), t.c.due_at.desc(), t.c.id.desc()).limit(1)
     published_at = connection.execute(newest).scalar()
@@ -155,6 +160,7 @@ def _read_backlog(connection: Connection, tables: Tables, statuses: Iterable[Sta
         _count_by_consumer(connection, dead, dead.c.status == "DEAD_LETTER", CAP),
         _read_worker_beat_age(connection, tables),
         max(0.0, float(late or 0)),
+        repaired,
     )
 
 

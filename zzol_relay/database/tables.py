@@ -86,6 +86,8 @@ class Tables:
                 nullable=False,
                 server_default=text("''"),
             ),
+            # The entries that Redis has lost, the newest first. Each is followed by a space.
+            Column("former_entry_ids", ascii_name(255)),
             self._unique("outbox_event", "event_id", "event_id"),
             # Finds the event before another one of its channel, and refuses a sequence that was used before.
             self._unique("outbox_event", "sequence", "channel", "sequence"),
@@ -168,13 +170,41 @@ class Tables:
             Column("name", ascii_name(32), primary_key=True),
             Column("value", uuid_bytes(), nullable=False),
         )
-        # The last known epoch of each shard in Redis, and whether entries were lost.
+        # Each shard in Redis as the loss check last found it. ``ShardState`` explains the columns.
         self.shard = self._table(
             "relay_shard",
             Column("stream_key", ascii_name(128), primary_key=True),
             Column("epoch", ascii_name(32), nullable=False),
+            # Set while lost events are left to the operator.
             Column("lost_since", utc_datetime()),
             Column("lost_at", utc_datetime()),
+            Column("lost_why", unicode_name(MAX_ERROR)),
+            Column("witness", ascii_name(64)),
+            Column("kept_from", ascii_name(41)),
+            Column("given_up_until", ascii_name(41)),
+            Column("group_names", blob()),
+            Column("doubted_at", utc_datetime()),
+            # How many events the last repair has sent again.
+            Column("repaired", BigInteger),
+            Column("repaired_at", utc_datetime()),
+        )
+        # One row: how far the loss check has looked up published rows.
+        self.check = self._table(
+            "relay_check",
+            Column("id", SmallInteger, primary_key=True, autoincrement=False),
+            Column("version", BigInteger, nullable=False),
+            Column("checked_at", utc_datetime(), nullable=False),
+            Column("checked_id", BigInteger, nullable=False),
+            Column("rechecked_at", utc_datetime(), nullable=False),
+            Column("rechecked_id", BigInteger, nullable=False),
+        )
+        # How the processes have declared each stream.
+        self.layout = self._table(
+            "relay_stream",
+            Column("name", ascii_name(MAX_NAME), primary_key=True),
+            Column("shards", SmallInteger, nullable=False),
+            Column("retention_ms", BigInteger, nullable=False),
+            Column("has_groups", SmallInteger, nullable=False),
         )
         # One row per event that a consumer has handled.
         self.inbox = self._table(

@@ -80,7 +80,7 @@ def process_state(instance: Instance, settings: Settings) -> ProcessState:
 
 def is_silent(instance: Instance, settings: Settings) -> bool:
     """Whether a process has sent no heartbeat for so long that it has probably died. Its row is kept for a day."""
-    return instance.beat_age > max(30.0, 6 * settings.heartbeat_interval)
+    return instance.is_silent(settings.heartbeat_interval)
 
 
 def _servers(sample: Sample) -> Iterator[Finding]:
@@ -263,10 +263,20 @@ def _events(sample: Sample) -> Iterator[Finding]:
         yield Finding(
             "data-loss", "critical",
             f"Redis lost events that it had acknowledged. This was found {format_duration(loss.age)} ago.",
-            "Run the command below. It sends the missing events again, in order, and none twice. If nobody needs them,"
-            " run 'zzol-relay dismiss-loss' instead.",
+            (f"They are not sent again automatically, because {loss.why}. " if loss.why else "")
+            + "Run the command below. It sends the missing events again, behind newer ones, and none twice. If nobody"
+            " needs them, run 'zzol-relay dismiss-loss' instead.",
             "loss",
             loss.remedy,
+        )  # fmt: skip
+    if (repaired := overview.backlog.repaired) is not None:
+        yield Finding(
+            "repaired", "notice",
+            f"Recorded events that Redis lost, and that the relay sent again from the outbox: {repaired.events:,}, in"
+            f" {len(repaired.stream_keys)} shard(s). That was {format_duration(repaired.age)} ago.",
+            "You need not do anything. Direct events of that time are gone. If you did not expect a restart or a"
+            " failover of Redis, find out why it happened.",
+            "#streams",
         )  # fmt: skip
     if overview.cleanup_age is not None and overview.cleanup_age > _CLEANUP_OVERDUE:
         yield Finding(

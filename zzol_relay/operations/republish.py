@@ -1,4 +1,4 @@
-"""Notices that Redis has lost events, and sends them again from the rows that the outbox still has.
+"""An operator sends lost events again, from the rows that the outbox still has. ``outbox.repair`` does most by itself.
 
 A Redis that was restored from an older copy still has a part of the events. So every event of the time in question is
 looked up in Redis, and only missing ones are sent.
@@ -7,7 +7,6 @@ looked up in Redis, and only missing ones are sent.
 from __future__ import annotations
 
 import dataclasses
-import itertools
 import uuid
 from array import array
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,45 +18,17 @@ from zzol_relay.core.ordering import Mode, OutgoingEvent
 from zzol_relay.core.telemetry import Observer, Restored
 from zzol_relay.database.audit import AuditStore
 from zzol_relay.database.losses import DataLoss, LossStore
-from zzol_relay.database.outbox import newest_per_key
 from zzol_relay.database.republish import PublishedRow, RepublishStore
 from zzol_relay.operations.dead_letters import process_user
 from zzol_relay.settings import Settings
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
 from zzol_relay.streams.outcome import OutcomeKind, Presence
 
-__all__ = ["LossDetector", "Republished", "Republisher", "slices"]
+__all__ = ["Republished", "Republisher", "slices"]
 
 _log = get_logger("zzol_relay.republish")
 
 _BATCH = 500
-
-
-class LossDetector:
-    """Compares the epochs of Redis with the ones in the database. They differ after Redis has lost entries.
-
-    ``losses_seen`` returns how many losses this process has noticed so far.
-    """
-
-    def __init__(self, store: LossStore, publisher: OutboxPublisher, losses_seen: Callable[[], int]) -> None:
-        self._store = store
-        self._publisher = publisher
-        self._losses_seen = losses_seen
-        self._compared: object = None
-
-    def run_once(self) -> None:
-        """Compare, unless nothing has changed since the last time. Does nothing while Redis is unavailable."""
-        seen = self._losses_seen()
-        if (seen, self._publisher.shards()) == self._compared:
-            return
-        try:
-            # Another process may have written newer epochs to the database than this one remembers.
-            self._publisher.learn()
-        except BrokerUnavailableError:
-            return
-        shards = self._publisher.shards()
-        self._store.note(shards)
-        self._compared = (seen, shards)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -85,11 +56,10 @@ class Republished:
 
 @dataclasses.dataclass(slots=True)
 class _Search:
-    """``absent`` holds the ids of missing rows, 8 bytes each; ``newest`` the newest entry id by stream key."""
+    """``absent`` holds the ids of missing rows, 8 bytes each."""
 
     counts: Republished
     absent: array[int]
-    newest: dict[str, str]
 
 
 class Republisher:
@@ -135,16 +105,10 @@ class Republisher:
         Raises ``BrokerUnavailableError`` if Redis cannot be reached; then run it again.
         """
         report = progress or (lambda so_far: None)
-        while True:
-            window = _utc("since", since), self._store.now() if until is None else _utc("until", until)
-            search = self._search(window, stream, include_trimmed, report)
-            if dry_run:
-                return search.counts
-            # Check for a loss before sending: the entries sent again would make the stream look complete.
-            self._publisher.learn(search.newest, search.newest)
-            if not self._losses.note(self._publisher.shards()):
-                break
-            # Nobody had noticed this loss before. More entries may have gone since the search, so search again.
+        window = _utc("since", since), self._store.now() if until is None else _utc("until", until)
+        search = self._search(window, stream, include_trimmed, report)
+        if dry_run:
+            return search.counts
         done, ended = search.counts, 0
         try:
             for done in self._restore(search):
@@ -184,12 +148,9 @@ class Republisher:
         include_trimmed: bool,
         report: Callable[[Republished], None],
     ) -> _Search:
-        search = _Search(Republished(), array("Q"), {})
+        search = _Search(Republished(), array("Q"))
         for page in self._store.published(*window, stream):
             known = [row for row in page if row.entry_id]
-            search.newest = newest_per_key(
-                itertools.chain(search.newest.items(), ((row.stream_key, row.entry_id) for row in known))
-            )
             found = self._look_for(known)
             absent = [id_ for id_, presence in found.items() if presence is Presence.ABSENT]
             trimmed = [id_ for id_, presence in found.items() if presence is Presence.TRIMMED]

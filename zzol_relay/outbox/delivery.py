@@ -13,18 +13,21 @@ from collections.abc import Iterable, Mapping, Sequence
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.ordering import OutgoingEvent
+from zzol_relay.core.ordering import Mode, OutgoingEvent
 from zzol_relay.core.telemetry import (
     ClaimLost,
     DuplicatesSuppressed,
     Observer,
     Published,
     PublishPath,
+    Restored,
     Settled,
     ShardUnusable,
 )
 from zzol_relay.database.claims import ClaimStore
+from zzol_relay.database.gap_query import Gap
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
+from zzol_relay.outbox.gaps import Gaps
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
 from zzol_relay.streams.outcome import Outcome, OutcomeKind
 
@@ -37,6 +40,7 @@ PublishedRow = tuple[int, str, uuid.UUID, str]
 _DEFER_REASONS = {
     OutcomeKind.UNAVAILABLE: "outage",
     OutcomeKind.DEFERRED: "order",
+    OutcomeKind.GAP: "gap",
     OutcomeKind.EPOCH: "epoch",
     OutcomeKind.SHARD: "shard",
     OutcomeKind.LATER: "later",
@@ -63,11 +67,12 @@ class Delivery:
     """Publishes events. If Redis is unavailable, it opens the circuit breaker."""
 
     def __init__(
-        self, publisher: OutboxPublisher, circuit: CircuitBreaker, claims: ClaimStore, observe: Observer
+        self, publisher: OutboxPublisher, circuit: CircuitBreaker, claims: ClaimStore, gaps: Gaps, observe: Observer
     ) -> None:
         self._publisher = publisher
         self._circuit = circuit
         self._claims = claims
+        self._gaps = gaps
         self._observe = observe
 
     def send(
@@ -78,7 +83,7 @@ class Delivery:
         ``within`` limits the time, in seconds. What cannot be decided by then is deferred with the reason ``later``.
         """
         started = time.monotonic()
-        outcomes = self._publisher.publish(events) if within is None else self._publisher.publish_within(events, within)
+        outcomes = self._publish(events) if within is None else self._publisher.publish_within(events, within)
         took = time.monotonic() - started
         new: list[OutgoingEvent] = []
         duplicates: list[OutgoingEvent] = []
@@ -98,6 +103,9 @@ class Delivery:
                     self._circuit.open(outcome.detail)
                 elif kind is OutcomeKind.SHARD:
                     result.unusable[row.stream_key] = outcome.detail
+        if restored := tuple(row.event_id for row in new if row.former_entry_ids):
+            self._observe(Restored(restored))
+            new = [row for row in new if not row.former_entry_ids]
         if new:
             self._observe(Published(path, tuple(row.event_id for row in new), tuple(row.age + took for row in new)))
         if duplicates:
@@ -106,6 +114,28 @@ class Delivery:
             self.learn_epochs(result.deferred["epoch"])
         self._report(result.unusable)
         return result
+
+    def _publish(self, events: Sequence[OutgoingEvent]) -> list[Outcome]:
+        """The database proves that the event before a HEAD was sent, but not that Redis still has it. So a HEAD first
+        demands that event, and goes without it only after ``Gaps`` has looked."""
+        for row in events:
+            row.follows = row.prev_sequence or 0
+        outcomes = self._publisher.publish(events)
+        deferred = [index for index, outcome in enumerate(outcomes) if outcome.kind is OutcomeKind.DEFERRED]
+        gaps: dict[str, Gap] = {}
+        for index in deferred:
+            if (row := events[index]).mode is Mode.HEAD:
+                gaps.setdefault(row.event.channel, Gap(row, int(outcomes[index].detail)))
+                outcomes[index] = Outcome(OutcomeKind.GAP)
+        harmless = self._gaps.harmless(list(gaps.values())) if gaps else []
+        for gap in harmless:
+            gap.row.follows = gap.last
+        channels = {gap.row.event.channel for gap in harmless}
+        if again := [index for index in deferred if events[index].event.channel in channels]:
+            for index, outcome in zip(again, self._publisher.publish([events[i] for i in again]), strict=True):
+                is_gap = outcome.kind is OutcomeKind.DEFERRED and events[index].mode is Mode.HEAD
+                outcomes[index] = Outcome(OutcomeKind.GAP) if is_gap else outcome
+        return outcomes
 
     def unusable(self, stream_keys: Iterable[str]) -> dict[str, str]:
         """Those of these shards that refuse writes, with their errors."""
@@ -119,10 +149,10 @@ class Delivery:
             _log.error("Redis refuses writes to this shard", extra={"stream_key": key, "error": error})
             self._observe(ShardUnusable(key, error))
 
-    def learn_epochs(self, events: Iterable[OutgoingEvent], newest: Mapping[str, str] | None = None) -> None:
+    def learn_epochs(self, events: Iterable[OutgoingEvent]) -> None:
         """Read the epochs of the shards of these events. See ``OutboxPublisher.learn``."""
         try:
-            self._publisher.learn({row.stream_key for row in events}, newest)
+            self._publisher.learn({row.stream_key for row in events})
         except BrokerUnavailableError as error:
             self._circuit.open(str(error))
 

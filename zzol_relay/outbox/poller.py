@@ -123,7 +123,7 @@ class Poller:
         for row in claim.rows:
             row.epoch = epochs.get(row.stream_key, "")
         if unknown := [row for row in claim.rows if not row.epoch]:
-            self._delivery.learn_epochs(unknown, self._claims.newest_entries())
+            self._delivery.learn_epochs(unknown)
             broken = self._delivery.unusable({row.stream_key for row in unknown} - self._publisher.epochs().keys())
             self._hold(claim.token, unknown, broken)
             self._give_back(claim.token, [row for row in unknown if row.stream_key not in broken], "epoch")
@@ -182,7 +182,7 @@ class Poller:
     def _give_back(self, token: bytes, rows: Sequence[OutgoingEvent], reason: str, error: str = "") -> None:
         if not rows:
             return
-        delay = self._settings.predecessor_wait if reason == "order" else 0.0
+        delay = self._settings.predecessor_wait if reason in ("order", "gap") else 0.0
         # Nothing is wrong with these, so they can go next. After an outage they go to the end of the queue instead: a
         # shard that still does not answer must not delay all others.
         in_front = reason in ("epoch", "stopping", "shard")

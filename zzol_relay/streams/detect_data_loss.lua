@@ -1,23 +1,22 @@
 #!lua flags=allow-oom
--- Read the epoch of a shard, and begin a new one if Redis has lost entries.
---
--- It also runs while Redis is full, because readers must go on.
+-- Read the epoch of a shard, and begin a new one if Redis has lost entries or may have.
 --
 -- KEYS  1 the stream
---       2 hash of the shard (epoch, birth, retention_ms, lost_to, survived)
+--       2 hash of the shard (epoch, cause, birth, server, lost_to, retention_ms)
 -- ARGV  1 name for a new epoch
---       2 highest entry id that Redis is known to have acknowledged, or ''
---       3 retention in milliseconds, or '' to leave it as it is
---       4 epoch in which that entry was seen; leave it out if unknown
+--       2 an entry that Redis is known to have had, or ''
+--       3 epoch in which that entry was seen, or ''
+--       4 retention in milliseconds, or '' to leave it as it is
+--       5 retention for a shard that has none, or ''
 --
--- Replies {epoch, last entry id of the stream, verdict, survived}.
--- verdict  same    no new loss
---          new     the shard had no epoch: it is new, or Redis came back empty
---          behind  the stream ends before the acknowledged entry: Redis was restored from an older copy, or failed over
---                  to a replica that was behind
---          hole    the acknowledged entry is missing, although older entries are there (trimming starts with the oldest).
---                  So Redis lost it, and others have added entries since.
--- survived the last entry that is known to have survived the loss before this epoch; 0-0 if unknown
+-- Replies {epoch, last entry id of the stream, cause}. The cause says why this epoch began:
+--   new      the shard had no epoch: it is new, or Redis came back empty
+--   behind   the stream ends before the known entry: Redis was restored from an older copy, or failed over to a
+--            replica that was behind
+--   hole     the known entry is missing, and trimming does not explain it. Others have added entries since.
+--   restart  another process of Redis holds the shard now. It may lack entries that nobody has read.
+--   other    a process of an earlier release began it
+-- If the known entry is gone, the cause is "behind" or "hole" even if the epoch began as "restart".
 local function parse(id)
   local ms, number = string.match(id, '^(%d+)-(%d+)$')
   return tonumber(ms), tonumber(number)
@@ -33,45 +32,58 @@ local function later(a, b)
   return below(a, b) and b or a
 end
 
-local last = '0-0'
+local info = {}
 if redis.call('TYPE', KEYS[1]).ok == 'stream' then
-  local info = redis.call('XINFO', 'STREAM', KEYS[1])
-  for i = 1, #info, 2 do
-    if info[i] == 'last-generated-id' then
-      last = info[i + 1]
-    end
+  local reply = redis.call('XINFO', 'STREAM', KEYS[1])
+  for i = 1, #reply, 2 do
+    info[reply[i]] = reply[i + 1]
   end
 end
+local last, first = info['last-generated-id'] or '0-0', info['first-entry']
 
-local known, seen_in = ARGV[2], ARGV[4]
-local shard = redis.call('HMGET', KEYS[2], 'epoch', 'lost_to', 'survived')
-local epoch, lost_to, survived = shard[1], shard[2], shard[3] or '0-0'
-local verdict = 'same'
-if not epoch then
-  verdict = 'new'
-elseif known == '' or (seen_in and seen_in ~= epoch) or (not seen_in and lost_to and not below(lost_to, known)) then
-  -- Each loss begins one epoch. The present epoch has announced everything that was lost before it.
-  verdict = 'same'
-elseif below(last, known) then
-  verdict = 'behind'
-elseif below(known, last)
-  and #redis.call('XRANGE', KEYS[1], known, known) == 0
-  and #redis.call('XRANGE', KEYS[1], '-', known, 'COUNT', 1) == 1
-then
-  verdict = 'hole'
+local known, gone = ARGV[2] ~= '' and ARGV[2] or '0-0', nil
+if below(last, known) then
+  gone = 'behind'
+elseif known ~= '0-0' and below(known, last) and #redis.call('XRANGE', KEYS[1], known, known) == 0 then
+  -- Trimming starts with the oldest entry.
+  gone = (info['entries-added'] == info['length'] or (first and below(first[1], known))) and 'hole' or nil
 end
+
+-- A copy brings its old epoch back, and nothing in it shows what came later. But the id of the process is new.
+local about = redis.pcall('INFO', 'server')
+local server = type(about) == 'string' and string.match(about, 'run_id:(%x+)')
+
+local shard = redis.call('HMGET', KEYS[2], 'epoch', 'cause', 'server', 'lost_to', 'retention_ms')
+local epoch, lost_to = shard[1], shard[4] or '0-0'
+local begins = nil
+if not epoch then
+  begins = 'new'
+elseif gone and (ARGV[3] == epoch or below(lost_to, known)) then
+  -- Each loss begins one epoch. The present one has announced all that was lost before it began.
+  begins = gone
+elseif server and shard[3] and server ~= shard[3] then
+  begins = 'restart'
+end
+
 -- Later epochs do not change it. So readers can tell an older copy of the shard from one that began empty.
 redis.call('HSETNX', KEYS[2], 'birth', ARGV[1])
-if verdict ~= 'same' then
+local cause = begins
+if begins then
   epoch = ARGV[1]
   -- Other processes may know later entries that were lost too. None of them is later than now.
   local now = redis.call('TIME')
   lost_to = string.format('%.0f-18446744073709551615', now[1] * 1000 + math.floor(now[2] / 1000))
-  lost_to = later(lost_to, known == '' and last or later(last, known))
-  survived = verdict == 'behind' and last or '0-0'
-  redis.call('HSET', KEYS[2], 'epoch', epoch, 'lost_to', lost_to, 'survived', survived)
+  lost_to = later(lost_to, later(last, known))
+  redis.call('HSET', KEYS[2], 'epoch', epoch, 'cause', epoch .. ' ' .. begins, 'lost_to', lost_to)
+else
+  local of, noted = string.match(shard[2] or '', '^(%S+) (%S+)$')
+  cause = of == epoch and noted or 'other'
 end
-if ARGV[3] ~= '' and redis.call('HGET', KEYS[2], 'retention_ms') ~= ARGV[3] then
-  redis.call('HSET', KEYS[2], 'retention_ms', ARGV[3])
+if server and server ~= shard[3] then
+  redis.call('HSET', KEYS[2], 'server', server)
 end
-return {epoch, last, verdict, survived}
+local retention = ARGV[4] ~= '' and ARGV[4] or shard[5] or ARGV[5]
+if retention ~= '' and retention ~= shard[5] then
+  redis.call('HSET', KEYS[2], 'retention_ms', retention)
+end
+return {epoch, last, cause ~= 'new' and gone or cause}

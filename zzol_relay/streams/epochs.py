@@ -1,4 +1,4 @@
-"""The epoch of a shard changes each time Redis loses entries of it. Publishers and live readers both watch it."""
+"""The epoch of a shard changes each time Redis loses entries of it, or may have. Publishers and readers watch it."""
 
 from __future__ import annotations
 
@@ -13,20 +13,25 @@ LOSS_REASONS = {
     "behind": "the stream is older than an acknowledged entry",
     "hole": "an acknowledged entry is gone, while older ones are there",
     "new": "Redis came back empty",
+    "restart": "Redis was restarted or replaced, and may lack its newest entries",
+    "other": "another process noticed it",
 }
-"""What the verdicts of ``detect_data_loss.lua`` mean when entries were lost."""
+"""What the causes in ``detect_data_loss.lua`` mean."""
 
 
 def epoch_command(
-    stream_key: str, newest: str, *, retention_ms: int | None = None, seen_in: str | None = None
+    stream_key: str,
+    known: str,
+    *,
+    seen_in: str = "",
+    retention_ms: int | None = None,
+    usual_retention_ms: int | None = None,
 ) -> tuple[str | int, ...]:
-    """The command that reads a shard's epoch, and begins a new one if Redis lost entries.
+    """The command that reads a shard's epoch, and begins a new one if Redis lost entries or may have.
 
-    ``newest`` is the highest entry id that Redis is known to have acknowledged, and ``seen_in`` the epoch it was seen
-    in. The command also sets the shard's retention, unless that is None. ``detect_data_loss.lua`` describes the reply.
+    ``known`` is an entry that Redis has had, and ``seen_in`` the epoch it was seen in. The command sets the shard's
+    ``retention_ms``, or ``usual_retention_ms`` if it has none. ``detect_data_loss.lua`` describes the reply.
     """
-    command = (
-        "EVAL", scripts.EPOCH, 2, stream_key, ShardKeys(stream_key).shard, secrets.token_hex(8), newest,
-        "" if retention_ms is None else retention_ms,
-    )  # fmt: skip
-    return command if seen_in is None else (*command, seen_in)
+    keys = (stream_key, ShardKeys(stream_key).shard)
+    retentions = ("" if each is None else each for each in (retention_ms, usual_retention_ms))
+    return ("EVAL", scripts.EPOCH, 2, *keys, secrets.token_hex(8), known, seen_in, *retentions)

@@ -67,7 +67,7 @@ class _Check:
     """
 
     epoch: bytes = b""
-    verdict: str = "same"
+    verdict: str = "new"
     birth: bytes = b""
     last: str = "0-0"
     added: int | None = 0
@@ -183,7 +183,7 @@ class LiveShard:
 
     async def checked(self, replies: Sequence[Any], ask: Ask) -> None:
         """Find our position, or find out whether it is still valid. ``ask`` sends a command to the same server."""
-        (epoch, _, verdict, _), birth, info = replies
+        (epoch, _, verdict), birth, info = replies
         shard = self._check = _Check(epoch, verdict.decode(), birth, *stream_info(info))
         self._answered = time.monotonic()
         if not self.position and self.error:
@@ -265,7 +265,7 @@ class LiveShard:
         if not restored and floor not in ("", "0-0"):
             (found,) = await ask(("XRANGE", self.key, floor, floor))
             restored = bool(found)
-        reason = LOSS_REASONS.get(shard.verdict, "another process noticed it")
+        reason = LOSS_REASONS[shard.verdict]
         _log.error("Redis lost entries; reading the shard again", extra={"key": self.key, "reason": reason})
         self._delivered.read_again(self.position, restored=restored)
         self.position, self._acknowledged = "0-0", ""

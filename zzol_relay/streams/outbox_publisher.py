@@ -6,17 +6,15 @@ concerns one event, its shard or all of Redis, and watches the epoch of each sha
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import itertools
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import redis
 from redis.exceptions import RedisError, ResponseError
 
-from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.event_defaults import complete
 from zzol_relay.core.events import Event, entry_fields
@@ -39,16 +37,6 @@ _log = get_logger("zzol_relay.streams")
 _DECIDED = frozenset({OutcomeKind.PUBLISHED, OutcomeKind.DUPLICATE, OutcomeKind.UNAVAILABLE})
 _SOUGHT = 100
 """Entries per call of ``look_for``. Redis serves nobody else while the script runs."""
-
-
-@dataclasses.dataclass(slots=True)
-class _Shard:
-    """What this process knows of a shard. ``newest``: the highest entry id that Redis acknowledged in this epoch."""
-
-    epoch: str | None = None
-    newest: str = ""
-    survived: str = ""
-    lost_entries: bool = False
 
 
 class OutboxPublisher:
@@ -78,35 +66,21 @@ class OutboxPublisher:
         self._settings = settings
         self._observe = observe
         self._lock = threading.Lock()
-        self._shards: dict[str, _Shard] = {key: _Shard() for key in self._retentions}
+        self._epochs: dict[str, str | None] = dict.fromkeys(self._retentions)
 
     def epoch(self, stream_key: str) -> str | None:
         """The last known epoch of a shard; None before the first ``learn``."""
-        shard = self._shards.get(stream_key)
-        return None if shard is None else shard.epoch
+        return self._epochs.get(stream_key)
 
     def epochs(self) -> dict[str, str]:
         """The last known epoch of each shard."""
-        return {key: shard.epoch for key, shard in list(self._shards.items()) if shard.epoch is not None}
+        return {key: epoch for key, epoch in list(self._epochs.items()) if epoch is not None}
 
-    def shards(self) -> dict[str, tuple[str, str, bool]]:
-        """For each shard: its epoch, the last entry that survived the loss before this epoch (``0-0``: unknown), and
-        whether this process has seen the shard lose entries."""
-        shards = list(self._shards.items())
-        return {key: (shard.epoch, shard.survived, shard.lost_entries) for key, shard in shards if shard.epoch}
-
-    def learn(self, stream_keys: Iterable[str] = (), newest: Mapping[str, str] | None = None) -> None:
-        """Read the epochs of these shards and of all declared ones, and find out whether Redis lost entries.
-
-        ``newest`` are entry ids that Redis acknowledged, according to the database. Raises ``BrokerUnavailableError``.
-        """
-        with self._lock:
-            for key in stream_keys:
-                self._shards.setdefault(key, _Shard())
-            for key, entry in (newest or {}).items():
-                shard = self._shards.setdefault(key, _Shard())
-                shard.newest = max(shard.newest, entry, key=entry_order)
-        keys = list(self._shards)
+    def learn(self, stream_keys: Iterable[str] = ()) -> None:
+        """Read the epochs of these shards and of all known ones. Raises ``BrokerUnavailableError``."""
+        for key in stream_keys:
+            self._epochs.setdefault(key, None)
+        keys = list(self._epochs)
         try:
             for client, indexes in self.servers.split(keys):
                 connection = client.connection_pool.get_connection()
@@ -121,7 +95,7 @@ class OutboxPublisher:
     def probe(self) -> None:
         """Check whether Redis accepts events. Raises ``BrokerUnavailableError`` if it does not."""
         try:
-            keys = list(self._shards)
+            keys = list(self._epochs)
             if not keys:
                 for client in self.servers.all():
                     client.ping()
@@ -149,7 +123,6 @@ class OutboxPublisher:
         outcomes = [_outcome(reply) for reply in replies]
         if any(outcome.kind is OutcomeKind.UNAVAILABLE for outcome in outcomes):
             self.servers.refresh()
-        self._remember_newest(events, outcomes)
         # An error is the event's own fault only if its shard accepts other writes right afterwards.
         shard_problem = functools.cache(self.shard_problem)
         for i, outcome in enumerate(outcomes):
@@ -164,7 +137,6 @@ class OutboxPublisher:
         """
         replies = None if self._open is None else self._open.exchange([*map(self._pack, events)], seconds)
         outcomes = [Outcome(OutcomeKind.LATER)] * len(events) if replies is None else [*map(_outcome, replies)]
-        self._remember_newest(events, outcomes)
         return [outcome if outcome.kind in _DECIDED else Outcome(OutcomeKind.LATER) for outcome in outcomes]
 
     def open_connection(self) -> None:
@@ -233,32 +205,25 @@ class OutboxPublisher:
         event, keys = row.event, ShardKeys(row.stream_key)
         fields = entry_fields(event, row.data, self._settings.source)
         # These marks stand before "data", which comes last.
+        if row.prev_sequence is not None:
+            fields[-2:-2] = ("prevsequence", str(row.prev_sequence))
         if row.mode is Mode.RESTORE:
             fields[-2:-2] = ("restored", "true")
+        elif row.former_entry_ids:
+            fields[-2:-2] = ("formerids", row.former_entry_ids)
         if row.replays and self._settings.on_dead_letter == "skip":
             fields[-2:-2] = ("replay", str(row.replays))
         # The row of a restored event is marked as published already.
         remember = self._dedup_ms if row.mode is Mode.RESTORE else self._sequence_ms
         seen = keys.seen(str(event.event_id))
         replay_seen = keys.seen(str(event.event_id), row.replays) if row.mode is Mode.REPLAY else seen
+        before = row.follows if row.mode is Mode.HEAD else row.prev_sequence or 0
         return (
             *(("EVAL", scripts.PUBLISH) if with_script else ("EVALSHA", scripts.PUBLISH_SHA)),
             "5", row.stream_key, keys.shard, seen, keys.last_sequence(event.channel),
             replay_seen, row.mode.value, row.epoch, str(event.sequence or 0),
-            str(row.prev_sequence or 0), remember, self._sequence_ms, *fields,
+            str(before), remember, self._sequence_ms, *fields,
         )  # fmt: skip
-
-    def _remember_newest(self, events: Sequence[OutgoingEvent], outcomes: Sequence[Outcome]) -> None:
-        # The ids of a shard rise, so its last one is the highest.
-        newest = {
-            row.stream_key: outcome.detail
-            for row, outcome in zip(events, outcomes, strict=True)
-            if outcome.kind is OutcomeKind.PUBLISHED
-        }
-        for key, entry in newest.items():
-            shard = self._shards.get(key)
-            if shard is not None and entry_order(entry) > entry_order(shard.newest):
-                shard.newest = entry
 
     def shard_problem(self, key: str) -> Outcome | None:
         """What keeps events out of this shard; None if it accepts them."""
@@ -296,36 +261,24 @@ class OutboxPublisher:
     def _check_epochs(self, connection: Any) -> None:
         # A new connection may lead to a Redis that came back empty or older. It must get a new epoch before a command
         # that was proven under the old one can reach it.
-        known = [key for key, shard in list(self._shards.items()) if shard.epoch is not None]
-        self._read_epochs(connection, [key for key in known if self.servers.holds(connection, key)])
+        self._read_epochs(connection, [key for key in self.epochs() if self.servers.holds(connection, key)])
 
     def _read_epochs(self, connection: Any, keys: Sequence[str]) -> None:
         for key in keys:
-            shard = self._shards[key]
-            connection.send_command(*epoch_command(key, shard.newest, retention_ms=self._retentions.get(key)))
+            connection.send_command(*epoch_command(key, "", retention_ms=self._retentions.get(key)))
             try:
-                epoch, last_id, verdict, survived = connection.read_response()
+                epoch, _, cause = connection.read_response()
             except ResponseError as error:
                 # Another program has overwritten the shard's hash. Only the events of this shard have to wait.
                 if error_code(error) == "WRONGTYPE":
                     continue
                 raise
             with self._lock:
-                lost = verdict in ("behind", "hole") or (verdict == "new" and shard.newest != "")
-                changed = shard.epoch is not None and epoch != shard.epoch
-                if lost:
-                    # From now on, compare with what is still there.
-                    shard.newest = ""
-                shard.newest = max(shard.newest, "" if last_id == "0-0" else last_id, key=entry_order)
-                shard.epoch, shard.survived = epoch, survived
-            if lost or changed:
-                shard.lost_entries = True
-                reason = LOSS_REASONS.get(verdict, "another process noticed it")
-                _log.error(
-                    "Redis lost data; 'zzol-relay republish' sends again what the outbox still has",
-                    extra={"stream_key": key, "reason": reason},
-                )
-                self._observe(DataLossDetected(key, reason))
+                before, self._epochs[key] = self._epochs[key], epoch
+            # After a restart, the loss check finds out whether anything is missing.
+            if before not in (None, epoch) and cause != "restart":
+                _log.warning("Redis lost data", extra={"stream_key": key, "reason": LOSS_REASONS[cause]})
+                self._observe(DataLossDetected(key, LOSS_REASONS[cause]))
 
 
 def _outcome(reply: Any) -> Outcome:

@@ -19,6 +19,8 @@ class OutcomeKind(StrEnum):
     """The sequence is not above the channel's last one, and nothing proves that this event was ever sent."""
     DEFERRED = "DEFERRED"
     """The event before it in the channel is not in the stream yet."""
+    GAP = "GAP"
+    """The database says that the events before it are done, but Redis lacks one of them."""
     EPOCH = "EPOCH"
     """Redis lost data after the order was proven, so it must be proven again."""
     UNAVAILABLE = "UNAVAILABLE"

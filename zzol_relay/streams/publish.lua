@@ -8,7 +8,7 @@
 -- ARGV  1 mode: next, head, replay, restore or unordered (see Mode in core/ordering.py)
 --       2 epoch in which the order was proven
 --       3 sequence of the event
---       4 sequence of the event before it in the channel
+--       4 the channel's last sequence must be this (mode next), or at least this (mode head)
 --       5 milliseconds to remember the event's id
 --       6 milliseconds to remember the channel's last sequence
 --       7 and more: the fields of the entry
@@ -43,7 +43,8 @@ if ordered then
   if sequence <= last then
     return string.format('PAST %.0f', last)
   end
-  if mode == 'next' and last ~= tonumber(ARGV[4]) then
+  local before = tonumber(ARGV[4])
+  if last < before or (mode == 'next' and last > before) then
     return string.format('DEFERRED %.0f', last)
   end
 end

@@ -17,10 +17,12 @@ __all__ = [
     "PUBLISH",
     "PUBLISH_SHA",
     "QUIET_CHANNELS",
+    "REMEMBERED",
     "SEARCH_ENTRIES",
     "SHARD_LEASE",
     "STREAM_STATE",
     "TRIM",
+    "VERIFY_ENTRIES",
 ]
 
 
@@ -40,10 +42,12 @@ PROJECTION_LEASE = _read("projection_lease.lua")
 PROJECTION_SAVE = _read("projection_save.lua")
 PUBLISH = _read("publish.lua")
 QUIET_CHANNELS = _read("quiet_channels.lua")
+REMEMBERED = _read("remembered.lua")
 SEARCH_ENTRIES = _read("search_entries.lua")
 SHARD_LEASE = _read("shard_lease.lua")
 STREAM_STATE = _read("stream_state.lua")
 TRIM = _read("trim.lua")
+VERIFY_ENTRIES = _read("verify_entries.lua")
 
 PUBLISH_SHA = hashlib.sha1(PUBLISH.encode(), usedforsecurity=False).hexdigest()
 """The name under which Redis knows the loaded script ``PUBLISH``."""

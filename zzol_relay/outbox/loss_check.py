@@ -1,0 +1,299 @@
+"""Notices every recorded event that Redis has lost, whichever process sent it. The process that polls runs this.
+
+It looks up each published row in Redis. With the same script it checks the shard's witness and takes a new one: the
+newest entry. Redis loses the end of a stream, so a loss includes the witness or a row that is still to be looked up.
+Then all rows of that shard are searched, and ``repair`` gets the missing ones.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import threading
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from datetime import datetime, timedelta
+
+from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.shard_state import (
+    BEGINNING,
+    UNVERIFIED,
+    Cursor,
+    Holdings,
+    PublishedEntry,
+    ShardState,
+    behind,
+    later,
+)
+from zzol_relay.core.telemetry import DataLossDetected, Observer
+from zzol_relay.database.layouts import Layout, LayoutStore
+from zzol_relay.database.losses import LossStore
+from zzol_relay.database.verification import SLOWEST_MARKING, VerificationStore
+from zzol_relay.outbox.repair import Repair
+from zzol_relay.streams.epochs import LOSS_REASONS
+from zzol_relay.streams.keys import logical_stream, stream_keys
+from zzol_relay.streams.verification import AT_ONCE, Verifier
+
+__all__ = ["LossCheck"]
+
+_log = get_logger("zzol_relay.loss_check")
+
+_USUAL_MARKING = timedelta(seconds=1)
+"""Younger rows wait for the next round, because markings from before them may not have committed yet."""
+_PAGES = 20
+"""A round saves its progress after so many pages of new rows."""
+_CLOCK_STEP = timedelta(minutes=1)
+"""A search begins this much earlier than it has to, in case a clock was corrected."""
+_GRACE_MS = 60_000
+"""Lost events are sent again for this long after their retention, so that live readers get them after an outage."""
+
+
+@dataclasses.dataclass
+class LossCheck:
+    """``make_repair`` begins the repair of a loss. ``on_epoch`` is called when a shard is in a new epoch.
+
+    Two checks at the same time are safe: only one saves its progress, and a row is made pending only once.
+    """
+
+    store: VerificationStore
+    layouts: LayoutStore
+    losses: LossStore
+    verifier: Verifier
+    key_prefix: str
+    make_repair: Callable[[], Repair]
+    observe: Observer
+    on_epoch: Callable[[], None]
+
+    def __post_init__(self) -> None:
+        self._turn = threading.Lock()
+        self._suspects: dict[str, datetime] = {}
+
+    def suspect(self, row: PublishedEntry) -> None:
+        """Make the next round search the shard of this row, which is missing. Any thread may call this."""
+        self._suspects[row.stream_key] = min(row.cursor.at, self._suspects.get(row.stream_key, datetime.max))
+
+    def run_once(self, may_continue: Callable[[], bool] = lambda: True, *, at_once: bool = False) -> None:
+        """Check all shards. With ``at_once`` that includes the rows that were marked in the last second.
+
+        ``may_continue`` is asked after each page. Raises if the database fails.
+        """
+        with self._turn:
+            more = True
+            while more and may_continue():
+                suspects, self._suspects = self._suspects, {}
+                more = _Round(self, dict(suspects), may_continue).run(at_once)
+
+
+@dataclasses.dataclass(slots=True)
+class _Shard:
+    """A shard during one round. ``cause`` says why it is in a new epoch, if it is.
+
+    ``search_from`` is set while its rows have to be searched for lost events. ``failed``: Redis has not answered for
+    it, or has lost entries during this round, so the next one must search it.
+    """
+
+    key: str
+    state: ShardState
+    holdings: Holdings
+    layout: Layout | None
+    cause: str
+    is_known: bool
+    search_from: datetime | None = None
+    failed: bool = False
+
+    @property
+    def retention_ms(self) -> int:
+        return self.holdings.trim_ms if self.layout is None else self.layout.retention_ms
+
+
+class _Round:
+    """Begins with the progress in the database, looks up rows, and saves the new progress."""
+
+    def __init__(self, check: LossCheck, suspects: Mapping[str, datetime], may_continue: Callable[[], bool]) -> None:
+        self._check = check
+        self._verifier = check.verifier
+        self._suspects = suspects
+        self._may_continue = may_continue
+        self._progress = check.store.read()
+        self._layouts = check.layouts.all()
+        self._states = dict(self._progress.shards)
+        self._shards: dict[str, _Shard] = {}
+        self._asked: set[str] = set()
+        self._repair = check.make_repair()
+
+    def run(self, at_once: bool) -> bool:
+        """Returns whether more rows wait."""
+        old, prefix = self._progress, self._check.key_prefix
+        declared = (key for name, layout in self._layouts.items() for key in stream_keys(prefix, name, layout.shards))
+        self._begin({*old.shards, *declared, *self._suspects})
+        if self._redis_is_away():
+            return False
+        at_once = at_once or any(shard.cause for shard in self._shards.values())
+        self._search()
+        checked, more = self._follow(old.checked, old.now if at_once else old.now - _USUAL_MARKING)
+        rechecked, more_again = self._follow(old.rechecked, min(checked.at, old.now - SLOWEST_MARKING))
+        self._search()
+        if self._redis_is_away():
+            return False
+        for shard in self._shards.values():
+            self._end(shard, caught_up=not (more or more_again))
+        new = dataclasses.replace(old, checked=checked, rechecked=rechecked, shards=self._states)
+        return self._check.store.save(old, new) and (more or more_again)
+
+    def _redis_is_away(self) -> bool:
+        return bool(self._asked) and all(shard.failed for shard in self._shards.values())
+
+    def _begin(self, keys: Collection[str]) -> None:
+        """Find out whether these shards are still what they were."""
+        self._asked.update(keys)
+        states = {key: self._states.get(key, ShardState()) for key in keys}
+        layouts = {key: self._layouts.get(logical_stream(key)) for key in keys}
+        epochs = self._verifier.epochs(states, {key: each.trim_ms for key, each in layouts.items() if each})
+        wanted = {key: (epoch, states[key].witnesses) for key, (epoch, _) in epochs.items()}
+        for key, found in self._verifier.look_up(wanted, describe=True).items():
+            assert found.holdings is not None
+            (epoch, cause), state, layout = epochs[key], states[key], layouts[key]
+            shard = self._shards[key] = _Shard(
+                key,
+                dataclasses.replace(state, epoch=epoch, witness=found.newest),
+                found.holdings,
+                layout,
+                cause if state.epoch not in ("", epoch) else "",
+                is_known=bool(state.kept_from or found.holdings.trim_ms),
+            )
+            if found.letters.strip("PT") or key in self._suspects:
+                self._plan_search(shard, self._suspects.get(key, datetime.max))
+            if shard.cause:
+                shard.state = dataclasses.replace(shard.state, doubted_at=self._progress.now)
+                self._bring_groups_back(shard)
+        if any(shard.cause for shard in self._shards.values()):
+            self._check.on_epoch()
+
+    def _plan_search(self, shard: _Shard, at_least_from: datetime) -> None:
+        state, now_ms = shard.state, shard.holdings.now_ms
+        if not state.kept_from:
+            looks_back = shard.retention_ms or SLOWEST_MARKING // timedelta(milliseconds=1)
+            state = dataclasses.replace(state, kept_from=f"{max(0, now_ms - looks_back)}-0")
+        if shard.holdings.trim_ms and not state.groups:
+            expired = f"{max(0, now_ms - shard.holdings.trim_ms - _GRACE_MS)}-0"
+            state = dataclasses.replace(state, given_up_until=later(state.given_up_until, expired))
+        shard.state = state
+        # A row is marked after its entry was added. Each clock only measures how long ago that was.
+        age = timedelta(milliseconds=now_ms - entry_order(later(state.kept_from, state.given_up_until))[0])
+        since = max(self._progress.now - age - _CLOCK_STEP, BEGINNING)
+        shard.search_from = min(since, self._progress.checked.at, at_least_from)
+
+    def _bring_groups_back(self, shard: _Shard) -> None:
+        """A group that is missing would not keep the entries that it needs from being trimmed."""
+        for name in sorted(shard.state.groups - (shard.holdings.groups or frozenset())):
+            if error := self._verifier.create_group(shard.key, name):
+                about = {"stream_key": shard.key, "group": name, "error": error}
+                _log.warning("could not create a consumer group that Redis has lost", extra=about)
+
+    def _follow(self, cursor: Cursor, until: datetime) -> tuple[Cursor, bool]:
+        """Look up the rows behind ``cursor``. Returns the new cursor, and whether more rows wait."""
+        for number, page in enumerate(self._check.store.published(cursor, until), 1):
+            keys = {row.stream_key for row in page}
+            if keys - self._asked:
+                self._begin(keys - self._asked)
+            for key in keys - self._shards.keys():
+                self._leave_unverified(key)
+            sound = {key: shard for key, shard in self._shards.items() if shard.search_from is None}
+            for key, missing in self._missing(sound, page).items():
+                self._plan_search(sound[key], min(row.cursor.at for row, _ in missing))
+            cursor = page[-1].cursor
+            if number == _PAGES or not self._may_continue():
+                return cursor, True
+        return cursor, False
+
+    def _search(self) -> None:
+        """Look up all rows that the suspect shards have to hold, and repair what is missing."""
+        shards = {key: shard for key, shard in self._shards.items() if shard.search_from and not shard.failed}
+        if not shards:
+            return
+        since = Cursor(min(shard.search_from or datetime.max for shard in shards.values()))
+        for page in self._check.store.published(since, self._progress.now):
+            rows = [row for row in page if row.stream_key in shards and self._owes(row)]
+            for key, missing in self._missing(shards, rows).items():
+                self._repair.take(key, missing, knows_shard=shards[key].is_known)
+            if not self._may_continue():
+                for shard in shards.values():
+                    shard.failed = True
+            if all(shard.failed for shard in shards.values()):
+                break
+        for shard in shards.values():
+            shard.search_from = None
+            self._report(shard)
+
+    def _missing(
+        self, shards: Mapping[str, _Shard], rows: Iterable[PublishedEntry]
+    ) -> dict[str, list[tuple[PublishedEntry, bool]]]:
+        """By shard, those of the rows that it owes and lacks, each with whether it may have been trimmed."""
+        waiting: dict[str, list[PublishedEntry]] = {}
+        for row in rows:
+            if row.entry_id and row.stream_key in shards:
+                waiting.setdefault(row.stream_key, []).append(row)
+        missing: dict[str, list[tuple[PublishedEntry, bool]]] = {}
+        while waiting := {key: left for key, left in waiting.items() if left and not shards[key].failed}:
+            asked = {key: left[:AT_ONCE] for key, left in waiting.items()}
+            for key, letters in self._look_up(asked).items():
+                for row, letter in zip(asked[key], letters, strict=True):
+                    if letter not in "PT" and self._owes(row):
+                        missing.setdefault(key, []).append((row, letter == "O"))
+            waiting = {key: left[AT_ONCE:] for key, left in waiting.items()}
+        return {key: rows for key, rows in missing.items() if not shards[key].failed}
+
+    def _look_up(self, rows: Mapping[str, Sequence[PublishedEntry]]) -> dict[str, str]:
+        """Each lookup checks the witness of the one before it, so that no loss fits between the two."""
+        states = {key: self._shards[key].state for key in rows}
+        answers = self._verifier.look_up({key: (s.epoch, [*rows[key], *s.witnesses]) for key, s in states.items()})
+        letters = {}
+        for key, state in states.items():
+            found, count = answers.get(key), len(rows[key])
+            if found is None or found.letters[count:].strip("PT"):
+                self._shards[key].failed = True
+            else:
+                self._shards[key].state = dataclasses.replace(state, witness=found.newest)
+                letters[key] = found.letters[:count]
+        return letters
+
+    def _owes(self, row: PublishedEntry) -> bool:
+        return self._shards[row.stream_key].state.owes(row, self._progress.checked)
+
+    def _report(self, shard: _Shard) -> None:
+        loss = self._repair.end(shard.key)
+        if loss is None:
+            return
+        about = {"stream_key": shard.key}
+        shard.state = dataclasses.replace(shard.state, doubted_at=self._progress.now)
+        if loss.sent_again:
+            _log.warning("Redis lost events; sending them again", extra={**about, "events": loss.sent_again})
+        if loss.left_since is not None:
+            self._check.losses.open(shard.key, loss.left_since - _CLOCK_STEP, loss.why_left)
+            _log.error(
+                "Redis lost events that are not sent again automatically; run 'zzol-relay republish'",
+                extra={**about, "reason": loss.why_left},
+            )
+            # New events of their channels wait for them until this is saved.
+            until = later(shard.state.given_up_until, behind(loss.newest))
+            shard.state = dataclasses.replace(shard.state, given_up_until=until)
+        if not shard.cause:
+            self._verifier.announce_loss(shard.key, loss.newest)
+        elif shard.cause == "restart":
+            # The publisher reports all other causes.
+            self._check.observe(DataLossDetected(shard.key, LOSS_REASONS["behind"]))
+
+    def _end(self, shard: _Shard, *, caught_up: bool) -> None:
+        state = shard.state
+        if shard.failed:
+            self._leave_unverified(shard.key)
+            return
+        if not shard.cause and shard.holdings.groups is not None:
+            state = dataclasses.replace(state, groups=shard.holdings.groups)
+        # A lost row whose marking commits late is found at its second lookup. It has to be owed until then.
+        if state.doubted_at is None or (caught_up and self._progress.now - state.doubted_at > SLOWEST_MARKING):
+            kept_from = later(state.kept_from, shard.holdings.kept_from(shard.retention_ms))
+            state = dataclasses.replace(state, kept_from=kept_from, doubted_at=None)
+        self._states[shard.key] = state
+
+    def _leave_unverified(self, key: str) -> None:
+        self._states[key] = dataclasses.replace(self._states.get(key, ShardState()), witness=UNVERIFIED)

@@ -1,0 +1,92 @@
+-- Find out which entries a shard has, and what else it holds at the same moment. No data is sent.
+--
+-- KEYS  1 the stream
+--       2 hash of the shard (epoch, lost_to, retention_ms)
+-- ARGV  1 the epoch that the caller expects, or ''
+--       2 '1' to describe the shard too
+--       3 and more: pairs of an entry id and the end of its event's id
+--
+-- Replies nil in another epoch. Else {letters, id of the newest entry, end of its event's id}, with a letter for each pair:
+--   P  present
+--   T  trimmed: it was added in this epoch, so nothing was lost since, and the stream now begins behind it
+--   O  older than the stream's first entry, but of an earlier epoch: trimmed or lost
+--   A  absent, and trimming does not explain it
+-- The description follows: the time, first id, last id, retention_ms, and {group, oldest id it needs, ...} or nil.
+local MARK = -12
+
+local function parse(id)
+  local ms, number = string.match(id, '^(%d+)-(%d+)$')
+  return tonumber(ms), tonumber(number)
+end
+
+local function below(a, b)
+  local a_ms, a_number = parse(a)
+  local b_ms, b_number = parse(b)
+  return a_ms < b_ms or (a_ms == b_ms and a_number < b_number)
+end
+
+local function by_name(reply)
+  local found = {}
+  for i = 1, #reply, 2 do
+    found[reply[i]] = reply[i + 1]
+  end
+  return found
+end
+
+local function mark_of(entry)
+  local fields = entry[2]
+  for i = 1, #fields, 2 do
+    if fields[i] == 'id' then
+      -- Other programs may write any bytes there.
+      return string.match(string.sub(fields[i + 1], MARK), '^%x+$') or ''
+    end
+  end
+  return ''
+end
+
+local shard = redis.call('HMGET', KEYS[2], 'epoch', 'lost_to', 'retention_ms')
+if ARGV[1] ~= '' and shard[1] ~= ARGV[1] then
+  return false
+end
+local exists = redis.call('TYPE', KEYS[1]).ok ~= 'none'
+local info = exists and by_name(redis.call('XINFO', 'STREAM', KEYS[1])) or {}
+local first, newest, last = info['first-entry'], info['last-entry'], info['last-generated-id'] or '0-0'
+local was_trimmed = info['entries-added'] ~= info['length']
+
+local letters = {}
+for i = 3, #ARGV, 2 do
+  local id, letter = ARGV[i], 'A'
+  local found = first and redis.call('XRANGE', KEYS[1], id, id)[1]
+  if found and mark_of(found) == ARGV[i + 1] then
+    letter = 'P'
+  elseif was_trimmed and not below(last, id) and (not first or below(id, first[1])) then
+    letter = shard[2] and below(shard[2], id) and 'T' or 'O'
+  end
+  letters[#letters + 1] = letter
+end
+local reply = {table.concat(letters), newest and newest[1] or '', newest and mark_of(newest) or ''}
+if ARGV[2] ~= '1' then
+  return reply
+end
+
+local function groups()
+  local found = {}
+  for _, each in ipairs(exists and redis.call('XINFO', 'GROUPS', KEYS[1]) or {}) do
+    local group = by_name(each)
+    local ms, number = parse(group['last-delivered-id'])
+    local needed = string.format('%.0f-%.0f', ms, number + 1)
+    if group['pending'] > 0 then
+      needed = redis.call('XPENDING', KEYS[1], group['name'])[2]
+    end
+    found[#found + 1] = group['name']
+    found[#found + 1] = needed
+  end
+  return found
+end
+
+local now = redis.call('TIME')
+-- A worker with the privileges of an earlier release may not ask for groups.
+local allowed, found = pcall(groups)
+reply[4] = string.format('%.0f', now[1] * 1000 + math.floor(now[2] / 1000))
+reply[5], reply[6], reply[7], reply[8] = first and first[1] or '', last, shard[3] or '0', allowed and found
+return reply
