@@ -73,12 +73,21 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
     ``retention``: events are deleted from Redis after about this many seconds. 0 keeps them.
 
     ``groups``: set this if consumers read the stream. Events then stay until all consumers have handled them.
+
+    ``durable``: the positions of WebSocket clients are those of the outbox, so a loss in Redis does not end them.
+
+    ``keep``: the outbox keeps the events for this many seconds, if that is longer than the setting ``retention``.
+
+    The database remembers ``durable`` and ``keep``, and a process that leaves them out does not change them. To switch
+    them off, say ``durable=False`` and ``keep=0``.
     """
 
     name: StreamName
     shards: Annotated[int, Meta(ge=1, le=1024)] = 1
     retention: SecondsOrZero = 600.0
     groups: bool = False
+    durable: bool | None = None
+    keep: Annotated[float, Meta(ge=0, le=100 * 365 * 24 * 3600, extra={"unit": "s"})] | None = None
 
     def __post_init__(self) -> None:
         for name, kind in _kinds(type(self)).items():

@@ -11,6 +11,7 @@ from sqlalchemy.dialects import mysql, sqlite
 from zzol_relay.core.lifecycle import SETTLED
 from zzol_relay.database.connection import Database
 from zzol_relay.database.dialect import from_now, utc_now
+from zzol_relay.database.durable_streams import DurableStore
 from zzol_relay.database.one_trip import change_in_one_trip
 from zzol_relay.settings import Settings
 
@@ -29,38 +30,54 @@ class MaintenanceStore:
         self._settings = settings
         t = database.tables.outbox
         old = t.c.status == bindparam("status"), t.c.due_at <= from_now(-settings.retention)
-        chosen: Any = select(t.c.id, t.c.due_at).where(*old, t.c.due_at >= bindparam("from")).limit(bindparam("room"))
-        self._old_settled = database.tables.by_due(chosen)
+        behind = t.c.due_at >= bindparam("from"), or_(t.c.due_at > bindparam("from"), t.c.id > bindparam("from_id"))
+        chosen: Any = select(t.c.id, t.c.due_at, t.c.channel, utc_now().label("now")).where(*old, *behind)
+        self._old_settled = database.tables.by_due(chosen.limit(bindparam("room")))
         ids: BindParameter[int] = bindparam("ids", expanding=True, literal_execute=True)
         self._delete_settled = delete(t).where(t.c.id.in_(ids), *old)
-        self._deleted_until: dict[str, datetime] = {}
+        self._durable = DurableStore(database)
+        self._read_until: dict[str, tuple[datetime, int]] = {}
 
     def delete_settled(self) -> int:
-        """Delete up to ``cleanup_batch`` published or discarded rows older than ``retention``; returns the count.
+        """Delete up to ``cleanup_batch`` published or discarded rows older than ``retention`` and than their stream's
+        ``keep``; returns the count.
 
-        Each batch starts where the last one ended. During a long transaction, such as a nightly dump, the server keeps
-        the index entries of deleted rows, and a search from the beginning would read all of them again.
+        Each batch starts where the last one ended. A search from the beginning would read the kept rows again, and also
+        the index entries of deleted rows, which the server keeps during a long transaction such as a nightly dump.
         """
-        until: dict[str, datetime] = {}
-
-        def work(connection: Connection) -> int:
-            until.clear()
-            deleted = 0
-            for status in _SETTLED:
-                room = self._settings.cleanup_batch - deleted
-                begin = self._deleted_until.get(status, _BEGINNING)
-                rows = connection.execute(self._old_settled, {"status": status, "room": room, "from": begin}).all()
-                if rows:
-                    ids = [row.id for row in rows]
-                    deleted += connection.execute(self._delete_settled, {"status": status, "ids": ids}).rowcount
-                    until[status] = rows[-1].due_at
-                if deleted >= self._settings.cleanup_batch:
-                    break
-            return deleted
-
-        deleted = self._db.run("cleanup", work)
-        self._deleted_until = self._deleted_until | until if deleted >= self._settings.cleanup_batch else {}
+        keeps, batch = self._durable.keeps(), self._settings.cleanup_batch
+        deleted = 0
+        for status in _SETTLED:
+            more = True
+            while more and deleted < batch:
+                count, more = self._delete_page(status, batch - deleted, keeps)
+                deleted += count
+        if deleted < batch:
+            self._read_until = {}
         return deleted
+
+    def _delete_page(self, status: str, room: int, keeps: dict[str, float]) -> tuple[int, bool]:
+        """Read the next ``cleanup_batch`` old rows, and delete up to ``room``. Returns how many, and if more follow."""
+        batch = self._settings.cleanup_batch
+        due_at, row_id = self._read_until.get(status, (_BEGINNING, 0))
+        page = {"status": status, "room": batch, "from": due_at, "from_id": row_id}
+
+        def expired(row: Any) -> bool:
+            return bool((row.now - row.due_at).total_seconds() >= keeps.get(row.channel.partition(":")[0], 0))
+
+        def work(connection: Connection) -> tuple[int, Any, bool]:
+            rows = connection.execute(self._old_settled, page).all()
+            chosen = [row for row in rows if expired(row)][:room]
+            ids = {"status": status, "ids": [row.id for row in chosen]}
+            count = connection.execute(self._delete_settled, ids).rowcount if chosen else 0
+            if len(chosen) == room:
+                return count, chosen[-1], True
+            return count, rows[-1] if rows else None, len(rows) == batch
+
+        count, last, more = self._db.run("cleanup", work)
+        if last is not None:
+            self._read_until[status] = last.due_at, last.id
+        return count, more
 
     def delete_audited(self) -> int:
         """Delete up to ``cleanup_batch`` audit entries older than ``audit_retention``; returns the count."""
@@ -71,7 +88,8 @@ class MaintenanceStore:
         """Delete up to ``cleanup_batch`` inbox rows older than ``inbox_retention``; returns the count."""
         t = self._db.tables.inbox
         # A republish may send any event that the outbox still holds. Only the inbox knows who has applied it.
-        return self._delete_old(t, t.c.processed_at, max(self._settings.inbox_retention, self._settings.retention))
+        kept = max(self._settings.inbox_retention, self._settings.retention, *self._durable.keeps().values())
+        return self._delete_old(t, t.c.processed_at, kept)
 
     def delete_scheduled(self) -> int:
         """Delete up to ``cleanup_batch`` scheduled events that ended ``retention`` ago; returns the count."""

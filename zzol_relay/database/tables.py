@@ -205,6 +205,9 @@ class Tables:
             Column("shards", SmallInteger, nullable=False),
             Column("retention_ms", BigInteger, nullable=False),
             Column("has_groups", SmallInteger, nullable=False),
+            # NULL unless the stream is durable.
+            Column("durable_epoch", ascii_name(32)),
+            Column("keep_ms", BigInteger),
         )
         # One row per event that a consumer has handled.
         self.inbox = self._table(

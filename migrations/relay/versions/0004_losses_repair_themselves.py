@@ -87,4 +87,6 @@ def upgrade() -> None:
         sa.Column("shards", sa.SmallInteger(), nullable=False),
         sa.Column("retention_ms", sa.BigInteger(), nullable=False),
         sa.Column("has_groups", sa.SmallInteger(), nullable=False),
+        sa.Column("durable_epoch", ascii_name(32)),
+        sa.Column("keep_ms", sa.BigInteger()),
     )
