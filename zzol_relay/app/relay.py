@@ -25,6 +25,8 @@ from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.publication import Render
 from zzol_relay.hub.recovery import Snapshot
 from zzol_relay.hub.tokens import ClientAuthenticator, Tokens
+from zzol_relay.operations.dead_letters import process_user
+from zzol_relay.operations.resharding import Resharding
 from zzol_relay.outbox.recorder import Target
 from zzol_relay.projections import Change, Projection, Timer
 from zzol_relay.streams.subscription import Entry, Listener, Subscription
@@ -355,3 +357,27 @@ class Relay(InspectedRelay):
         the other system accepts one.
         """
         return self._realtime.guards.guard(name, event_id, wait=wait)
+
+    # Changing a stream
+
+    def reshard(
+        self,
+        stream: str,
+        shards: int,
+        *,
+        timeout: float = 60.0,
+        actor: str | None = None,
+        progress: Callable[[str], None] | None = None,
+    ) -> bool:
+        """Change the number of a stream's shards in all processes. Returns False if it has that number already.
+
+        It pauses the stream, and waits up to ``timeout`` seconds until consumers and projections have handled all
+        events. It blocks, so do not call it on their event loop. ``progress`` is called with a line for each step.
+
+        Raises ``ReshardError`` if something holds it up. After an error or a crash, you can call it again.
+        """
+        notice_fork()
+        return Resharding(
+            self._database, self._redis, self.settings, lambda: self._loss_check.run_once(at_once=True),
+            stream, shards, timeout, actor or process_user(), progress or (lambda line: None),
+        ).run()  # fmt: skip

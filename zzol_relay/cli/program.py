@@ -16,6 +16,7 @@ from zzol_relay.cli.find import find
 from zzol_relay.cli.migrate import migrate
 from zzol_relay.cli.pause import pause, resume
 from zzol_relay.cli.republish import dismiss_loss, republish
+from zzol_relay.cli.reshard import reshard
 from zzol_relay.cli.retries import app as retries
 from zzol_relay.cli.serve import serve
 from zzol_relay.cli.settings import settings
@@ -58,6 +59,7 @@ app.command("check")(check)
 app.command("status")(status)
 app.command("pause")(pause)
 app.command("resume")(resume)
+app.command("reshard")(reshard)
 app.add_typer(retries, name="retries")
 app.add_typer(dead_letters, name="dead-letters")
 app.command("find")(find)

@@ -20,6 +20,7 @@ __all__ = [
     "RelayError",
     "RequestError",
     "RequestTimeoutError",
+    "ReshardError",
     "SchemaError",
     "SequenceError",
     "TooManyRequestsError",
@@ -179,3 +180,7 @@ class ForbiddenTransitionError(RejectedError):
 
 class DeadLetterError(RelayError):
     """You cannot do this with the dead letter in its present state. Nothing was changed."""
+
+
+class ReshardError(RelayError):
+    """The number of a stream's shards could not be changed. The message says why, and what to do."""

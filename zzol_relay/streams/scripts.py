@@ -18,6 +18,7 @@ __all__ = [
     "PUBLISH_SHA",
     "QUIET_CHANNELS",
     "REMEMBERED",
+    "RESHARD",
     "SEARCH_ENTRIES",
     "SHARD_LEASE",
     "STREAM_STATE",
@@ -43,6 +44,7 @@ PROJECTION_SAVE = _read("projection_save.lua")
 PUBLISH = _read("publish.lua")
 QUIET_CHANNELS = _read("quiet_channels.lua")
 REMEMBERED = _read("remembered.lua")
+RESHARD = _read("reshard.lua")
 SEARCH_ENTRIES = _read("search_entries.lua")
 SHARD_LEASE = _read("shard_lease.lua")
 STREAM_STATE = _read("stream_state.lua")

@@ -1,0 +1,32 @@
+"""``zzol-relay reshard``."""
+
+from __future__ import annotations
+
+import functools
+from typing import Annotated
+
+import typer
+
+from zzol_relay.cli.context import open_relay, options_of
+from zzol_relay.cli.pause import Actor
+
+__all__ = ["reshard"]
+
+
+def reshard(
+    context: typer.Context,
+    stream: Annotated[str, typer.Argument(metavar="STREAM", show_default=False)],
+    shards: Annotated[int, typer.Argument(metavar="SHARDS", show_default=False)],
+    timeout: Annotated[float, typer.Option(metavar="SECONDS", help="How long to wait for consumers.")] = 60.0,
+    by: Actor = None,
+) -> None:
+    """Change the number of a stream's shards while the application runs.
+
+    The stream is paused until its consumers and projections have handled all events. Recorded events wait, and direct
+    events are refused. If the command is interrupted, run it again.
+    """
+    with open_relay(options_of(context)) as relay:
+        changed = relay.reshard(
+            stream, shards, timeout=timeout, actor=by, progress=functools.partial(print, flush=True)
+        )
+        print("done" if changed else f"the stream {stream} has {shards} shards already")
