@@ -30,6 +30,7 @@ from zzol_relay.core.telemetry import LoopSucceeded, Observer
 from zzol_relay.database.claims import ClaimStore
 from zzol_relay.database.connection import Database
 from zzol_relay.database.dead_letter_queue import DeadLetterQueue
+from zzol_relay.database.durable_streams import DurableStore
 from zzol_relay.database.errors import log_failure
 from zzol_relay.database.failed_attempts import FailedAttempts
 from zzol_relay.database.instances import InstanceStore
@@ -474,6 +475,7 @@ class RelayProcess:
     def _declare(self) -> None:
         if not self._has_declared:
             self._layouts.declare(self._streams.values())
+            DurableStore(self._database).declare(self._streams.values())
             self._has_declared = True
 
     def _park(self) -> None:
