@@ -49,7 +49,8 @@ def install(
     ``change=True``. It tries the procedures at the end, and raises ``SchemaError`` with the steps if they do not work.
     """
     settings = settings or Settings.load()
-    wanted = {name: _row(stream, settings) for name, stream in by_name(streams).items()}
+    streams = list(by_name(streams).values())
+    wanted = {stream.name: _row(stream, settings) for stream in streams}
     with _procedures(engine, settings, lock=True) as procedures:
         known = procedures.streams()
         if not known and not wanted:
@@ -64,7 +65,7 @@ def install(
             if known.get(name) != row:
                 procedures.write_stream(name, row)
                 done.append(f"{'changed' if name in known else 'added'} the stream {name}")
-        if faults := procedures.faults(min(known | wanted)):
+        if faults := _faults(procedures, min(known | wanted), streams):
             raise SchemaError(str(faults[0]))
         if faults is None:
             _log.warning("could not try the procedures; run 'zzol-relay check' as a user that may call them")
@@ -87,7 +88,7 @@ def problems(
         if not known:
             return ["the procedures are not installed"]
         unknown = [f"the procedures do not know the stream {each.name}" for each in streams if each.name not in known]
-        faults = procedures.faults(min(known)) or ()
+        faults = _faults(procedures, min(known), streams) or ()
         return [*map(str, faults), *unknown, *_differences(streams, known, settings)]
 
 
@@ -107,6 +108,14 @@ def check(settings: Settings, running: Iterable[Stream]) -> Check:
         fix = f"grant EXECUTE on {settings.table_prefix}record to this user"
         return Check("procedures", "warn", "not tried: they are missing, or this user may not call them", fix)
     return Check("procedures", "ok", f"they work for the streams {', '.join(sorted(known))}")
+
+
+def _faults(procedures: Procedures, known: str, streams: list[Stream]) -> list[Fault] | None:
+    """Only durable streams have positions, so the others do not depend on that procedure."""
+    faults = procedures.faults(known)
+    if not faults and any(each.durable for each in streams):
+        return procedures.position_faults() or faults
+    return faults
 
 
 def _as_check(verdict: Literal["warn", "fail"], faults: list[Fault]) -> Check:

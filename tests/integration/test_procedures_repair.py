@@ -19,7 +19,8 @@ from zzol_relay import SchemaError, Settings, migrate, sql_api
 
 pytestmark = [ON_MARIADB_11_TOO, pytest.mark.usefixtures("relay_tables")]
 
-NAMES = ("zzol_record", "zzol_record_at", "zzol_cancel", "zzol_write", "zzol_write_spare")
+NAMES = ("zzol_record", "zzol_record_at", "zzol_cancel", "zzol_position", "zzol_write", "zzol_write_spare")
+ROUTINES = "SELECT routine_name FROM information_schema.routines WHERE routine_schema = DATABASE()"
 EVENTS = "SELECT COUNT(*) FROM zzol_outbox_event"
 WITH_VERSION_2 = "05d6208"
 
@@ -58,7 +59,7 @@ def restore(engine: Engine, database_server: Any) -> Iterator[Callable[[], Engin
         migrate(staging)
         execute(engine, "INSERT INTO staging.zzol_outbox_stream SELECT * FROM zzol_outbox_stream")
         with connect(engine.url) as live, connect(staging.url) as target, live.cursor() as cursor:
-            for name in NAMES:
+            for name in column(engine, ROUTINES):
                 cursor.execute(f"SHOW CREATE PROCEDURE {name}")
                 run(target, cursor.fetchone()[2])
         return staging
@@ -70,7 +71,7 @@ def restore(engine: Engine, database_server: Any) -> Iterator[Callable[[], Engin
 
 def install_anew(engine: Engine) -> None:
     for name in NAMES:
-        execute(engine, f"DROP PROCEDURE {name}")
+        execute(engine, f"DROP PROCEDURE IF EXISTS {name}")
     sql_api.install(engine)
 
 
@@ -143,7 +144,7 @@ def test_a_dropped_owner_is_named_and_both_repairs_work(engine, caplog):
 
     execute(engine, f"CREATE USER {user} ACCOUNT LOCK")
     for grant in grants:
-        if "zzol_outbox" in grant:
+        if "zzol_outbox" in grant or "zzol_relay_stream" in grant:
             execute(engine, grant)
     execute(engine, f"GRANT EXECUTE, ALTER ROUTINE ON `{engine.url.database}`.* TO {user}")
     commit_one(caller)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import secrets
 from collections.abc import Iterable
 
-from sqlalchemy import Connection, func, select, update
+from sqlalchemy import Connection, select, update
 
 from zzol_relay.database.connection import Database
+from zzol_relay.database.dialect import utc_now
 from zzol_relay.database.tables import Tables
 from zzol_relay.settings import Stream
 
-__all__ = ["DurableStore", "durable_epochs"]
+__all__ = ["DurableStore", "durable_epochs", "new_epoch"]
 
 
 class DurableStore:
@@ -34,9 +35,11 @@ class DurableStore:
         changes = []
         for stream in sorted(streams, key=lambda each: each.name):
             change = update(t).where(t.c.name == stream.name)
-            if stream.durable is not None:
-                epoch = func.coalesce(t.c.durable_epoch, _new_epoch()) if stream.durable else None
-                changes.append(change.values(durable_epoch=epoch))
+            if stream.durable:
+                switch_on = change.where(t.c.durable_epoch.is_(None))
+                changes.append(switch_on.values(durable_epoch=new_epoch(), reuse_counts_from=utc_now()))
+            elif stream.durable is not None:
+                changes.append(change.values(durable_epoch=None))
             if stream.keep is not None:
                 changes.append(change.values(keep_ms=round(stream.keep * 1000)))
 
@@ -65,6 +68,6 @@ def durable_epochs(connection: Connection, tables: Tables) -> dict[str, str]:
     return {row.name: row.durable_epoch for row in rows}
 
 
-def _new_epoch() -> str:
+def new_epoch() -> str:
     # Random, because a restored database would count to the same number again.
     return f"db-{secrets.token_hex(8)}"

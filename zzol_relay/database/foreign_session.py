@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 from sqlalchemy import Connection, CursorResult
@@ -9,9 +10,10 @@ from sqlalchemy import Connection, CursorResult
 from zzol_relay.database.connection import Database
 from zzol_relay.database.tables import Tables
 
-__all__ = ["execute_on_latest", "on_latest", "qualified_tables"]
+__all__ = ["execute_on_latest", "in_autocommit", "on_latest", "qualified_tables"]
 
 _KEY = "zzol_relay.on_latest"
+_tables = functools.cache(Tables)
 
 
 def on_latest(connection: Connection) -> str:
@@ -40,6 +42,16 @@ def execute_on_latest(connection: Connection, statement: Any) -> CursorResult[An
     return connection.exec_driver_sql(prefix + str(compiled), ordered)
 
 
+def in_autocommit(connection: Connection) -> bool:
+    """Whether each statement is a transaction of its own, by SQLAlchemy's option or by the driver's."""
+    dbapi = connection.connection.dbapi_connection
+    get_autocommit = getattr(dbapi, "get_autocommit", None) or getattr(
+        getattr(dbapi, "driver_connection", None), "get_autocommit", None
+    )
+    asked = connection.get_execution_options().get("isolation_level")
+    return asked == "AUTOCOMMIT" or (asked is None and get_autocommit is not None and get_autocommit() is True)
+
+
 def qualified_tables(database: Database, connection: Connection) -> Tables:
     """The tables that the relay reads, with their database in their names: the session may have run ``USE``."""
     if database.is_sqlite or database.tables.metadata.schema:
@@ -52,4 +64,4 @@ def qualified_tables(database: Database, connection: Connection) -> Tables:
         # Connect arguments and listeners can choose another database than the URL does.
         with database.engine.connect():
             name = own.default_schema_name
-    return Tables(database.tables.prefix, name)
+    return _tables(database.tables.prefix, name)

@@ -24,16 +24,17 @@ __all__ = ["TOKEN", "VERSION", "Fault", "Procedures", "StreamRow"]
 
 _log = get_logger("zzol_relay.database")
 
-VERSION = 3
-"""Raise it when ``$copy`` in ``procedures.sql`` changes. The release before must be able to publish its rows."""
+VERSION = 4
+"""Raise it when ``procedures.sql`` changes. The release before must be able to publish its rows."""
 TOKEN = b"zzol_record(sql)"
 """The ``claim_token`` of the procedure's rows. No process has it. The reader of the binary log searches for it."""
 
-_PUBLIC = ("record", "record_at", "cancel")
+_PUBLIC = ("record", "record_at", "cancel", "position")
 _COPIES = ("write_spare", "write")
 _EXISTS = 1304
 _MAY_NOT_CALL = 1370
 _MISSING = 1305
+_REFUSED = 1644
 _QUIET_TRIES, _TRIES = 50, 80
 
 
@@ -106,7 +107,8 @@ class Procedures:
                 raise ConfigurationError(f"the procedure {self._name(name)} is not the relay's; rename it")
         # The procedures of one user could not call those of the other.
         if wanted and (owner := next((each.definer for each in found.values() if each.definer != user), None)):
-            if not found.keys() >= {*wanted}:
+            # Events are recorded without the position, and installations of version 3 lack it.
+            if not found.keys() >= {*wanted} - {"position"}:
                 raise self._not_ours(owner)
             _log.warning("did not update the procedures; install them as their owner", extra={"owner": owner})
             return []
@@ -146,18 +148,30 @@ class Procedures:
                     self._connection.execute(text(f"CALL {self._name(name)}{arguments}"), {"channel": channel})
                     tried.append(name)
                 except DBAPIError as error:
-                    if error.connection_invalidated:
-                        raise
-                    reason = str(error.orig.args[-1]) if error.orig else ""
-                    if error_code(error) != _MAY_NOT_CALL or not reason.endswith(f"{self._tables.prefix}{name}'"):
-                        steps = "" if error_code(error) == _MISSING else self._repair(found.get(name))
-                        return [Fault(f"{self._tables.prefix}{name} fails: {reason}", steps)]
+                    if fault := self._fault(name, error, self._repair(found.get(name))):
+                        return [fault]
             written = select(counters).where(counters.c.channel == channel)
             if {"record", "record_at"} & {*tried} and not self._connection.execute(written).all():
                 return [Fault(f"the procedures in {home} write to another database", self._anew)]
         finally:
             self._connection.rollback()
         return [] if tried else None
+
+    def position_faults(self) -> list[Fault]:
+        """Why asking for a position fails. Empty if it works, or if this user may not try."""
+        try:
+            self._connection.execute(text(f"CALL {self._name('position')}('zzol-relay:check')")).all()
+        except DBAPIError as error:
+            if error.connection_invalidated:
+                raise
+            owner = getattr(self._installed().get("position"), "definer", "the owner of the procedures")
+            steps = f"grant SELECT on {self._tables.layout.name} and {self._tables.channel.name} to {owner}"
+            # It refuses a stream that is not durable only when it has read both tables.
+            if error_code(error) != _REFUSED and (fault := self._fault("position", error, steps)):
+                return [fault]
+        finally:
+            self._connection.rollback()
+        return []
 
     def weaknesses(self) -> list[Fault]:
         """What should be changed in procedures that work."""
@@ -166,7 +180,16 @@ class Procedures:
             return [Fault("the procedures are of an older release, or were installed on an older server")]
         if any(each.named_database for each in found.values()):
             return [Fault("the procedures name their database, so a restored copy would write to this one", self._anew)]
-        return []
+        return self.position_faults()
+
+    def _fault(self, name: str, error: DBAPIError, steps: str) -> Fault | None:
+        """What the error of a call says about the procedure. None if this user may not call it."""
+        if error.connection_invalidated:
+            raise error
+        reason = str(error.orig.args[-1]) if error.orig else ""
+        if error_code(error) == _MAY_NOT_CALL and reason.endswith(f"{self._tables.prefix}{name}'"):
+            return None
+        return Fault(f"{self._tables.prefix}{name} fails: {reason}", "" if error_code(error) == _MISSING else steps)
 
     @property
     def _anew(self) -> str:
@@ -245,13 +268,14 @@ class Procedures:
         body = source.partition(f"CREATE PROCEDURE ${'copy' if name in _COPIES else name}(")[2]
         body = body.partition("\nCREATE PROCEDURE")[0]
         dialect: Any = self._connection.dialect
-        tables = {each: getattr(self._tables, each) for each in ("outbox", "channel", "stream", "scheduled")}
+        tables = {each: getattr(self._tables, each) for each in ("outbox", "channel", "stream", "scheduled", "layout")}
+        access = "READS" if name == "position" else "MODIFIES"
         return f"PROCEDURE {self._name(name)}(" + Template(body).substitute(
             {each: f"`{self._tables.prefix}{each}`" for each in _COPIES}
             | {each: f"`{table.name}`" for each, table in tables.items()},
             latest=on_latest(self._connection),
             text="LONGTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
-            traits=f"MODIFIES SQL DATA SQL SECURITY DEFINER COMMENT 'zzol-relay {VERSION}'",
+            traits=f"{access} SQL DATA SQL SECURITY DEFINER COMMENT 'zzol-relay {VERSION}'",
             detour=self._detour_lock("DATABASE()"),
             token=TOKEN.decode(),
             mariadb=bool(dialect.is_mariadb),

@@ -1,7 +1,7 @@
 -- The stored procedures. procedures.py fills in the names that begin with a dollar sign.
 --
--- MySQL cannot replace a procedure, and DROP PROCEDURE also drops its grants. So on MySQL the three that applications
--- call are created once, and what they do must NEVER CHANGE. The work is done by $write, on which nobody needs a grant.
+-- MySQL cannot replace a procedure, and DROP PROCEDURE also drops its grants. So on MySQL the four that applications
+-- call are created once, and what they do must NEVER CHANGE. Events are written by $write, on which nobody needs a grant.
 -- Its parameters never change either.
 --
 -- Names in a body have no database. They mean that of the procedure, also in a dump that is restored under another name.
@@ -164,4 +164,42 @@ BEGIN
   RELEASE SAVEPOINT zzol_write;
   DO LAST_INSERT_ID(v_callers_id);
   SET p_event_id = v_uuid;
+END
+
+CREATE PROCEDURE $position(channel $text)
+$traits
+BEGIN
+  DECLARE v_stream $text DEFAULT SUBSTRING_INDEX(channel, ':', 1);
+  DECLARE v_key $text DEFAULT SUBSTRING(channel, CHAR_LENGTH(v_stream) + 2);
+  DECLARE v_name, v_wrong VARCHAR(255) CHARACTER SET ascii COLLATE ascii_bin;
+  DECLARE v_offset BIGINT;
+  -- With a binary collation, some drivers would return bytes.
+  DECLARE v_epoch VARCHAR(32) CHARACTER SET utf8mb4 COLLATE utf8mb4_general_ci;
+  DECLARE EXIT HANDLER FOR 1139 SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'zzol-relay: an argument is not UTF-8';
+
+  BEGIN
+    DECLARE EXIT HANDLER FOR 1305 SIGNAL SQLSTATE '45000'
+      SET MESSAGE_TEXT = 'zzol-relay: no transaction is open. Begin one, or turn autocommit off';
+    SAVEPOINT zzol_position;
+    RELEASE SAVEPOINT zzol_position;
+  END;
+
+  IF v_stream REGEXP '^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\\z' AND CHAR_LENGTH(v_key) BETWEEN 1 AND 128 THEN
+    SET v_name = v_stream;
+    -- This reads the caller's snapshot, and locks nothing. SET with a subquery would lock, and read the latest rows.
+    SELECT MAX(s.durable_epoch), COALESCE(MAX(c.last_sequence), 0) INTO v_epoch, v_offset
+      FROM $layout s LEFT JOIN $channel c ON c.channel = channel WHERE s.name = v_name;
+  END IF;
+
+  SET v_wrong = CASE
+    WHEN v_name IS NULL THEN 'channel: pass a stream and a key of 1 to 128 characters, as in room:ABCD'
+    WHEN @@character_set_results IN ('utf8', 'utf8mb3') AND LOCATE('????', v_key)
+      THEN 'channel: the character set utf8 has turned a character of its key into ????. Connect with utf8mb4'
+    WHEN v_epoch IS NULL THEN CONCAT('the stream ', v_name, ' is not durable. Start the relay with durable = true')
+  END;
+  IF v_wrong IS NOT NULL THEN
+    SET v_wrong = LEFT(CONCAT('zzol-relay: ', v_wrong), 128);
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = v_wrong;
+  END IF;
+  SELECT v_offset AS `offset`, v_epoch AS epoch;
 END

@@ -208,6 +208,8 @@ class Tables:
             # NULL unless the stream is durable.
             Column("durable_epoch", ascii_name(32)),
             Column("keep_ms", BigInteger),
+            # From this time on, a sequence that is used twice shows a restore that the epoch does not account for.
+            Column("reuse_counts_from", utc_datetime()),
         )
         # One row per event that a consumer has handled.
         self.inbox = self._table(

@@ -89,4 +89,5 @@ def upgrade() -> None:
         sa.Column("has_groups", sa.SmallInteger(), nullable=False),
         sa.Column("durable_epoch", ascii_name(32)),
         sa.Column("keep_ms", sa.BigInteger()),
+        sa.Column("reuse_counts_from", time()),
     )

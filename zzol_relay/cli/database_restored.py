@@ -1,0 +1,31 @@
+"""``zzol-relay database-restored``."""
+
+from __future__ import annotations
+
+import typer
+
+from zzol_relay.cli.context import make_relay, options_of
+from zzol_relay.cli.pause import Actor
+from zzol_relay.database.connection import Database
+from zzol_relay.database.restores import RestoreStore
+from zzol_relay.operations.dead_letters import process_user
+
+__all__ = ["database_restored"]
+
+
+def database_restored(context: typer.Context, by: Actor = None) -> None:
+    """Say that the database was restored, or has lost commits in a failover.
+
+    Each durable stream gets a new epoch, so its clients load their state again. No event is changed. It needs no Redis,
+    and you can run it twice.
+    """
+    options = options_of(context)
+    # Checks the URLs.
+    make_relay(options.settings).stop()
+    options.start_logging("warning")
+    database = Database(options.settings.database_url, options.settings)
+    try:
+        streams = RestoreStore(database, options.settings).end_all(by or process_user())
+    finally:
+        database.dispose()
+    print("\n".join(f"the stream {name} has a new epoch" for name in streams) or "no stream is durable")
