@@ -12,6 +12,7 @@ from zzol_relay.core.errors import PausedError, UnknownStreamError
 from zzol_relay.core.events import Event
 from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.telemetry import Observer
+from zzol_relay.database.connection import Database
 from zzol_relay.hub.callbacks import Callbacks
 from zzol_relay.hub.hub import Hub
 from zzol_relay.hub.tokens import ClientAuthenticator
@@ -37,6 +38,8 @@ class RealTime:
         complete: Callable[[Event], Event],
         pauses: KnownPauses,
         observe: Observer,
+        database: Database | None = None,
+        declare: Callable[[], None] = lambda: None,
     ) -> None:
         def admit(event: Event) -> Event:
             # A direct event has no place to wait in.
@@ -46,6 +49,8 @@ class RealTime:
 
         self._observe = observe
         self._streams = streams
+        self._database = database
+        self._declare = declare
         self._projections: list[Projection[Any]] = []
         self.direct = DirectPublisher(settings, streams, admit, observe)
         self.direct_sync = SyncDirectPublisher(settings, streams, admit, observe)
