@@ -1,4 +1,4 @@
-"""When Redis has lost events, this is reported until somebody has sent them again or dismissed the loss."""
+"""With ``restore = "manual"``, a loss is reported until somebody has sent its events again or dismissed it."""
 
 import shlex
 from collections.abc import Callable
@@ -34,7 +34,7 @@ def deploy(engine: Engine, make_relay: Any, own_redis: RedisServer) -> Callable[
     def start() -> Relay:
         while running:
             running.pop().stop()
-        running.append(make_relay(engine, STREAMS, redis_url=own_redis.url))
+        running.append(make_relay(engine, STREAMS, redis_url=own_redis.url, restore="manual"))
         return running[0]
 
     return start
@@ -67,7 +67,7 @@ def test_a_loss_is_reported_until_it_is_republished(lossy, deploy, database_url,
     told = run_cli("status", **env)
     assert loss.remedy in told.out
     told = run_cli("status", "--health", "--json", **env)
-    assert (told.code, len(told.json["backlog"]["data_loss"]["stream_keys"])) == (1, 2)
+    assert (told.code, len(told.json["backlog"]["data_loss"]["stream_keys"])) == (1, 1)
 
     sent = run_cli(*shlex.split(loss.remedy)[1:], "--yes", **env)
     assert "restored\t5" in sent.out
@@ -94,15 +94,17 @@ def test_a_loss_can_be_dismissed(lossy, engine, own_redis, database_url, visit):
     assert "No loss is reported" in admin.get("/loss").text
     assert "dismiss-loss" in admin.get("/audit").text
     (entry,) = lossy.dead_letters.audit()
-    assert (entry.actor, entry.action, entry.affected) == ("ann (dashboard)", "dismiss-loss", 2)
+    assert (entry.actor, entry.action, entry.affected) == ("ann (dashboard)", "dismiss-loss", 1)
 
+    record(lossy, engine, "A")
+    wait_until(lambda: lossy.status().backlog.by_status["PUBLISHED"] == 7)
     own_redis.kill()
     own_redis.start()
     record(lossy, engine, "C")
     wait_until(lambda: lossy.republish.loss())
     assert lossy.republish.dismiss(seen.found_at.replace(tzinfo=UTC)) == 0, "this loss was found later"
     env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": own_redis.url}
-    assert "dismissed, of 2 shard(s)" in run_cli("dismiss-loss", "--yes", **env).out
+    assert "dismissed, of " in run_cli("dismiss-loss", "--yes", **env).out
 
 
 def test_only_a_republish_of_the_whole_time_ends_a_loss(lossy, engine):
@@ -111,9 +113,9 @@ def test_only_a_republish_of_the_whole_time_ends_a_loss(lossy, engine):
     lossy.republish(now - timedelta(minutes=30))
     lossy.republish(now - timedelta(hours=2), now - timedelta(hours=1))
     lossy.republish(now - timedelta(hours=2), dry_run=True)
-    assert len(loss_of(lossy).stream_keys) == 2
+    assert len(loss_of(lossy).stream_keys) == 1
     lossy.republish(now - timedelta(hours=2), stream="other")
-    assert len(loss_of(lossy).stream_keys) == 2
+    assert len(loss_of(lossy).stream_keys) == 1
     lossy.republish(now - timedelta(hours=2), stream="room")
     assert lossy.republish.loss() is None
 
@@ -142,10 +144,10 @@ def test_a_loss_is_reported_even_if_the_process_that_noticed_it_died(deploy, eng
     assert relay.republish(loss_of(relay).since.replace(tzinfo=UTC)).restored == 5
 
 
-def test_a_loss_starts_at_the_newest_surviving_entry(engine, make_relay):
-    """After a failover to a replica that was a second behind, only that second needs to be searched."""
+def test_a_loss_starts_at_the_first_missing_entry(engine, make_relay):
+    """After a failover to a replica that was a second behind, only the time around that second is searched."""
     with older_redis() as older:
-        relay: Relay = make_relay(engine, STREAMS, redis_url=older.server.url)
+        relay: Relay = make_relay(engine, STREAMS, redis_url=older.server.url, restore="manual")
         record(relay, engine, "A", 5)
         wait_until(lambda: relay.status().backlog.by_status["PUBLISHED"] == 5)
         execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 1 DAY")
@@ -156,7 +158,7 @@ def test_a_loss_starts_at_the_newest_surviving_entry(engine, make_relay):
         record(relay, engine, "A")
         wait_until(lambda: relay.republish.loss())
         since = loss_of(relay).since.replace(tzinfo=UTC)
-        assert timedelta(minutes=4) < datetime.now(UTC) - since < timedelta(minutes=10)
+        assert timedelta(minutes=1) <= datetime.now(UTC) - since < timedelta(minutes=10)
         assert relay.republish(since).restored == 5
         assert relay.republish.loss() is None
         relay.stop()

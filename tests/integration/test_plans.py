@@ -90,7 +90,9 @@ def test_each_query_reads_only_the_rows_that_it_needs(engine, producer, worker, 
     # MariaDB reads the statistics of a table when it first uses it, and counts those rows too.
     for table in TABLES.metadata.tables:
         column(engine, f"SELECT * FROM {table} LIMIT 1")
-    assert rows_read(worker, worker.run_once) <= 10
+    # The first check for losses reads the rows of the last minutes. From then on it reads new ones and its own state.
+    assert rows_read(worker, worker.run_once) <= 2 * ROWS + 100
+    assert rows_read(worker, worker.run_once) <= 30
     assert rows_read(worker, worker.recover) <= 10
     assert rows_read(worker, worker._upkeep.delete_settled) <= 10
     # It reads the 1,000 newest entry ids first.
@@ -99,7 +101,8 @@ def test_each_query_reads_only_the_rows_that_it_needs(engine, producer, worker, 
         record(producer, engine, str(room), 10)
     # Each row is read, its predecessor too, and it is updated twice.
     assert rows_read(worker, lambda: worker.run_once() == 100 or pytest.fail("not all were sent")) <= 100 * 12
-    assert rows_read(worker, worker.run_once) <= 10
+    assert rows_read(worker, worker.run_once) <= 100 * 2 + 30
+    assert rows_read(worker, worker.run_once) <= 30
     older = "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 2 DAY"
     execute(engine, f"{older} WHERE status = 'PUBLISHED' ORDER BY due_at LIMIT 500")
     assert rows_read(worker, lambda: worker.cleanup() == 500 or pytest.fail("not all were deleted")) <= 500 * 6

@@ -337,7 +337,7 @@ def test_a_broken_shard_keeps_no_other_from_being_repaired(deploy):
 def test_a_paused_stream_is_repaired_when_it_is_resumed(deploy):
     here = deploy()
     here.publish("A", 2)
-    here.worker.pauses.pause("stream", "room", reason="test")
+    here.worker.pauses.pause("stream", "room", reason="test", force=True)
     here.redis.flushall()
     here.worker.run_once()
     assert (statuses(here.engine), here.sequences()) == ({"PENDING": 2}, [])
@@ -405,7 +405,7 @@ def test_old_events_that_are_being_repaired_do_not_count_as_late(deploy):
     here = deploy()
     here.publish("A")
     execute(here.engine, "UPDATE zzol_outbox_event SET created_at = created_at - INTERVAL 1 HOUR")
-    here.worker.pauses.pause("stream", "room", reason="test")
+    here.worker.pauses.pause("stream", "room", reason="test", force=True)
     here.redis.flushall()
     here.worker.run_once()
     assert here.worker.status().backlog.oldest_unpublished_age < 600

@@ -72,9 +72,8 @@ class Shaky:
 @pytest.fixture
 def shaky(engine: Engine, make_relay: Any) -> Iterator[Shaky]:
     with older_redis() as older:
-        relay = make_relay(
-            engine, [Stream(name="room", shards=2, retention=0)], redis_url=older.server.url, poller_delay=0.5
-        )
+        streams = [Stream(name="room", shards=2, retention=0)]
+        relay = make_relay(engine, streams, redis_url=older.server.url, poller_delay=0.5, restore="manual")
         yield Shaky(relay, engine, older)
         relay.stop()
 
@@ -88,7 +87,7 @@ def test_a_redis_with_an_older_dump_gets_the_missing_events(shaky):
     shaky.older.come_back()
     assert shaky.epochs() == before
     later = shaky.more(2)
-    shaky.relay.facts.wait_for(DataLossDetected)
+    shaky.relay.facts.wait_for(DataLossDetected, 2)
     assert set(before.values()).isdisjoint(shaky.epochs().values())
     found = shaky.entries()
     assert sorted(entry.event_id for entry in found) == sorted(kept + later)
@@ -105,7 +104,7 @@ def test_a_redis_with_an_older_dump_gets_the_missing_events(shaky):
     shaky.check(restored=18)
 
 
-def test_a_process_that_starts_after_the_loss_notices_it(shaky, engine, make_relay, facts):
+def test_a_worker_that_starts_after_the_loss_notices_it(shaky, engine, make_relay, facts):
     """The newest entry ids in the outbox are not in Redis any more."""
     shaky.more(1)
     shaky.older.save()
@@ -114,7 +113,8 @@ def test_a_process_that_starts_after_the_loss_notices_it(shaky, engine, make_rel
     shaky.older.come_back()
     # The second process does not report the same loss again.
     for _ in range(2):
-        relay = make_relay(engine, [], redis_url=shaky.older.server.url)
+        relay = make_relay(engine, [], redis_url=shaky.older.server.url, restore="manual", start=False)
+        relay.run_once()
         assert sorted(fact.stream_key for fact in facts.of(DataLossDetected)) == sorted(shaky.epochs())
     assert republish(relay).restored == 6
     shaky.check(restored=6)
@@ -138,7 +138,7 @@ def test_republishing_does_not_hide_an_unnoticed_loss(shaky, engine, make_relay)
 @pytest.fixture
 def relay(engine: Engine, make_relay: Any) -> Relay:
     """It publishes when the test calls ``run_once()``."""
-    return make_relay(engine, STREAMS, mode="polling", start=False)
+    return make_relay(engine, STREAMS, mode="polling", restore="manual", start=False)
 
 
 def publish(relay: Relay, engine: Engine, count: int = 1) -> None:
@@ -288,7 +288,7 @@ def test_a_missing_entry_between_others_is_a_loss(relay, engine, make_relay, red
     before = redis_client.hget(f"{KEY}:shard", "epoch")
     # The second process does not report the same loss again.
     for _ in range(2):
-        make_relay(engine, [], worker=False)
+        make_relay(engine, [], restore="manual", start=False).run_once()
         (fact,) = facts.of(DataLossDetected)
         assert fact.reason == "an acknowledged entry is gone, while older ones are there"
     assert redis_client.hget(f"{KEY}:shard", "epoch") != before
@@ -299,7 +299,7 @@ def test_trimming_the_oldest_entries_is_not_a_loss(relay, engine, make_relay, re
     publish(relay, engine, 3)
     redis_client.xadd(KEY, {"id": "direct", "type": "t", "data": "1"})
     redis_client.xtrim(KEY, maxlen=1, approximate=False)
-    make_relay(engine, [], worker=False)
+    make_relay(engine, [], start=False).run_once()
     assert facts.of(DataLossDetected) == []
 
 

@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 import orjson
-from sqlalchemy import Connection, case, func, select, update
+from sqlalchemy import Connection, Select, case, func, select, update
 
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.shard_state import PublishedEntry
@@ -63,7 +63,7 @@ class RepairStore:
             "retry_count": 0,
         }
         published = c.status == Status.PUBLISHED.value
-        locked = self._db.tables.by_id(select(c.id, c.stream_entry_id).where(c.id.in_(entries), published))
+        locked: Select[int, str] = self._db.tables.by_id(select(c.id, c.stream_entry_id).where(c.id.in_(entries), published))
 
         def work(connection: Connection) -> int:
             ids = [id_ for id_, entry in connection.execute(locked.with_for_update()) if entry == entries[id_]]
