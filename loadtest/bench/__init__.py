@@ -14,6 +14,7 @@ from loadtest.bench import (
     memory,
     observers,
     publish,
+    repair,
     shards,
     slow,
     writers,
@@ -25,6 +26,7 @@ __all__ = ["BENCHMARKS"]
 _MODULES = (
     commit,
     drain,
+    repair,
     contention,
     idle,
     writers,

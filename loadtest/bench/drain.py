@@ -95,6 +95,10 @@ def _run(services: Services, options: Options) -> Findings:
 
     def prepare() -> None:
         replace_rows(engine, tables, rows)
+        with engine.begin() as connection:
+            # Else the empty Redis would be a loss.
+            for table in (tables.shard, tables.check):
+                connection.execute(table.delete())
         admin.flushdb()
 
     def rate_since(started: float) -> float:
@@ -112,15 +116,22 @@ def _run(services: Services, options: Options) -> Findings:
         bare.drain()
         return rate_since(started)
 
-    def relay_rate(database: Engine) -> float:
+    def relay_rate(database: Engine, *, watched: bool = False) -> float:
         prepare()
         # Started, so that the epochs of the shards are known, but without its own poller.
         with Relay(database, [Stream(name="room", shards=_SHARDS)], settings=settings, worker=False) as relay:
             started = time.perf_counter()
             relay.run_once()
+            if watched:
+                # It begins with the check for losses, which looks up each row that the first run has published.
+                relay.run_once()
             return rate_since(started)
 
-    measured = {"bare": bare_rate, "relay": lambda: relay_rate(engine)}
+    measured = {
+        "bare": bare_rate,
+        "relay": lambda: relay_rate(engine),
+        "watched": lambda: relay_rate(engine, watched=True),
+    }
     if importlib.util.find_spec("MySQLdb"):
         mysqldb = create_engine(engine.url.set(drivername="mysql+mysqldb"))
         measured["relay_mysqldb"] = lambda: relay_rate(mysqldb)
@@ -140,7 +151,10 @@ def _run(services: Services, options: Options) -> Findings:
             "fields_of_bare_entry": 6,
         },
         variants=variants,
-        aims={"ratio_to_bare": Aim(median_ratio(rates["relay"], rates["bare"]), "at least", 0.8)},
+        aims={
+            "ratio_to_bare": Aim(median_ratio(rates["relay"], rates["bare"]), "at least", 0.8),
+            "watched_ratio": Aim(median_ratio(rates["watched"], rates["relay"]), "at least", 0.9),
+        },
         figures={"per_s": variants["relay"]["per_s"], "bare_per_s": variants["bare"]["per_s"]},
     )
 
@@ -152,6 +166,7 @@ BENCHMARK = Benchmark(
     {
         "bare": "PyMySQL and one redis-py pipeline: claim, XADDs, mark; no order, no dedup, no token",
         "relay": "Relay.run_once(): order proven, dedup script, fenced settle",
-        "relay_mysqldb": "the same with mysqlclient instead of PyMySQL, if it is installed",
+        "watched": "the same, and then each row is looked up in Redis to find losses",
+        "relay_mysqldb": "the relay with mysqlclient instead of PyMySQL, if it is installed",
     },
 )

@@ -95,7 +95,9 @@ def receive_all(clients: Processes, wanted: int, timeout: float) -> Received:
 # Servers
 
 
-def hub_server(pipe: Connection, number: int, database_url: str, redis_url: str, port: int = 0) -> None:
+def hub_server(
+    pipe: Connection, number: int, database_url: str, redis_url: str, port: int = 0, stream: Stream = _STREAM
+) -> None:
     """The relay's hub behind the websockets library. Everybody may subscribe and publish."""
     dropped: list[str] = []
 
@@ -105,7 +107,7 @@ def hub_server(pipe: Connection, number: int, database_url: str, redis_url: str,
 
     @asynccontextmanager
     async def running() -> AsyncIterator[Server]:
-        relay = Relay(database_url, [_STREAM], redis_url=redis_url, worker=False, observers=[observe])
+        relay = Relay(database_url, [stream], redis_url=redis_url, worker=False, observers=[observe])
 
         async def forward(member: Member, data: Any) -> None:
             await relay.publish(member.channel, "message", data)
@@ -283,7 +285,7 @@ class _Client(asyncio.Protocol):
             times = _SENT.findall(data, body, body + length)
             for sent in times:
                 self._latencies.append((now - int(sent)) / 1e6)
-            if not times:
+            if not times or not self.ready.done():
                 self._on_other_frame(data[at], data[body : body + length])
             at = body + length
         self._rest = data[at:]
@@ -299,8 +301,10 @@ class _Client(asyncio.Protocol):
                 self._transport.pause_reading()
 
     def _send(self, opcode: int, payload: bytes) -> None:
-        # Up to 125 bytes. A mask of zeros leaves them unchanged.
-        self._transport.write(b"%c%c\0\0\0\0%b" % (opcode, 0x80 | len(payload), payload))
+        # Up to 64 KiB. A mask of zeros leaves them unchanged.
+        size = len(payload)
+        length = b"%c" % (0x80 | size) if size < 126 else b"\xfe" + size.to_bytes(2, "big")
+        self._transport.write(b"%c%b\0\0\0\0%b" % (opcode, length, payload))
 
     def connection_lost(self, exc: Exception | None) -> None:
         if not self.ready.done():
@@ -311,18 +315,32 @@ class _Client(asyncio.Protocol):
 
 
 def clients(
-    pipe: Connection, number: int, port: int, count: int, rooms: int, deaf: int, dialect: Dialect = JSON
+    pipe: Connection,
+    number: int,
+    port: int,
+    count: int,
+    rooms: int,
+    deaf: int,
+    dialect: Dialect = JSON,
+    at_once: int = 50,
 ) -> None:
-    """``count`` clients, of which ``deaf`` never read. Answers "count", and "take" with the ``Received``."""
-    asyncio.run(_clients(pipe, port, count, rooms, deaf, dialect))
+    """``count`` clients, of which ``deaf`` never read. Answers "count", and "take" with the ``Received``.
+
+    ``at_once`` of them connect at the same time.
+    """
+    asyncio.run(_clients(pipe, port, count, rooms, deaf, dialect, at_once))
 
 
-async def _clients(pipe: Connection, port: int, count: int, rooms: int, deaf: int, dialect: Dialect) -> None:
+async def _clients(
+    pipe: Connection, port: int, count: int, rooms: int, deaf: int, dialect: Dialect, at_once: int
+) -> None:
     loop = asyncio.get_running_loop()
     latencies: list[float] = []
     connected: list[_Client] = []
-    for start in range(0, count, 50):
-        some = [_Client(dialect, f"r{n % rooms}", latencies, n < deaf) for n in range(start, min(count, start + 50))]
+    for start in range(0, count, at_once):
+        some = [
+            _Client(dialect, f"r{n % rooms}", latencies, n < deaf) for n in range(start, min(count, start + at_once))
+        ]
         for client in some:
             raw = socket.socket()
             if client.deaf:

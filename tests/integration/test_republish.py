@@ -79,15 +79,14 @@ def shaky(engine: Engine, make_relay: Any) -> Iterator[Shaky]:
 
 
 def test_a_redis_with_an_older_dump_gets_the_missing_events(shaky):
-    """The dump contains the old epoch, so the loss can only be seen in the entries."""
+    """The dump contains the old epoch."""
     kept = shaky.more(3)
     shaky.older.save()
     shaky.more(3)
     before = shaky.epochs()
     shaky.older.come_back()
-    assert shaky.epochs() == before
     later = shaky.more(2)
-    shaky.relay.facts.wait_for(DataLossDetected, 2)
+    shaky.relay.facts.wait_for(DataLossDetected, count=2)
     assert set(before.values()).isdisjoint(shaky.epochs().values())
     found = shaky.entries()
     assert sorted(entry.event_id for entry in found) == sorted(kept + later)

@@ -1,0 +1,160 @@
+"""How fast events come back after Redis has lost them, and how fast clients recover from the database."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import resource
+import statistics
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import orjson
+import redis
+from sqlalchemy import text
+
+from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
+from loadtest.bench.hub_processes import JSON, clients, hub_server, receive_all
+from loadtest.bench.outbox_rows import Rows, replace_rows
+from loadtest.bench.services import Services, create_tables
+from loadtest.measuring import median_ratio, rates_of
+from loadtest.processes import Processes
+from zzol_relay import Relay, Stream
+from zzol_relay.core.lifecycle import Status
+from zzol_relay.database.tables import Tables
+from zzol_relay.embedded import RedisServer
+from zzol_relay.streams.keys import stream_keys
+
+__all__ = ["BENCHMARK"]
+
+_STREAM = Stream(name="room", shards=4, durable=True)
+_MISSED = 10
+"""Events that each client has missed."""
+_PATIENCE = 300.0
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Round:
+    """Events a second, and the seconds from Redis's first answer to the first event that is back."""
+
+    drain: float
+    repair: float
+    first: float
+
+
+def _wait_until(what: str, is_true: Callable[[], bool], pause: float = 0.02) -> float:
+    """Returns the time at which it was true."""
+    deadline = time.perf_counter() + _PATIENCE
+    while not is_true():
+        if time.perf_counter() > deadline:
+            raise TimeoutError(f"after {_PATIENCE:g} s, it is still not true that {what}")
+        time.sleep(pause)
+    return time.perf_counter()
+
+
+@contextmanager
+def _empty_tables(services: Services) -> Iterator[Tables]:
+    tables = create_tables(services.engine)
+    yield tables
+    tables.metadata.drop_all(services.engine)
+
+
+def _drain_and_repair(services: Services, count: int) -> _Round:
+    """A worker sends a backlog. Then Redis is killed and comes back empty, and the worker is left to itself."""
+    engine, keys = services.engine, stream_keys("zzol", _STREAM.name, _STREAM.shards)
+    with _empty_tables(services) as tables, RedisServer() as server, redis.Redis.from_url(server.url) as client:
+        replace_rows(engine, tables, Rows(count, Status.PENDING, shards=_STREAM.shards))
+        waiting = text(f"SELECT 1 FROM {tables.outbox.name} WHERE status IN ('PENDING', 'IN_PROGRESS') LIMIT 1")
+
+        def entries() -> int:
+            return sum(int(client.xlen(key)) for key in keys)
+
+        def all_marked() -> bool:
+            with engine.connect() as connection:
+                return connection.execute(waiting).first() is None
+
+        def until_sent() -> float:
+            _wait_until("all events are in Redis", lambda: entries() >= count)
+            ended = _wait_until("all rows are marked", all_marked)
+            if entries() != count:
+                raise RuntimeError(f"{count} rows have made {entries()} entries")
+            return ended
+
+        began = time.perf_counter()
+        with Relay(engine, [_STREAM], redis_url=server.url) as relay:
+            drain = count / (until_sent() - began)
+            relay.run_once()
+            server.kill()
+            client.connection_pool.disconnect()
+            server.start()
+            began = time.perf_counter()
+            first = _wait_until("an event is back", lambda: entries() > 0) - began
+            return _Round(drain, count / (until_sent() - began), first)
+
+
+def _hello(epoch: str, channel: bytes) -> bytes:
+    """Subscribe from the first event. ``clients`` calls a room ``r7``, and ``Rows`` calls it ``R00000007``."""
+    name = f"room:R{int(channel.removeprefix(b'room:r')):08d}"
+    wish = {"id": 2, "subscribe": {"channel": name, "recover": True, "epoch": epoch}}
+    return b'{"id":1,"connect":{}}\n' + orjson.dumps(wish)
+
+
+def _recover(services: Services, count: int, channels: int) -> tuple[float, int]:
+    """The seconds in which clients connect and get events that only the database has, and how many they lack."""
+    engine = services.engine
+    with _empty_tables(services) as tables, Processes() as server, Processes() as players:
+        rows = Rows(channels * _MISSED, Status.PUBLISHED, 3600.0, channels, _MISSED, _STREAM.shards)
+        replace_rows(engine, tables, rows)
+        Relay(engine, [_STREAM], redis_url=services.redis_url, worker=False).start().stop()
+        with engine.begin() as connection:
+            # The clients count messages by their time.
+            change = text(f"UPDATE {tables.outbox.name} SET stream_entry_id = CONCAT(id, '-0'), payload = :data")
+            connection.execute(change, {"data": b'{"t":%d,"pad":"%s"}' % (time.time_ns(), b"x" * 60)})
+            epoch = connection.execute(tables.layout.select()).one().durable_epoch
+        server.start(1, hub_server, services.database_url, services.redis_url, 0, _STREAM)
+        (port,) = server.receive(_PATIENCE)
+        began = time.perf_counter()
+        players.start(1, clients, port, count, channels, 0, JSON._replace(hello=functools.partial(_hello, epoch)), 500)
+        players.receive(_PATIENCE)
+        received = receive_all(players, count * _MISSED, 60.0)
+        return received.finished - began, abs(count * _MISSED - received.count)
+
+
+def _run(services: Services, options: Options) -> Findings:
+    rounds = options.rounds or options.choose(1, 3)
+    count, players, channels = options.choose((1_000, 50, 10), (50_000, 5_000, 1_000))
+    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if most_files != resource.RLIM_INFINITY:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    done = [_drain_and_repair(services, count) for _ in range(rounds)]
+    recoveries = [_recover(services, players, channels) for _ in range(rounds)]
+    drains, repairs = [each.drain for each in done], [each.repair for each in done]
+    seconds = statistics.median(seconds for seconds, _ in recoveries)
+    return Findings(
+        settings={"rounds": rounds, "rows": count, "clients": players, "channels": channels, "missed": _MISSED},
+        variants={
+            "drain": rates_of(drains, "event"),
+            "repair": rates_of(repairs, "event"),
+            "clients": {"per_s": players * _MISSED / seconds},
+        },
+        aims={
+            "ratio_to_drain": Aim(median_ratio(repairs, drains), "at least", 0.5),
+            "first_event_s": Aim(statistics.median(each.first for each in done), "at most", 2.0),
+            "clients_recovered_s": Aim(seconds, "at most", 10.0),
+            "lost_or_doubled": Aim(sum(wrong for _, wrong in recoveries), "at most", 0),
+        },
+        figures={"per_s": statistics.median(repairs)},
+    )
+
+
+BENCHMARK = Benchmark(
+    "repair",
+    "how fast lost events come back, and clients recover from the database",
+    _run,
+    {
+        "drain": "a worker with its default settings sends a backlog",
+        "repair": "Redis comes back empty, and the same worker notices it and sends all again",
+        "clients": "WebSocket clients of a durable stream connect, and get events that only the database has",
+    },
+)
