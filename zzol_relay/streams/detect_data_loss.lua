@@ -2,7 +2,7 @@
 -- Read the epoch of a shard, and begin a new one if Redis has lost entries or may have.
 --
 -- KEYS  1 the stream
---       2 hash of the shard (epoch, cause, birth, server, lost_to, retention_ms)
+--       2 hash of the shard (epoch, cause, birth, earlier, server, lost_to, moved, retention_ms)
 -- ARGV  1 name for a new epoch
 --       2 an entry that Redis is known to have had, or ''
 --       3 epoch in which that entry was seen, or ''
@@ -42,9 +42,12 @@ end
 local last, first = info['last-generated-id'] or '0-0', info['first-entry']
 
 local known, gone = ARGV[2] ~= '' and ARGV[2] or '0-0', nil
-if below(last, known) then
+if not below(redis.call('HGET', KEYS[2], 'moved') or '0-0', known) then
+  -- The entry is from before a change of shards, so it may be in another shard now.
+  gone = nil
+elseif below(last, known) then
   gone = 'behind'
-elseif known ~= '0-0' and below(known, last) and #redis.call('XRANGE', KEYS[1], known, known) == 0 then
+elseif below(known, last) and #redis.call('XRANGE', KEYS[1], known, known) == 0 then
   -- Trimming starts with the oldest entry.
   gone = (info['entries-added'] == info['length'] or (first and below(first[1], known))) and 'hole' or nil
 end
@@ -78,6 +81,10 @@ if begins then
 else
   local of, noted = string.match(shard[2] or '', '^(%S+) (%S+)$')
   cause = of == epoch and noted or 'other'
+end
+-- An emptied Redis looks new. A caller that knows an earlier epoch shows that it is not.
+if ARGV[3] ~= '' and ARGV[3] ~= epoch then
+  redis.call('HSETNX', KEYS[2], 'earlier', ARGV[3])
 end
 if server and server ~= shard[3] then
   redis.call('HSET', KEYS[2], 'server', server)
