@@ -1,8 +1,8 @@
 """``python -m game_server.demo``: bots play through an outage of Redis, and a verdict says whether any event was lost.
 
 It starts a private database and Redis, game servers, and simulated players. With MySQL there are two servers, and the
-players of each room are spread over them. Ends with exit code 1 if an event was lost, sent twice, or out of order. In a
-terminal you can play yourself afterwards.
+players of each room are spread over them. Redis is killed and comes back empty. Ends with exit code 1 if an event was
+lost, sent twice, or out of order. In a terminal you can play yourself afterwards.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from sqlalchemy import Engine
 from game_server.demo import report
 from game_server.demo.bot_runner import BotRunner, game_servers
 from game_server.demo.bots import Bot
-from game_server.demo.evidence import read_rows, read_stream
+from game_server.demo.evidence import StreamEntry, read_last_entries, read_rows, read_stream
 from game_server.demo.verdict import Verdict, judge
 from game_server.tables import create_engine, migrate_game
 from zzol_relay import EmbeddedServiceError, Settings, migrate
@@ -52,7 +52,7 @@ _BOT_NAMES = ("Mocha", "Latte", "Cortado")
 def _parse(argv: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m game_server.demo",
-        description="Bots play through an outage of Redis. A verdict says whether any event was lost.",
+        description="Bots play while Redis is killed and comes back empty. A verdict says whether any event was lost.",
     )
     parser.add_argument(
         "--db",
@@ -92,6 +92,7 @@ class _Demo:
     redis: RedisServer
     runner: BotRunner
     outage_hosts: list[Bot] = dataclasses.field(default_factory=list)
+    erased: list[StreamEntry] = dataclasses.field(default_factory=list)
     started: float = dataclasses.field(default_factory=time.monotonic)
     recovered_in: float = 0.0
 
@@ -111,6 +112,7 @@ class _Demo:
         """Kill Redis, and go on creating rooms."""
         seconds = self.arguments.outage
         self.console.print(report.heading(f"Redis is killed for {seconds:g} s; rooms go on being created"))
+        self.erased = await asyncio.to_thread(read_last_entries, self.redis.url, _SHARDS)
         await asyncio.to_thread(self.redis.kill)
         playing = asyncio.create_task(self._watch(seconds))
         while not playing.done() or len(self.outage_hosts) < 3:
@@ -119,9 +121,12 @@ class _Demo:
         await playing
 
     async def recover(self) -> None:
-        """Start Redis again, and play in the rooms that were created meanwhile."""
+        """Start Redis again without its data, and play in the rooms that were created meanwhile."""
         waiting = await asyncio.to_thread(self._unpublished)
-        self.console.print(report.heading(f"Redis is back; {waiting} events wait in the outbox"))
+        lost = sum(entry.sequence is not None for entry in self.erased)
+        self.console.print(
+            report.heading(f"Redis is back, EMPTY; {lost} recorded events are gone, {waiting} more wait")
+        )
         await asyncio.to_thread(self.redis.start)
         started, started_at = time.monotonic(), time.time() * 1000
         await _until(lambda: all(host.room for host in self.outage_hosts), 15.0)
@@ -143,7 +148,7 @@ class _Demo:
         await _until_silent(bots)
         rows = await asyncio.to_thread(read_rows, self.engine)
         entries = await asyncio.to_thread(read_stream, self.redis.url, _SHARDS)
-        return judge(rows, entries, bots)
+        return judge(rows, entries, bots, self.erased)
 
     async def _open_room(self) -> None:
         host = await self.runner.add_host()
@@ -266,8 +271,8 @@ async def _run(arguments: argparse.Namespace, console: Console) -> int:
     assert task is not None
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
-    # It must have all acknowledged entries after the kill. With "everysec", a busy disk keeps some in the process.
-    redis = RedisServer(config={"appendonly": "yes", "appendfsync": "no"})
+    # It saves nothing, so it is empty after the kill.
+    redis = RedisServer()
     await asyncio.to_thread(redis.start)
     database = await asyncio.to_thread(start_database, "sqlite" if arguments.db == "sqlite" else None)
     with database:

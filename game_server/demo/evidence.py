@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import time
 import uuid
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
@@ -13,7 +14,7 @@ from sqlalchemy import Engine, text
 from game_server.rules.entry import entry_order
 from zzol_relay import stream_keys
 
-__all__ = ["Row", "Rows", "StreamEntry", "read_rows", "read_stream"]
+__all__ = ["Row", "Rows", "StreamEntry", "read_last_entries", "read_rows", "read_stream"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -105,6 +106,15 @@ def read_stream(redis_url: str, shards: int, *, erase: bool = False) -> list[Str
             pipeline.flushall()
         replies = pipeline.execute()
     return [_entry(entry_id, fields) for reply in replies[:shards] for entry_id, fields in reply]
+
+
+def read_last_entries(redis_url: str, shards: int) -> list[StreamEntry]:
+    """Read the stream ``room`` of a Redis that is about to be killed. It takes no more writes, so this is all."""
+    with redis.Redis.from_url(redis_url) as client:
+        client.client_pause(60_000, all=False)
+    # The verdict computes the rooms from these entries, so a server must have had the time to read them too.
+    time.sleep(0.3)
+    return read_stream(redis_url, shards)
 
 
 def _entry(entry_id: bytes, fields: Mapping[bytes, bytes]) -> StreamEntry:

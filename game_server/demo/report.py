@@ -96,6 +96,7 @@ def conclusion(verdict: Verdict, measured: dict[str, Any]) -> Iterator[Renderabl
     table.add_row("outbox", *_cells(verdict.outbox))
     table.add_row("direct", *_cells(verdict.direct))
     yield table
+    yield Text(f"outbox: Redis lost {verdict.repaired} of these, and the relay sent them again by itself", "dim")
     yield Text(f"direct: what players did; {verdict.refused} inputs were refused while Redis was away", "dim")
     yield Text(
         f"{measured['played']} of {measured['rooms']} rooms were played to the end; rows, stream and clients differ in"

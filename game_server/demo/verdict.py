@@ -99,6 +99,7 @@ class Verdict:
     - ``differing``: results that are not the same in the database, in the stream and at the clients.
     - ``turned_away``: clients that came back and were not let in.
     - ``problems``: descriptions of the first faults.
+    - ``repaired``: recorded events that Redis had lost, and that are in the stream again. This is no fault.
     """
 
     outbox: PathVerdict
@@ -110,6 +111,7 @@ class Verdict:
     differing: int
     problems: list[str]
     turned_away: int = 0
+    repaired: int = 0
 
     @property
     def ok(self) -> bool:
@@ -118,14 +120,22 @@ class Verdict:
         return self.outbox.ok and self.direct.ok and not any(faults)
 
 
-def judge(rows: Rows, entries: Sequence[StreamEntry], clients: Sequence[ClientLog]) -> Verdict:
-    """Compare all three sources. Call it when no events are on their way any more."""
+def judge(
+    rows: Rows, present: Sequence[StreamEntry], clients: Sequence[ClientLog], erased: Sequence[StreamEntry] = ()
+) -> Verdict:
+    """Compare all three sources. Call it when no events are on their way any more.
+
+    ``present`` is the stream now, and ``erased`` what it had when Redis lost its data. The recorded events of both must
+    be present. For rooms and clients only the first entry of such an event counts.
+    """
+    lost = {entry.event_id for entry in erased if entry.sequence is not None}
+    entries = [*erased, *(entry for entry in present if entry.event_id not in lost)]
     problems: list[str] = []
     outbox, direct = PathVerdict(), PathVerdict()
     committed = {row.event_id: row for row in rows.outbox}
     announced, rooms = _replay(entries)
 
-    _judge_outbox(outbox, committed, entries, clients, problems)
+    _judge_outbox(outbox, committed, present, entries, clients, problems)
     refused = _judge_requests(direct, entries, clients, problems)
     for client in clients:
         _judge_client(client, announced, outbox, direct, problems)
@@ -148,6 +158,7 @@ def judge(rows: Rows, entries: Sequence[StreamEntry], clients: Sequence[ClientLo
         differing,
         problems[:_MAX_PROBLEMS],
         turned_away,
+        len(lost & {entry.event_id for entry in present}),
     )
 
 
@@ -202,13 +213,14 @@ def _replay(entries: Iterable[StreamEntry]) -> tuple[dict[str, list[_Event]], Ma
 def _judge_outbox(
     outbox: PathVerdict,
     committed: Mapping[str, Row],
+    present: Sequence[StreamEntry],
     entries: Sequence[StreamEntry],
     clients: Sequence[ClientLog],
     problems: list[str],
 ) -> None:
     """Every committed row must be in the stream once and in order, and must have reached the room's clients."""
-    times = Counter(entry.event_id for entry in entries if entry.event_id in committed)
-    by_event = {entry.event_id: entry for entry in entries if entry.event_id in committed}
+    times = Counter(entry.event_id for entry in present if entry.event_id in committed)
+    by_event = {entry.event_id: entry for entry in entries if entry.event_id in times}
     got: dict[str, set[str]] = {}
     welcomed: dict[str, tuple[int, int]] = {}
     for client in clients:
@@ -237,8 +249,12 @@ def _judge_outbox(
     by_room: dict[str, list[StreamEntry]] = {}
     for entry in entries:
         by_room.setdefault(entry.room, []).append(entry)
+    sequences_of: dict[str, list[int]] = {}
+    for entry in present:
+        if entry.sequence is not None:
+            sequences_of.setdefault(entry.room, []).append(entry.sequence)
     for room, found in by_room.items():
-        sequences = [entry.sequence for entry in found if entry.sequence is not None]
+        sequences = sequences_of.get(room, [])
         if sequences != sorted(sequences) or found[0].type != "room.created":
             outbox.out_of_order += 1
             first = [entry.type for entry in found][:5]

@@ -1,4 +1,4 @@
-"""``make demo`` from end to end: an outage of Redis in the middle, and a verdict."""
+"""``make demo`` from end to end: Redis is killed in the middle and comes back empty, and a verdict."""
 
 import json
 import os
@@ -25,7 +25,7 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_no_event_is_lost_duplicated_or_out_of_order(redis_server):
-    """With real processes and clients, while Redis is killed."""
+    """With real processes and clients, while Redis is killed and loses all its data."""
     find_database()
     done = run("--db", "mysql", "--json")
     assert done.returncode == 0, done.stderr + done.stdout
@@ -41,6 +41,7 @@ def test_no_event_is_lost_duplicated_or_out_of_order(redis_server):
     # One event for the room, one for each of two games, one for the wheel. Rooms of the outage play one game only.
     in_outage = verdict["rooms_in_outage"]
     assert verdict["outbox"]["expected"] == 4 * (verdict["rooms"] - in_outage) + 3 * in_outage
+    assert verdict["repaired"] >= 2
     assert verdict["instances"] == 2
 
 

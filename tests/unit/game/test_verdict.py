@@ -133,3 +133,27 @@ def test_a_new_welcome_replaces_the_events_that_a_client_missed():
 
 def test_a_client_whose_room_was_unknown_when_it_came_back_was_turned_away():
     assert judge_clients([guest(), guest(byes=["no_room"])]).turned_away == 1
+
+
+AGAIN = [entry(5, "room.created", created(), 1, "e1"), entry(6, "minigame.recorded", {}, 2, "e3")]
+
+
+@pytest.mark.parametrize(
+    ("present", "news", "fault"),
+    [
+        (AGAIN, [], None),
+        (AGAIN[:1], [], "lost"),
+        ([*AGAIN, AGAIN[1]], [], "duplicated"),
+        (AGAIN[::-1], [], "out_of_order"),
+        (AGAIN, AGAIN[1:], "duplicated"),
+    ],
+)
+def test_after_a_loss_in_redis_the_stream_must_have_the_recorded_events_again(present, news, fault):
+    host = client(
+        requests=[Request("emote", 1.0, "done", 2.0)] * 2,
+        welcomes=[{"id": CREATED.id, "recovered": False, "room": {"code": "ABCD"}}],
+        events=[(one.id, one.type) for one in (*ENTRIES[1:], *news)],
+    )
+    verdict = judge(Rows(ROWS, ["ABCD"]), present, [host], erased=ENTRIES)
+    assert verdict.ok == (fault is None), verdict
+    assert getattr(verdict.outbox, fault) == 1 if fault else verdict.repaired == 2
