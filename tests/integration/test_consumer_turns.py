@@ -35,9 +35,9 @@ class RecordedLanes(Lanes):
             self.ids.append(received.id)
         return new
 
-    def drop_shard(self, stream_key: str) -> None:
-        super().drop_shard(stream_key)
+    def drop_shard(self, stream_key: str) -> dict[str, int]:
         self.ids.clear()
+        return super().drop_shard(stream_key)
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ async def in_a_loop(run: Callable[[], Any]) -> None:
 async def test_a_turn_that_has_ended_cannot_be_extended_and_reads_nothing(redis_client, settings):
     """Even if nobody else has taken it meanwhile."""
     add_numbers(redis_client, "A", range(3))
-    group = Group(settings, KEY, "billing", "0")
+    group = Group(settings, KEY, "billing")
     try:
         await group.ensure()
         group.member = "m"
@@ -79,7 +79,7 @@ async def test_a_process_that_slept_takes_over_the_entries_of_others_before_it_r
     """A process sleeps until its turn has ended. Another one reads on, and dies. If the first one read on at once,
     it would handle later entries first, and then ignore those of the dead process as stale."""
     first = add_numbers(redis_client, "A", range(3))
-    ours, theirs = (Group(settings, KEY, "billing", "0") for _ in range(2))
+    ours, theirs = (Group(settings, KEY, "billing") for _ in range(2))
     lanes, facts = RecordedLanes(), Facts()
     consumer = Consumer(name="billing", stream=ORDERS, handler=write)
     keeper, reader, is_waiting = asyncio.Event(), asyncio.Event(), asyncio.Event()
@@ -89,17 +89,17 @@ async def test_a_process_that_slept_takes_over_the_entries_of_others_before_it_r
     async def room() -> None:
         await asyncio.sleep(0.01)
 
-    shard = ShardReader(consumer, ours, 0, "us", lanes, room, lambda: False, settings, facts)
+    shard = ShardReader(consumer, ours, 0, "us", lanes, room, lambda: False, settings, facts, store=None)
     keep_name, wait = ours.keep_name, ours.wait
 
     async def sleepy_keep_name(token: str) -> bool:
         await keeper.wait()
         return await keep_name(token)
 
-    async def sleepy_wait(after: str) -> None:
+    async def sleepy_wait(after: str) -> bool:
         await reader.wait()
         is_waiting.set()
-        await wait(after)
+        return await wait(after)
 
     ours.keep_name, ours.wait = sleepy_keep_name, sleepy_wait  # type: ignore[method-assign]
     tasks = [asyncio.create_task(in_a_loop(run)) for run in (shard.read, shard.maintain)]

@@ -39,7 +39,7 @@ def exact(redis_client: redis.Redis) -> redis.Redis:
 
 @pytest.fixture
 async def group(redis_server: RedisServer) -> AsyncIterator[Group]:
-    made = Group(Settings.load({}, redis_url=redis_server.url), KEY, "any", "0")
+    made = Group(Settings.load({}, redis_url=redis_server.url), KEY, "any")
     yield made
     await made.close()
 

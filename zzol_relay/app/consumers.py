@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
+from collections.abc import Mapping
+from contextlib import suppress
 
 from sqlalchemy import Engine, create_engine
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -11,28 +14,37 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.execution import Execution
 from zzol_relay.consumers.lanes import Lanes
+from zzol_relay.consumers.repaired import RepairedEntries
 from zzol_relay.consumers.runner import ConsumerRunner
 from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.log import get_logger
 from zzol_relay.core.pauses import KnownPauses
-from zzol_relay.core.telemetry import Observer
+from zzol_relay.core.telemetry import ConsumerBehind, Observer
 from zzol_relay.database.connection import Database, connector
 from zzol_relay.database.dead_letter_queue import DeadLetterQueue
 from zzol_relay.database.failed_attempts import FailedAttempts
+from zzol_relay.database.groups import GroupStore
 from zzol_relay.database.inbox import Inbox
 from zzol_relay.database.instances import Failing
 from zzol_relay.operations.process_health import LivenessTracker
-from zzol_relay.settings import Settings
+from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams.consumer_group import Group
 from zzol_relay.streams.keys import stream_keys
 
 __all__ = ["Consumers"]
 
+_log = get_logger("zzol_relay.consumer")
+
+_LAYOUT_INTERVAL = 0.2
 _ROUND = 2.0
 """A consumer that has nothing to read reports after this many seconds that it is alive."""
 
 
 class Consumers:
-    """The consumers of one relay. They run on the application's event loop, or on their own if it has none."""
+    """The consumers of one relay. They run on the application's event loop, or on their own if it has none.
+
+    ``streams`` has the present number of each stream's shards. When it changes, the stream's consumers start again.
+    """
 
     def __init__(
         self,
@@ -42,6 +54,7 @@ class Consumers:
         observe: Observer,
         liveness: LivenessTracker,
         pauses: KnownPauses,
+        streams: Mapping[str, Stream] | None = None,
     ) -> None:
         self._engine = engine
         self._database = database
@@ -49,8 +62,12 @@ class Consumers:
         self._observe = observe
         self._liveness = liveness
         self._pauses = pauses
+        self._streams = {} if streams is None else streams
+        self._following: list[asyncio.Task[None]] = []
+        self._stopping = asyncio.Event()
+        self._deadline = 0.0
         self.declared: dict[str, Consumer] = {}
-        self._running: list[ConsumerRunner] = []
+        self._running: dict[str, ConsumerRunner] = {}
         self._own_engine: Engine | None = None
         self._thread: threading.Thread | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -72,7 +89,7 @@ class Consumers:
         self.declared[consumer.name] = consumer
 
     def failing(self) -> dict[str, Failing]:
-        found = {runner.name: runner.failing() for runner in list(self._running)}
+        found = {runner.name: runner.failing() for runner in list(self._running.values())}
         return {name: failing for name, failing in found.items() if failing is not None}
 
     async def start(self) -> None:
@@ -88,15 +105,15 @@ class Consumers:
             )
         for consumer in self.declared.values():
             assert not isinstance(engine, str)
-            runner = self._make_runner(consumer, engine)
-            self._liveness.expect(runner.loops, _ROUND + self._settings.liveness_grace)
-            runner.start()
-            self._running.append(runner)
+            self._start_runner(consumer, engine)
+            self._following.append(asyncio.create_task(self._follow(consumer, engine), name="zzol-relay-consumer"))
 
     async def stop(self, deadline: float) -> None:
         """Finish what the handlers are doing, until ``deadline`` (``time.monotonic()``)."""
-        running, self._running = self._running, []
-        await asyncio.gather(*(runner.stop(deadline) for runner in running))
+        following, self._following = self._following, []
+        self._deadline = deadline
+        self._stopping.set()
+        await asyncio.gather(*following)
         if self._own_engine is not None:
             self._own_engine.dispose()
 
@@ -125,8 +142,35 @@ class Consumers:
         thread.join()
         loop.close()
 
+    async def _follow(self, consumer: Consumer, engine: Engine | AsyncEngine) -> None:
+        """Keep the consumer on the present shards of its stream, and stop it in the end."""
+        while runner := self._running.get(consumer.name):
+            while len(runner.keys) == self._shards(consumer) and not self._stopping.is_set():
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_LAYOUT_INTERVAL):
+                        await self._stopping.wait()
+            # A change of shards waits until all events are handled, so no handler holds this up.
+            soon = time.monotonic() + self._settings.shutdown_timeout / 2
+            await runner.stop(self._deadline if self._stopping.is_set() else soon)
+            del self._running[consumer.name]
+            if not self._stopping.is_set():
+                self._liveness.forget(runner.loops)
+                for key in runner.keys:
+                    self._observe(ConsumerBehind(consumer.name, key, 0, 0, 0.0))
+                about = {"consumer": consumer.name, "shards": self._shards(consumer)}
+                _log.info("the stream has another number of shards; reading them", extra=about)
+                self._start_runner(consumer, engine)
+
+    def _start_runner(self, consumer: Consumer, engine: Engine | AsyncEngine) -> None:
+        runner = self._running[consumer.name] = self._make_runner(consumer, engine)
+        self._liveness.expect(runner.loops, _ROUND + self._settings.liveness_grace)
+        runner.start()
+
+    def _shards(self, consumer: Consumer) -> int:
+        return self._streams.get(consumer.stream.name, consumer.stream).shards
+
     def _make_runner(self, consumer: Consumer, engine: Engine | AsyncEngine) -> ConsumerRunner:
-        settings, stream = self._settings, consumer.stream
+        settings = self._settings
         lanes = Lanes(
             capacity=settings.consumer_capacity,
             # Even if each transaction hangs in a full lane, there is room for one more.
@@ -141,10 +185,11 @@ class Consumers:
         inbox = Inbox(self._database.tables, consumer.name, blocks=consumer.on_dead_letter == "block")
         dead = DeadLetterQueue(self._database, settings)
         failures = FailedAttempts(self._database)
-        execution = Execution(consumer, engine, lanes, inbox, dead, failures, settings)
-        start = "0" if consumer.start == "begin" else "$"
-        groups = [
-            Group(settings, key, consumer.name, start)
-            for key in stream_keys(settings.key_prefix, stream.name, stream.shards)
-        ]
-        return ConsumerRunner(consumer, groups, lanes, execution, failures, self._pauses, settings, self._observe)
+        store = GroupStore(self._database, consumer.stream.name)
+        repaired = RepairedEntries(consumer, store, max(settings.inbox_retention, settings.retention))
+        execution = Execution(consumer, engine, lanes, inbox, dead, failures, repaired, settings)
+        keys = stream_keys(settings.key_prefix, consumer.stream.name, self._shards(consumer))
+        groups = [Group(settings, key, consumer.name) for key in keys]
+        return ConsumerRunner(
+            consumer, groups, lanes, execution, failures, store, self._pauses, settings, self._observe
+        )

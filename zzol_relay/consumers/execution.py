@@ -23,6 +23,7 @@ from sqlalchemy.util.concurrency import await_
 
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.lanes import Batch, BatchResult, Lanes
+from zzol_relay.consumers.repaired import RepairedEntries
 from zzol_relay.consumers.transaction import (
     HandlerSession,
     OutOfOrderError,
@@ -81,6 +82,7 @@ class Execution:
         inbox: Inbox,
         dead_letters: DeadLetterQueue,
         failures: FailedAttempts,
+        repaired: RepairedEntries,
         settings: Settings,
     ) -> None:
         if consumer.is_async != isinstance(engine, AsyncEngine):
@@ -94,6 +96,7 @@ class Execution:
         self._inbox = inbox
         self._dead_letters = dead_letters
         self._failures = failures
+        self._repaired = repaired
         self._settings = settings
         self._random = random.Random()
         self._deadlocks: dict[str, int] = {}
@@ -198,7 +201,9 @@ class Execution:
                 if self._has_own_level:
                     # SQLAlchemy applies the option of the application's engine after ours.
                     session.connection(execution_options={"isolation_level": "READ COMMITTED"})
-                return work(Transaction(self._consumer, self._inbox, self._dead_letters, session, call_handler))
+                return work(
+                    Transaction(self._consumer, self._inbox, self._dead_letters, self._repaired, session, call_handler)
+                )
             except StatementError as error:
                 # The error will be logged, and its parameters may come from the payload.
                 error.hide_parameters = True

@@ -200,17 +200,20 @@ class Lanes:
             self._settle(lane)
         return True
 
-    def drop_shard(self, stream_key: str) -> None:
-        """Forget the entries of a shard that another process reads now."""
+    def drop_shard(self, stream_key: str) -> dict[str, int]:
+        """Forget the entries of a shard that this process reads no more. Returns their deliveries, by id."""
+        dropped = {}
         with self._lock:
             for lane in tuple(self._lanes.values()):
                 ours = [slot for slot in (*lane.slots, *lane.waiting) if slot.received.key == stream_key]
                 if lane.skipped.pop(stream_key, None) or ours:
                     for slot in ours:
                         self._forget(slot)
+                        dropped[slot.received.id] = slot.received.deliveries
                     lane.slots = deque(slot for slot in lane.slots if slot.received.key != stream_key)
                     lane.waiting = [slot for slot in lane.waiting if slot.received.key != stream_key]
                     self._settle(lane)
+        return dropped
 
     def take(self, *, joining: bool = False) -> Batch | None:
         """Take the next entries of the lane that has been ready for longest. Return them with ``give_back``.
@@ -245,8 +248,9 @@ class Lanes:
     def give_back(self, result: BatchResult) -> None:
         """Return a lane after its batch was handled, or failed."""
         batch = result.batch
-        handled = {_key(one) for one in result.handled}
-        waiting = {_key(one) for one in result.waiting}
+        # After a loss in Redis, another entry may have got the id of one in the batch.
+        handled = {(_key(one), one.life) for one in result.handled}
+        waiting = {(_key(one), one.life) for one in result.waiting}
         now = time.monotonic()
         with self._lock:
             lane = self._lanes[batch.lane]
@@ -256,9 +260,9 @@ class Lanes:
             for _ in range(min(lane.taken, len(lane.slots))):
                 slot = lane.slots.popleft()
                 one = slot.received
-                if _key(one) in handled:
+                if (_key(one), one.life) in handled:
                     self._forget(slot)
-                elif _key(one) in waiting:
+                elif (_key(one), one.life) in waiting:
                     lane.waiting.append(slot)
                     slot.waiting_since = slot.waiting_since or now
                 else:

@@ -25,9 +25,10 @@ from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.retry_policy import backoff
 from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled, LoopFailed, Observer
 from zzol_relay.database.failed_attempts import FailedAttempts
+from zzol_relay.database.groups import GroupStore
 from zzol_relay.database.instances import Failing
 from zzol_relay.settings import Settings
-from zzol_relay.streams.consumer_group import Group
+from zzol_relay.streams.consumer_group import Group, GroupGone, Received
 from zzol_relay.streams.tasks import end_tasks
 
 __all__ = ["ConsumerRunner"]
@@ -50,6 +51,7 @@ class ConsumerRunner:
         lanes: Lanes,
         execution: Execution,
         failures: FailedAttempts,
+        store: GroupStore,
         pauses: KnownPauses,
         settings: Settings,
         observe: Observer,
@@ -67,14 +69,14 @@ class ConsumerRunner:
         token = f"{time.time_ns():020}-{secrets.token_hex(8)}"
         self._shards = tuple(
             ShardReader(
-                consumer, group, number, token, lanes, self._wait_until_free, self._is_paused, settings, observe
+                consumer, group, number, token, lanes, self._wait_until_free, self._is_paused, settings, observe, store
             )
             for number, group in enumerate(groups)
         )
         self._batch_done = asyncio.Event()
         self._to_refill = {key: asyncio.Event() for key in self._groups}
         self._to_ack = {key: asyncio.Event() for key in self._groups}
-        self._acks: dict[str, list[str]] = {key: [] for key in self._groups}
+        self._acks: dict[str, list[Received]] = {key: [] for key in self._groups}
         # By shard and entry id: the lane, and how the entry has failed.
         self._failing: dict[tuple[str, str], tuple[str, Failing]] = {}
         self._readers: list[asyncio.Task[None]] = []
@@ -87,6 +89,11 @@ class ConsumerRunner:
     def loops(self) -> tuple[str, ...]:
         """Names of the loops that report every second or so, also while Redis or the database is unavailable."""
         return tuple(shard.loop for shard in self._shards)
+
+    @property
+    def keys(self) -> tuple[str, ...]:
+        """The shards that it reads."""
+        return tuple(self._groups)
 
     def failing(self) -> Failing | None:
         """The event that has failed most often and will be tried again. Thread-safe."""
@@ -107,6 +114,7 @@ class ConsumerRunner:
             self._spawn(f"{name} replays", self._replay),
             self._spawn(f"{name} retries", self._retry_on_request),
             *(self._spawn(f"{name} upkeep {shard.group.key}", shard.maintain) for shard in self._shards),
+            *(self._spawn(f"{name} upkeep {shard.group.key}", shard.trim) for shard in self._shards),
             *(self._spawn(f"{name} worker {number}", self._work) for number in range(self._execution.concurrency)),
         ]
 
@@ -212,13 +220,13 @@ class ConsumerRunner:
         if again:
             try:
                 await self._groups[again[0].key].note([one for one in again if one.key == again[0].key])
-            except BrokerError as error:
+            except (BrokerError, GroupGone) as error:
                 _log.info("could not count a delivery", extra={"consumer": self.name, "error": repr(error)})
 
     def _finish(self, result: BatchResult) -> None:
         """Acknowledge and report what was handled, and give the lane back."""
         for received in result.handled:
-            self._acks[received.key].append(received.id)
+            self._acks[received.key].append(received)
             self._to_ack[received.key].set()
             self._failing.pop((received.key, received.id), None)
         first = result.batch.entries[0]
@@ -259,11 +267,11 @@ class ConsumerRunner:
 
     async def _acknowledge(self, key: str) -> None:
         """Acknowledge the handled entries of a shard. If that fails, they stay in ``_acks`` for the next try."""
-        ids = self._acks[key]
+        handled = self._acks[key]
         while True:
-            while count := len(ids):
-                await self._groups[key].ack(ids[:count])
-                del ids[:count]
+            while count := len(handled):
+                await self._groups[key].ack(handled[:count])
+                del handled[:count]
             self._to_ack[key].clear()
             await self._to_ack[key].wait()
 

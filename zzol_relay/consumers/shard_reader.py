@@ -4,11 +4,15 @@ The processes of a consumer share its shards. Only the process that has the turn
 channel are in one process and stay in order. When a process gets the turn, it first takes over all entries that were
 read but not acknowledged, and then reads new ones. The previous process may still run a handler. The lock on the
 channel's checkpoint and the inbox make sure that no event is handled twice.
+
+When Redis may have lost data, the turn ends. The process forgets what it has read, and begins like any other process.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import dataclasses
 import socket
 import time
 from collections.abc import Awaitable, Callable
@@ -18,6 +22,7 @@ from zzol_relay.consumers.lanes import Lanes, lane_of
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import ConsumerBehind, EntriesTakenOver, GroupRestored, LoopSucceeded, Observer
+from zzol_relay.database.groups import GroupStore
 from zzol_relay.settings import Settings
 from zzol_relay.streams.consumer_group import Group, GroupGone, Received
 
@@ -49,6 +54,7 @@ class ShardReader:
         is_paused: Callable[[], bool],
         settings: Settings,
         observe: Observer,
+        store: GroupStore,
     ) -> None:
         self.group = group
         self.loop = f"consumer {consumer.name} {group.key}"
@@ -60,6 +66,7 @@ class ShardReader:
         self._is_paused = is_paused
         self._settings = settings
         self._observe = observe
+        self._store = store
         self._pause = min(_PAUSE, settings.consumer_lease / 10)
         self._about = {"consumer": consumer.name, "stream_key": group.key}
         self._turn = 0
@@ -68,16 +75,18 @@ class ShardReader:
         self._should_read = False
         """False if another member should take over the shard, to share the work evenly."""
         self._last_takeover = 0.0
+        self._life = ""
+        """The life of the shard in which the entries in the lanes were read."""
+        self._deliveries: dict[str, int] = {}
+        """Those of the entries that the lanes have dropped, until the next turn has taken them over."""
+        self._began_behind: str | None = None
+        """The end at which this process has created the group, until the database has it."""
+        self._trimmed_after = 0.0
 
     async def read(self) -> None:
         """Read entries until another process takes over the shard, or something fails."""
-        first = not self.group.member
-        if await self.group.ensure(None if first else "0") and not first:
-            _log.error(
-                "the consumer group was missing in Redis; reading the shard from the beginning", extra=self._about
-            )
-            self._observe(GroupRestored(self._consumer.name, self.group.key))
-        if first:
+        await self._ensure_group()
+        if not self.group.member:
             await self._take_name()
         # Always ask for a new turn. After the old one ended, another process may have read entries and died; these must
         # be taken over first.
@@ -86,36 +95,57 @@ class ShardReader:
         while not await self._take_turn():
             # Another process handles these entries now.
             self._lanes.drop_shard(self.group.key)
+            self._deliveries = {}
             self._beat()
             await asyncio.sleep(self._pause)
-        await self._take_over(0.0)
-        last = await self.group.last_read()
-        while self._has_turn and self._should_read:
+        if self._life == self.group.life:
+            self._deliveries = {}
+        else:
+            self._deliveries |= self._lanes.drop_shard(self.group.key)
+            self._life = self.group.life
+        # The next call creates the group again.
+        with contextlib.suppress(GroupGone):
+            await self._take_over(0.0)
+            self._deliveries = {}
+            await self._read_new_entries()
+        self._has_turn = False
+        self._deliveries |= self._lanes.drop_shard(self.group.key)
+        await self.group.give_turn(self._token, self._turn)
+
+    async def _read_new_entries(self) -> None:
+        last, is_announced = await self.group.last_read(), False
+        while self._should_read:
             started = time.monotonic()
-            await self._wait_for_lanes()
-            try:
-                received = await self.group.read(self._token, self._turn, min(_MAX_READ, self._lanes.free))
-                if received is None:
-                    break
-                if not received:
-                    await self.group.wait(last)
-            except GroupGone:
-                # The next call creates the group again.
+            if not await self._wait_for_lanes():
+                return
+            received = await self.group.read(self._token, self._turn, min(_MAX_READ, self._lanes.free))
+            if received is None:
                 return
             if received:
                 self._add(received)
-                last = received[-1].id
+                last, is_announced = received[-1].id, False
+            else:
+                if is_announced:
+                    # Somebody has moved the group past that entry, for example a change of shards.
+                    last = await self.group.last_read()
+                is_announced = await self.group.wait(last)
             if time.monotonic() - self._last_takeover > self._settings.consumer_idle and self._lanes.free > 0:
                 # In this loop and not beside it: entries must be added in order.
                 await self._take_over(self._settings.consumer_idle)
             self._beat(time.monotonic() - started)
             await asyncio.sleep(0)
-        self._has_turn = False
-        self._lanes.drop_shard(self.group.key)
-        await self.group.give_turn(self._token, self._turn)
 
     async def refill(self) -> bool:
         """Bring back entries that the lanes had no room for. False if they need none."""
+        turn = self._turn
+        try:
+            return await self._refill()
+        except GroupGone:
+            if turn == self._turn:
+                self._has_turn = False
+            return False
+
+    async def _refill(self) -> bool:
         key, stream = self.group.key, self._consumer.stream.name
         if wanted := self._lanes.to_load(key):
             self._lanes.load(key, wanted, await self.group.fetch([id_ for ids in wanted.values() for id_ in ids]))
@@ -126,8 +156,7 @@ class ShardReader:
         return bool(wanted or span)
 
     async def maintain(self) -> None:
-        """Keep the turn and the member name, report how far the consumer is behind, and trim the shard."""
-        trimmed = by_time = 0.0
+        """Keep the turn and the member name, and report how far the consumer is behind."""
         reported = False
         while True:
             await asyncio.sleep(self._pause)
@@ -145,21 +174,43 @@ class ShardReader:
                 continue
             await self._keep_turn()
             state = await self.group.state()
-            self._observe(
-                ConsumerBehind(self._consumer.name, self.group.key, state.lag, state.pending, state.behind, by_time)
-            )
+            name, key = self._consumer.name, self.group.key
+            self._observe(ConsumerBehind(name, key, state.lag, state.pending, state.behind, self._trimmed_after))
             reported = True
-            if time.monotonic() - trimmed > _TRIM_INTERVAL:
-                trimmed = time.monotonic()
-                await self.group.forget_names(10 * self._settings.consumer_idle)
+
+    async def trim(self) -> None:
+        """Delete old entries and member names. This asks the database, which must not hold up ``maintain``."""
+        while True:
+            await asyncio.sleep(self._pause)
+            if self._has_turn:
+                with contextlib.suppress(GroupGone):
+                    await self.group.forget_names(10 * self._settings.consumer_idle)
                 if self._consumer.stream.retention:
-                    by_time = await self._trim(self._consumer.stream.retention)
+                    self._trimmed_after = await self._trim(self._consumer.stream.retention)
+                await asyncio.sleep(_TRIM_INTERVAL)
 
     async def leave(self) -> None:
         """Release the shard, its entries and the member name, so that other processes can take over at once."""
         if self.group.member:
             await self.group.leave(self._token, self._turn)
             await self.group.release_name(self._token)
+
+    async def _ensure_group(self) -> None:
+        """Only a new group may begin at the end. One that Redis has lost would miss all that came since."""
+        name, key = self._consumer.name, self.group.key
+        if not await self.group.exists():
+            was_lost = bool(self.group.member)
+            if self._consumer.start == "end" and not was_lost:
+                was_lost = name in await self.group.lost_groups(await asyncio.to_thread(self._store.known, key))
+            if self._consumer.start == "end" and not was_lost:
+                self._began_behind = await self.group.ensure("$")
+            elif await self.group.ensure() and was_lost:
+                text = "the consumer group was missing in Redis; reading the shard from the beginning"
+                _log.warning(text, extra=self._about)
+                self._observe(GroupRestored(name, key))
+        if self._began_behind is not None:
+            await asyncio.to_thread(self._store.note_start, name, key, self._began_behind)
+            self._began_behind = None
 
     async def _take_name(self) -> None:
         """Take a member name that no other running process uses."""
@@ -183,7 +234,7 @@ class ShardReader:
     async def _keep_turn(self) -> None:
         asked = self._turn
         turn = await self.group.keep_turn(self._token, asked, self._number)
-        if asked != self._turn:
+        if asked != self._turn or not self._has_turn:
             return
         self._has_turn, self._should_read = turn.ours, turn.due
         if not turn.ours:
@@ -202,9 +253,12 @@ class ShardReader:
 
         # Within a turn, do not read the backlog of a waiting channel again and again.
         skipped = self._lanes.first_skipped(self.group.key) if idle else None
-        while self._has_turn:
-            await self._wait_for_lanes()
+        while await self._wait_for_lanes():
             cursor, received = await self.group.claim(cursor, idle, min(_MAX_READ, self._lanes.free), is_ours)
+            # A restart of Redis costs no attempt.
+            for index, one in enumerate(received):
+                if one.deliveries > self._deliveries.get(one.id, one.deliveries):
+                    received[index] = dataclasses.replace(one, deliveries=self._deliveries[one.id])
             taken += self._add(received)
             self._beat()
             if cursor == "0-0" or is_skipped(cursor):
@@ -212,19 +266,21 @@ class ShardReader:
         if taken:
             self._observe(EntriesTakenOver(self._consumer.name, taken))
 
-    async def _wait_for_lanes(self) -> None:
+    async def _wait_for_lanes(self) -> bool:
+        """Returns False if the turn has ended."""
         # An entry that was read counts as delivered, so a paused consumer reads none.
-        while self._lanes.free <= 0 or self._is_paused():
+        while self._has_turn and (self._lanes.free <= 0 or self._is_paused()):
             # The handlers may wait for the database. This loop is not stuck.
             self._beat()
             await self._wait_until_free()
+        return self._has_turn
 
     def _add(self, received: list[Received]) -> int:
         return sum(self._lanes.add(lane_of(self._consumer.stream.name, one), one) for one in received)
 
     async def _trim(self, retention: float) -> float:
         """Returns the seconds after which another process trims the shard, or 0."""
-        trimmed = await self.group.trim(retention)
+        trimmed = await self.group.trim(retention, await asyncio.to_thread(self._store.known, self.group.key))
         if trimmed.by_time:
             _log.warning(
                 "a process declares this stream without groups=True, and trims entries that consumers have not read",

@@ -20,6 +20,7 @@ from sqlalchemy.orm import Session
 
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.lanes import Batch, BatchResult, channel_of, lane_of
+from zzol_relay.consumers.repaired import RepairedEntries
 from zzol_relay.consumers.savepoint import run_in_savepoint
 from zzol_relay.consumers.sequence_check import Decision, decide, has_gap, is_done, next_checkpoint
 from zzol_relay.core.errors import ForbiddenTransitionError, InvalidEventError, RelayError
@@ -105,12 +106,14 @@ class Transaction:
         consumer: Consumer,
         inbox: Inbox,
         dead_letters: DeadLetterQueue,
+        repaired: RepairedEntries,
         session: Session,
         call_handler: Callable[[InboundEvent], object],
     ) -> None:
         self._consumer = consumer
         self._inbox = inbox
         self._dead_letters = dead_letters
+        self._repaired = repaired
         self._session = session
         self._call_handler = call_handler
         self.applied = 0
@@ -136,13 +139,15 @@ class Transaction:
         if consumer.on_gap == "wait":
             events.sort(key=lambda pair: pair[1].sequence or 0)
         with self._inbox.enter(self.connection, batch.lane, [_id(event) for _, event in events]) as progress:
-            for received, event in events:
+            for received, sent in events:
                 if self.was_committed or (result.counts["applied"] and time.monotonic() > until and others_wait()):
                     return result
+                outcome = progress.outcomes.get(_id(sent))
+                event = self._repaired.mark(received, sent, outcome, progress.last)
                 decision = decide(
                     event.sequence,
                     progress.last,
-                    progress.outcomes.get(_id(event)),
+                    outcome,
                     consumer.on_gap,
                     waited=received.id in batch.waited,
                     replayed=event.replayed,
@@ -247,6 +252,9 @@ class Transaction:
             if received.entry is None:
                 # It was trimmed from the stream before it was handled.
                 result.finish(received, "lost")
+                continue
+            if self._repaired.is_before_start(self.connection, received):
+                result.finish(received, "stale")
                 continue
             try:
                 event = self._decode(received)

@@ -105,6 +105,12 @@ class LivenessTracker:
                 self._progress[loop] = self._clock()
                 self.allowances[loop] = allowance
 
+    def forget(self, loops: Iterable[str]) -> None:
+        """Stop supervising loops that have ended."""
+        with self._lock:
+            for loop in loops:
+                self.allowances.pop(loop, None)
+
     @contextmanager
     def watching(self, loop: str, allowance: float) -> Iterator[None]:
         """Supervise ``loop`` only within this block, because it rests for hours between its rounds."""

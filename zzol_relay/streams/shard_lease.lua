@@ -7,11 +7,14 @@
 -- KEYS  1 the stream
 --       2 the member that reads now (a lease)
 --       3 all living members (sorted set: token, end of its lease in milliseconds)
+--       4 hash of the shard (birth)
 -- ARGV  1 action  2 token of the member  3 number of this turn, counted by the member  4 and more: arguments
---         create group, id of the entry to begin after        create the group; replies 1 if it was missing
---         take   lease in milliseconds, number of the shard   start a new turn; replies {ours, due}
---         keep   the same                                     extend this turn; replies {ours, due}
---         read   group, member name, count                    replies {1, entries}, or {0} if the turn has ended
+--         create group, id of the entry to begin after        create the group; replies that id, or nil if it exists
+--         take   lease in milliseconds, number of the shard   start a new turn; replies {ours, due, life}
+--         keep   the same, and the life                       extend this turn; replies {ours, due, life}
+--         read   group, member name, count, life              replies {1, entries}, or {0} if the turn has ended
+--         ack    group, life, ids                             acknowledge entries of this life
+--         life                                                replies the life
 --         give                                                end this turn; replies {0}
 --         leave                                               end this turn and the membership; replies {0}
 --
@@ -20,20 +23,41 @@
 --
 -- A turn that has ended cannot be extended, even if nobody else has taken one since: another member may have read entries
 -- and died. The next turn begins with these pending entries.
+--
+-- The life changes when Redis is emptied, restarted or replaced. It ends the turn, which an older copy may still have.
+-- An entry id of another life may be missing, or may belong to another event.
 local action, token = ARGV[1], ARGV[2]
 local turn = token .. ':' .. ARGV[3]
 local holder = redis.call('GET', KEYS[2])
 
 if action == 'create' then
   local reply = redis.pcall('XGROUP', 'CREATE', KEYS[1], ARGV[4], ARGV[5], 'MKSTREAM')
-  if not reply.err then
-    return 1
+  if reply.err then
+    return not reply.err:find('BUSYGROUP') and reply
   end
-  return reply.err:find('BUSYGROUP') and 0 or reply
+  local info = redis.call('XINFO', 'STREAM', KEYS[1])
+  for i = 1, #info, 2 do
+    if info[i] == 'last-generated-id' and ARGV[5] == '$' then
+      return info[i + 1]
+    end
+  end
+  return ARGV[5]
+end
+
+local about, birth = redis.pcall('INFO', 'server'), redis.pcall('HGET', KEYS[4], 'birth')
+local server = type(about) == 'string' and string.match(about, 'run_id:(%x+)') or ''
+local life = server .. ' ' .. (type(birth) == 'string' and birth or '')
+
+if action == 'life' then
+  return life
+end
+
+if action == 'ack' then
+  return ARGV[5] == life and redis.call('XACK', KEYS[1], ARGV[4], unpack(ARGV, 6))
 end
 
 if action == 'read' then
-  if holder ~= turn then
+  if holder ~= turn or ARGV[7] ~= life then
     return {0}
   end
   local reply = redis.call('XREADGROUP', 'GROUP', ARGV[4], ARGV[5], 'COUNT', ARGV[6], 'STREAMS', KEYS[1], '>')
@@ -65,7 +89,7 @@ end
 local living = redis.call('ZRANGE', KEYS[3], 0, -1)
 table.sort(living)
 local due = living[ARGV[5] % #living + 1] == token
-local ours = holder == turn
+local ours = holder == turn and ARGV[6] == life
 if action == 'take' then
   -- We may still hold an earlier turn, if Redis did not get our message that it ended.
   ours = ours or (holder and holder:sub(1, #token + 1) == token .. ':') or (not holder and due)
@@ -73,4 +97,4 @@ end
 if ours then
   redis.call('SET', KEYS[2], turn, 'PX', ARGV[4])
 end
-return {ours and 1 or 0, due and 1 or 0}
+return {ours and 1 or 0, due and 1 or 0, life}

@@ -28,6 +28,9 @@ local function fields(reply)
   return found
 end
 
+if redis.call('TYPE', KEYS[1]).ok == 'none' then
+  return {0, 0}
+end
 local by_time = tonumber(redis.call('HGET', KEYS[2], 'retention_ms') or '0')
 local now = redis.call('TIME')
 local limit = string.format('%.0f-0', math.max(0, now[1] * 1000 + math.floor(now[2] / 1000) - ARGV[1]))

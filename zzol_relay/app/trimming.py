@@ -1,0 +1,65 @@
+"""Trims streams with ``groups=True`` for consumers in other languages. Consumers in Python trim their own."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+from zzol_relay.app.relay import Relay
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.shard_state import ShardState
+from zzol_relay.core.telemetry import LoopFailed, Observer
+from zzol_relay.database.connection import Database
+from zzol_relay.database.groups import GroupStore
+from zzol_relay.operations.formatting import format_error
+from zzol_relay.settings import Stream
+from zzol_relay.streams.consumer_group import Group
+from zzol_relay.streams.keys import stream_keys
+from zzol_relay.streams.tasks import end_tasks
+
+__all__ = ["trimming"]
+
+_log = get_logger("zzol_relay.streams")
+
+
+@contextlib.asynccontextmanager
+async def trimming(relay: Relay, observe: Observer) -> AsyncIterator[None]:
+    """While the block runs, delete entries that are older than the retention and that every group has handled.
+
+    The relay needs the setting ``database_url``.
+    """
+    database = Database(relay.settings.database_url, relay.settings, observe)
+    tasks = [
+        asyncio.create_task(_keep_trimmed(relay, stream, database, observe), name="zzol-relay-trimmer")
+        for stream in relay.streams.values()
+        if stream.groups and stream.retention
+    ]
+    try:
+        yield
+    finally:
+        await end_tasks(tasks)
+        database.dispose()
+
+
+async def _keep_trimmed(relay: Relay, stream: Stream, database: Database, observe: Observer) -> None:
+    interval = min(max(stream.retention / 2, 0.1), 30.0)
+    store = GroupStore(database, stream.name)
+    known: dict[str, ShardState] = {}
+    while True:
+        await asyncio.sleep(interval)
+        for key in stream_keys(relay.settings.key_prefix, stream.name, relay.streams[stream.name].shards):
+            group = Group(relay.settings, key, "")
+            try:
+                try:
+                    known[key] = await asyncio.to_thread(store.known, key)
+                except Exception:
+                    # Direct events go on without the database, and must not fill Redis meanwhile.
+                    if key not in known:
+                        raise
+                await group.trim(stream.retention, known[key])
+            except Exception as error:
+                _log.warning("could not trim a stream", extra={"stream_key": key, "error": format_error(error)})
+                observe(LoopFailed("trimmer", format_error(error), interval))
+            finally:
+                await group.close()

@@ -1,0 +1,55 @@
+"""What a consumer does with an entry that Redis had lost, and that the poller has sent again."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+
+from sqlalchemy import Connection
+
+from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.inbound_event import InboundEvent
+from zzol_relay.database.groups import GroupStore
+from zzol_relay.streams.consumer_group import Received
+
+__all__ = ["RepairedEntries"]
+
+# A long list of former ids is cut off, maybe in the middle of one.
+_ENTRY_ID = re.compile(rb"(?<!\S)\d{1,20}-\d{1,20}(?!\S)")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RepairedEntries:
+    """Most need nothing special: they come in order, and the inbox knows those that were handled.
+
+    The inbox remembers an event for ``memory`` seconds at least.
+    """
+
+    consumer: Consumer
+    store: GroupStore
+    memory: float
+
+    def is_before_start(self, connection: Connection, received: Received) -> bool:
+        """Whether the event is older than a consumer that has begun at the end. Its lost group begins at 0."""
+        first = _first_id(received) if self.consumer.start == "end" else None
+        return first is not None and first <= self.store.start(connection, self.consumer.name, received.key)
+
+    def mark(self, received: Received, event: InboundEvent, outcome: str | None, checkpoint: int) -> InboundEvent:
+        """The event, with ``replayed`` set as it has to be after a repair. ``outcome`` is what the inbox has noted."""
+        is_late = outcome is None and event.sequence is not None and event.sequence <= checkpoint
+        if not (is_late or (event.replayed and outcome == "dead")) or (first := _first_id(received)) is None:
+            return event
+        if not is_late:
+            # The operator has asked for one replay, and it has failed.
+            return dataclasses.replace(event, replayed=False)
+        # It stood behind later events before it was lost. It must not be dropped as stale if it was never handled.
+        is_known = entry_order(received.id)[0] - first[0] < self.memory * 1000
+        return dataclasses.replace(event, replayed=True) if is_known else event
+
+
+def _first_id(received: Received) -> tuple[int, int] | None:
+    """The ``entry_order`` of the event's oldest lost entry. None unless it was repaired."""
+    assert received.entry is not None
+    ids = _ENTRY_ID.findall(received.entry.fields.get("formerids", b""))
+    return entry_order(ids[-1].decode()) if ids else None
