@@ -1,5 +1,6 @@
 """Everything fails at once, and every event must still arrive once and in order: ``python -m loadtest chaos``.
 
-``producer.py`` and ``worker.py`` are the processes under test. ``plan.py`` decides what fails when, ``session.py`` runs
-it, ``evidence.py`` collects what is left, and ``verdict.py`` judges it.
+``producer.py``, ``worker.py``, ``subscriber.py``, ``hub.py`` and ``clients.py`` are the processes under test.
+``plan.py`` decides what fails when, ``session.py`` runs it, ``evidence.py`` collects what is left, and ``verdict.py``
+judges it.
 """

@@ -6,45 +6,50 @@ import contextlib
 import itertools
 import uuid
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
+from datetime import UTC
 from pathlib import Path
 from typing import cast
 
 import redis
-from sqlalchemy import Engine, text
+from sqlalchemy import Connection, Engine, text
 
-from loadtest.chaos.shared import CONSUMED, HEARD
-from loadtest.chaos.verdict import Entry, Evidence, Handled
+from loadtest.chaos.facts import Client, Direct, Entry, Evidence, Handled, Row, Span
+from loadtest.chaos.projection import read_states
+from loadtest.chaos.shared import ALL_KEYS, DURABLE, HEARD, RECEIVED, TOLD
 from zzol_relay.streams.cluster import Servers
-from zzol_relay.streams.keys import stream_keys
 
 __all__ = ["collect", "count_actions", "find_in_logs", "read_entries", "read_outbox"]
 
 _PAGE = 5_000
 
 
-def collect(engine: Engine, redis_url: str, directory: Path, lossy: Sequence[tuple[float, float]]) -> Evidence:
-    """Everything that the verdict needs. Redis may have lost what it acknowledged in the ``lossy`` periods."""
+def collect(engine: Engine, redis_url: str, directory: Path) -> Evidence:
+    """What the database, Redis and the logs of the processes have now."""
     with engine.connect() as connection:
         committed = connection.execute(text("SELECT event_id FROM chaos_committed")).scalars().all()
+        cancelled = connection.execute(text("SELECT event_id FROM chaos_cancelled")).scalars().all()
         handled = connection.execute(text("SELECT event_id, entry_id FROM chaos_handled ORDER BY id")).all()
         outcomes = connection.execute(text("SELECT event_id, outcome FROM zzol_inbox_event")).all()
         dead = connection.execute(text("SELECT event_id, last_error FROM zzol_inbox_dead_letter")).all()
+        rows = _rows(connection)
     return Evidence(
-        committed={_id(event_id) for event_id in committed},
+        committed=set(map(_id, committed)) - set(map(_id, cancelled)),
         outbox=read_outbox(engine, "zzol_outbox_event"),
-        entries=read_entries(redis_url, (*CONSUMED, *stream_keys("zzol", "echo", 1))),
+        entries=read_entries(redis_url, ALL_KEYS),
+        rows=rows,
+        direct=[_sent(log) for log in sorted(directory.glob("*.actions"))],
         handled=Handled(
-            reads=CONSUMED,
-            events=[_id(event_id) for event_id, _ in handled],
-            entry_ids={_id(event_id): entry_id for event_id, entry_id in handled},
+            "room",
+            events=[(entry_id, _id(event_id)) for event_id, entry_id in handled],
             outcomes={_id(event_id): outcome for event_id, outcome in outcomes},
             dead={_id(event_id): error for event_id, error in dead},
         ),
-        direct=[_sent(log) for log in sorted(directory.glob("*.actions"))],
-        heard=[(words[1], words[2]) for words in map(str.split, (directory / HEARD).read_text().split("\n")[:-1])],
-        lossy=lossy,
-        acknowledged_as=_entry_ids(directory),
+        heard=[(words[0], words[1]) for _, words in _lines(directory / HEARD)],
+        told=[at for at, _ in _lines(directory / TOLD)],
+        projected="room",
+        states=read_states(directory),
+        clients=_clients(directory / RECEIVED),
     )
 
 
@@ -58,9 +63,9 @@ def read_outbox(engine: Engine, outbox: str) -> dict[str, str]:
         return {_id(event_id): status for event_id, status in connection.execute(statement)}
 
 
-def read_entries(redis_url: str, keys: Iterable[str]) -> list[Entry]:
+def read_entries(redis_url: str, keys: Iterable[str], timeout: float = 30.0) -> list[Entry]:
     """All entries of these streams, one stream after the other."""
-    with contextlib.closing(Servers(redis_url, timeout=30)) as servers:
+    with contextlib.closing(Servers(redis_url, timeout=timeout)) as servers:
         return list(itertools.chain.from_iterable(_entries(servers.of(key), key) for key in keys))
 
 
@@ -74,6 +79,8 @@ def count_actions(directory: Path) -> Counter[str]:
             if what == "transaction committed":
                 did["deadlock caught, then committed"] += "error 1213" in about
                 did["deadlock hidden, then committed"] += "caught a deadlock" in about
+                did["scheduled"] += about.count("scheduled ")
+                did["cancelled"] += about.count("cancelled ")
     del did["entry"]
     return did
 
@@ -82,26 +89,54 @@ def find_in_logs(directory: Path, event_id: str, most: int = 8) -> list[str]:
     """The lines about an event in all logs."""
     return [
         f"{file.stem}: {line}"
-        for file in (*sorted(directory.glob("*.actions")), *sorted(directory.glob("*.log")))
+        for file in (*sorted(directory.glob("*.actions")), *sorted(directory.glob("*.log")), directory / HEARD)
         for line in file.read_text(errors="replace").splitlines()
         if event_id in line
     ][:most]
 
 
-def _sent(log: Path) -> list[tuple[str, str]]:
-    """The direct events of a process and their outcomes, in the order of sending."""
-    found: dict[str, str] = {}
-    for line in log.read_text().splitlines():
-        what, _, event_id = line.partition(" ")[2].partition(": ")
-        if what.startswith("direct "):
-            found[event_id] = what.removeprefix("direct ")
-    return list(found.items())
+def _rows(connection: Connection) -> dict[str, Row]:
+    columns = "event_id, channel, sequence, created_at, stream_entry_id, former_entry_ids"
+    found = connection.execute(text(f"SELECT {columns} FROM zzol_outbox_event ORDER BY id"))
+    return {
+        _id(event_id): Row(channel, sequence, at.replace(tzinfo=UTC).timestamp(), entry, (lost or "").split(" ")[-1])
+        for event_id, channel, sequence, at, entry, lost in found
+    }
 
 
-def _entry_ids(directory: Path) -> dict[str, str]:
-    """The entry id that Redis gave each direct event."""
-    lines = (line for log in directory.glob("*.actions") for line in log.read_text().splitlines())
-    return {words[2]: words[3] for words in map(str.split, lines) if words[1] == "entry:"}
+def _lines(log: Path) -> Iterator[tuple[float, list[str]]]:
+    """The time and the words of each complete line."""
+    for at, *words in map(str.split, log.read_text().split("\n")[:-1]):
+        yield float(at), words
+
+
+def _sent(log: Path) -> list[Direct]:
+    """The direct events of a process, in the order of sending."""
+    found: dict[str, Direct] = {}
+    for at, words in _lines(log):
+        match words:
+            case ["direct", "sends:", event_id, channel]:
+                found[event_id] = Direct(event_id, channel, at)
+            case ["entry:", event_id, entry_id]:
+                found[event_id].entry_id = entry_id
+            case ["direct", outcome, event_id, *repeated]:
+                event = found[event_id]
+                event.outcome, event.answered, event.repeated = outcome.removesuffix(":"), at, bool(repeated)
+    return list(found.values())
+
+
+def _clients(log: Path) -> list[Client]:
+    found: dict[tuple[str, str], Client] = {}
+    for at, (name, channel, what, *words) in _lines(log):
+        client = found.setdefault((name, channel), Client(name, channel, channel.startswith(f"{DURABLE}:")))
+        if what == "loads":
+            client.spans.append(Span(at, None if words[0] == "-" else int(words[0])))
+        elif what == "got":
+            client.spans[-1].events.append((words[0], int(words[1])))
+        elif what != "error":
+            client.subscribed = what != "waits"
+            client.recoveries += what == "recovered"
+    return list(found.values())
 
 
 def _entries(client: redis.Redis, key: str) -> Iterator[Entry]:
@@ -109,7 +144,7 @@ def _entries(client: redis.Redis, key: str) -> Iterator[Entry]:
     while page := cast(list[tuple[str, dict[str, str]]], client.xrange(key, start, "+", count=_PAGE)):
         for entry_id, fields in page:
             sequence = int(fields["sequence"]) if "sequence" in fields else None
-            yield Entry(key, entry_id, fields["id"], fields["subject"], sequence, "restored" in fields)
+            yield Entry(key, entry_id, fields["id"], fields["subject"], sequence)
         start = f"({page[-1][0]}"
 
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Literal, cast
 
+from loadtest.chaos.shared import DURABLE
 from loadtest.run.plan import Fault, Kind, PlanError
 
-__all__ = ["ACTIVITIES", "PARTS", "Plan", "schedule"]
+__all__ = ["ACTIVITIES", "PARTS", "Plan", "operations", "schedule"]
 
 ACTIVITIES = {
     "rollbacks": "transactions that are rolled back",
@@ -21,9 +22,23 @@ ACTIVITIES = {
     "direct": "direct events beside the transactions",
     "failing-handlers": "consumer handlers that raise after they have written",
     "lost-transactions": "consumer handlers that lose their transaction and go on, as after a caught deadlock",
-    "pauses": "the stream of the consumer's answers is paused and resumed",
+    "scheduled": "events that are scheduled, and sometimes cancelled",
+    "short-retention": "the streams keep their entries for 5 s instead of an hour",
+    "snapshots": "clients that cannot recover get a snapshot from the database",
 }
 """What the processes do."""
+OPERATIONS = {
+    "pauses": "the consumer or a stream is paused and resumed",
+    "reshard": "a stream gets another number of shards",
+}
+"""What an operator does meanwhile."""
+LOSSES = {
+    "flush-redis": "FLUSHALL",
+    "empty-redis": "Redis is killed, and started again without its data",
+    "restore-redis": "Redis is killed, and started again with an older copy",
+    "restore-redis-twice": "the same twice in a row, with the same copy",
+}
+"""How Redis loses its data."""
 FAULTS = {
     "redis-down": "Redis is killed, and started again with its data",
     "stall-redis": "Redis hangs",
@@ -43,7 +58,7 @@ FAILOVERS = {
     "move-redis-slot": "a shard moves to another primary of the cluster",
 }
 """What is done to servers that have replicas."""
-PARTS = ACTIVITIES | FAULTS | FAILOVERS
+PARTS = ACTIVITIES | OPERATIONS | FAULTS | LOSSES | FAILOVERS
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -55,8 +70,9 @@ class Plan:
 
     seconds: float = 60.0
     seed: int = 1
-    producers: int = 8
+    producers: int = 6
     workers: int = 2
+    hubs: int = 2
     patience: float = 20.0
     db: Literal["mariadb", "mysql"] = "mariadb"
     db_replica: bool = False
@@ -68,9 +84,19 @@ class Plan:
         if unknown:
             raise PlanError(f"{', '.join(unknown)}: no such part; choose from: {', '.join(PARTS)}")
 
+    @property
+    def activities(self) -> list[str]:
+        """Any four seeds in a row have the four combinations of short retention and snapshots."""
+        unchosen = {name for bit, name in enumerate(("short-retention", "snapshots")) if not self.seed >> bit & 1}
+        return sorted(ACTIVITIES.keys() - self.without - unchosen)
+
     def loses_entries(self, kind: str) -> bool:
         """Whether Redis may lose entries that it has acknowledged during such a fault."""
-        return kind in ("redis-failover", "freeze-redis") or (kind, self.redis) == ("redis-switchover", "sentinel")
+        return kind in LOSSES or kind == "redis-failover" or self.has_two_primaries(kind)
+
+    def has_two_primaries(self, kind: str) -> bool:
+        """Whether a primary that was replaced may still acknowledge entries during such a fault."""
+        return kind == "freeze-redis" or (kind, self.redis) == ("redis-switchover", "sentinel")
 
 
 def schedule(plan: Plan) -> list[Fault]:
@@ -85,17 +111,42 @@ def schedule(plan: Plan) -> list[Fault]:
     return sorted((fault for fault in faults if fault.kind not in plan.without), key=lambda fault: fault.at)
 
 
-def _redis(rng: random.Random, last: float) -> Iterator[Fault]:
-    at = rng.uniform(1.0, 3.0)
+def operations(plan: Plan) -> list[Fault]:
+    """What the operator does, in order. Each step waits for the one before it, but not for the faults."""
+    rng = random.Random(f"{plan.seed} operations")
+    kinds = ("pause-consumer", "pause-room", f"pause-{DURABLE}", "reshard-room", "reshard-room", f"reshard-{DURABLE}")
+    steps, at = [], rng.uniform(1.0, 4.0)
+    for kind in _in_turns(rng, kinds):
+        # The consumer may be paused for longer than the short retention.
+        seconds = round(rng.uniform(0.5, 8.0 if kind == "pause-consumer" else 2.0), 1) * kind.startswith("pause")
+        if at > plan.seconds * 0.9:
+            break
+        if ("pauses" if kind.startswith("pause") else "reshard") not in plan.without:
+            steps.append(Fault(cast(Kind, kind), round(at, 1), seconds))
+        at += (seconds or 3.0) + rng.uniform(0.5, 3.0)
+    return steps
+
+
+def _in_turns(rng: random.Random, kinds: Sequence[str]) -> Iterator[str]:
+    """All of them in a random order, again and again. So even a short run has many different ones."""
     while True:
+        yield from rng.sample(kinds, len(kinds))
+
+
+def _redis(rng: random.Random, last: float) -> Iterator[Fault]:
+    at, saved = rng.uniform(1.0, 3.0), False
+    for kind in _in_turns(rng, ("redis-down", "stall-redis", "cut-redis", *LOSSES)):
+        # The copy may be older than other losses and than a change of shards.
+        if not saved or rng.random() < 0.4:
+            yield Fault(cast(Kind, "save-redis"), round(at - 0.2, 1))
+            at, saved = at + rng.uniform(0.2, 1.5), True
         # Half of the time Redis hangs for longer than the relay waits. Then it executes commands that the relay gave
         # up.
-        kind: Kind = rng.choice(("redis-down", "stall-redis", "cut-redis"))
-        seconds = 0.0 if kind == "cut-redis" else round(rng.uniform(0.2, 2.0), 1)
+        seconds = 0.0 if kind in ("cut-redis", "flush-redis") else round(rng.uniform(0.2, 2.0), 1)
         if at + seconds > last:
             return
-        yield Fault(kind, round(at, 1), seconds)
-        at += seconds + rng.uniform(1.0, 4.0)
+        yield Fault(cast(Kind, kind), round(at, 1), seconds)
+        at += seconds + rng.uniform(0.5, 3.0)
 
 
 def _database(rng: random.Random, last: float) -> Iterator[Fault]:
@@ -109,7 +160,7 @@ def _replicated_redis(rng: random.Random, last: float, redis: str) -> Iterator[F
     # Sentinel takes some ten seconds to make a former primary a replica.
     failover = 15.0 if redis == "sentinel" else 6.0
     takes = {"redis-failover": failover, "redis-switchover": failover, "freeze-redis": failover, "cut-redis": 1.0}
-    kinds = [*takes, *["move-redis-slot"] * 3 * (redis == "cluster")]
+    kinds = [*takes, "flush-redis", "flush-redis", *["move-redis-slot"] * 3 * (redis == "cluster")]
     rng.shuffle(kinds)
     at = rng.uniform(1.0, 3.0)
     for kind in itertools.cycle(kinds):

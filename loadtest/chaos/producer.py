@@ -8,6 +8,7 @@ do in transactions. It also publishes events without a transaction. Its action l
 
 from __future__ import annotations
 
+import collections
 import random
 import sys
 import threading
@@ -16,21 +17,30 @@ import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from datetime import timedelta
 from pathlib import Path
 
-from sqlalchemy import Connection, Engine, create_engine, text
+from sqlalchemy import Connection, Engine, text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
-from loadtest.chaos.shared import ACCOUNTS, STREAMS, ActionLog, remember, stop_event
-from zzol_relay import BrokerError, BrokerUnavailableError, Event, Relay, RelayError, Settings
+from loadtest.chaos.shared import (
+    ACCOUNTS,
+    BUSY_ROOMS,
+    DURABLE,
+    ActionLog,
+    application_engine,
+    remember,
+    stop_event,
+    streams,
+)
+from zzol_relay import BrokerError, BrokerUnavailableError, Event, Relay, RelayError
 from zzol_relay.cli.logs import configure
 from zzol_relay.database.errors import error_code, is_read_only
 
 __all__ = ["Producer"]
 
 _ROOMS = 200
-_BUSY_ROOMS = 4
 _DEADLOCK = 1213
 _NO_SAVEPOINT = 1305
 """The savepoint is gone, because of a deadlock."""
@@ -54,11 +64,13 @@ class Producer:
         self._rng = rng
         self._activities = activities
         self._steps: list[str] = []
+        self._scheduled: collections.deque[uuid.UUID] = collections.deque(maxlen=8)
         self._kinds: dict[Callable[[Target], None], int] = {self._record: 10, self._record_all: 3, self._touch: 3}
         optional = {
             "savepoints": self._savepoint,
             "plain-savepoints": self._plain_savepoint,
             "hidden-deadlocks": self._call,
+            "scheduled": self._schedule,
         }
         self._kinds |= {step: 2 for activity, step in optional.items() if activity in activities}
 
@@ -107,13 +119,27 @@ class Producer:
     def _record(self, target: Target) -> None:
         event = self._relay.record(target, self._event())
         remember(target, event)
-        self._steps.append(f"{event.key}#{event.sequence} {event.event_id}")
+        self._steps.append(f"{event.channel}#{event.sequence} {event.event_id}")
         time.sleep(self._rng.uniform(0.0, 0.004))
 
     def _record_all(self, target: Target) -> None:
         events = self._relay.record_all(target, [self._event() for _ in range(self._rng.randint(2, 5))])
         remember(target, *events)
-        self._steps += [f"{event.key}#{event.sequence} {event.event_id}" for event in events]
+        self._steps += [f"{event.channel}#{event.sequence} {event.event_id}" for event in events]
+
+    def _schedule(self, target: Target) -> None:
+        """Schedule an event, or cancel one that may be due at this moment."""
+        if self._scheduled and self._rng.random() < 0.3:
+            event_id = self._rng.choice(self._scheduled)
+            if self._relay.cancel(target, event_id):
+                target.execute(text("INSERT INTO chaos_cancelled (event_id) VALUES (:id)"), {"id": event_id.bytes})
+                self._steps.append(f"cancelled {event_id}")
+            return
+        event = self._relay.record(target, self._event(), at=timedelta(seconds=self._rng.uniform(0.0, 3.0)))
+        remember(target, event)
+        assert event.event_id is not None
+        self._scheduled.append(event.event_id)
+        self._steps.append(f"scheduled {event.channel} {event.event_id}")
 
     def _touch(self, target: Target) -> None:
         target.execute(
@@ -156,14 +182,15 @@ class Producer:
         rng = random.Random(self._rng.random())
         while not stop.wait(rng.uniform(0.0, 0.2)):
             event, once = _event("tapped", rng), rng.random() < 0.3
-            self._log.write(f"direct sends: {event.event_id}")
+            self._log.write(f"direct sends: {event.event_id} {event.channel}")
             outcomes = [self._send(event, once)]
             # With once=True you can repeat a call until it succeeds.
             while once and outcomes[-1] != "acknowledged" and not stop.wait(0.1):
                 outcomes.append(self._send(event, once))
             # If a call was refused, the one before it may still have succeeded.
             outcome = next((one for one in ("acknowledged", "uncertain") if one in outcomes), "refused")
-            self._log.write(f"direct {outcome}: {event.event_id}")
+            repeated = " repeated" * ("uncertain" in outcomes[:-1])
+            self._log.write(f"direct {outcome}: {event.event_id}{repeated}")
 
     def _send(self, event: Event, once: bool) -> str:
         try:
@@ -177,8 +204,9 @@ class Producer:
 
 
 def _event(type: str, rng: random.Random) -> Event:
-    room = rng.randrange(_BUSY_ROOMS) if rng.random() < 0.3 else rng.randrange(_ROOMS)
-    return Event(f"room:R{room}", type, {"room": room}, event_id=uuid.uuid4())
+    room = rng.randrange(BUSY_ROOMS) if rng.random() < 0.4 else rng.randrange(_ROOMS)
+    stream = DURABLE if rng.random() < 0.3 else "room"
+    return Event(f"{stream}:R{room}", type, {"room": room}, event_id=uuid.uuid4())
 
 
 def _main(directory: str, name: str, seed: str, *activities: str) -> None:
@@ -186,17 +214,9 @@ def _main(directory: str, name: str, seed: str, *activities: str) -> None:
     stop = stop_event()
     life = sum(1 for _ in Path(directory).glob(f"{name}.*.actions")) + 1
     log = ActionLog(Path(directory, f"{name}.{life}.actions"))
-    settings = Settings.load()
-    # Every application should have such limits, in case the database does not answer.
-    limits = {
-        "connect_timeout": 5,
-        "read_timeout": 5,
-        "write_timeout": 5,
-        "init_command": "SET innodb_lock_wait_timeout=3",
-    }
-    engine = create_engine(settings.database_url, connect_args=limits, pool_pre_ping=True)
+    engine = application_engine()
     # Half of the backends run the fallback worker in their own process, which is the default.
-    with Relay(engine, STREAMS, worker=name[-1] in "02468", name=name) as relay:
+    with Relay(engine, streams(activities), worker=name[-1] in "02468", name=name) as relay:
         producer = Producer(relay, engine, log, random.Random(f"{seed} {name} {life}"), frozenset(activities))
         print("ready", flush=True)
         with ThreadPoolExecutor() as pool:

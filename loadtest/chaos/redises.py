@@ -35,6 +35,10 @@ class ReplicatedRedis(ABC):
         for node in self.nodes:
             _ask(node, "CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
 
+    def flush(self) -> None:
+        """Delete all keys of a primary, and so of its replica."""
+        _ask(self._primary(), "FLUSHALL")
+
     def fail_over(self, behind: float) -> None:
         """Kill a primary. Its replica lacks the last ``behind`` seconds, and takes over."""
         old, new = self._choose()

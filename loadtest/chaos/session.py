@@ -6,28 +6,36 @@ import dataclasses
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
-from datetime import UTC
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+import redis
+from sqlalchemy.exc import SQLAlchemyError
+
 from loadtest.chaos.evidence import collect, count_actions
-from loadtest.chaos.plan import Plan, schedule
-from loadtest.chaos.shared import STREAMS
+from loadtest.chaos.facts import Entry, Evidence, Finding
+from loadtest.chaos.operations import Operator
+from loadtest.chaos.plan import Plan, operations, schedule
+from loadtest.chaos.shared import CALM, ActionLog, streams
 from loadtest.chaos.stack import Stack, stop_all
-from loadtest.chaos.verdict import Evidence, Finding, judge
+from loadtest.chaos.verdict import judge
+from loadtest.chaos.views import watch_streams
 from loadtest.run.faults import FaultRunner, Occurrence, Targets
 from loadtest.run.plan import Fault
 from loadtest.run.stack import Program
-from zzol_relay import Relay, Settings
+from zzol_relay import RelayError, Settings
 
-__all__ = ["Outcome", "run"]
+__all__ = ["Outcome", "run", "settle"]
+
+_LONGEST_WAIT = 10
+"""So many times the patience, even if something still moves."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Outcome:
-    """``did`` counts the actions of the producers. ``settled`` are the seconds until everything was published and
-    handled, or None if something got stuck. ``restored`` events were lost by Redis and sent again; ``gone`` are direct
-    events that it lost."""
+    """``did`` counts the actions of producers and clients. ``settled`` are the seconds until everything was published
+    and handled, or None if something got stuck. ``restored`` events were lost by Redis and sent again; ``gone`` are
+    direct events that it lost before the subscription had them."""
 
     began: float
     faults: Sequence[Occurrence]
@@ -42,14 +50,19 @@ class Outcome:
 
 
 class _Faults(FaultRunner):
-    def __init__(self, plan: Plan, stack: Stack, began: float) -> None:
-        targets = Targets(stack.redis, stack.database, stack.proxy, stack.servers, stack.workers)
-        super().__init__(targets, schedule(plan), began, plan.seed)
-        self._failovers = stack.failovers
+    """``own`` are further kinds of faults. Those without "redis" in their name happen one at a time."""
+
+    def __init__(
+        self, stack: Stack, faults: Sequence[Fault], own: Mapping[str, Callable[[float], None]], began: float, seed: int
+    ) -> None:
+        # Hubs are killed more often than the others.
+        targets = Targets(stack.redis, stack.database, stack.proxy, [*stack.servers, *stack.hubs], stack.workers)
+        super().__init__(targets, faults, began, seed)
+        self._own = own
 
     def _do(self, fault: Fault, killed: Sequence[Program]) -> None:
-        if fault.kind in self._failovers:
-            self._failovers[fault.kind](fault.seconds)
+        if fault.kind in self._own:
+            self._own[fault.kind](fault.seconds)
         else:
             super()._do(fault, killed)
 
@@ -58,40 +71,101 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
     """Run the plan. Logs go to ``directory``. Raises ``EmbeddedServiceError`` if a server cannot be started."""
     progress("starting")
     with Stack(plan, directory) as stack:
+        log = ActionLog(directory / "operator.log")
+        operator = Operator(Settings.load(stack.environment), streams(plan.activities), log, plan.seed)
         began = time.time()
-        faults = _Faults(plan, stack, began)
-        faults.start()
-        while (left := began + plan.seconds - time.time()) > 0:
-            progress(f"{plan.seconds - left:.0f} of {plan.seconds:g} s")
-            time.sleep(min(0.5, left))
-        progress("waiting until everything is published and handled")
-        faults.finish()
+        with watch_streams(stack.redis_url) as views:
+            happened = _break_things(plan, stack, operator, began, progress)
+        for one in happened:
+            log.write(f"{one.fault} {' '.join(one.killed)} lasted from {one.began:.3f} to {one.over:.3f}")
+        (directory / CALM).touch()
         if "deadlocks" not in plan.without:
             _wait_for_a_deadlock(directory)
-        troubles = stop_all(stack.producers)
-        # A replica is always a little behind.
-        lossy = [(one.began - 1.0, one.over) for one in faults.occurrences if plan.loses_entries(one.fault.kind)]
+        troubles = [
+            f"{one.fault}: {one.went_wrong or 'never ended'}" for one in happened if one.went_wrong or not one.over
+        ]
+        troubles += stop_all(stack.producers)
+        evidence = Evidence((), {}, ())
 
-        def look() -> Evidence:
-            if lossy:
-                _republish_if_told(stack)
-            return collect(stack.engine, stack.redis_url, directory, lossy)
+        def look() -> list[Finding]:
+            nonlocal evidence
+            try:
+                evidence = _gather(plan, stack, operator, directory, happened, views)
+            except (redis.RedisError, SQLAlchemyError, RelayError, OSError) as error:
+                return [Finding("process", "stuck", "", f"the evidence cannot be read: {error!r}")]
+            return judge(evidence)
 
-        settled = _settle(look, plan.patience)
-        troubles += stop_all([*stack.workers, stack.subscriber])
-        evidence = collect(stack.engine, stack.redis_url, directory, lossy)
-    troubles += [f"{one.fault}: {one.went_wrong}" for one in faults.occurrences if one.went_wrong]
+        settled, findings = settle(look, plan.patience)
+        if settled is not None:
+            # A new process must load exact states, and its clients must go on. Late repeats show up meanwhile.
+            stack.hubs[0].kill()
+            stack.hubs[0].start()
+            again, findings = settle(look, plan.patience)
+            settled = None if again is None else settled
+        troubles += stop_all([stack.clients])
+        troubles += stop_all([*stack.workers, *stack.hubs, stack.subscriber])
+    did = count_actions(directory)
+    for client in evidence.clients:
+        kind = "durable" if client.durable else "ordinary"
+        did[f"{kind} client recovered"] += client.recoveries
+        did[f"{kind} client loaded its room"] += len(client.spans)
+        did[f"{kind} client got an event"] += sum(len(span.events) for span in client.spans)
+    heard = {event_id for _, event_id in evidence.heard or ()}
     return Outcome(
         began=began,
-        faults=sorted(faults.occurrences, key=lambda one: one.began),
-        did=count_actions(directory),
+        faults=happened,
+        did=did,
         committed=len(evidence.committed),
         entries=len(evidence.entries),
-        handled=len(evidence.handled.events),
-        restored=sum(entry.restored for entry in evidence.entries),
-        gone=len(evidence.acknowledged_as.keys() - {entry.event_id for entry in evidence.entries}),
+        handled=len(evidence.handled.events) if evidence.handled else 0,
+        restored=sum(bool(row.first_entry_id) for row in evidence.rows.values()),
+        gone=sum(bool(event.entry_id) and event_id not in heard for event_id, event in evidence.sent.items()),
         settled=settled,
-        findings=[*(Finding("process", "stuck", "", trouble) for trouble in troubles), *judge(evidence)],
+        findings=[*(Finding("process", "stuck", "", trouble) for trouble in troubles), *findings],
+    )
+
+
+def _break_things(
+    plan: Plan, stack: Stack, operator: Operator, began: float, progress: Callable[[str], None]
+) -> list[Occurrence]:
+    """Returns when the time and all faults are over."""
+    runners = (
+        _Faults(stack, schedule(plan), stack.faults, began, plan.seed),
+        _Faults(stack, operations(plan), operator.actions, began, plan.seed),
+    )
+    for runner in runners:
+        runner.start()
+    while (left := began + plan.seconds - time.time()) > 0:
+        progress(f"{plan.seconds - left:.0f} of {plan.seconds:g} s")
+        time.sleep(min(0.5, left))
+    progress("waiting until everything is published and handled")
+    for runner in runners:
+        runner.finish()
+    return sorted((one for runner in runners for one in runner.occurrences), key=lambda one: one.began)
+
+
+def _gather(
+    plan: Plan,
+    stack: Stack,
+    operator: Operator,
+    directory: Path,
+    happened: Sequence[Occurrence],
+    views: Sequence[Sequence[Entry]],
+) -> Evidence:
+    evidence = collect(stack.engine, stack.redis_url, directory)
+    now = time.time()
+    alerts, notices = operator.status()
+    return dataclasses.replace(
+        evidence,
+        earlier=views,
+        kept_from={
+            stream.name: max(now - stream.retention, operator.resharded.get(stream.name, 0.0))
+            for stream in streams(plan.activities)
+        },
+        alerts=alerts,
+        notices=notices,
+        lossy=[(one.began, one.over) for one in happened if plan.loses_entries(one.fault.kind)],
+        split=[(one.began, one.over) for one in happened if plan.has_two_primaries(one.fault.kind)],
     )
 
 
@@ -102,27 +176,22 @@ def _wait_for_a_deadlock(directory: Path) -> None:
         time.sleep(0.2)
 
 
-def _republish_if_told(stack: Stack) -> None:
-    """Do what the runbook says, but only if the relay reports a loss. So a loss that it misses fails the run."""
-    relay = Relay(stack.engine, STREAMS, settings=Settings.load({}, redis_url=stack.redis_url))
-    try:
-        if loss := relay.republish.loss():
-            relay.republish(loss.since.replace(tzinfo=UTC))
-    finally:
-        relay.stop()
+def settle(
+    look: Callable[[], list[Finding]], patience: float, pause: float = 0.5
+) -> tuple[float | None, list[Finding]]:
+    """Wait until nothing is missing. Returns how many seconds that took, and the last findings.
 
-
-def _settle(look: Callable[[], Evidence], patience: float) -> float | None:
-    """Wait until everything is published and handled. Returns how many seconds that took, or None if nothing has moved
-    for ``patience`` seconds."""
+    The seconds are None if nothing has moved for ``patience`` seconds.
+    """
     began = moved = time.monotonic()
     least = sys.maxsize
-    while (now := time.monotonic()) - moved < patience:
-        # A row that is published becomes an entry that must be handled and heard.
-        left = sum(3 if one.path == "outbox" else 1 for one in judge(look()) if one.kind in ("stuck", "lost"))
+    while True:
+        now, findings = time.monotonic(), look()
+        left = sum(one.kind in ("stuck", "lost") or one.path == "operator" for one in findings)
         if left == 0:
-            return now - began
+            return now - began, findings
         if left < least:
             least, moved = left, now
-        time.sleep(0.5)
-    return None
+        if now - moved >= patience or now - began >= _LONGEST_WAIT * patience:
+            return None, findings
+        time.sleep(pause)

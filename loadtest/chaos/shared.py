@@ -7,28 +7,56 @@ import os
 import signal
 import threading
 import time
+from collections.abc import Collection
 from pathlib import Path
 
-from sqlalchemy import Connection, text
+from sqlalchemy import Connection, Engine, create_engine, text
 from sqlalchemy.orm import Session
 
-from zzol_relay import Event, Stream
+from zzol_relay import Event, Settings, Stream
 from zzol_relay.streams.keys import stream_keys
 
-__all__ = ["ACCOUNTS", "CONSUMED", "HEARD", "SHARDS", "STREAMS", "TABLES", "ActionLog", "remember", "stop_event"]
+__all__ = [
+    "ACCOUNTS",
+    "ALL_KEYS",
+    "BUSY_ROOMS",
+    "CALM",
+    "CONSUMED",
+    "DURABLE",
+    "HEARD",
+    "MAX_SHARDS",
+    "RECEIVED",
+    "TABLES",
+    "TOLD",
+    "ActionLog",
+    "application_engine",
+    "remember",
+    "stop_event",
+    "streams",
+]
 
-SHARDS = 4
-STREAMS = (Stream(name="room", shards=SHARDS, retention=0, groups=True), Stream(name="echo", retention=0))
-"""Producers write to ``room``. A consumer answers some of these events in ``echo``."""
-CONSUMED = stream_keys("zzol", "room", SHARDS)
-"""The streams that the consumer reads."""
+DURABLE = "chat"
+"""The durable stream. The ordinary one is ``room``."""
+_SHARDS = 4
+MAX_SHARDS = 6
+CONSUMED = stream_keys("zzol", "room", _SHARDS)
+"""The shards that the consumer reads at the beginning."""
+ALL_KEYS = (*stream_keys("zzol", "room", MAX_SHARDS), *stream_keys("zzol", DURABLE, MAX_SHARDS))
 HEARD = "heard"
-"""The file with what the subscription got."""
+"""The file with what the subscriptions got."""
+TOLD = "told"
+"""The file with the losses that their process has reported."""
+RECEIVED = "received"
+"""The file with what the WebSocket clients got."""
+CALM = "calm"
+"""This file exists when the faults are over."""
 ACCOUNTS = 4
+BUSY_ROOMS = 4
 
 TABLES = (
     # Each transaction writes its events here too, so this table says what was committed.
     "CREATE TABLE chaos_committed (id BIGINT AUTO_INCREMENT PRIMARY KEY, event_id BINARY(16) NOT NULL)",
+    "CREATE TABLE chaos_cancelled (id BIGINT AUTO_INCREMENT PRIMARY KEY, event_id BINARY(16) NOT NULL)",
     # What the consumer handled, in order.
     "CREATE TABLE chaos_handled (id BIGINT AUTO_INCREMENT PRIMARY KEY, event_id BINARY(16) NOT NULL, entry_id TEXT)",
     # Transactions lock these rows in any order, which causes deadlocks.
@@ -40,6 +68,26 @@ TABLES = (
     " UPDATE chaos_account SET touched = touched + 1 WHERE id = one; DO SLEEP(0.02);"
     " UPDATE chaos_account SET touched = touched + 1 WHERE id = other; END",
 )
+
+
+def streams(activities: Collection[str]) -> tuple[Stream, Stream]:
+    """Producers write to both. A consumer reads the first, and answers some of its events in the second."""
+    retention = 5.0 if "short-retention" in activities else 3600.0
+    return (
+        Stream(name="room", shards=_SHARDS, retention=retention, groups=True),
+        Stream(name=DURABLE, shards=2, retention=retention, durable=True),
+    )
+
+
+def application_engine() -> Engine:
+    """An engine with the limits that every application should have, in case the database does not answer."""
+    limits = {
+        "connect_timeout": 5,
+        "read_timeout": 5,
+        "write_timeout": 5,
+        "init_command": "SET innodb_lock_wait_timeout=3",
+    }
+    return create_engine(Settings.load().database_url, connect_args=limits, pool_pre_ping=True)
 
 
 def remember(target: Session | Connection, *events: Event) -> None:

@@ -15,13 +15,14 @@ from sqlalchemy.pool import NullPool
 
 from loadtest.bench.services import start_database
 from loadtest.chaos.databases import DatabasePair, replication_options
-from loadtest.chaos.plan import ACTIVITIES, Plan
+from loadtest.chaos.losses import RedisLosses
+from loadtest.chaos.plan import Plan
 from loadtest.chaos.redises import ClusterRedis, SentinelRedis
 from loadtest.chaos.shared import TABLES
 from loadtest.proxy import TcpProxy
 from loadtest.run.stack import DURABLE, Program, through
 from zzol_relay import Settings, migrate
-from zzol_relay.embedded import RedisServer
+from zzol_relay.embedded import RedisServer, free_port
 from zzol_relay.embedded.process import HOST
 
 __all__ = ["Stack", "stop_all"]
@@ -40,13 +41,13 @@ class Stack:
     """Started when it is made, and removed at the end of the ``with`` block.
 
     ``servers`` are killed one at a time, and the ``workers`` among them also together. ``engine`` reaches the database
-    without the ``proxy``, so it works during the faults. ``failovers`` has the faults of servers with replicas; each
-    takes the fault's seconds.
+    without the ``proxy``, so it works during the faults. ``faults`` has those that ``loadtest run`` lacks; each
+    takes the fault's seconds. ``environment`` has the settings of all processes.
     """
 
     def __init__(self, plan: Plan, directory: Path) -> None:
         self._exits = contextlib.ExitStack()
-        self.failovers: dict[str, Callable[[float], None]] = {}
+        self.faults: dict[str, Callable[[float], None]] = {}
         self._pair: DatabasePair | None = None
         with self._exits:
             self.redis, self.redis_url = self._start_redis(plan)
@@ -56,19 +57,27 @@ class Stack:
             if plan.db_replica:
                 replica = self._exits.enter_context(start_database(plan.db, *replication_options(plan.db, 2)))
                 pair = self._pair = DatabasePair(self.database, replica, self.proxy)
-                self.failovers["mysql-switchover"] = lambda _: pair.switch_over()
-                self.failovers["mysql-failover"] = lambda _: pair.fail_over()
+                self.faults["mysql-switchover"] = lambda _: pair.switch_over()
+                self.faults["mysql-failover"] = lambda _: pair.fail_over()
             migrate(self.engine, settings=Settings.load({}))
             with self.engine.begin() as connection:
                 for statement in TABLES:
                     connection.execute(text(statement))
+            self.environment = {
+                **_SETTINGS,
+                "ZZOL_DATABASE_URL": through(self.proxy, (self._pair or self.database).url),
+                "ZZOL_REDIS_URL": self.redis_url,
+                "CHAOS_PORT": str(free_port()),
+            }
             self.subscriber = self._program(plan, directory, "subscriber", 0)
             self.subscriber.start()
             self.workers = [self._program(plan, directory, "worker", number) for number in range(plan.workers)]
             self.producers = [self._program(plan, directory, "producer", number) for number in range(plan.producers)]
-            self.servers = [*self.producers, *self.workers]
-            with ThreadPoolExecutor(len(self.servers)) as pool:
-                list(pool.map(Program.start, self.servers))
+            self.hubs = [self._program(plan, directory, "hub", number) for number in range(plan.hubs)]
+            self.clients = self._program(plan, directory, "clients", 0)
+            self.servers = [*self.hubs, *self.producers, *self.workers]
+            with ThreadPoolExecutor(len(self.servers) + 1) as pool:
+                list(pool.map(Program.start, [*self.servers, self.clients]))
             self._exits = self._exits.pop_all()
 
     @property
@@ -85,31 +94,32 @@ class Stack:
     def _start_redis(self, plan: Plan) -> tuple[RedisServer, str]:
         if plan.redis == "single":
             server = self._exits.enter_context(RedisServer(config=DURABLE))
+            losses = RedisLosses(server)
+            self.faults |= {
+                "save-redis": lambda _: losses.save(),
+                "flush-redis": lambda _: losses.flush(),
+                "empty-redis": losses.empty,
+                "restore-redis": losses.restore,
+                "restore-redis-twice": losses.restore_twice,
+            }
             return server, server.url
         servers = SentinelRedis(self._exits) if plan.redis == "sentinel" else ClusterRedis(self._exits, plan.seed)
-        self.failovers |= {
+        self.faults |= {
             "cut-redis": lambda _: servers.cut(),
+            "flush-redis": lambda _: servers.flush(),
             "redis-failover": servers.fail_over,
             "redis-switchover": lambda _: servers.switch_over(),
             "freeze-redis": lambda _: servers.freeze(),
         }
         if isinstance(servers, ClusterRedis):
-            self.failovers["move-redis-slot"] = servers.move_slot
+            self.faults["move-redis-slot"] = servers.move_slot
         return servers.nodes[0], servers.url
 
     def _program(self, plan: Plan, directory: Path, kind: str, number: int) -> Program:
         name = f"{kind}-{number}"
-        activities = sorted(ACTIVITIES.keys() - plan.without)
-        environment = {
-            **os.environ,
-            **_SETTINGS,
-            "ZZOL_DATABASE_URL": through(self.proxy, (self._pair or self.database).url),
-            "ZZOL_REDIS_URL": self.redis_url,
-        }
-        program = Program(
-            name, [sys.executable, "-m", f"loadtest.chaos.{kind}", str(directory), name, str(plan.seed), *activities],
-            environment, "ready", directory / f"{name}.log",
-        )  # fmt: skip
+        module = f"loadtest.chaos.{kind}"
+        argv = [sys.executable, "-m", module, str(directory), name, str(plan.seed), *plan.activities]
+        program = Program(name, argv, {**os.environ, **self.environment}, "ready", directory / f"{name}.log")
         self._exits.callback(program.kill)
         return program
 

@@ -1,6 +1,9 @@
-"""A process of a chaos run: a subscription that writes down each entry it gets. It is never killed.
+"""A process of a chaos run: subscriptions that write down each entry they get, and the projection.
 
-``python -m loadtest.chaos.subscriber DIRECTORY NAME``
+``python -m loadtest.chaos.subscriber DIRECTORY NAME SEED [ACTIVITY ...]``
+
+It is never killed. A subscription reads only while its process runs, and states outlive a loss in Redis only if one
+process does.
 """
 
 from __future__ import annotations
@@ -10,27 +13,35 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from loadtest.chaos.shared import HEARD, STREAMS, ActionLog, stop_event
+from loadtest.chaos.projection import project, report_states
+from loadtest.chaos.shared import HEARD, TOLD, ActionLog, stop_event, streams
 from zzol_relay import Entry, Relay, Settings
 from zzol_relay.cli.logs import configure
+from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed, TelemetryEvent
 
 __all__: list[str] = []
 
 
-async def _main(directory: str, name: str, *_: str) -> None:
+async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
     configure("info", json=False)
     stop = stop_event()
-    log = ActionLog(Path(directory, HEARD))
+    heard, told = ActionLog(Path(directory, HEARD)), ActionLog(Path(directory, TOLD))
 
     def listen(stream: str, entries: Sequence[Entry]) -> None:
         for entry in entries:
-            log.write(f"{entry.id} {entry.event_id}")
+            heard.write(f"{entry.id} {entry.event_id}")
 
-    async with Relay(Settings.load().database_url, STREAMS, worker=False, name=name) as relay:
-        for stream in STREAMS:
-            await relay.subscribe(stream.name, listen).start()
-        print("ready", flush=True)
-        await asyncio.to_thread(stop.wait)
+    def observe(event: TelemetryEvent) -> None:
+        if isinstance(event, DataLossDetected | EntriesMissed):
+            told.write(repr(event))
+
+    url = Settings.load().database_url
+    async with Relay(url, streams(activities), worker=False, name=name, observers=[observe]) as relay:
+        for stream in relay.streams:
+            await relay.subscribe(stream, listen).start()
+        async with project(relay) as projection:
+            print("ready", flush=True)
+            await report_states(projection, Path(directory), name, stop)
 
 
 if __name__ == "__main__":

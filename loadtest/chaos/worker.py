@@ -7,14 +7,11 @@ from __future__ import annotations
 
 import random
 import sys
-import threading
-from contextlib import suppress
 
 from sqlalchemy import text
-from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
-from loadtest.chaos.shared import STREAMS, remember, stop_event
+from loadtest.chaos.shared import DURABLE, remember, stop_event, streams
 from zzol_relay import InboundEvent, Relay, Settings
 from zzol_relay.cli.logs import configure
 
@@ -25,7 +22,7 @@ def _main(directory: str, name: str, seed: str, *activities: str) -> None:
     configure("info", json=False)
     stop = stop_event()
     rng = random.Random(f"{seed} {name}")
-    relay = Relay(Settings.load().database_url, STREAMS, name=name)
+    relay = Relay(Settings.load().database_url, streams(activities), name=name)
 
     @relay.consumer("chaos", stream="room")
     def handle(session: Session, event: InboundEvent) -> None:
@@ -35,7 +32,7 @@ def _main(directory: str, name: str, seed: str, *activities: str) -> None:
             {"id": event.event_id.bytes, "entry": event.entry_id},
         )
         if rng.random() < 0.1:
-            remember(session, relay.record(session, event.reply("answered", channel=f"echo:{event.key}")))
+            remember(session, relay.record(session, event.reply("answered", channel=f"{DURABLE}:{event.key}")))
         if "failing-handlers" in activities and rng.random() < 0.003:
             raise RuntimeError("this handler fails sometimes, on purpose")
         if "lost-transactions" in activities and rng.random() < 0.003:
@@ -44,18 +41,7 @@ def _main(directory: str, name: str, seed: str, *activities: str) -> None:
 
     with relay:
         print("ready", flush=True)
-        if "pauses" in activities:
-            _pause_now_and_then(relay, random.Random(f"{seed} {name} pauses"), stop)
         stop.wait()
-
-
-def _pause_now_and_then(relay: Relay, rng: random.Random, stop: threading.Event) -> None:
-    """If this process is killed during a pause, or the database fails, the next turn of any worker ends it."""
-    while not stop.wait(rng.uniform(2.0, 6.0)):
-        with suppress(SQLAlchemyError):
-            relay.pauses.pause("stream", "echo", reason="chaos", force=True)
-            stop.wait(rng.uniform(0.5, 2.0))
-            relay.pauses.resume("stream", "echo")
 
 
 if __name__ == "__main__":

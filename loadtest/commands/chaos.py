@@ -16,14 +16,14 @@ from rich.console import Console
 from rich.table import Table
 
 from loadtest.chaos.evidence import find_in_logs
-from loadtest.chaos.plan import PARTS, Plan, schedule
+from loadtest.chaos.facts import Finding
+from loadtest.chaos.plan import PARTS, Plan, operations, schedule
 from loadtest.chaos.session import Outcome, run
-from loadtest.chaos.verdict import KINDS, Finding
+from loadtest.chaos.verdict import KINDS, PATHS
 from loadtest.commands.common import Database, console_for, exit_on_errors, write_json
 
 __all__ = ["chaos"]
 
-_PATHS = ("outbox", "direct", "consumer", "subscription", "process")
 _EXAMPLES = 2
 
 
@@ -66,6 +66,8 @@ def chaos(
             without=frozenset(without or ()),
         )
         console.print(f"seed {seed}, faults: {' '.join(map(str, schedule(plan)))}", soft_wrap=True)
+        console.print(f"operator: {' '.join(map(str, operations(plan)))}", soft_wrap=True)
+        console.print(f"with: {' '.join(plan.activities)}", soft_wrap=True)
         directory = Path(tempfile.mkdtemp(prefix="zzol-chaos-"))
         with console.status("…") as status:
             outcome = run(plan, directory, progress=status.update)
@@ -93,8 +95,10 @@ def _show(console: Console, outcome: Outcome, directory: Path) -> None:
     table.add_column("")
     for kind in KINDS:
         table.add_column(kind.replace("_", " "), justify="right")
-    for path in _PATHS:
-        table.add_row(path, *(f"[bold red]{n}[/]" if (n := counts[path, kind]) else "0" for kind in KINDS))
+    for path in PATHS:
+        table.add_row(
+            path.replace("_", " "), *(f"[bold red]{n}[/]" if (n := counts[path, kind]) else "0" for kind in KINDS)
+        )
     console.print(table)
     for finding, lines in _examples(outcome.findings, directory):
         console.print(f"{finding.path}, {finding.kind}: {finding.event_id} {finding.about}", style="red", markup=False)
@@ -117,7 +121,7 @@ def _as_json(plan: Plan, outcome: Outcome, directory: Path) -> dict[str, Any]:
     counts = Counter((finding.path, finding.kind) for finding in outcome.findings)
     return {
         "ok": not outcome.findings,
-        "verdict": {path: {kind: counts[path, kind] for kind in KINDS} for path in _PATHS},
+        "verdict": {path: {kind: counts[path, kind] for kind in KINDS} for path in PATHS},
         "examples": [
             {**dataclasses.asdict(finding), "trace": lines} for finding, lines in _examples(outcome.findings, directory)
         ],
@@ -131,5 +135,6 @@ def _as_json(plan: Plan, outcome: Outcome, directory: Path) -> dict[str, Any]:
         "settled": outcome.settled,
         "seed": plan.seed,
         "seconds": plan.seconds,
+        "activities": plan.activities,
         "without": sorted(plan.without),
     }

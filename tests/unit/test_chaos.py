@@ -2,96 +2,193 @@
 
 import dataclasses
 import itertools
-from collections.abc import Sequence
 from typing import Any
 
 import pytest
 
-from loadtest.chaos.plan import PARTS, Plan, schedule
-from loadtest.chaos.verdict import Entry, Evidence, Handled, judge
-from loadtest.run.plan import FAULTS, PlanError
+from loadtest.chaos.facts import Client, Direct, Entry, Evidence, Finding, Handled, Row, Span
+from loadtest.chaos.plan import LOSSES, PARTS, Plan, operations, schedule
+from loadtest.chaos.session import settle
+from loadtest.chaos.verdict import judge
+from loadtest.run.plan import PlanError
+
+# One event in each second: the recorded a, b and c, and the direct tap and tip.
+SECONDS = {"a": 1, "tap": 2, "b": 3, "tip": 4, "c": 5, "x": 6, "no": 7}
+ALL = "a tap b tip c"
+ROWS = {name: Row("room:A", n, SECONDS[name], f"{SECONDS[name]}000-0") for n, name in enumerate("abc", 1)}
 
 
-def entry(event_id: str, sequence: int | None = None, place: int = 0, channel: str = "room:A") -> Entry:
-    return Entry("room:0", f"{place}-0", event_id, channel, sequence)
+def got(names: str) -> list[tuple[str, str]]:
+    return [(f"{SECONDS[name]}000-0", name) for name in names.split()]
+
+
+def entries(names: str) -> list[Entry]:
+    return [
+        Entry("room:0", id_, name, "room:A", ROWS[name].sequence if name in ROWS else None) for id_, name in got(names)
+    ]
+
+
+def direct(name: str, outcome: str = "acknowledged", **changes: Any) -> Direct:
+    at = SECONDS[name]
+    return dataclasses.replace(Direct(name, "room:A", at - 0.1, outcome, at + 0.1, f"{at}000-0"), **changes)
+
+
+def handled(names: str, **more: Any) -> Handled:
+    return Handled("room", got(names), **more)
+
+
+def span(names: str, began: float = 0.0, after: int | None = None) -> Span:
+    return Span(began, after, [(name, ROWS[name].sequence if name in ROWS else 0) for name in names.split()])
+
+
+def ordinary(*spans: Span) -> dict[str, Any]:
+    return {"clients": [Client("ann", "room:A", False, list(spans), subscribed=True)]}
+
+
+def durable(*spans: Span) -> dict[str, Any]:
+    return {"clients": [Client("bob", "room:A", True, list(spans), subscribed=True)]}
+
+
+def states(*sequences: int) -> dict[str, Any]:
+    return {"states": {"one": {"room:A": [1, 2, 3]}, "other": {"room:A": sequences}}}
 
 
 GOOD = Evidence(
-    committed={"a", "b"},
-    outbox={"a": "PUBLISHED", "b": "PUBLISHED"},
-    entries=[entry("a", 1), entry("tap"), entry("b", 2), entry("tip")],
-    handled=Handled(reads=["room:0"], events=["a", "tap", "b", "tip"], outcomes={"a": "applied"}),
-    direct=[[("tap", "acknowledged"), ("gone", "refused"), ("lost", "uncertain"), ("tip", "acknowledged")]],
+    committed=set(ROWS),
+    outbox=dict.fromkeys(ROWS, "PUBLISHED"),
+    entries=entries(ALL),
+    rows=ROWS,
+    direct=[[direct("tap"), direct("tip"), direct("no", "refused")]],
+    handled=handled(ALL),
+    heard=got(ALL),
+    projected="room",
+    clients=[*ordinary(span(ALL))["clients"], *durable(span(ALL, after=0))["clients"]],
+    **states(1, 2, 3),
 )
-HEARD = [(one.id, one.event_id) for one in GOOD.entries]
+ALWAYS_LOSSY = {"lossy": [(0.0, 99.0)], "split": [(0.0, 99.0)], "told": [99.0]}
+REPAIRED = {"rows": ROWS | {"a": dataclasses.replace(ROWS["a"], first_entry_id="100-0")}, "notices": {"repaired"}}
 
 
-def found(**changes: Any) -> list[tuple[str, str, str]]:
-    evidence = dataclasses.replace(GOOD, **changes)
-    return [(finding.path, finding.kind, finding.event_id) for finding in judge(evidence)]
+def found(**changes: Any) -> list[str]:
+    return [f"{one.path} {one.kind} {one.event_id}".strip() for one in judge(dataclasses.replace(GOOD, **changes))]
 
 
-def handled(events: Sequence[str], **changes: Any) -> Handled:
-    return dataclasses.replace(GOOD.handled, events=events, **changes)
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        REPAIRED,
+        {"entries": entries("tip c"), "kept_from": {"room": 3.5}},
+        ordinary(span("a"), span("c", began=4.5)),
+        ordinary(span("b tip c", began=2.5)),
+        ordinary(span("a tap"), span("c", began=6.0, after=2)),
+        durable(span("b c", began=6.0, after=1)),
+    ],
+)
+def test_a_good_run_has_no_findings(changes):
+    assert found(**changes) == []
 
 
-def test_a_good_run_has_no_findings():
-    assert found() == []
+@pytest.mark.parametrize("excuses", [{}, ALWAYS_LOSSY], ids=["calm", "lossy"])
+@pytest.mark.parametrize(
+    ("changes", "finding"),
+    [
+        ({"committed": {*ROWS, "x"}}, "outbox lost x"),
+        ({"entries": entries("a tap tip c"), "kept_from": {"room": 2.5, "chat": 9.0}}, "outbox lost b"),
+        ({"entries": entries(f"{ALL} x")}, "outbox invented x"),
+        ({"outbox": {**GOOD.outbox, "b": "DEAD_LETTER"}}, "outbox dead b"),
+        ({"outbox": {**GOOD.outbox, "b": "IN_PROGRESS"}}, "outbox stuck b"),
+        ({"entries": entries(f"{ALL} a")}, "outbox duplicated a"),
+        ({"entries": entries("tap b tip c a")}, "outbox out_of_order a"),
+        ({"earlier": [entries("a"), entries("b a"), entries("b a c")]}, "outbox out_of_order a"),
+        ({"entries": entries(f"{ALL} no")}, "direct invented no"),
+        ({"entries": entries(f"{ALL} tap")}, "direct duplicated tap"),
+        ({"entries": entries("a tip b tap c")}, "direct out_of_order tap"),
+        ({"heard": got("a tap tip c")}, "subscription lost b"),
+        ({"heard": [*got(ALL), ("9000-0", "a")]}, "subscription duplicated a"),
+        ({"heard": got(f"{ALL} tap")}, "subscription duplicated tap"),
+        ({"heard": [*got("a tap tip c"), ("9000-0", "b")]}, "subscription out_of_order b"),
+        ({"heard": got(f"{ALL} x")}, "subscription invented x"),
+        ({"handled": handled(f"{ALL} a")}, "consumer duplicated a"),
+        ({"handled": handled(f"{ALL} no")}, "consumer invented no"),
+        ({"handled": Handled("room", [*got("a tap tip c"), ("9000-0", "b")])}, "consumer out_of_order b"),
+        ({"handled": handled("tap b tip c", outcomes={"a": "stale"})}, "consumer lost a"),
+        ({"handled": handled("a tap b tip")}, "consumer stuck c"),
+        ({"handled": handled("a b tip c", dead={"tap": "it failed"})}, "consumer dead tap"),
+        (states(1, 3), "projection lost b"),
+        (states(1, 2, 3, 1), "projection duplicated a"),
+        (states(1, 3, 2), "projection out_of_order b"),
+        (states(1, 2, 3, 4), "projection invented room:A#4"),
+        (durable(span("b c", after=0)), "durable_client lost a"),
+        (durable(span("a b", after=0)), "durable_client lost c"),
+        (durable(span("a", after=0), span("c", after=2)), "durable_client lost"),
+        (durable(span("a b b c", after=0)), "durable_client duplicated b"),
+        (durable(span("a b c", after=1)), "durable_client duplicated a"),
+        (durable(span("a c b", after=0)), "durable_client out_of_order b"),
+        (durable(Span(0.0, 2, [("c", 4)])), "durable_client invented c"),
+        (durable(Span(0.0, 3, [("tip", 3)])), "durable_client invented tip"),
+        ({"clients": [Client("bob", "room:A", True)]}, "durable_client stuck"),
+        (ordinary(span("a tap tip c"), span("", began=9.0)), "ordinary_client lost b"),
+        (ordinary(span("a tap b tip")), "ordinary_client lost c"),
+        (ordinary(span("c", began=6.0, after=1)), "ordinary_client lost b"),
+        (ordinary(span(ALL), span("a", began=9.0)), "ordinary_client duplicated a"),
+        (ordinary(span("b c", began=6.0, after=2)), "ordinary_client duplicated b"),
+        (ordinary(span("a", began=100.0)) | REPAIRED | {"lossy": [(6.0, 7.0)]}, "ordinary_client duplicated a"),
+        ({"alerts": ["Redis lost events"]}, "operator invented"),
+        (REPAIRED | {"notices": set()}, "operator lost"),
+    ],
+)
+def test_each_fault_is_found_once_whatever_happened_to_redis(changes, finding, excuses):
+    assert found(**excuses | changes) == [finding]
 
 
 @pytest.mark.parametrize(
     ("changes", "finding"),
     [
-        ({"committed": {"a", "b", "c"}}, ("outbox", "lost", "c")),
-        ({"committed": {"a"}}, ("outbox", "invented", "b")),
-        ({"outbox": {"a": "PUBLISHED", "b": "DEAD_LETTER"}}, ("outbox", "dead", "b")),
-        ({"outbox": {"a": "PUBLISHED", "b": "IN_PROGRESS"}}, ("outbox", "stuck", "b")),
-        ({"entries": [*GOOD.entries, entry("a", 1)]}, ("outbox", "duplicated", "a")),
-        ({"direct": [[*GOOD.direct[0], ("c", "acknowledged")]]}, ("direct", "lost", "c")),
-        ({"direct": [[("tap", "refused"), ("tip", "acknowledged")]]}, ("direct", "invented", "tap")),
-        ({"entries": [*GOOD.entries, entry("tap")]}, ("direct", "duplicated", "tap")),
-        ({"direct": [[("tip", "acknowledged"), ("tap", "acknowledged")]]}, ("direct", "out_of_order", "tap")),
-        ({"heard": HEARD[:-1]}, ("subscription", "lost", "tip")),
-        ({"heard": [*HEARD, HEARD[0]]}, ("subscription", "duplicated", "a")),
-        ({"heard": [*HEARD[1:], HEARD[0]]}, ("subscription", "out_of_order", "a")),
-        ({"heard": [*HEARD, ("1-0", "x")]}, ("subscription", "invented", "x")),
-        ({"handled": handled(["a", "tap", "b", "tip", "a"])}, ("consumer", "duplicated", "a")),
-        ({"handled": handled(["a", "tap", "b", "tip", "x"])}, ("consumer", "invented", "x")),
-        ({"handled": handled(["a", "b", "tap", "tip"])}, ("consumer", "out_of_order", "tap")),
-        ({"handled": handled(["tap", "b", "tip"])}, ("consumer", "lost", "a")),
-        ({"handled": handled(["a", "b", "tip"])}, ("consumer", "stuck", "tap")),
-        ({"handled": handled(["a", "b", "tip"], dead={"tap": "it failed"})}, ("consumer", "dead", "tap")),
+        ({"entries": entries("a b tip c")}, "direct lost tap"),
+        ({"heard": got("a b tip c")}, "subscription lost tap"),
+        ({"heard": got("a b tap tip c")}, "subscription out_of_order tap"),
+        ({"handled": handled("a b tip c")}, "consumer stuck tap"),
+        ({"handled": handled("a b tap tip c")}, "consumer out_of_order tap"),
     ],
 )
-def test_each_kind_of_fault_is_found_once(changes, finding):
-    assert found(**changes) == [finding]
+def test_a_loss_excuses_a_direct_event_only_if_it_came_before_the_next_entry(changes, finding):
+    assert found(**changes, lossy=[(2.4, 2.6)], told=[2.7]) == []
+    assert found(**changes, lossy=[(1.4, 1.6), (3.4, 3.6)], told=[3.7]) == [finding]
 
 
-def test_a_failover_of_redis_excuses_only_direct_events_of_its_own_time():
-    gone = {
-        "direct": [[*GOOD.direct[0], ("x", "acknowledged")]],
-        "acknowledged_as": {"x": "5000-0"},
-        "heard": [*HEARD, ("5000-0", "x")],
-        "handled": handled([*GOOD.handled.events, "x"], entry_ids={"x": "5000-0"}),
-    }
-    assert found(**gone, lossy=[(4, 6)]) == []
-    assert [path for path, _, _ in found(**gone, lossy=[(6, 8)])] == ["direct", "consumer", "subscription"]
-    assert found(committed={"a", "b", "c"}, lossy=[(0, 9)]) == [("outbox", "lost", "c")]
+def test_a_subscription_must_be_told_that_it_missed_a_direct_event():
+    assert found(heard=got("a b tip c"), lossy=[(2.4, 2.6)], told=[1.0]) == ["subscription lost tap"]
 
 
-def test_events_of_one_channel_out_of_order_are_found():
-    entries = [entry("b", 2), entry("a", 1), entry("tap"), entry("tip")]
-    assert ("outbox", "out_of_order", "a") in found(entries=entries)
-    # Each channel has its own order.
-    elsewhere = [entry("b", 2, channel="room:B"), entry("a", 1), entry("tap"), entry("tip")]
-    assert ("outbox", "out_of_order", "a") not in found(entries=elsewhere)
+def test_a_client_must_not_recover_across_a_direct_event_that_redis_lost():
+    loss = {"lossy": [(2.4, 2.6)]}
+    assert found(**ordinary(span("a b"), span("", began=9.0)), **loss) == ["ordinary_client lost tap"]
+    assert found(**ordinary(span("a"), span("b tip c", began=2.7)), **loss) == []
+    assert found(**ordinary(span("a b tip c")), **loss, split=[(1.5, 2.6)]) == []
+
+
+def test_a_direct_event_may_come_twice_only_if_its_sender_repeated_it_across_a_loss():
+    twice = {"direct": [[direct("tap", repeated=True), direct("tip")]], "heard": got("a tap tap b tip c")}
+    assert found(**twice, lossy=[(2.0, 2.05)]) == []
+    assert found(**twice, lossy=[(3.0, 3.05)]) == ["subscription duplicated tap"]
+
+
+def test_settling_ends_and_says_what_is_missing():
+    missing = [Finding("consumer", "stuck", name, "") for name in "abc"]
+    looks = iter([missing, missing[1:], []])
+    seconds, findings = settle(lambda: next(looks), patience=60.0, pause=0.0)
+    assert seconds is not None
+    assert findings == []
+    assert settle(lambda: missing, patience=0.01, pause=0.0) == (None, missing)
 
 
 @pytest.mark.parametrize("seconds", [10.0, 60.0])
 @pytest.mark.parametrize("seed", range(20))
 def test_a_seed_always_gives_the_same_schedule(seed, seconds):
-    faults = schedule(Plan(seconds=seconds, seed=seed))
-    assert faults == schedule(Plan(seconds=seconds, seed=seed))
+    plan, again = Plan(seconds=seconds, seed=seed), Plan(seconds=seconds, seed=seed)
+    faults = schedule(plan)
+    assert (faults, operations(plan)) == (schedule(again), operations(again))
     kinds = [fault.kind for fault in faults]
     assert kinds.count("silence-mysql") == kinds.count("mysql-restart") == 1
     assert {kind[:4] for kind in kinds} >= {"kill"}
@@ -99,12 +196,20 @@ def test_a_seed_always_gives_the_same_schedule(seed, seconds):
     for part in ("redis", "mysql"):
         same = [fault for fault in faults if part in fault.kind]
         assert all(one.at + one.seconds <= other.at for one, other in itertools.pairwise(same))
+    if seconds == 60.0:
+        assert set(kinds) >= LOSSES.keys()
+        assert len({step.kind for step in operations(plan)}) == 5
+
+
+def test_four_seeds_in_a_row_have_all_combinations_of_activities():
+    assert len({tuple(Plan(seed=seed).activities) for seed in range(5, 9)}) == 4
 
 
 def test_leaving_out_a_part_does_not_change_the_others():
-    everything = schedule(Plan(seed=3))
-    rest = schedule(Plan(seed=3, without=frozenset({"stall-redis"})))
-    assert rest == [fault for fault in everything if fault.kind != "stall-redis"]
+    everything, less = Plan(seed=3), Plan(seed=3, without=frozenset({"stall-redis", "pauses", "short-retention"}))
+    assert schedule(less) == [fault for fault in schedule(everything) if fault.kind != "stall-redis"]
+    assert operations(less) == [step for step in operations(everything) if step.kind.startswith("reshard")]
+    assert set(everything.activities) - set(less.activities) == {"short-retention"}
     with pytest.raises(PlanError, match="fire"):
         Plan(without=frozenset({"fire"}))
-    assert {fault.kind for fault in everything} <= PARTS.keys() & FAULTS.keys()
+    assert {fault.kind for fault in schedule(everything)} <= {*PARTS, "save-redis"}

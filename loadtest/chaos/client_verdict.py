@@ -1,0 +1,81 @@
+"""Judges what a WebSocket client got.
+
+A client of a durable stream loads its room once, and then gets every recorded event. One of an ordinary stream may be
+told to load it again. Between two such moments it misses nothing, and afterwards it gets nothing old.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+
+from loadtest.chaos.delivery import once_in_order
+from loadtest.chaos.facts import Client, Evidence, Finding, Span, during, time_of
+
+__all__ = ["judge_client"]
+
+
+def judge_client(evidence: Evidence, client: Client) -> Iterator[Finding]:
+    """All faults of one client in one channel."""
+    path = "durable_client" if client.durable else "ordinary_client"
+    if not client.subscribed:
+        yield Finding(path, "stuck", "", f"{client.name} is not subscribed to {client.channel}")
+    if client.durable and len(client.spans) > 1:
+        yield Finding(path, "lost", "", f"{client.name} had to load {client.channel} {len(client.spans)} times")
+    got = [event_id for span in client.spans for event_id, _ in span.events]
+    faults = list(once_in_order(evidence, path, client.name, got))
+    yield from faults
+    reported = {fault.event_id for fault in faults}
+    for span in client.spans:
+        is_open = client.subscribed and span is client.spans[-1]
+        found = [*_wrong(evidence, client, span), *_missed_recorded(evidence, client, span, is_open)]
+        if not client.durable:
+            found += _missed_direct(evidence, client, span, is_open)
+        for kind, event_id, about in found:
+            if event_id not in reported:
+                loaded = f"it loaded the room at {span.began:.3f}" + f", up to #{span.after}" * (span.after is not None)
+                yield Finding(path, kind, event_id, f"{client.name} {about}; {loaded}")
+
+
+def _wrong(evidence: Evidence, client: Client, span: Span) -> Iterator[tuple[str, str, str]]:
+    for event_id, offset in span.events:
+        row = evidence.rows.get(event_id)
+        event = row or evidence.sent.get(event_id)
+        if event and event.channel != client.channel:
+            yield "invented", event_id, f"got an event of {event.channel} in {client.channel}"
+        elif client.durable and offset != (row.sequence if row else 0):
+            yield "invented", event_id, f"got {row or 'a direct event'} with the offset {offset}"
+        elif row is None:
+            continue
+        elif span.after is not None:
+            if row.sequence <= span.after:
+                yield "duplicated", event_id, f"got {row} as news"
+        elif row.first_entry_id and any(
+            time_of(row.first_entry_id) < began and over < span.began for began, over in evidence.lossy
+        ):
+            yield "duplicated", event_id, f"got the repaired {row} as news"
+
+
+def _missed_recorded(evidence: Evidence, client: Client, span: Span, is_open: bool) -> Iterator[tuple[str, str, str]]:
+    got = {event_id for event_id, _ in span.events}
+    rows = {event_id: row for event_id, row in evidence.rows.items() if row.channel == client.channel}
+    reached = math.inf if is_open else max((rows[event_id].sequence for event_id in got & rows.keys()), default=0)
+    for event_id, row in rows.items():
+        is_new = row.created > span.began if span.after is None else row.sequence > span.after
+        if is_new and row.sequence < reached and event_id not in got:
+            yield "lost", event_id, f"never got {row}"
+
+
+def _missed_direct(evidence: Evidence, client: Client, span: Span, is_open: bool) -> Iterator[tuple[str, str, str]]:
+    """Also those that Redis lost: then the client must be told to load the room before it gets a later event."""
+    got = {event_id for event_id, _ in span.events}
+    made = [evidence.rows[id_].created for id_ in got & evidence.rows.keys()]
+    made += [evidence.sent[id_].sent for id_ in got & evidence.sent.keys()]
+    reached = math.inf if is_open else max(made, default=0.0)
+    for event_id, event in evidence.sent.items():
+        if event.channel != client.channel or event.outcome != "acknowledged" or event_id in got:
+            continue
+        # No reader can learn what a primary acknowledges after it was replaced.
+        is_stray = during(evidence.split, event.sent, event.answered)
+        if span.began < event.sent and event.answered < reached and not is_stray:
+            yield "lost", event_id, f"never got the direct event {event.entry_id} of {event.channel}"

@@ -1,0 +1,147 @@
+"""What a run leaves behind, and what the verdict says about it. Times are Unix seconds."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+__all__ = ["Client", "Direct", "Entry", "Evidence", "Finding", "Handled", "Period", "Row", "Span", "during", "time_of"]
+
+Period = tuple[float, float]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Entry:
+    """An entry of a stream. ``sequence`` is None for direct events."""
+
+    key: str
+    id: str
+    event_id: str
+    channel: str
+    sequence: int | None
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Row:
+    """A recorded event. ``entry_id`` is its present entry, and ``first_entry_id`` the first that Redis lost, if any."""
+
+    channel: str
+    sequence: int
+    created: float = 0.0
+    entry_id: str = ""
+    first_entry_id: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.channel}#{self.sequence}"
+
+
+@dataclasses.dataclass(slots=True)
+class Direct:
+    """A direct event. ``outcome`` is acknowledged, refused or uncertain. ``repeated``: after an uncertain call."""
+
+    event_id: str
+    channel: str
+    sent: float
+    outcome: str = "uncertain"
+    answered: float = float("inf")
+    entry_id: str = ""
+    repeated: bool = False
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Handled:
+    """What a consumer of ``stream`` did. ``events`` are (entry id, event id) in the order in which they were committed,
+    ``outcomes`` are those of its inbox, and ``dead`` are its dead letters."""
+
+    stream: str
+    events: Sequence[tuple[str, str]] = ()
+    outcomes: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    dead: Mapping[str, str] = dataclasses.field(default_factory=dict)
+
+
+@dataclasses.dataclass(slots=True)
+class Span:
+    """What a client got from one loading of its room to the next, through any number of ``recovered: true``.
+
+    ``after`` is the last sequence in the state that it loaded, if it knows that. ``events`` are (event id, offset).
+    """
+
+    began: float
+    after: int | None = None
+    events: list[tuple[str, int]] = dataclasses.field(default_factory=list)
+
+
+@dataclasses.dataclass(slots=True)
+class Client:
+    """A WebSocket client in one channel. ``subscribed`` is its state at the end."""
+
+    name: str
+    channel: str
+    durable: bool
+    spans: list[Span] = dataclasses.field(default_factory=list)
+    subscribed: bool = False
+    recoveries: int = 0
+
+
+@dataclasses.dataclass(frozen=True)
+class Evidence:
+    """All that a run leaves behind.
+
+    - ``committed``: the ids of the events whose transactions were committed, and that were not cancelled.
+    - ``outbox``: the status of each row by event id. More details may follow the status. ``rows`` has the rest.
+    - ``entries``: what the streams have at the end, one shard after the other. ``earlier``: what shards had before.
+    - ``kept_from``: by stream, the time from which it must still have its entries.
+    - ``direct``: the direct events of each process, in the order of sending.
+    - ``heard``: (entry id, event id) as a subscription of all streams got them. ``told``: when it was told of losses.
+    - ``states``: for each process with the projection of ``projected``, the sequences that it applied, by channel.
+    - ``alerts``: what the operator is asked to do. ``notices``: the names of what the operator is only told.
+    - ``lossy``: the faults in which Redis may have lost entries. ``split``: those with two primaries at the same time.
+    """
+
+    committed: Collection[str]
+    outbox: Mapping[str, str]
+    entries: Sequence[Entry]
+    rows: Mapping[str, Row] = dataclasses.field(default_factory=dict)
+    earlier: Sequence[Sequence[Entry]] = ()
+    kept_from: Mapping[str, float] = dataclasses.field(default_factory=dict)
+    direct: Sequence[Sequence[Direct]] = ()
+    handled: Handled | None = None
+    heard: Sequence[tuple[str, str]] | None = None
+    told: Sequence[float] = ()
+    projected: str = ""
+    states: Mapping[str, Mapping[str, Sequence[int]]] = dataclasses.field(default_factory=dict)
+    clients: Sequence[Client] = ()
+    alerts: Sequence[str] = ()
+    notices: Collection[str] = ()
+    lossy: Sequence[Period] = ()
+    split: Sequence[Period] = ()
+
+    @functools.cached_property
+    def sent(self) -> dict[str, Direct]:
+        """All direct events by id."""
+        return {event.event_id: event for events in self.direct for event in events}
+
+    def may_be_trimmed(self, channel: str, entry_id: str) -> bool:
+        """Whether the retention or a change of shards may have deleted this entry."""
+        return bool(entry_id) and time_of(entry_id) < self.kept_from.get(channel.partition(":")[0], 0.0)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Finding:
+    """A fault. ``path`` is one of the verdict's ``PATHS``, and ``kind`` one of its ``KINDS``."""
+
+    path: str
+    kind: str
+    event_id: str
+    about: str
+
+
+def time_of(entry_id: str) -> float:
+    """When Redis added this entry."""
+    return int(entry_id.partition("-")[0]) / 1000
+
+
+def during(periods: Iterable[Period], since: float, until: float) -> list[Period]:
+    """Those of the periods that lie between these times, at least in part."""
+    return [(began, over) for began, over in periods if began <= until and since <= over]

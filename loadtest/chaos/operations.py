@@ -1,0 +1,87 @@
+"""What an operator does during a chaos run: pauses things, changes shards, and reads the status. Never a repair."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import time
+from collections.abc import Callable, Iterator, Sequence
+
+from sqlalchemy.exc import SQLAlchemyError
+
+from loadtest.chaos.shared import DURABLE, MAX_SHARDS, ActionLog
+from zzol_relay import Relay, RelayError, Settings, Stream
+from zzol_relay.core.pauses import PauseKind
+
+__all__ = ["Operator"]
+
+_ATTEMPT = 8.0
+_GIVE_UP = 75.0
+_ABOUT_PROCESSES = ("health", "circuit", "stalled")
+"""For half a minute, these findings repeat the last heartbeat of a process that was killed."""
+
+
+class Operator:
+    """``actions`` has what it can do, by the name in the schedule; each takes seconds. Call one at a time.
+
+    Like a person, it repeats a command that fails. It raises the last error after 75 seconds.
+    """
+
+    def __init__(self, settings: Settings, streams: Sequence[Stream], log: ActionLog, seed: int) -> None:
+        self._settings, self._streams, self._log = settings, streams, log
+        self._rng = random.Random(f"{seed} shards")
+        self._shards = {stream.name: stream.shards for stream in streams}
+        self.resharded: dict[str, float] = {}
+        """When each stream's last change of shards had ended, in Unix seconds."""
+        self.actions: dict[str, Callable[[float], None]] = {
+            "pause-consumer": lambda seconds: self._pause("consumer", "chaos", seconds),
+            "pause-room": lambda seconds: self._pause("stream", "room", seconds),
+            f"pause-{DURABLE}": lambda seconds: self._pause("stream", DURABLE, seconds),
+            "reshard-room": lambda _: self._reshard("room"),
+            f"reshard-{DURABLE}": lambda _: self._reshard(DURABLE),
+        }
+
+    def status(self) -> tuple[list[str], set[str]]:
+        """The texts of the alerts, and the names of the notices."""
+        with self._relay() as relay:
+            found = [one for one in relay.diagnose() if one.name.partition(":")[0] not in _ABOUT_PROCESSES]
+        alerts = [f"{one.problem} {one.advice}" for one in found if one.level != "notice"]
+        return alerts, {one.name for one in found if one.level == "notice"}
+
+    def _pause(self, kind: PauseKind, name: str, seconds: float) -> None:
+        self._insist(f"pause {name}", lambda relay: relay.pauses.pause(kind, name, reason="chaos", force=True))
+        time.sleep(seconds)
+        self._insist(f"resume {name}", lambda relay: relay.pauses.resume(kind, name))
+
+    def _reshard(self, stream: str) -> None:
+        shards = self._rng.choice([number for number in range(1, MAX_SHARDS + 1) if number != self._shards[stream]])
+        self._shards[stream] = shards
+        self._insist(
+            f"reshard {stream} {shards}",
+            lambda relay: relay.reshard(stream, shards, timeout=_ATTEMPT, progress=self._log.write),
+        )
+        self.resharded[stream] = time.time()
+
+    def _insist(self, what: str, command: Callable[[Relay], object]) -> None:
+        deadline = time.monotonic() + _GIVE_UP
+        while True:
+            self._log.write(what)
+            try:
+                with self._relay() as relay:
+                    command(relay)
+            except (RelayError, SQLAlchemyError) as error:
+                self._log.write(f"failed: {error!r}")
+                if time.monotonic() > deadline:
+                    raise
+                time.sleep(0.3)
+            else:
+                return self._log.write("done")
+
+    @contextlib.contextmanager
+    def _relay(self) -> Iterator[Relay]:
+        """With new connections, as each call of ``zzol-relay`` has."""
+        relay = Relay(self._settings.database_url, self._streams, settings=self._settings, worker=False)
+        try:
+            yield relay
+        finally:
+            relay.stop()
