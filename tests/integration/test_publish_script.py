@@ -16,6 +16,7 @@ from tests.support.streams import entries, values
 from zzol_relay import Event, Settings, Stream
 from zzol_relay.core.ordering import Mode, OutgoingEvent
 from zzol_relay.core.telemetry import DataLossDetected
+from zzol_relay.streams.epochs import epoch_command
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
 from zzol_relay.streams.outcome import Outcome, OutcomeKind
 
@@ -92,8 +93,9 @@ def test_a_failing_xadd_leaves_nothing_behind(send, redis_client):
     assert send(1, Mode.NEXT).kind is OutcomeKind.PUBLISHED
 
 
-def test_a_command_proven_under_another_epoch_is_refused(send, redis_client):
-    stale = send.command(1, Mode.HEAD)
+@pytest.mark.parametrize("mode", [Mode.HEAD, Mode.REPLAY])
+def test_a_command_proven_under_another_epoch_is_refused(mode, send, redis_client):
+    stale = send.command(1, mode)
     redis_client.flushall()
     assert kinds(send.publisher.publish([stale])) == ["EPOCH"]
     assert entries(redis_client) == []
@@ -198,28 +200,32 @@ def test_a_failing_event_stops_only_the_later_ones_of_its_channel(send, redis_cl
     assert "WRONGTYPE" in outcomes[0].detail
 
 
+def epoch_after(redis_client: Any, known: str) -> str:
+    """What a reader does that has seen the entry ``known``."""
+    return redis_client.execute_command(*epoch_command(KEY, known))[0]
+
+
 def test_a_stream_behind_an_acknowledged_entry_begins_a_new_epoch(send, redis_client, facts):
     """A Redis restored from an older dump still has its epoch. Only the last entry id shows the loss."""
     send(1, Mode.NEXT)
     send.publisher.learn()
     assert facts.all() == []
-    send.publisher.learn((), {KEY: "99999999999999-0"})
+    epoch_after(redis_client, "99999999999999-0")
+    send.publisher.learn()
     assert [fact.reason for fact in facts.all()] == ["the stream is older than an acknowledged entry"]
     send.publisher.learn()
     assert len(facts.all()) == 1
 
 
-def test_one_loss_begins_one_epoch(send, redis_client, facts, make_publisher):
+def test_one_loss_begins_one_epoch(send, redis_client, facts):
     """Each process has seen other entries when Redis loses them all. A second epoch would make every client reload
     again."""
     first, second = (send(number, Mode.NEXT).detail for number in (1, 2))
     before = send.publisher.epoch(KEY)
     redis_client.flushall()
-    epochs = set()
-    for known in (first, second, ""):
-        publisher = make_publisher()
-        publisher.learn((), {KEY: known} if known else {})
-        epochs.add(publisher.epoch(KEY))
+    epochs = {epoch_after(redis_client, known) for known in (first, second, "")}
+    send.publisher.learn()
+    epochs.add(send.publisher.epoch(KEY))
     assert len(epochs - {before}) == len(epochs) == 1
     assert [type(fact) for fact in facts.all()] == [DataLossDetected]
 

@@ -9,7 +9,8 @@ from zzol_relay.app.consumers import Consumers
 from zzol_relay.app.realtime import RealTime
 from zzol_relay.core.observers import Counters
 from zzol_relay.operations.process_health import Health
-from zzol_relay.settings import Settings, Stream
+from zzol_relay.settings import Settings
+from zzol_relay.streams.layouts import KnownLayouts
 
 __all__ = ["heartbeat"]
 
@@ -17,7 +18,7 @@ __all__ = ["heartbeat"]
 def heartbeat(
     health: Health,
     counters: Counters,
-    streams: Mapping[str, Stream],
+    streams: KnownLayouts,
     consumers: Consumers,
     realtime: RealTime,
     broken_shards: Mapping[str, str],
@@ -36,7 +37,7 @@ def heartbeat(
         },
         "ages": counters.publish_ages(),
         "declared": {
-            "streams": {stream.name: stream.shards for stream in streams.values()},
+            "streams": {stream.name: stream.shards for stream in streams.declared.values()},
             "on_dead_letter": settings.on_dead_letter,
             "consumers": {
                 each.name: {"stream": each.stream.name, "on_dead_letter": each.on_dead_letter}
@@ -48,4 +49,6 @@ def heartbeat(
         "broken_shards": dict(list(broken_shards.items())[:32]),
         "respects_pauses": True,
         "repairs_losses": True,
+        "follows_layouts": True,
+        "layouts": streams.shards(),
     }

@@ -17,6 +17,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from zzol_relay.app.consumers import Consumers
+from zzol_relay.app.following import Following
 from zzol_relay.app.forks import notice_fork, reset_after_fork, reset_if_patched
 from zzol_relay.app.heartbeat import heartbeat
 from zzol_relay.app.realtime import RealTime
@@ -24,13 +25,11 @@ from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError, S
 from zzol_relay.core.event_defaults import complete
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.observers import Counters, Observers
-from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.shard_state import PublishedEntry
 from zzol_relay.core.telemetry import LoopSucceeded, Observer
 from zzol_relay.database.claims import ClaimStore
 from zzol_relay.database.connection import Database
 from zzol_relay.database.dead_letter_queue import DeadLetterQueue
-from zzol_relay.database.durable_streams import DurableStore
 from zzol_relay.database.errors import log_failure
 from zzol_relay.database.failed_attempts import FailedAttempts
 from zzol_relay.database.instances import InstanceStore
@@ -39,8 +38,8 @@ from zzol_relay.database.losses import LossStore
 from zzol_relay.database.maintenance import MaintenanceStore
 from zzol_relay.database.outbox import OutboxWriter
 from zzol_relay.database.parking import ParkingStore
-from zzol_relay.database.pauses import PauseStore
 from zzol_relay.database.repair import RepairStore
+from zzol_relay.database.restores import RestoreStore
 from zzol_relay.database.statistics import StatisticsStore
 from zzol_relay.database.verification import VerificationStore
 from zzol_relay.operations.neighbours import Neighbours
@@ -57,13 +56,14 @@ from zzol_relay.outbox.poller import Poller
 from zzol_relay.outbox.poller_lease import PollerLease
 from zzol_relay.outbox.recorder import Recorder
 from zzol_relay.outbox.repair import Repair
+from zzol_relay.outbox.restore_check import RestoreCheck
 from zzol_relay.outbox.scheduled_events import ScheduledEvents
 from zzol_relay.outbox.scheduler import DailyJob, Job, Scheduler
 from zzol_relay.outbox.watcher import Watcher
 from zzol_relay.settings import Settings, Stream, by_name
 from zzol_relay.streams.cluster import Servers
-from zzol_relay.streams.keys import stream_keys
-from zzol_relay.streams.outbox_publisher import OutboxPublisher
+from zzol_relay.streams.database_marks import DatabaseMarks
+from zzol_relay.streams.layouts import KnownLayouts
 from zzol_relay.streams.trim_when_full import trim_when_full
 from zzol_relay.streams.verification import Verifier
 from zzol_relay.tracing import traced
@@ -98,7 +98,7 @@ class RelayProcess:
         self.settings = settings or Settings.load(**options)
         self._engine = engine
         self._runs_poller = worker
-        self._streams = by_name(streams)
+        self._streams = KnownLayouts(self.settings.key_prefix, by_name(streams))
         self._role = "worker" if worker and not self._streams else "app+worker" if worker else "app"
         self._given_name = name
         self._counters = Counters()
@@ -120,12 +120,16 @@ class RelayProcess:
         self._id = uuid.uuid4().bytes
         self._complete = traced(complete) if settings.tracing else complete
         self._database = Database(self._engine, settings, observe)
-        self._claims = ClaimStore(self._database, settings, self._id)
+        self._claims = ClaimStore(self._database, settings, self._id, self._streams.corrected)
         self._instances = InstanceStore(self._database)
         self._upkeep = MaintenanceStore(self._database, settings)
-        self._pauses = KnownPauses(PauseStore(self._database).all, self._resume)
-        self._layouts = LayoutStore(self._database)
-        self._has_declared = False
+        # For upkeep. The publisher's connections run a script on each shard before they can be used.
+        self._redis = Servers(settings.redis_url, timeout=settings.redis_timeout)
+        self._following = Following(
+            self._database, self._redis, settings, self._streams, observe,
+            on_resume=self._resume, on_change=lambda: self._wake("heartbeat"),
+        )  # fmt: skip
+        self._pauses, self._publisher = self._following.pauses, self._following.publisher
         self._build_publishing()
         self._cleanup = Cleanup(self._upkeep, DeadLetterQueue(self._database, settings), settings, self._id, observe)
         self._neighbours = Neighbours(self._database, self._redis, settings)
@@ -135,15 +139,14 @@ class RelayProcess:
         self.events, self.republish = tools.events, tools.republish
         self.retries, self.pauses, self.clients = tools.retries, tools.pauses, tools.clients
         self._consumers = Consumers(
-            self._engine, self._database, settings, observe, self._health.liveness, self._pauses
+            self._engine, self._database, settings, observe, self._health.liveness, self._pauses, self._streams
         )
-        self._realtime = RealTime(settings, self._streams, self._complete, self._pauses, observe)
+        self._realtime = RealTime(
+            settings, self._streams, self._complete, self._pauses, observe, self._database, self._following.declare
+        )
 
     def _build_publishing(self) -> None:
         settings, observe = self.settings, self._observers
-        self._publisher = OutboxPublisher(settings, self._streams.values(), observe)
-        # For upkeep. The publisher's connections run a script on each shard before they can be used.
-        self._redis = Servers(settings.redis_url, timeout=settings.redis_timeout)
         self._circuit = CircuitBreaker(
             self._probe_redis,
             base=settings.reconnect_delay,
@@ -154,7 +157,7 @@ class RelayProcess:
         verifier, repairs = Verifier(self._redis), RepairStore(self._database)
         self._loss_check = LossCheck(
             VerificationStore(self._database),
-            self._layouts,
+            LayoutStore(self._database),
             LossStore(self._database, settings),
             verifier,
             settings.key_prefix,
@@ -162,11 +165,15 @@ class RelayProcess:
             observe,
             self._follow_epochs,
         )
+        self._restore_check = RestoreCheck(
+            RestoreStore(self._database, settings), DatabaseMarks(self._redis, settings.key_prefix)
+        )
         gaps = Gaps(self._database, verifier, settings, self._suspect)
         delivery = Delivery(self._publisher, self._circuit, self._claims, gaps, observe)
         self._after_commit = AfterCommit(
-            delivery, self._id, self._claims, self._publisher, self._circuit, self._pauses, settings, observe, self.wake
-        )
+            delivery, self._id, self._claims, self._publisher, self._circuit, self._pauses, self._streams,
+            settings, observe, self.wake,
+        )  # fmt: skip
         self._holds = Holds(
             ParkingStore(self._database), self._claims, self._publisher, self._pauses, settings, observe
         )
@@ -362,6 +369,9 @@ class RelayProcess:
         self._observers.add(self._counters)
         self._database.abandon()
         declared = self._consumers.declared
+        # Without the watchers of the parent.
+        shards, self._streams = self._streams.shards(), KnownLayouts(self.settings.key_prefix, self._streams.declared)
+        self._streams.follow(shards)
         self._build()
         self._consumers.declared = declared
         if was_started:
@@ -371,9 +381,10 @@ class RelayProcess:
 
     def run_once(self) -> int:
         """Publish all events that are due, on this thread. Returns how many. Works without ``start()``."""
-        self._pauses.refresh()
-        self._declare()
+        self._following.refresh()
+        self._following.declare()
         if self._circuit.check():
+            self._restore_check.run_once()
             self._loss_check.run_once(at_once=True)
         self._scheduled.run_once(always=True)
         self._claims.search_from_start()
@@ -462,6 +473,7 @@ class RelayProcess:
 
         if self._poller_lease.held:
             with self._poller_lease.attempt("loss-check"):
+                self._restore_check.run_once()
                 self._loss_check.run_once(may_continue)
 
     def _suspect(self, row: PublishedEntry) -> None:
@@ -471,12 +483,6 @@ class RelayProcess:
     def _follow_epochs(self) -> None:
         with suppress(BrokerUnavailableError):
             self._publisher.learn()
-
-    def _declare(self) -> None:
-        if not self._has_declared:
-            self._layouts.declare(self._streams.values())
-            DurableStore(self._database).declare(self._streams.values())
-            self._has_declared = True
 
     def _park(self) -> None:
         self._holds.park(lambda: self._state == "started" and self._poller_lease.held)
@@ -492,9 +498,7 @@ class RelayProcess:
 
     def _trim(self) -> None:
         def shards() -> list[str]:
-            keys = [
-                key for s in self._streams.values() for key in stream_keys(self.settings.key_prefix, s.name, s.shards)
-            ]
+            keys = [key for name in self._streams for key in self._streams.keys_of(name)]
             # Direct events need no database.
             with suppress(SQLAlchemyError, SchemaError):
                 keys += StatisticsStore(self._database).stream_keys()
@@ -503,8 +507,13 @@ class RelayProcess:
         trim_when_full(self._redis, shards)
 
     def _read_pauses(self) -> None:
-        if self._health.schema_fits():
-            self._pauses.refresh()
+        try:
+            if self._health.schema_fits():
+                self._following.refresh()
+        finally:
+            if not self._circuit.is_open:
+                self._following.follow_notes()
+                self._following.write_notes()
 
     def _resume(self) -> None:
         self._claims.search_from_start()
@@ -518,7 +527,7 @@ class RelayProcess:
         # No error if the tables are missing, so that the relay is ready soon after the migration.
         if self._health.schema_fits():
             self.beat()
-            self._declare()
+            self._following.declare()
             if not self._circuit.is_open:
                 self._neighbours.announce(
                     self._id, {*self._streams, *(each.stream.name for each in self._consumers.declared.values())}
@@ -526,16 +535,13 @@ class RelayProcess:
 
     def _clean_up(self, not_within: float) -> None:
         with self._health.liveness.watching("cleanup", self.settings.liveness_grace):
+            # After a long time without a worker, rows may be old and not yet looked up in Redis.
+            if not self._circuit.is_open:
+                self._loss_check.run_once(lambda: self._state == "started")
             self._cleanup.run_once(not_within=not_within)
 
     def _learn_epochs(self) -> None:
-        """Read the epoch of each shard in Redis, and what publishing has to know from the database."""
-        try:
-            self._pauses.refresh()
-            self._declare()
-        except Exception as error:
-            log_failure(_log, "could not read the pauses and declare the streams", error)
-        self._publisher.learn()
+        self._following.learn()
 
     def _probe_redis(self) -> None:
         if "OOM" in self._circuit.reason:

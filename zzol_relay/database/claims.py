@@ -15,6 +15,7 @@ from typing import Any
 from sqlalchemy import BindParameter, Connection, bindparam, case, func, select, update
 
 from zzol_relay.core.error_report import MAX_ERROR, ErrorReport
+from zzol_relay.core.events import Event
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.ordering import OutgoingEvent, Place, plan_batch
 from zzol_relay.core.retry_policy import batch_limit, is_last_attempt
@@ -73,8 +74,18 @@ class ClaimStore:
     Methods that change claimed rows return the ids of the rows that still belonged to the caller.
     """
 
-    def __init__(self, database: Database, settings: Settings, process: bytes) -> None:
-        """The tokens of all claims begin like the id of this ``process``, so that others can take them over."""
+    def __init__(
+        self,
+        database: Database,
+        settings: Settings,
+        process: bytes,
+        present_key: Callable[[Event, str], str] = lambda event, key: key,
+    ) -> None:
+        """The tokens of all claims begin like the id of this ``process``, so that others can take them over.
+
+        ``present_key`` returns the shard that an event belongs to now, given the one that its row names.
+        """
+        self._present_key = present_key
         self._db = database
         self._settings = settings
         self._process = process
@@ -123,10 +134,23 @@ class ClaimStore:
         send = tuple(row for row, _ in plan.send)
         if send:
             connection.execute(self._mark_claimed, {"ids": [row.id for row in send], "token": token})
+            self._move(connection, send)
         if plan.wait:
             postpone(connection, self._t, plan.wait, before, self._settings)
         more = len(rows) == self._settings.batch_rows or bool(plan.leave) or self._due_rows.has_released
         return Claim(token, send, tuple(row.event_id for row in plan.wait), more)
+
+    def _move(self, connection: Connection, rows: Sequence[OutgoingEvent]) -> None:
+        """Correct the rows that were recorded for another number of shards."""
+        moved = {}
+        for row in rows:
+            if (key := self._present_key(row.event, row.stream_key)) != row.stream_key:
+                # Entry ids mean nothing in another shard.
+                moved[row.id], row.stream_key, row.former_entry_ids = key, key, ""
+        if moved:
+            t = self._t
+            values = {"stream_key": case(moved, value=t.c.id), "former_entry_ids": None}
+            connection.execute(update(t).where(t.c.id.in_(moved)).values(values))
 
     def predecessors(self, ids: Sequence[int]) -> dict[int, Predecessor]:
         """See ``read_predecessors``."""

@@ -1,8 +1,8 @@
-"""How the processes have declared each stream. A worker declares none, and reads them here."""
+"""The shards and the retention of each stream. A worker declares no streams, and reads them here."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -13,6 +13,9 @@ from zzol_relay.database.connection import Database
 from zzol_relay.settings import Stream
 
 __all__ = ["Layout", "LayoutStore"]
+
+_NEWEST_ROWS = 10_000
+"""No index finds the rows of a shard, so only these are searched."""
 
 
 class Layout(NamedTuple):
@@ -39,19 +42,24 @@ class LayoutStore:
         """By the name of the stream."""
         return self._db.run("layouts", self._read)
 
-    def declare(self, streams: Iterable[Stream]) -> None:
-        """Store these streams. If processes disagree, the one that has started last decides."""
+    def declare(self, streams: Iterable[Stream], in_use: Mapping[str, int] | None = None) -> None:
+        """Store these streams. A known stream keeps its shards; a new one gets those ``in_use``, or else its own.
+
+        If processes disagree about the rest, the one that has started last decides.
+        """
         t = self._t
         wanted = {each.name: Layout(each.shards, round(each.retention * 1000), each.groups) for each in streams}
 
         def work(connection: Connection) -> None:
             known = self._read(connection)
             for name, layout in sorted(wanted.items()):
+                rest = {"retention_ms": layout.retention_ms, "has_groups": layout.has_groups}
                 if name not in known:
+                    shards = (in_use or {}).get(name, layout.shards)
                     with suppress(IntegrityError), connection.begin_nested():
-                        connection.execute(t.insert().values(name=name, **layout._asdict()))
-                elif layout != known[name]:
-                    connection.execute(update(t).where(t.c.name == name).values(layout._asdict()))
+                        connection.execute(t.insert().values(name=name, shards=shards, **rest))
+                elif layout != known[name]._replace(shards=layout.shards):
+                    connection.execute(update(t).where(t.c.name == name).values(rest))
 
         if wanted:
             self._db.run("layouts", work)

@@ -33,6 +33,7 @@ from zzol_relay.database.errors import log_failure
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.delivery import Delivery, DeliveryResult, PublishedRow
 from zzol_relay.settings import Settings
+from zzol_relay.streams.layouts import KnownLayouts
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
 
 __all__ = ["AfterCommit"]
@@ -91,6 +92,7 @@ class AfterCommit:
         publisher: OutboxPublisher,
         circuit: CircuitBreaker,
         pauses: KnownPauses,
+        layouts: KnownLayouts,
         settings: Settings,
         observe: Observer,
         wake_poller: Callable[[], None],
@@ -101,6 +103,7 @@ class AfterCommit:
         self._publisher = publisher
         self._circuit = circuit
         self._pauses = pauses
+        self._layouts = layouts
         self._settings = settings
         self._observe = observe
         self._wake_poller = wake_poller
@@ -151,7 +154,8 @@ class AfterCommit:
             return
         deadline = time.monotonic() + self._settings.commit_wait
         may_wait = self._settings.commit_wait > 0 and not self._redis_is_slow()
-        if may_wait and not in_greenlet() and sum(row.size + _ENVELOPE for row in events) <= _LARGE:
+        is_small = sum(row.size + _ENVELOPE for row in events) <= _LARGE
+        if may_wait and is_small and not in_greenlet() and not any(map(self._hindrance, events)):
             result = self._send(events, within=self._settings.commit_wait)
             if "later" in result.deferred:
                 self._needs_connection = True
@@ -174,6 +178,12 @@ class AfterCommit:
         if paused:
             self._report_deferred(list(paused.values()), "paused")
         return [row for row in events if row.id not in paused]
+
+    def _hindrance(self, row: OutgoingEvent) -> str:
+        """Why the poller must send this event, if it must. Ask after its epoch was chosen: see ``app.following``."""
+        if self._pauses.current and self._pauses.of("stream", row.event.stream):
+            return "paused"
+        return "" if self._layouts.key_of(row.event) == row.stream_key else "epoch"
 
     def _send(self, events: Sequence[OutgoingEvent], *, within: float | None = None) -> DeliveryResult:
         thread = threading.get_ident()
@@ -237,6 +247,12 @@ class AfterCommit:
         if self._circuit.is_open:
             self._leave_to_poller(jobs, "circuit")
             return
+        by_hindrance: dict[str, list[_Job]] = {}
+        for job in jobs:
+            by_hindrance.setdefault(self._hindrance(job.event), []).append(job)
+        jobs = by_hindrance.pop("", [])
+        for cause, left in by_hindrance.items():
+            self._leave_to_poller(left, cause)
         # Threads commit in sequence order, but may reach the queue in another order.
         jobs = sorted(jobs, key=lambda job: channel_order(job.event))
         by_id = {job.event.id: job for job in jobs}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import datetime, timedelta
 from typing import NamedTuple
@@ -22,14 +22,14 @@ from zzol_relay.core.ordering import Mode, OutgoingEvent
 from zzol_relay.core.telemetry import Observer, Recorded
 from zzol_relay.database.connection import Database, database_identity, unsupported_driver
 from zzol_relay.database.errors import is_missing_table
-from zzol_relay.database.foreign_session import qualified_tables
+from zzol_relay.database.foreign_session import in_autocommit, qualified_tables
 from zzol_relay.database.outbox import OutboxWriter
 from zzol_relay.database.scheduled import ScheduledStore
 from zzol_relay.outbox.after_commit import AfterCommit
 from zzol_relay.outbox.scheduled_events import occurring_at
 from zzol_relay.outbox.transactions import RecordedEvents, events_of
-from zzol_relay.settings import Settings, Stream
-from zzol_relay.streams.keys import shard_of, stream_key
+from zzol_relay.settings import Settings
+from zzol_relay.streams.layouts import KnownLayouts
 
 __all__ = ["Recorder", "RecordingListener", "Target"]
 
@@ -63,7 +63,7 @@ class Recorder:
         self,
         database: Database,
         writer: OutboxWriter,
-        streams: Mapping[str, Stream],
+        streams: KnownLayouts,
         settings: Settings,
         epoch: Callable[[str], str | None],
         after_commit: AfterCommit | None,
@@ -73,7 +73,7 @@ class Recorder:
         self._database = database
         self._writer = writer
         self._stores: tuple[OutboxWriter, ScheduledStore] | None = None
-        self._streams = dict(streams)
+        self._streams = streams
         self._settings = settings
         self._epoch = epoch
         self._after_commit = after_commit
@@ -207,12 +207,12 @@ class Recorder:
         validate(event)
         if event.latest is not None:
             raise InvalidEventError("latest", "a recorded event is never left out; use publish() for this one")
-        stream = self._streams.get(event.stream)
-        if stream is None:
+        if event.stream not in self._streams:
             raise UnknownStreamError(event.stream, tuple(self._streams))
         data = encode_data(event.data, self._settings.max_payload_bytes)
         event = self._complete(event)
-        key = stream_key(self._settings.key_prefix, stream.name, shard_of(event.partition, stream.shards))
+        key = self._streams.key_of(event)
+        assert key is not None
         mode = Mode.NEXT if event.ordered else Mode.UNORDERED
         return OutgoingEvent(0, event, data, key, size=len(data), mode=mode, epoch=self._epoch(key) or "")
 
@@ -262,12 +262,7 @@ def _savepoint(connection: Connection) -> Iterator[None]:
 
 
 def _refuse_autocommit(connection: Connection) -> None:
-    dbapi = connection.connection.dbapi_connection
-    get_autocommit = getattr(dbapi, "get_autocommit", None) or getattr(
-        getattr(dbapi, "driver_connection", None), "get_autocommit", None
-    )
-    asked = connection.get_execution_options().get("isolation_level")
-    if asked == "AUTOCOMMIT" or (asked is None and get_autocommit is not None and get_autocommit() is True):
+    if in_autocommit(connection):
         raise RecordingError(
             "this connection is in AUTOCOMMIT mode, so the event would not be in the same transaction as your data."
             " Use a connection without AUTOCOMMIT"

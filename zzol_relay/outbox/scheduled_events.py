@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import time
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 
@@ -19,8 +19,8 @@ from zzol_relay.database.due_events import BATCH, DueEvents, ScheduledEventError
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.poller_lease import PollerLease
 from zzol_relay.outbox.scheduler import Job
-from zzol_relay.settings import Settings, Stream
-from zzol_relay.streams.keys import shard_of, stream_key
+from zzol_relay.settings import Settings
+from zzol_relay.streams.layouts import KnownLayouts
 
 __all__ = ["ScheduledEvents", "occurring_at"]
 
@@ -50,7 +50,7 @@ class ScheduledEvents:
     def __init__(
         self,
         database: Database,
-        streams: Mapping[str, Stream],
+        streams: KnownLayouts,
         settings: Settings,
         observe: Observer,
         lease: PollerLease,
@@ -59,7 +59,6 @@ class ScheduledEvents:
     ) -> None:
         self._store = DueEvents(database, self._key_of, self._report)
         self._streams = streams
-        self._key_prefix = settings.key_prefix
         self._observe = observe
         self._lease = lease
         self._circuit = circuit
@@ -116,9 +115,7 @@ class ScheduledEvents:
     def _key_of(self, channel: str, event_id: uuid.UUID) -> str | None:
         # The number of shards may have changed while the event waited.
         event = Event(channel, "", event_id=event_id)
-        if (stream := self._streams.get(event.stream)) is None:
-            return None
-        return stream_key(self._key_prefix, stream.name, shard_of(event.partition, stream.shards))
+        return self._streams.key_of(event) if event.stream in self._streams else None
 
     def _report_late(self) -> None:
         now = time.monotonic()

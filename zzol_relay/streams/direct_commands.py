@@ -11,7 +11,8 @@ from zzol_relay.core.events import Event, encode_data, entry_fields, validate
 from zzol_relay.core.ordering import Mode
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams import scripts
-from zzol_relay.streams.keys import ShardKeys, shard_of, stream_keys
+from zzol_relay.streams.keys import ShardKeys
+from zzol_relay.streams.layouts import KnownLayouts
 from zzol_relay.streams.redis_errors import describe, error_code, is_outage
 
 __all__ = ["DirectCommands", "Prepared", "refusal"]
@@ -34,11 +35,8 @@ class DirectCommands:
 
     def __init__(self, settings: Settings, streams: Mapping[str, Stream], complete: Callable[[Event], Event]) -> None:
         self._settings = settings
-        self._streams = dict(streams)
+        self._streams = streams if isinstance(streams, KnownLayouts) else KnownLayouts(settings.key_prefix, streams)
         self._complete = complete
-        self._keys = {
-            name: stream_keys(settings.key_prefix, name, stream.shards) for name, stream in self._streams.items()
-        }
         self._dedup_ms = str(round(settings.dedup_window * 1000))
         # Redis's time, taken from its entry ids. If this machine's clock is ahead, it must not trim fresh entries.
         self._redis_time: dict[str, int] = {}
@@ -50,13 +48,13 @@ class DirectCommands:
             raise InvalidEventError(
                 "event_id", "once=True needs an event_id, to recognise the event when you repeat it"
             )
-        stream = self._streams.get(event.stream)
+        stream = self._streams.declared.get(event.stream)
         if stream is None:
             raise UnknownStreamError(event.stream, tuple(self._streams))
         data = encode_data(event.data, self._settings.max_payload_bytes)
         event = self._complete(event)
-        keys = self._keys[event.stream]
-        key = keys[0 if len(keys) == 1 else shard_of(event.partition, len(keys))]
+        key = self._streams.key_of(event)
+        assert key is not None
         return Prepared(event, stream, key, entry_fields(event, data, self._settings.source), len(data), once)
 
     def add(self, prepared: Prepared, *, trim: bool = True) -> tuple[Any, ...]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import itertools
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 import redis
@@ -44,43 +44,54 @@ class OutboxPublisher:
 
     On a cluster it sends one pipeline to each node, and Redis counts as unavailable while one of them is away.
 
-    It writes the retention of ``streams`` to Redis. The retention of other streams stays as it is.
+    It writes the retention of ``streams`` to Redis. The retention of other streams stays as it is. ``streams`` may be
+    a view that changes.
+
+    With ``catch_up``, it calls that function when it has read new epochs, and uses them only after a call of ``use``.
     """
 
     def __init__(
         self,
         settings: Settings,
-        streams: Iterable[Stream] = (),
+        streams: Collection[Stream] = (),
         observe: Observer = lambda event: None,
+        catch_up: Callable[[], object] | None = None,
     ) -> None:
         self.servers = Servers(settings.redis_url, timeout=settings.redis_timeout, on_connect=self._check_epochs)
         """Its connections, also for the searches of operators."""
         self._open = None if self.servers.single is None else OpenConnections(self.servers.single)
         self._dedup_ms = str(round(settings.dedup_window * 1000))
         self._sequence_ms = str(round(settings.sequence_ttl * 1000))
-        self._retentions = {
-            key: stream.trim_ms
-            for stream in streams
-            for key in stream_keys(settings.key_prefix, stream.name, stream.shards)
-        }
+        self._streams = streams
+        self._catch_up = catch_up or (lambda: self.use(self.latest_epochs()))
         self._settings = settings
         self._observe = observe
         self._lock = threading.Lock()
-        self._epochs: dict[str, str | None] = dict.fromkeys(self._retentions)
+        self._retentions: dict[str, int] = {}
+        self._epochs: dict[str, str | None] = {}
+        self._usable: Mapping[str, str] = {}
+        self._reported: dict[str, str] = {}
 
     def epoch(self, stream_key: str) -> str | None:
-        """The last known epoch of a shard; None before the first ``learn``."""
-        return self._epochs.get(stream_key)
+        """The epoch in which to send events to a shard; None before the first ``learn``."""
+        return self._usable.get(stream_key)
 
-    def epochs(self) -> dict[str, str]:
-        """The last known epoch of each shard."""
+    def epochs(self) -> Mapping[str, str]:
+        """The epoch in which to send events, by shard. The result does not change."""
+        return self._usable
+
+    def latest_epochs(self) -> dict[str, str]:
+        """The epoch that was last read, by shard."""
         return {key: epoch for key, epoch in list(self._epochs.items()) if epoch is not None}
 
-    def learn(self, stream_keys: Iterable[str] = ()) -> None:
+    def use(self, epochs: Mapping[str, str]) -> None:
+        """Send events in these epochs from now on, if they are still the latest."""
+        with self._lock:
+            self._usable = {**self._usable, **{key: e for key, e in epochs.items() if self._epochs[key] == e}}
+
+    def learn(self, stream_keys: Iterable[str] = (), *, catch_up: bool = True) -> None:
         """Read the epochs of these shards and of all known ones. Raises ``BrokerUnavailableError``."""
-        for key in stream_keys:
-            self._epochs.setdefault(key, None)
-        keys = list(self._epochs)
+        keys = self._known_keys(stream_keys)
         try:
             for client, indexes in self.servers.split(keys):
                 connection = client.connection_pool.get_connection()
@@ -91,11 +102,28 @@ class OutboxPublisher:
         except RedisError as error:
             self.servers.refresh()
             raise BrokerUnavailableError(f"cannot read the epochs from Redis: {describe(error)}") from error
+        if catch_up and self.latest_epochs() != self._usable:
+            self._catch_up()
+
+    def report_loss(self, stream_key: str, epoch: str, cause: str) -> None:
+        """Tell the observers that this epoch began with a loss, unless they know."""
+        with self._lock:
+            before, self._reported[stream_key] = self._reported.get(stream_key), epoch
+        if before != epoch:
+            _log.warning("Redis lost data", extra={"stream_key": stream_key, "reason": LOSS_REASONS[cause]})
+            self._observe(DataLossDetected(stream_key, LOSS_REASONS[cause]))
+
+    def _known_keys(self, more: Iterable[str] = ()) -> list[str]:
+        prefix = self._settings.key_prefix
+        self._retentions = {key: s.trim_ms for s in self._streams for key in stream_keys(prefix, s.name, s.shards)}
+        for key in (*self._retentions, *more):
+            self._epochs.setdefault(key, None)
+        return list(self._epochs)
 
     def probe(self) -> None:
         """Check whether Redis accepts events. Raises ``BrokerUnavailableError`` if it does not."""
         try:
-            keys = list(self._epochs)
+            keys = self._known_keys()
             if not keys:
                 for client in self.servers.all():
                     client.ping()
@@ -261,7 +289,7 @@ class OutboxPublisher:
     def _check_epochs(self, connection: Any) -> None:
         # A new connection may lead to a Redis that came back empty or older. It must get a new epoch before a command
         # that was proven under the old one can reach it.
-        self._read_epochs(connection, [key for key in self.epochs() if self.servers.holds(connection, key)])
+        self._read_epochs(connection, [key for key in self.latest_epochs() if self.servers.holds(connection, key)])
 
     def _read_epochs(self, connection: Any, keys: Sequence[str]) -> None:
         for key in keys:
@@ -277,8 +305,7 @@ class OutboxPublisher:
                 before, self._epochs[key] = self._epochs[key], epoch
             # After a restart, the loss check finds out whether anything is missing.
             if before not in (None, epoch) and cause != "restart":
-                _log.warning("Redis lost data", extra={"stream_key": key, "reason": LOSS_REASONS[cause]})
-                self._observe(DataLossDetected(key, LOSS_REASONS[cause]))
+                self.report_loss(key, epoch, cause)
 
 
 def _outcome(reply: Any) -> Outcome:

@@ -6,7 +6,7 @@
 --       4 last sequence of the channel (unused in the modes replay, restore and unordered)
 --       5 memory of this replay (only used in the mode replay)
 -- ARGV  1 mode: next, head, replay, restore or unordered (see Mode in core/ordering.py)
---       2 epoch in which the order was proven
+--       2 epoch in which the order was proven and the shard was chosen (unused in the mode restore)
 --       3 sequence of the event
 --       4 the channel's last sequence must be this (mode next), or at least this (mode head)
 --       5 milliseconds to remember the event's id
@@ -18,7 +18,7 @@
 --   DUPLICATE <entry id>       it was there already
 --   PAST <last sequence>       the sequence is not above the channel's last one
 --   DEFERRED <last sequence>   the event before it is missing
---   EPOCH <epoch>              Redis has lost data since the order was proven
+--   EPOCH <epoch>              Redis may have lost data since, or the stream's number of shards changes
 --
 -- Redis does not roll a script back. So this one reads first, then adds the entry, and then writes its other keys: if
 -- XADD fails (no memory, wrong type), the event must not be remembered as published.
@@ -27,7 +27,7 @@ local ordered = mode == 'next' or mode == 'head'
 local replay = mode == 'replay'
 
 local shard = redis.call('HMGET', KEYS[2], 'epoch', 'retention_ms')
-if (ordered or mode == 'unordered') and shard[1] ~= ARGV[2] then
+if mode ~= 'restore' and shard[1] ~= ARGV[2] then
   return 'EPOCH ' .. (shard[1] or '')
 end
 

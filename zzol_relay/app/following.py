@@ -1,0 +1,146 @@
+"""Keeps a process in step with its deployment: the pauses, and the number of each stream's shards.
+
+A change of shards pauses the stream and then begins new epochs in Redis. A process uses an epoch only after it has read
+the pauses and the numbers, later than that epoch. So Redis refuses the recorded events of a process that has missed the
+change, however long it was frozen, and whatever Redis has lost meanwhile.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+
+from sqlalchemy.exc import SQLAlchemyError
+
+from zzol_relay.core.errors import SchemaError
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.pauses import KnownPauses, Pause
+from zzol_relay.core.telemetry import Observer
+from zzol_relay.database.connection import Database
+from zzol_relay.database.durable_streams import DurableStore
+from zzol_relay.database.errors import log_failure
+from zzol_relay.database.instances import Instance, InstanceStore
+from zzol_relay.database.layouts import LayoutStore
+from zzol_relay.database.pauses import PauseStore
+from zzol_relay.settings import Settings
+from zzol_relay.streams.cluster import Servers
+from zzol_relay.streams.layout_notes import LayoutNotes
+from zzol_relay.streams.layouts import KnownLayouts
+from zzol_relay.streams.outbox_publisher import OutboxPublisher
+
+__all__ = ["Following"]
+
+_log = get_logger("zzol_relay")
+
+
+class Following:
+    """Refreshes ``layouts`` and ``pauses``, and tells ``publisher`` which epochs it may use.
+
+    ``on_change`` is called when a stream's number of shards is new.
+    """
+
+    def __init__(
+        self,
+        database: Database,
+        redis: Servers,
+        settings: Settings,
+        layouts: KnownLayouts,
+        observe: Observer,
+        *,
+        on_resume: Callable[[], None],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._database = database
+        self._redis = redis
+        self._settings = settings
+        self._layouts = layouts
+        self._on_change = on_change
+        self._store = LayoutStore(database)
+        self._pause_store = PauseStore(database)
+        self._notes = LayoutNotes(redis, settings.key_prefix)
+        self._declaring = threading.Lock()
+        self._changing = threading.Lock()
+        self._has_declared = False
+        self._has_read = False
+        self.pauses = KnownPauses(self._read, on_resume)
+        self.publisher = OutboxPublisher(settings, layouts.values(), observe, self._catch_up)
+
+    def refresh(self) -> None:
+        """Read the pauses and the numbers of shards. Raises the database's errors."""
+        epochs = self.publisher.latest_epochs()
+        self.pauses.refresh()
+        self.publisher.use(epochs)
+
+    def learn(self) -> None:
+        """Read all that publishing has to know. Raises ``BrokerUnavailableError``, but no errors of the database."""
+        has_database = self._catch_up()
+        if not has_database:
+            self.follow_notes()
+        self.publisher.learn(catch_up=has_database)
+
+    def write_notes(self) -> None:
+        """Tell processes without a database the numbers of shards, unless Redis has them."""
+        # In this order. While a stream is paused, its number may be about to change.
+        epochs, paused = self.publisher.epochs(), self.pauses.streams
+        if self._has_read:
+            self._notes.write({name: n for name, n in self._layouts.shards().items() if name not in paused}, epochs)
+
+    def follow_notes(self) -> None:
+        """As long as this process has never read the numbers from the database, take them from Redis."""
+        if not self._has_read and (shards := self._notes.read(list(self._layouts))):
+            with self._changing:
+                if not self._has_read:
+                    self._layouts.follow(shards)
+
+    def _catch_up(self) -> bool:
+        try:
+            self.refresh()
+        except Exception as error:
+            log_failure(_log, "could not read the pauses and the numbers of shards from the database", error)
+            return False
+        return True
+
+    def _read(self) -> Sequence[Pause]:
+        pauses = self._pause_store.all()
+        # The heartbeat tries again, and reports the error.
+        with suppress(SQLAlchemyError, SchemaError):
+            self.declare()
+        # Read after the pauses, and used before them: when a change of shards lifts its pause, the new number is known.
+        shards = {name: layout.shards for name, layout in self._store.all().items()}
+        with self._changing:
+            before, self._has_read = self._layouts.shards(), True
+            self._layouts.follow(shards)
+        if before != self._layouts.shards():
+            self._on_change()
+        return pauses
+
+    # What this process declares
+
+    def declare(self) -> None:
+        """Store the streams of this process, once. Any thread may call this. Raises the database's errors."""
+        with self._declaring:
+            declared = self._layouts.declared
+            if self._has_declared or not declared:
+                return
+            known = self._store.all()
+            differing = [name for name in declared if name not in known or known[name].shards != declared[name].shards]
+            others = self._others() if differing else []
+            self._store.declare(declared.values(), _shards_of_earlier_releases(others))
+            DurableStore(self._database).declare(declared.values())
+            self._has_declared = True
+
+    def _others(self) -> list[Instance]:
+        everybody = InstanceStore(self._database).all()
+        return [each for each in everybody if not each.is_silent(self._settings.heartbeat_interval)]
+
+
+def _shards_of_earlier_releases(processes: Sequence[Instance]) -> Mapping[str, int]:
+    """These processes cannot follow, so the others must use their numbers. The one that started first decides."""
+    earlier = [each for each in processes if not each.counters.get("follows_layouts")]
+    return {
+        name: shards
+        for each in sorted(earlier, key=lambda each: each.started_at, reverse=True)
+        for name, shards in each.declares("streams").items()
+        if type(shards) is int and 0 < shards <= 1024
+    }
