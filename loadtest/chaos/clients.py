@@ -27,7 +27,7 @@ _CLIENTS = 12
 _MAX_DELAY = 1.0
 
 
-class _Listener(centrifuge.SubscriptionEventHandler):  # type: ignore[misc]
+class _Listener(centrifuge.SubscriptionEventHandler):
     def __init__(self, log: ActionLog, name: str, channel: str) -> None:
         self._log, self._prefix, self._channel = log, f"{name} {channel}", channel
         self._write("waits")
@@ -43,6 +43,7 @@ class _Listener(centrifuge.SubscriptionEventHandler):  # type: ignore[misc]
 
     async def on_subscribed(self, context: centrifuge.SubscribedContext) -> None:
         position = context.stream_position
+        assert position is not None
         if not context.recovered:
             known = position.offset if self._channel.startswith(f"{DURABLE}:") else "-"
             self._write(f"loads {context.data['sequence'] if context.data else known}")

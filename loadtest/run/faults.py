@@ -24,7 +24,7 @@ __all__ = ["FaultRunner", "Occurrence", "Targets", "recovered_after"]
 class Targets:
     """What can be broken. ``proxy`` leads to the database. ``servers`` are killed one at a time, ``workers`` together.
 
-    ``flush`` erases Redis, and then does what its operator should do.
+    ``flush`` erases Redis.
     """
 
     redis: RedisServer

@@ -30,7 +30,7 @@ FAULTS: dict[str, tuple[float | None, str]] = {
     "redis-down": (5.0, "Redis is killed, and started when the time is over"),
     "stall-redis": (2.0, "Redis hangs: connections stay open, but nothing answers (SIGSTOP)"),
     "cut-redis": (None, "every connection to Redis is closed; new ones work"),
-    "flush-redis": (None, "Redis loses its memory (FLUSHALL); then `zzol-relay republish` runs"),
+    "flush-redis": (None, "Redis loses its memory (FLUSHALL)"),
     "mysql-restart": (None, "the database is killed, and started at once"),
     "silence-mysql": (5.0, "the database seems to hang: connections work, but every reply is lost"),
     "kill-instance": (1.0, "a game server is killed, and started when the time is over"),

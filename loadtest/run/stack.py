@@ -148,16 +148,11 @@ class Stack:
         return found | {worker.name: [worker.pid] for worker in self.workers if worker.pid is not None}
 
     def flush(self) -> None:
-        """Erase Redis, and republish as docs/failures.md says. The erased entries are kept for the verdict."""
+        """Erase Redis. The erased entries are kept for the verdict."""
         self.erased += read_stream(self.redis_url, self._plan.shards, erase=True)
-        subprocess.run(
-            [sys.executable, "-m", "zzol_relay.cli", "republish", "--since", "10m", "--yes"],
-            cwd=_ROOT, env=self._environment(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, timeout=60,
-            check=True,
-        )  # fmt: skip
 
     def read_stream(self) -> list[StreamEntry]:
-        """All entries, with the erased ones. If an event was republished, only its first entry counts."""
+        """All entries, with the erased ones. If an event was sent again, only its first entry counts."""
         erased = {entry.event_id for entry in self.erased}
         return self.erased + [
             entry for entry in read_stream(self.redis_url, self._plan.shards) if entry.event_id not in erased
