@@ -57,7 +57,7 @@ async def test_the_history_of_an_empty_shard(redis_server):
         Settings.load({}, redis_url=redis_server.url), "zzol:{room:0}", lambda entry: entry
     )
     history = await reader.read("A", "0-0")
-    assert (history.epoch, history.verdict, list(history.items)) == ("", "complete", [])
+    assert (history.epoch, history.verdict, list(history.items)) == (await reader.epoch(), "complete", [])
     assert (await reader.read("A", "5-0")).verdict == "future"
     await reader.close()
 

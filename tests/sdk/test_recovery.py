@@ -86,10 +86,11 @@ def test_redis_restarts_with_its_data_and_is_then_emptied(clients, start, port, 
 
     check([False], [1])
     redis_server.restart()
-    check([False], [1, 2])
+    # Nothing proves that it has kept its newest direct events.
+    check([False, False], [1, 2])
     redis_client.connection_pool.disconnect()
     redis_client.flushall()
-    check([False, False], [1, 2, 3])
+    check([False, False, False], [1, 2, 3])
     clients.wait(lambda client: len(client.seen("connected")), 1)
 
 

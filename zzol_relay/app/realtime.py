@@ -13,6 +13,7 @@ from zzol_relay.core.events import Event
 from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.telemetry import Observer
 from zzol_relay.database.connection import Database
+from zzol_relay.database.epochs import noted_epoch
 from zzol_relay.hub.callbacks import Callbacks
 from zzol_relay.hub.hub import Hub
 from zzol_relay.hub.tokens import ClientAuthenticator
@@ -90,7 +91,8 @@ class RealTime:
 
     def hub(self, authenticator: ClientAuthenticator, callbacks: Callbacks, **options: Any) -> Hub:
         feeds = [self._feed(stream) for stream in dict.fromkeys(authenticator.streams)]
-        hub = Hub(feeds, authenticator, callbacks, observe=self._observe, **options)
+        noted = (lambda key: "") if self._database is None else functools.partial(noted_epoch, self._database)
+        hub = Hub(feeds, authenticator, callbacks, observe=self._observe, noted_epoch=noted, **options)
         self._hubs.add(hub)
         return hub
 

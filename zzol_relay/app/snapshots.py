@@ -42,7 +42,9 @@ async def take_snapshot(
     acknowledged = await handled_until(settings, key, consumer)
     reading = await _with_connection(engine, read_all)
     if isinstance(reading.state, Snapshot):
-        return Snapshot(reading.state.data, max(acknowledged, reading.state.id or "0-0", key=entry_order))
+        # The sequence too, because a repair gives new entry ids to events that the consumer has handled.
+        entry_id = max(acknowledged, reading.state.id or "0-0", key=entry_order)
+        return Snapshot(reading.state.data, entry_id, reading.handled)
     # If it has handled this channel, it does not matter how far behind it is with others.
     return Snapshot(reading.state, None if reading.handled == reading.recorded else acknowledged, reading.handled)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
 from zzol_relay.core.log import get_logger
@@ -13,6 +13,7 @@ from zzol_relay.hub.connection import Connection, Frames
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.protocol import Codec, Reply, as_json
 from zzol_relay.hub.publication import Publication, pushes
+from zzol_relay.hub.repairs import State, news
 from zzol_relay.hub.tokens import Grant
 from zzol_relay.hub.turns import Turns
 
@@ -215,6 +216,7 @@ class Member:
         self.wants_join_leave = wants_join_leave
         # Recorded events up to this one are in the client's snapshot.
         self.snapshot_sequence = 0
+        self._state = State.OWN
         self.ended = False
         self._on_end = on_end
 
@@ -255,6 +257,12 @@ class Member:
             reason = reason or "server unsubscribe"
             self.client.reply({"push": {"channel": self.channel, "unsubscribe": {"code": int(code), "reason": reason}}})
         self.end()
+
+    def begin(self, state: State, sequence: int) -> None:
+        self._state, self.snapshot_sequence = state, sequence
+
+    def news(self, publications: Sequence[Publication]) -> list[Publication] | None:
+        return news(publications, self._state, self.snapshot_sequence)
 
     def end(self) -> None:
         if not self.ended:

@@ -32,6 +32,7 @@ from zzol_relay.hub.protocol import JSON, Codec, as_json
 from zzol_relay.hub.publication import Publication, Renderer
 from zzol_relay.hub.rooms import Rooms
 from zzol_relay.hub.session import Session
+from zzol_relay.hub.shard import NotedEpoch
 from zzol_relay.hub.statistics import Statistics
 from zzol_relay.hub.tokens import ClientAuthenticator
 from zzol_relay.hub.websockets import WebSocketConnection, server_options
@@ -62,6 +63,7 @@ class Hub:
         limits: Limits,
         name: str,
         observe: Observer,
+        noted_epoch: NotedEpoch,
     ) -> None:
         if not feeds:
             raise ConfigurationError("a hub needs at least one stream: relay.hub('room', tokens=...)")
@@ -74,7 +76,7 @@ class Hub:
         statistics = Statistics(name, shards, self._clients, limits.lag_bytes, observe)
         self._observe = observe = statistics.observe
         self._registry = HubRegistry(feeds[0].settings, announces=presence)
-        self._rooms = Rooms(feeds, Renderer(callbacks.render, observe), limits, observe)
+        self._rooms = Rooms(feeds, Renderer(callbacks.render, observe), limits, observe, noted_epoch)
         self._presence = Presence(self._registry, self._clients, self._rooms, statistics.report, observe)
         membership = Membership(self._rooms, self._presence, callbacks, limits, observe)
         self._commands = Commands(authenticator, self._rooms, membership, self._presence, callbacks, limits)

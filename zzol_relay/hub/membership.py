@@ -23,6 +23,7 @@ from zzol_relay.hub.presence import Presence
 from zzol_relay.hub.protocol import Reply, Request, as_json
 from zzol_relay.hub.publication import pushes
 from zzol_relay.hub.recovery import Missed
+from zzol_relay.hub.repairs import State
 from zzol_relay.hub.rooms import Room, Rooms
 
 __all__ = ["Membership"]
@@ -87,7 +88,8 @@ class Membership:
         shard, client, epoch = room.shard, member.client, room.shard.epoch
         missed = Missed("fresh")
         if request.recover:
-            missed = await recovery.missed_since(room, request.offset, request.epoch, self._max_missed)
+            state = State.OWN if self._callbacks.snapshot is None else State.UNKNOWN
+            missed = await recovery.missed_since(room, request.offset, request.epoch, self._max_missed, state)
             if not missed.complete and request.flag & _REFUSE_IF_NOT_RECOVERED:
                 raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
         start, following = ({}, missed) if missed.complete else await self._snapshot(room, member)
@@ -112,14 +114,14 @@ class Membership:
             "positioned": True,
             "was_recovering": request.recover,
             "recovered": missed.complete,
-            "epoch": epoch_for_client(epoch, following.sequence),
+            "epoch": epoch_for_client(epoch, following.sequence if following.state is State.COUNTED else None),
             # If nothing follows, the newest position is best: it is the last to be trimmed.
             "offset": offset_of(following.after if following.publications else shard.position),
             **start,
         })  # fmt: skip
         if following.publications and not missed.complete:
             client.write(pushes(client.codec, room.channel, following.publications))
-        member.snapshot_sequence = following.sequence
+        member.begin(following.state, following.sequence)
         room.add(member)
         client.members[room.channel] = member
         self._presence.changed(member)
@@ -133,7 +135,7 @@ class Membership:
             return {}, Missed("fresh")
         # Encode it at once, because the application's state may change while we wait.
         start = {"data": Raw(as_json(snapshot.data))}
-        return start, await recovery.after_snapshot(room, snapshot.id or position, snapshot.sequence, self._max_missed)
+        return start, await recovery.after_snapshot(room, snapshot, position, self._max_missed)
 
     def _check_space(self, member: Member) -> None:
         limits, room = self._limits, self._rooms.get(member.channel)

@@ -33,16 +33,16 @@ def entry_id_of(offset: int) -> str | None:
     return None if number == _INEXACT else f"{ms + _FIRST_MS}-{number}"
 
 
-def epoch_for_client(epoch: str, sequence: int) -> str:
-    """The shard's epoch, with the last ``sequence`` that is in the client's snapshot.
+def epoch_for_client(epoch: str, sequence: int | None) -> str:
+    """The shard's epoch, with the last ``sequence`` that is in the client's snapshot, if that is known.
 
     An event may be in the snapshot before it is in the stream. The client sends the epoch back when it recovers, so
     that any server knows to leave this event out.
     """
-    return f"{epoch}~{sequence}" if sequence else epoch
+    return epoch if sequence is None else f"{epoch}~{sequence}"
 
 
-def parse_epoch(text: str) -> tuple[str, int]:
+def parse_epoch(text: str) -> tuple[str, int | None]:
     """Undo ``epoch_for_client``."""
     match = _WITH_SEQUENCE.fullmatch(text)
-    return (match[1], int(match[2])) if match else (text, 0)
+    return (match[1], int(match[2])) if match else (text, None)

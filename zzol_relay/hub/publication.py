@@ -34,13 +34,16 @@ class NotRecoverableError(RelayError):
 
 class Publication(msgspec.Struct, gc=False):
     """``id`` is that of the entry, and "0-0" if there is none. ``data`` is JSON, or empty if it is not recoverable. A
-    newer publication with the same ``latest`` may replace this one."""
+    newer publication with the same ``latest`` may replace this one. ``former`` is the first entry id of an event that
+    Redis had lost, and ``repeat`` says that this process has passed that one."""
 
     data: bytes
     id: str = "0-0"
     tags: dict[str, str] = {}
     sequence: int | None = None
     latest: str | None = None
+    former: str = ""
+    repeat: bool = False
 
     @property
     def size(self) -> int:
@@ -91,6 +94,8 @@ class Renderer:
         tags = {"type": entry.type, "id": entry.event_id}
         if (sequence := entry.sequence) is not None:
             tags["sequence"] = str(sequence)
+        if former := entry.fields.get("formerids", b"").decode(errors="replace").split():
+            return Publication(data, entry.id, tags, sequence, entry.latest, former[-1])
         return Publication(data, entry.id, tags, sequence, entry.latest)
 
     def _report(self, entry: Entry, error: Exception) -> None:

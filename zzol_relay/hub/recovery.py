@@ -6,16 +6,21 @@ Each answer is complete until the caller's next ``await``. All functions raise `
 from __future__ import annotations
 
 import dataclasses
+import enum
+import math
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Literal, NamedTuple
 
+import msgspec
+
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.log import get_logger
 from zzol_relay.hub.codes import ErrorCode, RefusedError, try_again
-from zzol_relay.hub.positions import entry_id_of, offset_of, parse_epoch
+from zzol_relay.hub.positions import entry_id_of, epoch_for_client, offset_of, parse_epoch
 from zzol_relay.hub.protocol import Reply
-from zzol_relay.hub.publication import Publication, after_sequence, latest_only
+from zzol_relay.hub.publication import Publication, latest_only
+from zzol_relay.hub.repairs import State, news
 from zzol_relay.hub.rooms import Room
 
 __all__ = ["Missed", "Snapshot", "after_snapshot", "continued", "history", "missed_since"]
@@ -23,6 +28,13 @@ __all__ = ["Missed", "Snapshot", "after_snapshot", "continued", "history", "miss
 _log = get_logger("zzol_relay.hub")
 
 _ENTRY_ID = re.compile(r"[0-9]{1,20}-[0-9]{1,20}")
+
+
+class _Sequence(enum.IntEnum):
+    """Tells a snapshot that names no sequence from one that has no recorded event yet."""
+
+    UNKNOWN = 0
+    __repr__ = int.__repr__
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -38,7 +50,7 @@ class Snapshot:
 
     data: Any
     id: str | None = None
-    sequence: int = 0
+    sequence: int = _Sequence.UNKNOWN
 
     def __post_init__(self) -> None:
         if self.id is not None and not _ENTRY_ID.fullmatch(str(self.id)):
@@ -57,16 +69,22 @@ class Missed(NamedTuple):
     after: str = ""
     publications: Sequence[Publication] = ()
     sequence: int = 0
+    state: State = State.OWN
 
     @property
     def complete(self) -> bool:
         return self.how in ("memory", "stream")
 
 
-async def missed_since(room: Room, offset: int, epoch: str, max_bytes: int) -> Missed:
-    """All that a client has missed since its position, or nothing."""
-    epoch, sequence = parse_epoch(epoch)
-    after = entry_id_of(offset)
+async def missed_since(room: Room, offset: int, epoch: str, max_bytes: int, state: State) -> Missed:
+    """All that a client has missed since its position, or nothing. ``state`` counts unless the epoch has a sequence."""
+    if not epoch and not offset:
+        epoch = await room.shard.first_epoch()
+        if not epoch:
+            return Missed("epoch")
+        room.check_not_lost(epoch)
+    epoch, counted = parse_epoch(epoch)
+    after, sequence, state = entry_id_of(offset), counted or 0, state if counted is None else State.COUNTED
     if epoch != room.shard.epoch:
         return Missed("epoch")
     if after is None:
@@ -81,8 +99,9 @@ async def missed_since(room: Room, offset: int, epoch: str, max_bytes: int) -> M
         return missed
     if _is_too_far(room, after, sequence):
         return Missed("far")
-    missed = _shorten(missed, sequence, max_bytes)
-    if not missed.complete:
+    publications = missed.publications
+    missed = _shorten(missed._replace(sequence=sequence, state=state), max_bytes)
+    if missed.how == "far" and not any(each.former for each in publications):
         room.too_far = entry_order(after), sequence
     return missed
 
@@ -92,21 +111,31 @@ def continued(missed: Missed, position: str, newer: Sequence[Publication], max_b
     if not missed.complete or not newer:
         return missed
     longer = missed._replace(after=missed.after or position, publications=[*missed.publications, *newer])
-    if not (longer := _shorten(longer, missed.sequence, max_bytes)).complete:
+    if not (longer := _shorten(longer, max_bytes)).complete:
         raise try_again("the room got too much meanwhile; try again")
     return longer
 
 
-async def after_snapshot(room: Room, after: str, sequence: int, max_bytes: int) -> Missed:
-    """What is not in a snapshot. Raises a temporary ``RefusedError`` if that is too much: a newer snapshot will do."""
+async def after_snapshot(room: Room, snapshot: Snapshot, position: str, max_bytes: int) -> Missed:
+    """What is not in a snapshot that was begun at ``position``.
+
+    Raises a temporary ``RefusedError`` if that is too much or in doubt: a newer snapshot will do.
+    """
+    after, sequence = snapshot.id or position, int(snapshot.sequence or 0)
+    state = State.COUNTED
+    if snapshot.sequence is _Sequence.UNKNOWN or snapshot.sequence is None:
+        state = State.UNKNOWN if entry_order(after) < entry_order(position) else State.MEMORY
     # Entries are trimmed only after consumers have handled them, so those are in the snapshot.
     missed = await _read_after(room, after, ignore_trimmed=True)
     if missed.how == "future":
         # Redis has lost the end of the stream. The state has all that is left.
-        return Missed("stream", sequence=sequence)
-    missed = _shorten(missed, sequence, max_bytes)
-    if not missed.complete:
+        return Missed("stream", sequence=sequence, state=state)
+    if state is State.UNKNOWN:
+        missed = missed._replace(publications=_judged_by_id(missed.publications, after, position))
+    missed = _shorten(missed._replace(sequence=sequence, state=state), max_bytes)
+    if missed.how == "far":
         _log.warning("a snapshot is too far behind its stream", extra={"stream": room.shard.stream, "id": after})
+    if not missed.complete:
         raise try_again("the state of the room is behind; try again")
     return missed
 
@@ -128,10 +157,12 @@ async def history(
         # The buffer may have given way to other rooms meanwhile.
         await room.load_history()
     found = list(buffer.publications)
+    # Repaired events belong to the history. The epoch of the answer keeps them in the next pages too.
+    sequence = 0 if limit and any(each.former for each in found) else None
     if since is not None and limit:
-        offset, epoch = since
+        offset, (epoch, counted) = since[0], parse_epoch(since[1])
         after = entry_id_of(offset)
-        if after is None or parse_epoch(epoch)[0] not in ("", shard.epoch):
+        if after is None or epoch not in ("", shard.epoch):
             raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
         if reverse:
             found = [each for each in found if entry_order(each.id) < entry_order(after)]
@@ -139,10 +170,17 @@ async def history(
             found = newer
         elif offset:
             raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
+        is_paging = reverse or not epoch or any(each.former and each.id == after for each in buffer.publications)
+        if sequence is not None and not is_paging:
+            # For a client at this position, they are old unless its snapshot lacks them.
+            sequence = counted
+            known = math.inf if counted is None else counted
+            found = [each for each in found if not each.former or (each.sequence or 0) > known]
     if reverse:
         found.reverse()
     publications = [each.as_reply() for each in (found if limit < 0 else found[:limit])]
-    return {"publications": publications, "epoch": shard.epoch, "offset": offset_of(shard.position)}
+    epoch = epoch_for_client(shard.epoch, sequence)
+    return {"publications": publications, "epoch": epoch, "offset": offset_of(shard.position)}
 
 
 async def _read_after(room: Room, after: str, *, ignore_trimmed: bool = False) -> Missed:
@@ -168,12 +206,25 @@ def _is_too_far(room: Room, after: str, sequence: int) -> bool:
     return room.too_far is not None and entry_order(after) <= room.too_far[0] and sequence <= room.too_far[1]
 
 
-def _shorten(missed: Missed, sequence: int, max_bytes: int) -> Missed:
+def _judged_by_id(publications: Sequence[Publication], after: str, position: str) -> list[Publication]:
+    """For a state that is behind this process: it has a repaired event if it had come to the event's first entry."""
+    judged = []
+    for each in publications:
+        if not each.former or entry_order(each.id) > entry_order(position):
+            judged.append(each)
+        elif entry_order(each.former) > entry_order(after):
+            judged.append(msgspec.structs.replace(each, former=""))
+    return judged
+
+
+def _shorten(missed: Missed, max_bytes: int) -> Missed:
     if not missed.complete:
         return missed
-    publications = latest_only(after_sequence(missed.publications, sequence))
+    if (lacking := news(missed.publications, missed.state, missed.sequence)) is None:
+        return Missed("epoch")
+    publications = latest_only(lacking)
     # The limit is for the data. Tags and offsets may add half as much, and a single event always fits.
     data, whole = sum([len(each.data) for each in publications]), sum([each.size for each in publications])
     if len(publications) > 1 and (data > max_bytes or whole > 1.5 * max_bytes):
         return Missed("far")
-    return missed._replace(publications=publications, sequence=sequence)
+    return missed._replace(publications=publications)

@@ -24,7 +24,7 @@ from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.protocol import Codec
 from zzol_relay.hub.publication import Publication, Renderer, after_sequence, pushes
 from zzol_relay.hub.replay_buffer import ReplayBuffer, Total
-from zzol_relay.hub.shard import Shard
+from zzol_relay.hub.shard import NotedEpoch, Shard
 from zzol_relay.hub.shared_read import SharedRead
 from zzol_relay.hub.turns import Turns
 from zzol_relay.streams.entry import Entry
@@ -120,6 +120,8 @@ class Room:
 
     def publish(self, publications: Sequence[Publication]) -> int:
         """Write to all members. Returns the number of deliveries."""
+        if any(each.former for each in publications):
+            return self._publish_repaired(publications)
         lowest = min([each.sequence or MAX_SEQUENCE for each in publications])
         encoded: dict[Codec, Frames] = {}
         write = self.writer(len(self.members), sum([each.size for each in publications]))
@@ -133,6 +135,17 @@ class Room:
                 frames = encoded[client.codec] = pushes(client.codec, self.channel, publications)
             write(client, frames)
         return len(self.members) * len(publications)
+
+    def _publish_repaired(self, publications: Sequence[Publication]) -> int:
+        deliveries = 0
+        write = self.writer(len(self.members), sum([each.size for each in publications]))
+        for member in tuple(self.members):
+            if (news := member.news(publications)) is None:
+                member.unsubscribe("insufficient state", code=UnsubscribeCode.SUBSCRIBE_AGAIN)
+            elif news:
+                write(member.client, pushes(member.client.codec, self.channel, news))
+                deliveries += len(news)
+        return deliveries
 
     def writer(self, members: int, size: int) -> Callable[[Client, Frames], None]:
         """How to write about ``size`` bytes to each of so many members: at once, or in turns if that is much."""
@@ -156,7 +169,9 @@ def _write(client: Client, frames: Frames) -> None:
 class Rooms:
     """The rooms of a hub. An empty room stays for ``Limits.replay_linger``, unless its place is needed."""
 
-    def __init__(self, feeds: Sequence[Feed], renderer: Renderer, limits: Limits, observe: Observer) -> None:
+    def __init__(
+        self, feeds: Sequence[Feed], renderer: Renderer, limits: Limits, observe: Observer, noted_epoch: NotedEpoch
+    ) -> None:
         self.turns = Turns()
         self._renderer = renderer
         self._limits = limits
@@ -171,7 +186,7 @@ class Rooms:
             Subscription(feed, [self._on_entries], self._on_loss, by_shard=True, on_demand=True) for feed in feeds
         ]
         self._shards = {
-            key: Shard(feed.settings, limits, subscription, key, self._render, self.turns)
+            key: Shard(feed.settings, limits, subscription, key, self._render, self.turns, noted_epoch)
             for feed, subscription in zip(feeds, self._subscriptions, strict=True)
             for key in feed.keys
         }

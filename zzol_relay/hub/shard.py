@@ -6,19 +6,26 @@ import asyncio
 import dataclasses
 import operator
 from collections.abc import Callable
+from typing import Any
 
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.telemetry import EntriesMissed
+from zzol_relay.hub.codes import try_again
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.publication import Publication
+from zzol_relay.hub.shared_read import SharedRead
 from zzol_relay.hub.turns import Turns
 from zzol_relay.settings import Settings
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.history import History, HistoryReader
 from zzol_relay.streams.subscription import Loss, Subscription
+from zzol_relay.streams.tasks import end_tasks
 
-__all__ = ["Shard"]
+__all__ = ["NotedEpoch", "Shard"]
+
+NotedEpoch = Callable[[str], str | None]
+"""Asks the database for the epoch in which it last saw a shard: '' if it never has, None if it fails. It blocks."""
 
 _CHECK_INTERVAL = 0.02
 _ITEM_WORK = 32
@@ -37,6 +44,7 @@ class Shard:
         key: str,
         render: Callable[[Entry], Publication | None],
         turns: Turns,
+        noted_epoch: NotedEpoch,
     ) -> None:
         self.turns = turns
         self.stream = subscription.stream
@@ -49,6 +57,11 @@ class Shard:
         self._gap_noticed_at = ""
         self._asking = asyncio.Lock()
         self._asked_epoch = ""
+        self._noted_epoch = noted_epoch
+        self._first_epoch: tuple[str, str] | None = None
+        """The epoch in which it was asked for, and the answer."""
+        self._reads: set[asyncio.Task[Any]] = set()
+        self._ask_first_epoch = SharedRead(self._read_first_epoch, self._reads)
         self._history = HistoryReader(
             settings, key, render, max_entries=limits.history_entries, max_bytes=limits.history_bytes
         )
@@ -71,6 +84,12 @@ class Shard:
                 self._asked_epoch = await self._history.epoch()
             return self.epoch or self._asked_epoch
 
+    async def first_epoch(self) -> str:
+        """The present epoch if the shard never had another, or else ''. Raises ``BrokerError`` or ``RefusedError``."""
+        if self._first_epoch is not None and self._first_epoch[0] == self.epoch:
+            return self._first_epoch[1]
+        return await self._ask_first_epoch()
+
     async def open(self) -> None:
         """Read the shard, and wait until no entry is left out any more. Raises ``BrokerUnavailableError``."""
         if not self.position:
@@ -88,6 +107,7 @@ class Shard:
         self._asked_epoch = ""
 
     async def stop(self) -> None:
+        await end_tasks(tuple(self._reads))
         await self._history.close()
 
     def lost(self, loss: Loss) -> None:
@@ -120,6 +140,17 @@ class Shard:
         index = max(index for index, item in enumerate(history.items) if not item.data)
         since, items = history.items[index].id, history.items[index + 1 :]
         return dataclasses.replace(history, verdict="far", since=since, items=items)
+
+    async def _read_first_epoch(self) -> str:
+        asked_in, first = self.epoch, await self._history.first_epoch()
+        if first:
+            noted = await asyncio.to_thread(self._noted_epoch, self.key)
+            if noted is None:
+                raise try_again("the database is unavailable; try again")
+            # Redis is asked again: a worker may have found it emptied, and noted this epoch, in the meantime.
+            first = await self._history.first_epoch() if noted in ("", first) else ""
+        self._first_epoch = asked_in, first
+        return first
 
     async def _pause(self) -> None:
         await asyncio.sleep(_CHECK_INTERVAL)

@@ -45,7 +45,7 @@ class History(Generic[T]):
 
     ``verdict`` is "complete", or says why entries may be missing before ``items``. "trimmed": older entries were
     deleted. "far": the limits did not allow to read further back. "future": the shard has no entry with that id yet.
-    ``epoch`` is the shard's, '' if it has none.
+    ``epoch`` is the shard's.
     """
 
     epoch: str
@@ -129,6 +129,13 @@ class HistoryReader(Generic[T]):
         ((epoch, *_),) = await self._client.run(epoch_command(self.key, ""))
         return str(epoch.decode())
 
+    async def first_epoch(self) -> str:
+        """The shard's epoch if Redis knows of no earlier one, or else ''. Raises ``BrokerError``."""
+        (epoch, *_), (birth, earlier) = await self._client.run(
+            epoch_command(self.key, ""), ("HMGET", ShardKeys(self.key).shard, "birth", "earlier")
+        )
+        return str(epoch.decode()) if epoch == birth and not earlier else ""
+
     async def note_quiet(self, epoch: str, since: Mapping[str, str], until: str) -> None:
         """Note that rooms got nothing from ``since`` to ``until``. Reads of all processes then skip this part, even
         after it was trimmed. Raises ``BrokerError``."""
@@ -187,7 +194,7 @@ class HistoryReader(Generic[T]):
         orders = {room: [at for at, _ in pairs] for room, pairs in found.items()}
         items_of = {room: [item for _, item in pairs] for room, pairs in found.items()}
         for request in reading:
-            since = max(request.after, state.kept_behind, reached)
+            since = max(state.complete_behind(request.after), reached)
             verdict = "complete" if since == request.after else "far" if since == reached else "trimmed"
             begin, end = (bisect.bisect(orders.get(request.room, ()), at) for at in (since, request.until or last))
             items = items_of.get(request.room, [])[begin:end]
@@ -238,33 +245,44 @@ class HistoryReader(Generic[T]):
         return found, reached
 
     async def _state(self) -> tuple[str, _State]:
-        epoch, info = await self._client.execute(
-            ("HGET", ShardKeys(self.key).shard, "epoch"), ("XINFO", "STREAM", self.key), wait=self._wait
+        # Only the script notices a restart. A Redis that nobody has asked yet still has its old epoch.
+        (raw_epoch, *_), moved, info = await self._client.execute(
+            epoch_command(self.key, ""),
+            ("HGET", ShardKeys(self.key).shard, "moved"),
+            ("XINFO", "STREAM", self.key),
+            wait=self._wait,
         )
-        epoch = (epoch or b"").decode()
+        epoch = raw_epoch.decode()
         if info is None:
             return epoch, _State((0, 0), (0, 0))
         known = dict(zip(info[::2], info[1::2], strict=True))
         last, first = entry_order(known[b"last-generated-id"].decode()), known[b"first-entry"]
-        if known.get(b"entries-added") == known[b"length"]:
-            # Nothing was ever trimmed or deleted.
-            kept_behind = (0, 0)
-        else:
-            kept_behind = _before(entry_order(first[0].decode())) if first else last
-        return epoch, _State(last, kept_behind)
+        kept_behind = _before(entry_order(first[0].decode())) if first else last
+        if known.get(b"entries-added") != known[b"length"]:
+            return epoch, _State(last, kept_behind)
+        return epoch, _State(last, kept_behind, entry_order(moved.decode()) if moved else (0, 0))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _State:
-    """The last id of a shard, and the id behind which it still has every entry."""
+    """The last id of a shard, and the id behind which it still has every entry.
+
+    ``start`` is where it began, if nothing was ever trimmed or deleted. Any other id below its first entry is from a
+    stream that was deleted as a whole.
+    """
 
     last: _Order
     kept_behind: _Order
+    start: _Order | None = None
+
+    def complete_behind(self, after: _Order) -> _Order:
+        """The lowest id, from ``after`` on, behind which no entry is missing."""
+        return after if after == self.start else max(after, self.kept_behind)
 
     def verdict(self, after: _Order) -> Verdict:
         if after > self.last:
             return "future"
-        return "trimmed" if after < self.kept_behind else "complete"
+        return "complete" if self.complete_behind(after) == after else "trimmed"
 
 
 async def handled_until(settings: Settings, key: str, consumer: str) -> str:

@@ -1,0 +1,131 @@
+"""A position holds only while Redis has lost nothing. Offset 0 without an epoch is the start of the stream."""
+
+import asyncio
+
+import pytest
+
+from tests.support.hub import add, key
+from tests.support.older import older_redis
+from tests.support.outbox import execute
+from zzol_relay import Settings, Stream
+from zzol_relay.streams.history import HistoryReader
+
+FROM_THE_START = {"recover": True, "flag": 2}
+"""What ``getState`` sends for offset 0 and an empty epoch."""
+
+
+@pytest.fixture
+def older():
+    with older_redis() as older:
+        yield older
+
+
+@pytest.mark.parametrize("stays", [True, False], ids=["the server stays", "a new server"])
+async def test_redis_returns_twice_with_the_same_copy(stays, older, serve):
+    async def publish(*data):
+        with older.client() as client:
+            add(client, "A", *data)
+
+    settings = {"redis_url": older.server.url}
+    server = await serve(settings=settings)
+    peer = await server.peer("A")
+    await publish("in the copy")
+    await peer.has("in the copy")
+    older.save()
+    await asyncio.to_thread(older.come_back)
+    await peer.push()
+    assert not (await peer.subscribe_patiently())["recovered"]
+    await peer.cut()
+    if not stays:
+        await server.hub.stop()
+    await publish(1, 2, 3, 4, 5)
+    await asyncio.to_thread(older.come_back)
+    await publish(6)
+    back = await (server if stays else await serve(settings=settings)).peer(like=peer)
+    result = await back.subscribe_patiently()
+    if result["recovered"]:
+        # From the memory of a server that has not reached Redis again. It says so as soon as it has.
+        assert stays
+        assert back.data == [1, 2, 3, 4, 5][: len(back.data)]
+        await back.push()
+        result = await back.subscribe_patiently()
+    assert not result["recovered"]
+
+
+async def test_the_history_of_a_restarted_redis_is_in_a_new_epoch_before_anybody_else_asks(older):
+    settings = Settings.load({}, redis_url=older.server.url, redis_timeout=10)
+    reader = HistoryReader(settings, key("A"), lambda entry: entry)
+    epoch = await reader.epoch()
+    older.save()
+    reader.disconnect()
+    await asyncio.to_thread(older.come_back)
+    history = await reader.read("A", "0-0")
+    await reader.close()
+    assert history.epoch != epoch
+
+
+async def test_a_stream_that_was_deleted_while_no_server_ran_is_a_loss(serve, redis_client):
+    server = await serve()
+    peer = await server.peer("A")
+    add(redis_client, "A", 1)
+    await peer.has(1)
+    await server.hub.stop()
+    last = add(redis_client, "A", 2)[0]
+    redis_client.delete(key("A"))
+    redis_client.xadd(key("A"), {"subject": "room:A", "data": 3}, f"{int(last.partition('-')[0]) + 1}-0")
+    back = await (await serve()).peer(like=peer)
+    assert not (await back.subscribe())["recovered"]
+
+
+@pytest.fixture
+def worker(sqlite_engine, make_relay):
+    return make_relay(sqlite_engine, [Stream(name="room", shards=2)], start=False, redis_timeout=10)
+
+
+@pytest.mark.parametrize("worker_has_run", [False, True])
+@pytest.mark.parametrize("before", [(), (1, 2)])
+async def test_offset_0_without_an_epoch_is_the_start_of_the_stream(
+    before, worker_has_run, worker, serve, redis_client
+):
+    if worker_has_run:
+        worker.run_once()
+    add(redis_client, "A", *before)
+    server = await serve()
+    peer = await server.peer()
+    assert (await peer.subscribe(**FROM_THE_START)).get("recovered")
+    add(redis_client, "A", 3)
+    await peer.has(*before, 3)
+    assert (await (await server.peer(like=peer)).subscribe())["recovered"]
+    for wrong in ({"epoch": "_"}, {"offset": 1}):
+        assert (await (await server.peer()).subscribe(**FROM_THE_START, **wrong))["code"] == 112
+
+
+@pytest.mark.parametrize("why", ["trimmed", "restarted", "emptied", "emptied, and the worker has noticed"])
+async def test_a_stream_that_is_not_complete_has_no_start(why, older, sqlite_engine, make_relay, serve):
+    settings = {"redis_url": older.server.url, "redis_timeout": 10}
+    worker = make_relay(sqlite_engine, [Stream(name="room", shards=2)], start=False, **settings)
+    worker.run_once()
+    with older.client() as client:
+        older.save()
+        add(client, "A", 1, 2)
+        if why == "trimmed":
+            client.xtrim(key("A"), maxlen=1, approximate=False)
+        elif why == "restarted":
+            await asyncio.to_thread(older.come_back)
+        else:
+            client.flushall()
+    if why.endswith("noticed"):
+        worker.run_once()
+    server = await serve(settings=settings)
+    peer = await server.peer()
+    assert (await peer.subscribe(**FROM_THE_START)).get("code") == 112
+    position = await server.hub.history("room:A")
+    assert (await peer.subscribe(**FROM_THE_START, offset=position["offset"], epoch=position["epoch"]))["recovered"]
+
+
+async def test_while_the_database_fails_a_client_from_the_start_tries_again(serve, sqlite_engine):
+    peer = await (await serve()).peer()
+    execute(sqlite_engine, "ALTER TABLE zzol_relay_shard RENAME COLUMN epoch TO away")
+    assert (await peer.subscribe(**FROM_THE_START)).get("temporary")
+    execute(sqlite_engine, "ALTER TABLE zzol_relay_shard RENAME COLUMN away TO epoch")
+    assert (await peer.subscribe(**FROM_THE_START)).get("recovered")
