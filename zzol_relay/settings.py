@@ -67,8 +67,8 @@ TimeOfDay = Annotated[
 class Stream(msgspec.Struct, frozen=True, kw_only=True):
     """A stream: ``Stream(name="room", shards=4)`` holds the events of all channels ``room:...``.
 
-    ``shards``: how many Redis keys share the load. Each channel is in one of them. When you change the number, events
-    may get out of order once.
+    ``shards``: how many Redis keys share the load. Each channel is in one of them. To change the number later, run
+    ``zzol-relay reshard``.
 
     ``retention``: events are deleted from Redis after about this many seconds. 0 keeps them.
 

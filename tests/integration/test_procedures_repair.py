@@ -115,7 +115,7 @@ def test_a_restored_copy_of_version_2_is_found_and_repaired(engine, restore, ins
 def test_version_2_works_until_its_owner_updates_it_and_callers_keep_their_grants(engine, install_version_2):
     owner = create_user(engine, "procedures")
     install_version_2(owner)
-    caller = create_user(engine, "caller")
+    caller = create_user(engine, "caller", without="zzol_position")
     assert sql_api.install(engine) == sql_api.problems(engine) == []
     assert check(engine.url).verdict == "warn"
     assert "updated zzol_write" in sql_api.install(plain(owner))

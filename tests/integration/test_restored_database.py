@@ -1,10 +1,10 @@
 """A restored database gives durable streams a new epoch, so that no client goes on from a history that is gone."""
 
 import pytest
-from sqlalchemy import select
 
+from tests.support.backups import back_up
 from tests.support.cli import run_cli
-from tests.support.databases import ON_ONE_DATABASE, TABLES
+from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute, record
 from tests.support.streams import entries, statuses
 from zzol_relay import DeadLetterFilter, Stream
@@ -13,21 +13,6 @@ from zzol_relay.database.durable_streams import DurableStore
 pytestmark = pytest.mark.usefixtures("relay_tables")
 
 STREAMS = [Stream(name="room", durable=True), Stream(name="news")]
-
-
-def back_up(engine):
-    """Returns a function that restores the backup, in one transaction."""
-    with engine.connect() as connection:
-        rows = {table: connection.execute(select(table)).mappings().all() for table in TABLES.metadata.sorted_tables}
-
-    def restore():
-        with engine.begin() as connection:
-            for table, kept in rows.items():
-                connection.execute(table.delete())
-                if kept:
-                    connection.execute(table.insert(), [dict(row) for row in kept])
-
-    return restore
 
 
 @pytest.fixture

@@ -73,4 +73,4 @@ def test_it_runs_without_the_repository(clean_bin, sqlite_url):
     where = run(clean_bin / "python", "-c", "import zzol_relay; print(zzol_relay.__file__)")
     assert where.stdout.startswith(str(clean_bin.parent)), where.stderr
     answer = run(clean_bin / "zzol-relay", "migrate", ZZOL_DATABASE_URL=sqlite_url)
-    assert (answer.returncode, answer.stdout, answer.stderr) == (0, "applied 0001, 0002, 0003\n", "")
+    assert (answer.returncode, answer.stdout, answer.stderr) == (0, "applied 0001, 0002, 0003, 0004\n", "")

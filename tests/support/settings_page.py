@@ -47,8 +47,17 @@ Some settings depend on each other. `dedup_window` must be longer than `poller_d
 event may be sent again in that time. `sequence_ttl` and `retention` must not be shorter than `dedup_window`.
 `commit_wait` must be shorter than `poller_delay`.
 
-A `Stream` has its own settings: `shards` (1 to 1024, default 1) and `retention` in seconds (default 600; 0 keeps all
-entries). Changing `shards` can break the order of events that are still waiting.
+A `Stream` has its own settings:
+
+| Setting | Default | Meaning |
+|---|---|---|
+| `shards` | 1 | How many Redis keys share the load, up to 1024. [`reshard`](scaling.md) changes it later. |
+| `retention` | 600 (10 min) | How long Redis keeps the events. 0 keeps them all. |
+| `groups` | `false` | Redis keeps the events until all [consumers](consumers.md) have handled them. |
+| `durable` | off | Clients get the recorded events that they have missed [from the database](durable.md). |
+| `keep` | 0 | How long the database keeps the events, if that is longer than the setting `retention`. |
+
+The database remembers `durable` and `keep`. A process that leaves them out does not change them.
 """
 
 

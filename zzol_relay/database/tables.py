@@ -205,6 +205,8 @@ class Tables:
             Column("shards", SmallInteger, nullable=False),
             Column("retention_ms", BigInteger, nullable=False),
             Column("has_groups", SmallInteger, nullable=False),
+            # 1 after ``reshard``: then no declaration changes ``shards``.
+            Column("resharded", SmallInteger, nullable=False, server_default="0"),
             # NULL unless the stream is durable.
             Column("durable_epoch", ascii_name(32)),
             Column("keep_ms", BigInteger),

@@ -20,6 +20,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import BaseRoute, Mount, Route
 
 from zzol_relay.app import Relay
+from zzol_relay.app.trimming import trimming
 from zzol_relay.core.log import get_logger
 from zzol_relay.hub import Hub, Member, RefusedError
 from zzol_relay.hub.client_data import Verbatim
@@ -31,7 +32,6 @@ from zzol_relay.server.config import Config, api_keys, has_dashboard, tokens_of
 from zzol_relay.server.dev import DevPage
 from zzol_relay.server.listener import Listener, listen
 from zzol_relay.settings import Settings
-from zzol_relay.streams.trimmer import trimming
 
 __all__ = ["run"]
 
@@ -64,7 +64,7 @@ async def _serve(settings: Settings, config: Config, dev: bool) -> None:
             stack.enter_context(serve_probes(relay, config.probe_port, config.host))
         await stack.enter_async_context(relay)
         await stack.enter_async_context(hub)
-        await stack.enter_async_context(trimming(settings, config.streams.values(), metrics))
+        await stack.enter_async_context(trimming(relay, metrics))
         socket = stack.enter_context(listen(config.host, config.port))
         address = f"http://{f'[{config.host}]' if ':' in config.host else config.host}:{socket.getsockname()[1]}"
         if dev:

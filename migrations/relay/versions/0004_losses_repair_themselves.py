@@ -87,6 +87,7 @@ def upgrade() -> None:
         sa.Column("shards", sa.SmallInteger(), nullable=False),
         sa.Column("retention_ms", sa.BigInteger(), nullable=False),
         sa.Column("has_groups", sa.SmallInteger(), nullable=False),
+        sa.Column("resharded", sa.SmallInteger(), nullable=False, server_default="0"),
         sa.Column("durable_epoch", ascii_name(32)),
         sa.Column("keep_ms", sa.BigInteger()),
         sa.Column("reuse_counts_from", time()),
