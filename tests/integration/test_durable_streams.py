@@ -2,10 +2,12 @@
 
 import pytest
 
-from tests.support.outbox import execute, record
+from tests.support.outbox import execute, record, when
 from tests.support.streams import statuses
 from zzol_relay import Settings, Stream
+from zzol_relay.core.telemetry import CleanedUp
 from zzol_relay.database.durable_streams import DurableStore
+from zzol_relay.database.instances import InstanceStore
 from zzol_relay.database.layouts import LayoutStore
 from zzol_relay.database.maintenance import MaintenanceStore
 
@@ -36,11 +38,41 @@ def test_the_cleanup_steps_over_kept_rows(producer, worker, engine, database, re
     record(producer, engine, "B", 5)
     worker.run_once()
     declare(database, keep="7d")
-    execute(engine, "UPDATE zzol_outbox_event SET channel = REPLACE(channel, 'room', 'news') WHERE id > 7")
+    execute(engine, "UPDATE zzol_outbox_event SET channel = REPLACE(channel, 'room', 'news') WHERE channel = 'room:B'")
     execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP() - INTERVAL 6 DAY")
     store = MaintenanceStore(database, Settings(cleanup_batch=2))
-    assert [store.delete_settled() for _ in range(3)] == [2, 2, 1]
+    assert [store.delete_settled() for _ in range(7)] == [0, 0, 0, 1, 2, 2, 0]
+    assert not store.more_settled()
     assert worker.cleanup() == 0
     assert statuses(engine) == {"PUBLISHED": 7}
     execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 2 DAY")
     assert worker.cleanup() == 7
+
+
+def test_operators_are_warned_of_workers_that_ignore_keep(engine, database, make_relay):
+    relay = make_relay(engine, [], start=False)
+    relay.beat()
+
+    def warnings():
+        return [each.problem for each in relay.diagnose() if each.name == "keep-ignored"]
+
+    declare(database, keep="7d")
+    assert warnings() == []
+    for number, (name, role) in enumerate((("old-worker", "app+worker"), ("old-app", "app"))):
+        InstanceStore(database).beat(bytes([number]) * 16, name, "0.2.0", role, "closed", {"respects_pauses": True})
+    assert warnings() == ["Some workers ignore keep of the streams room: old-worker."]
+    declare(database, keep="1h")
+    assert warnings() == []
+
+
+def test_the_cleanup_shows_life_and_can_stop_while_it_only_reads_kept_rows(producer, make_worker, engine, database):
+    worker = make_worker(cleanup_batch=2)
+    record(producer, engine, "A", 9)
+    declare(database, keep="7d")
+    execute(engine, "UPDATE zzol_outbox_event SET status = 'PUBLISHED', due_at = UTC_TIMESTAMP() - INTERVAL 6 DAY")
+    assert worker.cleanup() == 0
+    assert [each.table for each in worker.facts.of(CleanedUp)].count("outbox_event") == 5
+    before = len(worker.facts.of(CleanedUp))
+    when(worker, CleanedUp, worker._cleanup.stop)
+    worker.cleanup()
+    assert len(worker.facts.of(CleanedUp)) == before + 1

@@ -23,11 +23,12 @@ from tests.support.dashboard import PASSWORD, Visitor, served
 from tests.support.facts import Facts
 from tests.support.grants import PAGE, create_user, sql_statements
 from tests.support.hub import serving
-from tests.support.outbox import KEY, STREAMS, add_consumer_dead_letter, execute, record
-from tests.support.waiting import until
+from tests.support.outbox import KEY, STREAMS, add_consumer_dead_letter, column, execute, record
+from tests.support.waiting import until, wait_until
 from zzol_relay import DeadLetterFilter, Event, Relay, migrate
 from zzol_relay.core.privileges import NEEDS, Role
-from zzol_relay.core.telemetry import ConsumerDeadLettered, DataLossDetected, DeadLettered
+from zzol_relay.core.telemetry import ConsumerDeadLettered, DataLossDetected, DeadLettered, Restored
+from zzol_relay.database.layouts import LayoutStore
 from zzol_relay.database.migrate import head_revision
 from zzol_relay.database.one_trip import in_one_trip
 
@@ -50,6 +51,7 @@ OLD_ROWS = """
     UPDATE zzol_outbox_event SET status = 'IN_PROGRESS', due_at = '2020-01-01' WHERE sequence = 2
 """
 """For the cleanup: old rows. For the recovery: an event whose worker has died."""
+GROUPS = "SELECT group_names FROM zzol_relay_shard"
 FAILURE = """
     INSERT INTO zzol_relay_failure (event_id, consumer, stream_key, channel, event_type, status, attempts,
         attempt_times, last_error, location, traceback, first_at, last_at, next_at)
@@ -117,7 +119,7 @@ class User:
         deadline = time.monotonic() + 15
         while (unused := self.unused() - FOR_CHECK.union(later)) and time.monotonic() < deadline:
             time.sleep(0.05)
-        assert unused == set()
+        assert not unused, sorted(unused)
 
 
 FOR_CHECK = frozenset({"info", "SELECT outbox_channel ", "SELECT outbox_stream ", "SELECT inbox_checkpoint "})
@@ -192,13 +194,30 @@ def lose_data(engine: Engine, producer: Relay, client: redis.Redis, facts: Facts
     facts.wait_for(DataLossDetected)
 
 
+def repair_and_restore(engine: Engine, producer: Relay, client: redis.Redis, facts: Facts) -> None:
+    """Redis loses an event and a group that is reading. Then it has seen a later state of the database."""
+    client.xgroup_create(KEY, "elsewhere", "0")
+    client.xreadgroup("elsewhere", "one", {KEY: ">"}, count=1)
+    wait_until(lambda: any(b"elsewhere" in (each or b"") for each in column(engine, GROUPS)))
+    record(producer, engine, "lost")
+    wait_until(
+        lambda: column(engine, "SELECT id FROM zzol_outbox_event WHERE channel = 'room:lost' AND status = 'PUBLISHED'")
+    )
+    client.delete(*client.keys(f"{KEY}*"))
+    facts.wait_for(Restored)
+    execute(engine, "UPDATE zzol_relay_stream SET durable_epoch = 'db-1', reuse_counts_from = UTC_TIMESTAMP()")
+    client.hset(f"{KEY}:shard", "db-1", 10**9)
+
+
 @SERVERS
-def test_a_worker(make_user, engine, producer, make_relay, redis_client, facts):
+def test_a_worker(make_user, engine, database, producer, make_relay, redis_client, facts):
     prepare_work(engine, producer, redis_client)
+    LayoutStore(database).declare(STREAMS)
     user = make_user("worker")
     with make_relay(user.engine, [], redis_url=user.redis_url, start=False, max_attempts=2) as relay:
         relay.ping_redis()
         lose_data(engine, producer, redis_client, facts)
+        repair_and_restore(engine, producer, redis_client, facts)
         user.check()
 
 
@@ -233,6 +252,7 @@ async def test_an_application(make_user, engine, producer, make_relay, redis_cli
             await until(lambda: relay.clients.members("room:A"))
         record(relay, user.engine)
         await asyncio.to_thread(lose_data, engine, producer, redis_client, facts)
+        await asyncio.to_thread(repair_and_restore, engine, producer, redis_client, facts)
         await asyncio.to_thread(facts.wait_for, ConsumerDeadLettered)
         with relay.begin(user.engine) as connection:
             relay.record(connection, "room:A", "t", at=timedelta(hours=1))

@@ -40,7 +40,7 @@ class MaintenanceStore:
 
     def delete_settled(self) -> int:
         """Delete up to ``cleanup_batch`` published or discarded rows older than ``retention`` and than their stream's
-        ``keep``; returns the count.
+        ``keep``; returns the count. It may find only kept rows: then ``more_settled`` says whether to go on.
 
         Each batch starts where the last one ended. A search from the beginning would read the kept rows again, and also
         the index entries of deleted rows, which the server keeps during a long transaction such as a nightly dump.
@@ -48,13 +48,16 @@ class MaintenanceStore:
         keeps, batch = self._durable.keeps(), self._settings.cleanup_batch
         deleted = 0
         for status in _SETTLED:
-            more = True
-            while more and deleted < batch:
-                count, more = self._delete_page(status, batch - deleted, keeps)
-                deleted += count
-        if deleted < batch:
-            self._read_until = {}
+            count, more = self._delete_page(status, batch - deleted, keeps)
+            deleted += count
+            if more:
+                return deleted
+        self._read_until = {}
         return deleted
+
+    def more_settled(self) -> bool:
+        """Whether ``delete_settled`` has stopped before the last old row."""
+        return bool(self._read_until)
 
     def _delete_page(self, status: str, room: int, keeps: dict[str, float]) -> tuple[int, bool]:
         """Read the next ``cleanup_batch`` old rows, and delete up to ``room``. Returns how many, and if more follow."""

@@ -106,7 +106,7 @@ class Cleanup:
             total += deleted
             # Report each batch, so that a cleanup of hours does not look as if it hung.
             self._observe(CleanedUp(table, deleted))
-            if deleted < self._settings.cleanup_batch:
+            if deleted < self._settings.cleanup_batch and not self._upkeep.more_settled():
                 return total, True
             ended = time.monotonic()
             if ended - self._renewed > _CLEANUP_LEASE / 3:
