@@ -102,8 +102,7 @@ async def test_each_loss_is_reported_once(older, client, subscription, heard, fa
         await heard.wait(2)
         await asyncio.to_thread(older.come_back)
         await facts.until(DataLossDetected)
-        last = heard.entries[-1].id
-        await asyncio.to_thread(publisher.learn, (), {KEY: last})
+        await asyncio.to_thread(publisher.learn)
         # A new connection looks again.
         client.client_kill_filter(_type="normal", skipme=True)
         await asyncio.to_thread(facts.wait_for_beats, f"subscription {KEY}", 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import uuid
 from collections.abc import Sequence
 from typing import Any
@@ -11,7 +12,9 @@ from zzol_relay.core.data import decode_data
 from zzol_relay.core.errors import InvalidEventError
 from zzol_relay.core.events import Event
 
-__all__ = ["Entry"]
+__all__ = ["Entry", "former_ids", "is_repeat", "previous_sequence"]
+
+_ENTRY_ID = re.compile(r"\b[0-9]{1,20}-[0-9]{1,20}\b")
 
 
 class Entry:
@@ -24,12 +27,13 @@ class Entry:
     Other programs may write entries too. If one is not an event of ours, the attributes are empty or have defaults.
     """
 
-    __slots__ = ("_by_name", "channel", "data", "id", "key", "milliseconds", "type")
+    __slots__ = ("_by_name", "_repeat", "channel", "data", "id", "key", "milliseconds", "type")
 
     def __init__(self, id: str, raw: Sequence[bytes]) -> None:
         # The names stay bytes, because decoding all of them for each entry is slow.
         pairs = iter(raw)
         by_name = self._by_name = dict(zip(pairs, pairs, strict=False))
+        self._repeat = False
         self.id = id
         self.milliseconds = int(id.partition("-")[0])
         self.channel = by_name.get(b"subject", b"").decode("utf-8", "replace")
@@ -128,3 +132,18 @@ class Entry:
             return None if value is None else int(value)
         except ValueError:
             return None
+
+
+def former_ids(entry: Entry) -> list[str]:
+    """The entries of this event that Redis has lost, the newest first. Empty unless a repair has added the entry."""
+    return _ENTRY_ID.findall(entry._text(b"formerids")) if b"formerids" in entry._by_name else []
+
+
+def previous_sequence(entry: Entry) -> int | None:
+    """The sequence before this recorded event in its channel, 0 for the first. None for direct events."""
+    return entry._number(b"prevsequence")
+
+
+def is_repeat(entry: Entry) -> bool:
+    """Whether a repair has added an event that the live reader has had, or that is older than the reader."""
+    return entry._repeat

@@ -1,10 +1,11 @@
 """Reads the new entries of many shards over one connection, with one blocking XREAD for all of them.
 
 XREAD cannot span the slots of a cluster, so there each shard has a connection of its own. ``live_shard`` decides what
-the replies mean. This module keeps two rules for it:
+the replies mean. This module keeps three rules for it:
 
 - Each shard is checked on each new connection before it is read, and every few seconds after that.
 - Entries are delivered only if their shard's epoch, asked after the read on the same connection, has not changed.
+- After a pause or a full read, the shard is also asked whether entries before them were trimmed.
 """
 
 from __future__ import annotations
@@ -130,6 +131,7 @@ class _Reader:
         self._unchecked: list[LiveShard] = []
         self._due: list[LiveShard] = []
         self._next_checks = 0.0
+        self._sent_at = time.monotonic()
         self._reads: _Reads | None = None
         self._waking: asyncio.Task[None] | None = None
         self._task = asyncio.create_task(self._run(), name=f"zzol-relay-subscription-{key or 'all'}")
@@ -208,12 +210,12 @@ class _Reader:
         if not shards:
             raise RedisError(next((shard.error for shard in self.shards), "no shard is left"))
         until = 0.0 if self._due else self._next_checks
-        reads = self._reads = _Reads(connection, shards, until, self._answered, wakeable=not self._key)
+        reads = self._reads = _Reads(connection, shards, until, self._sent_at, self._answered, wakeable=not self._key)
         try:
             # A server that hangs, or a half-open connection, is given up soon after the block ends.
             await connection.follow(reads.commands(), reads.on_replies, _BLOCK + self._timeout)
         finally:
-            self._reads = None
+            self._reads, self._sent_at = None, reads.sent_at
         self._unchecked += reads.in_new_epoch
         if not self._due and (reads.idle or self.read_at >= self._next_checks):
             # If a stream was emptied, its new entries may be below our position. Only a check finds that.
@@ -268,7 +270,7 @@ class _Reads:
     """One read after another of the same shards, up to the time ``until``. If that is 0: one read that does not block.
 
     If ``wakeable``, the reads include ``wake_key``, a stream that does not exist. An entry there ends the block.
-    (CLIENT UNBLOCK would need an administrator's rights.)
+    (CLIENT UNBLOCK would need an administrator's rights.) ``sent_at`` is when the last answered read was sent.
     """
 
     def __init__(
@@ -276,11 +278,14 @@ class _Reads:
         connection: Connection,
         shards: Sequence[LiveShard],
         until: float,
+        sent_at: float,
         answered: Callable[[], None],
         *,
         wakeable: bool,
     ) -> None:
         self.until = until
+        self.sent_at = self._sending_at = sent_at
+        self._patience = min(shard.patience for shard in shards)
         self.wake_key = f"{shards[0].key}:wake:{secrets.token_hex(8)}"
         self.idle = False
         self.in_new_epoch: list[LiveShard] = []
@@ -292,12 +297,15 @@ class _Reads:
             self._positions[self.wake_key.encode()] = b"0-0"
         few = len(shards) <= _FEW
         block = ("BLOCK", round(_BLOCK * 1000)) if until else ()
-        self._xread = ("XREAD", "COUNT", _BATCH if few else _SMALL_BATCH, *block, "STREAMS", *self._positions)
+        self._count = _BATCH if few else _SMALL_BATCH
+        self._xread = ("XREAD", "COUNT", self._count, *block, "STREAMS", *self._positions)
         self._ask_epochs = {key: shard.ask_epoch for key, shard in self._shards.items()} if few else {}
         # What was read and waits for its epochs, by key.
         self._rows: dict[bytes, Any] = {}
+        self._behind: list[bytes] = []
 
     def commands(self) -> tuple[Command, ...]:
+        self._sending_at = time.monotonic()
         # Redis runs the other commands right after the read, so they return the epochs of the entries just read.
         return ((*self._xread, *self._positions.values()), *self._ask_epochs.values())
 
@@ -312,17 +320,27 @@ class _Reads:
             raise RedisError("another server has become the primary")
         self._answered()
         if self._rows:
-            return self._deliver(dict(zip(self._rows, replies, strict=True)))
+            infos, epochs = replies[: len(self._behind)], replies[len(self._behind) :]
+            return self._deliver(
+                dict(zip(self._rows, epochs, strict=True)), dict(zip(self._behind, infos, strict=True))
+            )
+        # What we have not read was added after the read before this one was sent.
+        if time.monotonic() - self.sent_at > self._patience:
+            for shard in self._shards.values():
+                shard.behind = True
+        self.sent_at = self._sending_at
         self.idle = not replies[0]
         self._rows = {key: rows for key, rows in replies[0] or () if rows and key in self._shards}
         if not self._rows:
             return False
-        if self._ask_epochs:
-            return self._deliver(dict(zip(self._ask_epochs, replies[1:], strict=True)))
-        self._connection.send([self._shards[key].ask_epoch for key in self._rows])
+        self._behind = [key for key in self._rows if self._shards[key].behind]
+        if self._ask_epochs and not self._behind:
+            return self._deliver(dict(zip(self._ask_epochs, replies[1:], strict=True)), {})
+        ask_infos: list[Command] = [("XINFO", "STREAM", key) for key in self._behind]
+        self._connection.send([*ask_infos, *(self._shards[key].ask_epoch for key in self._rows)])
         return True
 
-    def _deliver(self, epochs: dict[bytes, Any]) -> bool:
+    def _deliver(self, epochs: dict[bytes, Any], infos: dict[bytes, Any]) -> bool:
         read, self._rows = self._rows, {}
         for key, rows in read.items():
             self._positions[key] = rows[-1][0]
@@ -336,5 +354,8 @@ class _Reads:
             self._connection.send(self.commands())
         for key, rows in read.items():
             if shard := self._shards.get(key):
-                shard.deliver(rows)
+                kept = shard.after_gap(rows, infos[key]) if key in infos else rows
+                shard.behind = shard.behind or len(rows) == self._count
+                if kept:
+                    shard.deliver(kept)
         return go_on

@@ -16,6 +16,7 @@ from typing import Any
 from zzol_relay.core.errors import (
     BrokerUnavailableError,
     InvalidEventError,
+    PausedError,
     PublishUncertainError,
     RelayError,
     RequestError,
@@ -146,7 +147,7 @@ class Requests:
                 raise
 
     async def _send_and_wait(self, event: Event, request: _Request) -> Entry:
-        failures = 0
+        failures, sent_as = 0, None
         while request.answer is None:
             if isinstance(request.problem, RequestError):
                 raise request.problem
@@ -154,10 +155,16 @@ class Requests:
             pause = None
             if request.entry_id is None:
                 try:
-                    request.entry_id = await self._publish(event)
+                    request.entry_id = sent_as = await self._publish(event)
                     if not self._closed:
                         request.problem = None
                     continue
+                except PausedError:
+                    if sent_as is None:
+                        raise
+                    # It went out before the pause, so its answer may still come. A change of shards pauses the stream,
+                    # and the new shard would take it for another request.
+                    request.entry_id = sent_as
                 except (BrokerUnavailableError, PublishUncertainError) as error:
                     # Try again: the event is added only once. If only Redis's reply was lost, the answer may come
                     # anyway.

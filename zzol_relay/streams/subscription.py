@@ -6,7 +6,9 @@ asyncio. A shard is read once for all its subscriptions, and only while one of t
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
+import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Self
@@ -14,14 +16,16 @@ from typing import Self
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed, ListenerFailed, Observer, TelemetryEvent
+from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed, ListenerFailed, Observer
 from zzol_relay.settings import Settings, Stream
-from zzol_relay.streams.entry import Entry
+from zzol_relay.streams.entry import Entry, is_repeat
+from zzol_relay.streams.epochs import LOSS_REASONS
 from zzol_relay.streams.keys import stream_keys
 from zzol_relay.streams.live_reader import LiveReaders
 from zzol_relay.streams.live_shard import LiveShard, SubscriptionState
+from zzol_relay.streams.tasks import end_tasks
 
-__all__ = ["Entry", "Feed", "Listener", "Loss", "Subscription", "SubscriptionState"]
+__all__ = ["Entry", "Feed", "Listener", "Loss", "Subscription", "SubscriptionState", "is_doubt"]
 
 _log = get_logger("zzol_relay.subscription")
 
@@ -33,6 +37,11 @@ Listener = Callable[[str, Sequence[Entry]], None]
 
 Loss = DataLossDetected | EntriesMissed
 """Why a subscription does not deliver some entries of a shard."""
+
+
+def is_doubt(loss: Loss) -> bool:
+    """Whether Redis was restarted or the shards were changed, and all that was read is still there."""
+    return isinstance(loss, DataLossDetected) and loss.reason == LOSS_REASONS["restart"]
 
 
 class Feed:
@@ -49,12 +58,24 @@ class Feed:
         self.shards: dict[str, LiveShard] = {}
         self.subscriptions: tuple[Subscription, ...] = ()
         """They get each batch in this order: the order of their starts."""
+        self.loop: asyncio.AbstractEventLoop | None = None
+        """The loop of the subscriptions."""
+        self._retention = stream.retention
         self._holds: Counter[str] = Counter()
 
-    def hold(self, key: str) -> LiveShard:
-        """Read a shard until ``release`` was called as often as this."""
+    def reshard(self, shards: int) -> None:
+        """The stream has so many shards now. Any thread may call this."""
+        if shards != len(self.keys):
+            self.keys = stream_keys(self.settings.key_prefix, self.stream, shards)
+            if self.loop is not None:
+                # The loop may be closed.
+                with contextlib.suppress(RuntimeError):
+                    self.loop.call_soon_threadsafe(self._follow)
+
+    def hold(self, key: str, *, since: float | None = None) -> LiveShard:
+        """Read a shard until ``release`` was called as often as this. See ``LiveShard`` for ``since``."""
         if key not in self.shards:
-            shard = LiveShard(key, self._distribute, self._report)
+            shard = LiveShard(key, self._distribute, self._report, self.observe, retention=self._retention, since=since)
             self.readers.add(shard)
             self.shards[key] = shard
         self._holds[key] += 1
@@ -66,11 +87,14 @@ class Feed:
         if not self._holds[key]:
             self.readers.remove(self.shards.pop(key))
 
-    def _report(self, event: TelemetryEvent) -> None:
-        self.observe(event)
-        if isinstance(event, DataLossDetected | EntriesMissed):
-            for subscription in self.subscriptions:
-                subscription.lost(event)
+    def _follow(self) -> None:
+        # Those first that need new shards from their beginning: the others would open them at their end.
+        for subscription in sorted(self.subscriptions, key=lambda each: each._on_demand):
+            subscription._follow()
+
+    def _report(self, loss: Loss) -> None:
+        for subscription in self.subscriptions:
+            subscription.lost(loss)
 
     def _distribute(self, key: str, entries: Sequence[Entry]) -> None:
         for subscription in self.subscriptions:
@@ -83,16 +107,19 @@ class Subscription:
     It survives restarts, failovers and outages of Redis, and goes on behind the last entry it read. If Redis lost
     entries (because it was emptied, restored from an older copy, or failed over to a replica that was behind), the
     subscription reports ``DataLossDetected`` and reads the shard again from its beginning. It leaves out entries that
-    it has delivered before. Old entries can come again only if Redis began empty and somebody put them back.
+    it has delivered before. When the poller sends lost events again, you get only those that you have missed. Events
+    that an operator sends again come again, with ``replayed``. The subscription follows a change of shards.
 
-    ``on_loss`` is called when entries were lost, before any newer entry is delivered. It is also called when entries
-    were trimmed before they were read; that may be noticed a few seconds after newer ones were delivered.
+    ``on_loss`` is called before any newer entry is delivered: with ``DataLossDetected`` when Redis has lost entries or
+    may have (after each restart, failover and change of shards), and with ``EntriesMissed`` when entries were trimmed
+    before they were read.
 
     If a listener raises, it misses that batch. The error is logged and counted in ``listener_errors``, and other
     listeners are not affected. At most one read (500 entries) for each shard is in memory.
 
     With ``by_shard``, listeners get the key of the shard in place of the stream's name. With ``on_demand``, the
-    subscription reads only the shards that you ``open``.
+    subscription reads only the shards that you ``open``, and ``on_reshard`` is called when the stream has other shards.
+    With ``repeats``, listeners get all that the poller sends again.
     """
 
     def __init__(
@@ -103,6 +130,8 @@ class Subscription:
         *,
         by_shard: bool = False,
         on_demand: bool = False,
+        repeats: bool = False,
+        on_reshard: Callable[[], None] = lambda: None,
     ) -> None:
         self.stream = feed.stream
         self.listener_errors = 0
@@ -111,10 +140,15 @@ class Subscription:
         self._by_shard = by_shard
         self._feed = feed
         self._on_demand = on_demand
+        self._repeats = repeats
+        self._on_reshard = on_reshard
+        self._keys = feed.keys
+        self._retiring: dict[str, asyncio.Task[None]] = {}
         self._open: dict[str, LiveShard] = {}
         # Where we begin in shards whose reader was behind at our start. After the stop: where we ended.
         self._begins: dict[str, str] = {}
         self._started = False
+        self._started_at = 0.0
 
     def add(self, listener: Listener) -> None:
         """Add a listener. It gets every later entry."""
@@ -184,9 +218,11 @@ class Subscription:
         too. The subscription then begins at the time of this call, by Redis's clock, as soon as Redis is back.
         """
         if not self._started:
-            self._started = True
+            self._started, self._started_at = True, time.monotonic()
             _running.add(self)
             self._begins = {}
+            self._feed.loop = asyncio.get_running_loop()
+            self._keys = self._feed.keys
             self._feed.subscriptions += (self,)
             try:
                 if not self._on_demand:
@@ -206,6 +242,8 @@ class Subscription:
             for key in tuple(self._open):
                 self.close(key)
             self._begins = ended
+            retiring, self._retiring = self._retiring, {}
+            await end_tasks(list(retiring.values()))
             await self._feed.readers.wait_closed()
 
     async def __aenter__(self) -> Self:
@@ -226,6 +264,10 @@ class Subscription:
                 return
             # We are past our beginning. If lower ids come from now on, Redis has lost entries and they are new.
             del self._begins[key]
+        if self._open[key].has_repeats and not self._repeats:
+            entries = [entry for entry in entries if not is_repeat(entry)]
+            if not entries:
+                return
         name = key if self._by_shard else self.stream
         for listener in self._listeners:
             try:
@@ -254,9 +296,9 @@ class Subscription:
         A running reader may be behind the end of its shard. What it has yet to read is older than this subscription,
         which must not get it. If Redis cannot be asked for the end, the subscription begins where the reader is.
         """
-        feed = self._feed
+        feed, keys = self._feed, self._keys
         running = list(feed.shards.values())
-        shards = [feed.hold(key) for key in feed.keys]
+        shards = [feed.hold(key) for key in keys]
         try:
             ends = await feed.readers.ends(running) if running else {}
             for shard in shards:
@@ -267,12 +309,41 @@ class Subscription:
                     self._begins[shard.key] = ends[shard.key]
                 self._attach(shard.key)
         finally:
-            for key in feed.keys:
+            for key in keys:
                 feed.release(key)
+        self._retire_others()
 
-    def _attach(self, key: str) -> None:
+    def _attach(self, key: str, *, since: float | None = None) -> None:
         if self._started and key not in self._open:
-            self._open[key] = self._feed.hold(key)
+            self._open[key] = self._feed.hold(key, since=since)
+
+    def _follow(self) -> None:
+        old, self._keys = self._keys, self._feed.keys
+        if old == self._keys:
+            return
+        if not self._on_demand:
+            for key in self._keys[len(old) :]:
+                self._attach(key, since=self._started_at)
+            self._retire_others()
+        try:
+            self._on_reshard()
+        except Exception as error:
+            self._count(error)
+            _log.exception("could not follow a change of shards", extra={"stream": self.stream})
+
+    def _retire_others(self) -> None:
+        for key in self._open.keys() - {*self._keys, *self._retiring}:
+            self._retiring[key] = asyncio.create_task(self._retire(key), name=f"zzol-relay-subscription-retire-{key}")
+
+    async def _retire(self, key: str) -> None:
+        """Close a shard that is out of use when a check has shown that we have missed nothing, or reported it."""
+        shard = self._open[key]
+        await shard.next_attempt()
+        while shard.error or entry_order(shard.position) < entry_order(shard.last):
+            await shard.next_attempt()
+        del self._retiring[key]
+        if key not in self._keys:
+            self.close(key)
 
     def _count(self, error: BaseException) -> None:
         self.listener_errors += 1
