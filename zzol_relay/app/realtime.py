@@ -12,6 +12,7 @@ from zzol_relay.core.errors import PausedError, UnknownStreamError
 from zzol_relay.core.events import Event
 from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.telemetry import Observer
+from zzol_relay.database.channel_log import ChannelLog
 from zzol_relay.database.connection import Database
 from zzol_relay.database.epochs import noted_epoch
 from zzol_relay.hub.callbacks import Callbacks
@@ -39,8 +40,8 @@ class RealTime:
         complete: Callable[[Event], Event],
         pauses: KnownPauses,
         observe: Observer,
-        database: Database | None = None,
-        declare: Callable[[], None] = lambda: None,
+        database: Database,
+        declare: Callable[[], None],
     ) -> None:
         def admit(event: Event) -> Event:
             # A direct event has no place to wait in.
@@ -50,6 +51,7 @@ class RealTime:
 
         self._observe = observe
         self._streams = streams
+        self._settings = settings
         self._database = database
         self._declare = declare
         self._projections: list[Projection[Any]] = []
@@ -91,8 +93,14 @@ class RealTime:
 
     def hub(self, authenticator: ClientAuthenticator, callbacks: Callbacks, **options: Any) -> Hub:
         feeds = [self._feed(stream) for stream in dict.fromkeys(authenticator.streams)]
-        noted = (lambda key: "") if self._database is None else functools.partial(noted_epoch, self._database)
-        hub = Hub(feeds, authenticator, callbacks, observe=self._observe, noted_epoch=noted, **options)
+        durable = [feed.stream for feed in feeds if self._streams[feed.stream].durable]
+        hub = Hub(
+            feeds, authenticator, callbacks, observe=self._observe,
+            noted_epoch=functools.partial(noted_epoch, self._database),
+            # A hub may start before its relay.
+            log=ChannelLog(self._database, self._settings, self._declare if durable else lambda: None),
+            durable=durable, **options,
+        )  # fmt: skip
         self._hubs.add(hub)
         return hub
 

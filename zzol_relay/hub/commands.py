@@ -8,11 +8,12 @@ from collections.abc import Callable
 
 import msgspec
 
-from zzol_relay.hub import recovery
+from zzol_relay.hub import durable_recovery, recovery
 from zzol_relay.hub.callbacks import Callbacks, result_of
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.client_data import data_of
 from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, UnsubscribeCode
+from zzol_relay.hub.durable_room import DurableRoom
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
 from zzol_relay.hub.presence import Presence
@@ -119,8 +120,12 @@ class Commands:
 
     async def history(self, client: Client, request: Request, answer: Answer) -> None:
         since = None if request.since is None else (request.since.offset, request.since.epoch)
+        asked = request.limit, since, request.reverse, client.wait_for_turn
         async with self._rooms.visit(_member(client, request).channel) as room:
-            answer(await recovery.history(room, request.limit, since, request.reverse, client.wait_for_turn))
+            if isinstance(room, DurableRoom):
+                answer(await durable_recovery.history(room, *asked, self._limits.replay_entries))
+            else:
+                answer(await recovery.history(room, *asked))
 
     async def _roster(self, client: Client, request: Request) -> Roster:
         if not self._presence.public:

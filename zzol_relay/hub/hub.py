@@ -13,15 +13,19 @@ from typing import Any, Self
 from websockets.asyncio.server import ServerConnection
 
 from zzol_relay.core.errors import BrokerError, BrokerUnavailableError, ConfigurationError
+from zzol_relay.core.events import MAX_SEQUENCE
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubClosed, HubConnected, HubDelivered, HubRefused, Observer
-from zzol_relay.hub import asgi, recovery
+from zzol_relay.database.channel_log import ChannelLog
+from zzol_relay.hub import asgi, durable_recovery, recovery
 from zzol_relay.hub.callbacks import Callbacks
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.codes import CloseCode, check_close_code, name_of
 from zzol_relay.hub.commands import Commands
 from zzol_relay.hub.connection import PROTOBUF_SUBPROTOCOL, Connection, select_subprotocol
 from zzol_relay.hub.drain import DrainSignal, close_all
+from zzol_relay.hub.durable_room import DurableRoom
+from zzol_relay.hub.durable_streams import CHECK_INTERVAL
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.maintenance import Maintenance, repeat
 from zzol_relay.hub.membership import Membership
@@ -64,6 +68,8 @@ class Hub:
         name: str,
         observe: Observer,
         noted_epoch: NotedEpoch,
+        log: ChannelLog,
+        durable: Collection[str],
     ) -> None:
         if not feeds:
             raise ConfigurationError("a hub needs at least one stream: relay.hub('room', tokens=...)")
@@ -72,11 +78,10 @@ class Hub:
         self.draining = False
         self._origins = checked_origins(origins)
         self._clients: dict[str, Client] = {}
-        shards = {feed.stream: len(feed.keys) for feed in feeds}
-        statistics = Statistics(name, shards, self._clients, limits.lag_bytes, observe)
+        statistics = Statistics(name, lambda: self._rooms.shard_counts, self._clients, limits.lag_bytes, observe)
         self._observe = observe = statistics.observe
         self._registry = HubRegistry(feeds[0].settings, announces=presence)
-        self._rooms = Rooms(feeds, Renderer(callbacks.render, observe), limits, observe, noted_epoch)
+        self._rooms = Rooms(feeds, Renderer(callbacks.render, observe), limits, observe, noted_epoch, log, durable)
         self._presence = Presence(self._registry, self._clients, self._rooms, statistics.report, observe)
         membership = Membership(self._rooms, self._presence, callbacks, limits, observe)
         self._commands = Commands(authenticator, self._rooms, membership, self._presence, callbacks, limits)
@@ -98,6 +103,7 @@ class Hub:
         for name, step, interval in (
             ("hub", self._maintenance.check, self._maintenance.interval),
             ("hub positions", self._maintenance.note_quiet_rooms, self.limits.position_interval),
+            ("hub outbox", self._rooms.durable.check, CHECK_INTERVAL),
             ("hub presence", self._presence.wait_and_write, 0.0),
             ("hub announcements", self._presence.follow, 0.0),
         ):
@@ -262,21 +268,39 @@ class Hub:
         """The ``publications``, ``offset`` and ``epoch`` of a channel, as clients get them. Encode it with msgspec.
 
         There are at most ``Limits.replay_entries``; ``limit=-1`` gives all. ``since`` is an offset with its epoch.
+
+        In a durable stream this is one page of all that the outbox has. Ask again ``since`` its last offset.
         """
+        epoch, turn = since[1] if since else "", self._rooms.turns.take
         try:
-            async with asyncio.timeout(self.limits.command_timeout), self._rooms.visit(channel) as room:
+            async with asyncio.timeout(self.limits.command_timeout), self._rooms.visit(channel, epoch) as room:
                 # The caller may just have published an event.
+                if isinstance(room, DurableRoom):
+                    await room.reach_end()
+                    return await durable_recovery.history(room, limit, since, reverse, turn, self.limits.replay_entries)
                 await room.shard.catch_up()
                 room.check_not_lost(room.shard.epoch)
-                return await recovery.history(room, limit, since, reverse, self._rooms.turns.take)
+                return await recovery.history(room, limit, since, reverse, turn)
         except TimeoutError:
             raise BrokerUnavailableError(f"the history of {channel} could not be read in time; try again") from None
 
     async def position(self, channel: str, entry_id: str) -> tuple[int, str]:
-        """The offset and the epoch that clients see for an entry. Raises ``BrokerError``."""
+        """The offset and the epoch that clients see for an entry. Raises ``BrokerError``.
+
+        In a durable stream, direct events have no offset. You get the channel's last sequence.
+        """
+        shard, durable = self._rooms.shard_of(channel), self._rooms.durable
         try:
             async with asyncio.timeout(self.limits.command_timeout):
-                return offset_of(entry_id), await self._rooms.shard_of(channel).ask_epoch()
+                await durable.confirm(shard.stream)
+                if durable.epoch(shard.stream) is not None:
+                    room = self._rooms.get(channel)
+                    if isinstance(room, DurableRoom) and room.opened:
+                        return room.log.last, room.epoch
+                    end = await asyncio.shield(durable.reader.end(channel, MAX_SEQUENCE))
+                    if (epoch := durable.epoch(shard.stream)) is not None:
+                        return end.last, epoch
+                return offset_of(entry_id), await shard.ask_epoch()
         except TimeoutError:
             raise BrokerUnavailableError(f"the epoch of {channel} could not be read in time") from None
 

@@ -13,10 +13,11 @@ from msgspec import Raw
 
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubRefused, HubSubscribed, HubUnsubscribed, Observer
-from zzol_relay.hub import recovery
+from zzol_relay.hub import durable_recovery, recovery
 from zzol_relay.hub.callbacks import Callbacks, result_of
 from zzol_relay.hub.client import Member
 from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, try_again
+from zzol_relay.hub.durable_room import DurableRoom
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.positions import epoch_for_client, offset_of
 from zzol_relay.hub.presence import Presence
@@ -24,6 +25,7 @@ from zzol_relay.hub.protocol import Reply, Request, as_json
 from zzol_relay.hub.publication import pushes
 from zzol_relay.hub.recovery import Missed
 from zzol_relay.hub.repairs import State
+from zzol_relay.hub.room_log import Page
 from zzol_relay.hub.rooms import Room, Rooms
 
 __all__ = ["Membership"]
@@ -54,8 +56,11 @@ class Membership:
         if not (member.granted if subscribe is None else await result_of(subscribe(member))):
             raise RefusedError("permission denied")
         try:
-            async with self._rooms.visit(member.channel) as room:
-                await self._catch_up_and_join(room, member, request, answer)
+            async with self._rooms.visit(member.channel, request.epoch) as room:
+                if isinstance(room, DurableRoom):
+                    await self._join_durable(room, member, request, answer)
+                else:
+                    await self._catch_up_and_join(room, member, request, answer)
         finally:
             if not member.subscribed:
                 member.end()
@@ -104,11 +109,7 @@ class Membership:
         following = recovery.continued(following, position, meanwhile, self._max_missed)
         if missed.complete:
             start = {"publications": [each.as_reply() for each in following.publications]}
-        if member.ended or client.closed:
-            raise RefusedError("permission denied")
-        if member.revoked:
-            raise try_again("the token has changed; try again")
-        self._check_space(member)
+        self._check_still_allowed(member)
         answer({
             "recoverable": True,
             "positioned": True,
@@ -122,10 +123,58 @@ class Membership:
         if following.publications and not missed.complete:
             client.write(pushes(client.codec, room.channel, following.publications))
         member.begin(following.state, following.sequence)
+        self._add(room, member, missed.how)
+
+    async def _join_durable(
+        self, room: DurableRoom, member: Member, request: Request, answer: Callable[[Reply], None]
+    ) -> None:
+        """The reply has the first page of what the client has missed. The room sends it the rest."""
+        missed = (
+            await durable_recovery.missed_since(room, request.offset, request.epoch) if request.recover else "fresh"
+        )
+        start: Reply = {}
+        if isinstance(missed, Page):
+            await member.client.wait_for_turn(room.channel, missed.size)
+            page = room.log.in_memory(request.offset) or missed
+            start = {"publications": [each.as_reply() for each in page.publications]}
+            # Clients take this offset before they have the publications. A later one would lose those at a cut.
+            position, offset = page.until, request.offset if page.publications else page.until
+        elif request.recover and request.flag & _REFUSE_IF_NOT_RECOVERED:
+            raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
+        else:
+            asked = durable_recovery.Moment.of(room)
+            snapshot = None if self._callbacks.snapshot is None else await result_of(self._callbacks.snapshot(member))
+            if snapshot is not None:
+                start = {"data": Raw(as_json(snapshot.data))}
+            position = offset = await durable_recovery.position_of(room, snapshot, asked)
+            await member.client.wait_for_turn(room.channel, len(start.get("data", b"")))
+
+        room.check_not_lost()
+        self._check_still_allowed(member)
+        answer({
+            "recoverable": True,
+            "positioned": True,
+            "was_recovering": request.recover,
+            "recovered": isinstance(missed, Page),
+            "epoch": room.epoch,
+            "offset": offset,
+            **start,
+        })  # fmt: skip
+        room.follow(member, position)
+        self._add(room, member, missed.source if isinstance(missed, Page) else missed)
+
+    def _check_still_allowed(self, member: Member) -> None:
+        if member.ended or member.client.closed:
+            raise RefusedError("permission denied")
+        if member.revoked:
+            raise try_again("the token has changed; try again")
+        self._check_space(member)
+
+    def _add(self, room: Room, member: Member, how: str) -> None:
         room.add(member)
-        client.members[room.channel] = member
+        member.client.members[room.channel] = member
         self._presence.changed(member)
-        self._observe(HubSubscribed(shard.stream, missed.how))
+        self._observe(HubSubscribed(room.shard.stream, how))
         self._limit_connections_of_user(room, member.user)
 
     async def _snapshot(self, room: Room, member: Member) -> tuple[Reply, Missed]:

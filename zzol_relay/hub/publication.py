@@ -44,17 +44,23 @@ class Publication(msgspec.Struct, gc=False):
     latest: str | None = None
     former: str = ""
     repeat: bool = False
+    durable: bool = False
+    """Its offset is its sequence."""
+
+    @property
+    def offset(self) -> int:
+        return (self.sequence or 0) if self.durable else offset_of(self.id)
 
     @property
     def size(self) -> int:
         return len(self.data) + _ENVELOPE
 
     def as_reply(self) -> Reply:
-        return {"data": msgspec.Raw(self.data), "offset": offset_of(self.id), "tags": self.tags}
+        return {"data": msgspec.Raw(self.data), "offset": self.offset, "tags": self.tags}
 
 
 def pushes(codec: Codec, channel: str, publications: Sequence[Publication]) -> Frames:
-    messages = [codec.push(channel, each.data, offset_of(each.id), each.tags) for each in publications]
+    messages = [codec.push(channel, each.data, each.offset, each.tags) for each in publications]
     kinds = {index: (channel, each.latest) for index, each in enumerate(publications) if each.latest}
     return Frames(messages, codec.binary, kinds)
 

@@ -1,31 +1,30 @@
-"""A room is a channel with its members on this server. New entries of the streams reach the members from here.
-
-A publication is encoded once, and all that one read of the stream brings for a room is one write for each member,
-because the system call costs most.
-"""
+"""The rooms of a hub. New entries of the streams reach their members from here."""
 
 from __future__ import annotations
 
 import asyncio
+import functools
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 from zzol_relay.core.entry_ids import entry_order
-from zzol_relay.core.errors import InvalidEventError
-from zzol_relay.core.events import MAX_SEQUENCE, validate_channel
+from zzol_relay.core.errors import BrokerError, InvalidEventError
+from zzol_relay.core.events import validate_channel
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubDelivered, Observer
-from zzol_relay.hub.client import Client, Member
-from zzol_relay.hub.codes import ErrorCode, RefusedError, UnsubscribeCode, try_again
-from zzol_relay.hub.connection import Frames
+from zzol_relay.database.channel_log import ChannelLog
+from zzol_relay.hub.client import Member
+from zzol_relay.hub.codes import ErrorCode, RefusedError, try_again
+from zzol_relay.hub.durable_room import DurableRoom
+from zzol_relay.hub.durable_streams import DurableStreams
 from zzol_relay.hub.limits import Limits
-from zzol_relay.hub.protocol import Codec
-from zzol_relay.hub.publication import Publication, Renderer, after_sequence, pushes
+from zzol_relay.hub.log_reader import LogReader
+from zzol_relay.hub.publication import Publication, Renderer
 from zzol_relay.hub.replay_buffer import ReplayBuffer, Total
+from zzol_relay.hub.room import Room
 from zzol_relay.hub.shard import NotedEpoch, Shard
-from zzol_relay.hub.shared_read import SharedRead
 from zzol_relay.hub.turns import Turns
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.keys import shard_of
@@ -36,141 +35,22 @@ __all__ = ["Room", "Rooms"]
 
 _log = get_logger("zzol_relay.hub")
 
-_AT_ONCE = 2 * 1024 * 1024
-"""If all members together get more bytes than this, they get them in turns."""
-
-
-class Room:
-    def __init__(self, channel: str, shard: Shard, buffer: ReplayBuffer, reads: set[asyncio.Task[Any]]) -> None:
-        self.channel = channel
-        self.key = channel.partition(":")[2]
-        self.shard = shard
-        self.buffer = buffer
-        self.members: dict[Member, str] = {}
-        """With the user that each is counted for."""
-        self.visitors = 0
-        """Callers that use the room without being members, such as clients that are about to join."""
-        self.removed = False
-        self.too_far: tuple[tuple[int, int], int] | None = None
-        """The last entry and sequence from which a client had missed too much."""
-        self.queued_bytes = 0
-        """What each member is still to get in its turn."""
-        self.last_hidden = "0-0"
-        """The last entry that ``render`` left out."""
-        self._collecting: dict[object, list[Publication]] = {}
-        self._by_user: dict[str, list[Member]] = {}
-        self._reads = reads
-        # The history is read again if the buffer has given way to other rooms since.
-        self._history_loaded_at: int | None = None
-        self._history_read: SharedRead[None] | None = None
-
-    @property
-    def quiet_since(self) -> str:
-        """The channel got no entry after this one."""
-        newest = self.buffer.newest
-        return newest if self.last_hidden == "0-0" else max(newest, self.last_hidden, key=entry_order)
-
-    def add(self, member: Member) -> None:
-        self.members[member] = user = member.user
-        if user:
-            self._by_user.setdefault(user, []).append(member)
-
-    def discard(self, member: Member) -> None:
-        if user := self.members.pop(member):
-            self._by_user[user].remove(member)
-            if not self._by_user[user]:
-                del self._by_user[user]
-
-    def members_of(self, user: str) -> Sequence[Member]:
-        """The oldest first. Anonymous members belong to no user."""
-        return self._by_user.get(user, ())
-
-    def check_not_lost(self, epoch: str) -> None:
-        """Raises a temporary ``RefusedError`` if entries were lost during a visit. Redis has answered in ``epoch``."""
-        if self.removed or epoch != self.shard.epoch:
-            raise try_again("entries were lost just now; try again")
-
-    async def load_history(self) -> None:
-        """Fill the buffer with what came before it. Raises ``BrokerUnavailableError`` or ``RefusedError``."""
-        if self._history_loaded_at != self.buffer.given_up:
-            self._history_read = self._history_read or SharedRead(self._read_history, self._reads)
-            await self._history_read()
-
-    async def _read_history(self) -> None:
-        until, given_up = self.buffer.start, self.buffer.given_up
-        if self._history_loaded_at != given_up:
-            past = await self.shard.history(self.key, "0-0", until, partial=True)
-            self.check_not_lost(past.epoch)
-            self.buffer.prepend(past.since, past.items, until)
-            self._history_loaded_at = given_up
-
-    @contextmanager
-    def collect(self) -> Iterator[list[Publication]]:
-        """All that the room gets during the block, even if the buffer has no space. The command's timeout bounds it."""
-        ticket = object()
-        try:
-            yield self._collecting.setdefault(ticket, [])
-        finally:
-            del self._collecting[ticket]
-
-    def remember(self, publications: Sequence[Publication]) -> None:
-        self.buffer.extend(publications)
-        for collected in self._collecting.values():
-            collected.extend(publications)
-
-    def publish(self, publications: Sequence[Publication]) -> int:
-        """Write to all members. Returns the number of deliveries."""
-        if any(each.former for each in publications):
-            return self._publish_repaired(publications)
-        lowest = min([each.sequence or MAX_SEQUENCE for each in publications])
-        encoded: dict[Codec, Frames] = {}
-        write = self.writer(len(self.members), sum([each.size for each in publications]))
-        for member in self.members:
-            client = member.client
-            if member.snapshot_sequence >= lowest:
-                frames = pushes(client.codec, self.channel, after_sequence(publications, member.snapshot_sequence))
-            elif client.codec in encoded:
-                frames = encoded[client.codec]
-            else:
-                frames = encoded[client.codec] = pushes(client.codec, self.channel, publications)
-            write(client, frames)
-        return len(self.members) * len(publications)
-
-    def _publish_repaired(self, publications: Sequence[Publication]) -> int:
-        deliveries = 0
-        write = self.writer(len(self.members), sum([each.size for each in publications]))
-        for member in tuple(self.members):
-            if (news := member.news(publications)) is None:
-                member.unsubscribe("insufficient state", code=UnsubscribeCode.SUBSCRIBE_AGAIN)
-            elif news:
-                write(member.client, pushes(member.client.codec, self.channel, news))
-                deliveries += len(news)
-        return deliveries
-
-    def writer(self, members: int, size: int) -> Callable[[Client, Frames], None]:
-        """How to write about ``size`` bytes to each of so many members: at once, or in turns if that is much."""
-        if not self.queued_bytes and members * size <= _AT_ONCE:
-            return _write
-
-        def written() -> int:
-            self.queued_bytes -= size
-            return 0
-
-        self.queued_bytes += size
-        # By then the caller has queued the writes, and this comes behind them.
-        asyncio.get_running_loop().call_soon(self.shard.turns.call, self.channel, written)
-        return lambda client, frames: client.write_in_turn(self.channel, frames)
-
-
-def _write(client: Client, frames: Frames) -> None:
-    client.write(frames)
+_OPENING = 1.0
+"""Seconds that a client of a durable stream waits for Redis. It can join without."""
 
 
 class Rooms:
     """The rooms of a hub. An empty room stays for ``Limits.replay_linger``, unless its place is needed."""
 
     def __init__(
-        self, feeds: Sequence[Feed], renderer: Renderer, limits: Limits, observe: Observer, noted_epoch: NotedEpoch
+        self,
+        feeds: Sequence[Feed],
+        renderer: Renderer,
+        limits: Limits,
+        observe: Observer,
+        noted_epoch: NotedEpoch,
+        log: ChannelLog,
+        durable: Collection[str],
     ) -> None:
         self.turns = Turns()
         self._renderer = renderer
@@ -181,27 +61,38 @@ class Rooms:
         self._empty_since: dict[Room, float] = {}
         self._total = Total()
         self._reads: set[asyncio.Task[Any]] = set()
-        self._keys = {feed.stream: feed.keys for feed in feeds}
-        self._subscriptions = [
-            Subscription(feed, [self._on_entries], self._on_loss, by_shard=True, on_demand=True) for feed in feeds
-        ]
-        self._shards = {
-            key: Shard(feed.settings, limits, subscription, key, self._render, self.turns, noted_epoch)
-            for feed, subscription in zip(feeds, self._subscriptions, strict=True)
-            for key in feed.keys
+        self._noted_epoch = noted_epoch
+        self._feeds = {feed.stream: feed for feed in feeds}
+        self._subscriptions = {
+            feed.stream: Subscription(feed, [self._on_entries], self._on_loss, by_shard=True, on_demand=True)
+            for feed in feeds
         }
+        self._keys: dict[str, Sequence[str]] = {}
+        self._shards: dict[str, Shard] = {}
+        self._opening: dict[Shard, asyncio.Task[None]] = {}
+        self.shard_counts: dict[str, int] = {}
+        # The others are for publishing.
+        connections = max(1, min(2, feeds[0].settings.database_pool // 2))
+        self.durable = DurableStreams(
+            LogReader(log, connections, self._on_switch), self._feeds.keys(), durable, self, self._remove
+        )
+        for stream in self._feeds:
+            self._follow_layout(stream)
 
     async def start(self) -> None:
-        for subscription in self._subscriptions:
+        for stream, subscription in self._subscriptions.items():
             await subscription.start()
+            self._follow_layout(stream)
+        await self.durable.start()
         self._running = True
 
     async def stop(self) -> None:
         self._running = False
         for room in self:
             self._remove(room)
-        await end_tasks(tuple(self._reads))
-        for subscription in self._subscriptions:
+        await end_tasks((*self._reads, *self._opening.values()))
+        await self.durable.reader.stop()
+        for subscription in self._subscriptions.values():
             await subscription.stop()
         for shard in self._shards.values():
             await shard.stop()
@@ -231,20 +122,36 @@ class Rooms:
         return self._shards[keys[shard_of(channel, len(keys))]]
 
     @asynccontextmanager
-    async def visit(self, channel: str) -> AsyncIterator[Room]:
-        """Open the room if necessary, and keep it during the block. Only a loss of entries removes it meanwhile."""
+    async def visit(self, channel: str, epoch: str = "") -> AsyncIterator[Room]:
+        """Open the room if necessary, and keep it during the block, unless entries are lost or its stream changes.
+
+        ``epoch`` is the one that the visitor knows. Raises ``RefusedError`` or ``BrokerUnavailableError``.
+        """
         shard = self.shard_of(channel)
         if not self._running:
             raise try_again("the hub is not running")
+        await self.durable.confirm(shard.stream, epoch)
+        durable_epoch = self.durable.epoch(shard.stream)
         shard.users += 1
         try:
-            await shard.open()
+            if durable_epoch is None:
+                await shard.open()
+            elif not shard.position:
+                await asyncio.wait((self._open_in_background(shard),), timeout=_OPENING)
         finally:
             shard.users -= 1
+        if not self._running or self.durable.epoch(shard.stream) != durable_epoch:
+            raise try_again("the stream has changed just now; try again")
+        if (present := self.shard_of(channel)) is not shard:
+            if durable_epoch is None:
+                raise try_again("the stream has changed just now; try again")
+            shard = present
         room = self._rooms.get(channel) or self._add(channel, shard)
         self._empty_since.pop(room, None)
         room.visitors += 1
         try:
+            if isinstance(room, DurableRoom) and not room.opened:
+                await room.read_end()
             yield room
         finally:
             room.visitors -= 1
@@ -270,21 +177,40 @@ class Rooms:
             if not self._empty_since:
                 raise RefusedError("the server is full", ErrorCode.LIMIT_EXCEEDED, temporary=True)
             self._remove(next(iter(self._empty_since)))
-        buffer = ReplayBuffer(shard.position, self._limits, self._total)
-        room = self._rooms[channel] = Room(channel, shard, buffer, self._reads)
+        limits, epoch = self._limits, self.durable.epoch(shard.stream)
+        if epoch is None:
+            room = Room(channel, shard, ReplayBuffer(shard.position, limits, self._total), self._reads)
+        else:
+            buffer, reader = ReplayBuffer("0-0", limits, self._total), self.durable.reader
+            room = DurableRoom(
+                channel, shard, buffer, self._reads, epoch, reader, self._renderer, limits, self._observe
+            )
+            if not shard.position:
+                self._open_in_background(shard)
+        self._rooms[channel] = room
         shard.users += 1
         return room
+
+    def _open_in_background(self, shard: Shard) -> asyncio.Task[None]:
+        """Durable rooms need Redis only to be quick, and for direct events."""
+
+        async def keep_trying() -> None:
+            while shard.users:
+                with suppress(BrokerError):
+                    await shard.open()
+                    return
+                await asyncio.sleep(_OPENING / 4)
+
+        if shard not in self._opening or self._opening[shard].done():
+            self._opening[shard] = asyncio.create_task(keep_trying(), name="zzol-relay-hub-read")
+        return self._opening[shard]
 
     def _note_if_empty(self, room: Room) -> None:
         if not room.members and not room.visitors and not room.removed:
             self._empty_since[room] = time.monotonic()
 
     def _remove(self, room: Room) -> None:
-        """Its members subscribe again, and learn then whether they have missed something."""
-        room.removed = True
-        for member in tuple(room.members):
-            member.unsubscribe("insufficient state", code=UnsubscribeCode.SUBSCRIBE_AGAIN)
-        room.buffer.clear(room.buffer.newest)
+        room.close()
         room.shard.users -= 1
         self._empty_since.pop(room, None)
         del self._rooms[room.channel]
@@ -298,11 +224,14 @@ class Rooms:
     def _on_entries(self, key: str, entries: Sequence[Entry]) -> None:
         shard = self._shards[key]
         by_room: dict[Room, list[Publication]] = {}
+        durable: dict[DurableRoom, list[Entry]] = {}
         for entry in entries:
             room = self._rooms.get(entry.channel)
             if room is None:
                 continue
-            if room.shard is not shard:
+            if isinstance(room, DurableRoom):
+                durable.setdefault(room, []).append(entry)
+            elif room.shard is not shard:
                 # Its writer has another number of shards. A client that comes back would not find the entry.
                 _log.warning("an entry is in the wrong shard", extra={"key": key, "id": entry.id})
             elif (publication := self._renderer(entry)) is None:
@@ -312,6 +241,8 @@ class Rooms:
             else:
                 by_room.pop(room, None)
                 self._remove(room)
+        for room, its_entries in durable.items():
+            room.take(its_entries)
         count = deliveries = 0
         for room, publications in by_room.items():
             deliveries += room.publish(publications)
@@ -323,6 +254,36 @@ class Rooms:
     def _on_loss(self, loss: Loss) -> None:
         shard = self._shards[loss.stream_key]
         shard.lost(loss)
+        self.durable.check_all_soon()
         for room in self:
-            if room.shard is shard:
+            if room.shard is shard and not isinstance(room, DurableRoom):
                 self._remove(room)
+
+    def _on_switch(self, stream: str) -> None:
+        """The stream has another durable epoch, or none."""
+        for room in self:
+            if room.shard.stream == stream:
+                self._remove(room)
+
+    def _follow_layout(self, stream: str) -> None:
+        """Durable rooms move to their new shards. The positions in other rooms mean nothing there."""
+        feed = self._feeds[stream]
+        keys = self._keys[stream] = feed.keys
+        self.shard_counts[stream] = len(keys)
+        for key in keys:
+            if key not in self._shards:
+                self._shards[key] = Shard(
+                    feed.settings, self._limits, self._subscriptions[stream], key, self._render, self.turns,
+                    self._noted_epoch,
+                )  # fmt: skip
+        for room in self:
+            if room.shard.stream != stream or (shard := self.shard_of(room.channel)) is room.shard:
+                continue
+            if isinstance(room, DurableRoom):
+                room.shard.users -= 1
+                room.shard, room.head_entry = shard, ""
+                shard.users += 1
+                self._open_in_background(shard)
+            else:
+                self._remove(room)
+        self.durable.check_all_soon()

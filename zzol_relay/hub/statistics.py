@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 import time
 from collections import Counter, deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from zzol_relay.core.telemetry import HubClosed, HubDelivered, Observer, TelemetryEvent
 from zzol_relay.hub.client import Client
@@ -18,10 +18,15 @@ _SLOWEST = 10
 
 
 class Statistics:
-    """``streams`` has the number of shards of each stream."""
+    """``streams`` returns the number of shards of each stream."""
 
     def __init__(
-        self, name: str, streams: dict[str, int], clients: Mapping[str, Client], lag_bytes: int, observe: Observer
+        self,
+        name: str,
+        streams: Callable[[], dict[str, int]],
+        clients: Mapping[str, Client],
+        lag_bytes: int,
+        observe: Observer,
     ) -> None:
         self._name = name
         self._streams = streams
@@ -47,7 +52,7 @@ class Statistics:
         slow = [SlowClient(each.id, each.user, each.unsent) for each in clients if each.unsent > self._lag_bytes]
         return HubReport(
             name=self._name,
-            streams=self._streams,
+            streams=self._streams(),
             connections=len(clients),
             subscriptions=sum(len(each.members) for each in clients),
             deliveries_per_second=(self._deliveries - deliveries_then) / max(1.0, now - then),

@@ -1,0 +1,519 @@
+"""Durable streams: clients get each recorded event once and in order, whatever Redis has."""
+
+import asyncio
+import contextlib
+import json
+import random
+import threading
+from types import SimpleNamespace
+
+import pytest
+from sqlalchemy import event
+from sqlalchemy.exc import OperationalError
+from sqlalchemy.orm import Session
+
+from tests.support.hub import add, key
+from tests.support.outbox import column, execute
+from tests.support.waiting import until
+from zzol_relay import BrokerUnavailableError, Event, Stream
+from zzol_relay.database.channel_log import ChannelLog
+from zzol_relay.hub import NotRecoverableError, RefusedError, Snapshot, durable_streams, hub
+
+STREAMS = [Stream(name="room", shards=2, durable=True, retention=0), Stream(name="chat")]
+START = {"recover": True}
+
+
+@pytest.fixture(autouse=True)
+def _quick_checks(monkeypatch):
+    monkeypatch.setattr(hub, "CHECK_INTERVAL", 0.05, raising=False)
+    monkeypatch.setattr(durable_streams, "LIVE_GRACE", 0.05)
+
+
+@pytest.fixture
+def no_checks(monkeypatch, _quick_checks):
+    """Only entries and clients make the hub read the database."""
+    monkeypatch.setattr(hub, "CHECK_INTERVAL", 3600, raising=False)
+
+
+class Backend:
+    """Records events, and publishes them when the test says so."""
+
+    def __init__(self, engine, make_relay, serve, exits):
+        self.engine, self._make_relay, self._serve, self._exits = engine, make_relay, serve, exits
+        self.relay = self.make_relay()
+        self.relay.run_once()
+
+    def make_relay(self, streams=STREAMS, **settings):
+        relay = self._make_relay(self.engine, streams, start=False, mode="polling", redis_timeout=10, **settings)
+        self._exits.push_async_exit(relay)
+        return relay
+
+    async def serve(self, streams=STREAMS, settings=None, **options):
+        return await self._serve(relay=self.make_relay(streams, **settings or {}), **options)
+
+    def record(self, *data, room="A", send=True, **fields):
+        with Session(self.engine) as session, session.begin():
+            self.relay.record_all(session, [Event(f"room:{room}", "t", each, **fields) for each in data])
+        if send:
+            self.relay.run_once()
+
+    def change(self, assignment, where="1 = 1"):
+        execute(self.engine, f"UPDATE zzol_outbox_event SET {assignment} WHERE {where}")
+
+    def delete(self, where="1 = 1"):
+        execute(self.engine, f"DELETE FROM zzol_outbox_event WHERE {where}")
+
+    def pause(self):
+        execute(
+            self.engine, "INSERT INTO zzol_relay_pause VALUES ('stream', 'room', 'test', 'ann', '2026-01-01 00:00:00')"
+        )
+
+    def resume(self):
+        execute(self.engine, "DELETE FROM zzol_relay_pause")
+
+    @property
+    def epoch(self):
+        return column(self.engine, "SELECT durable_epoch FROM zzol_relay_stream WHERE name = 'room'")[0]
+
+    def since(self, offset):
+        return {"recover": True, "offset": offset, "epoch": self.epoch}
+
+
+@pytest.fixture
+async def _exits():
+    async with contextlib.AsyncExitStack() as exits:
+        yield exits
+
+
+@pytest.fixture
+def backend(sqlite_engine, make_relay, _exits, serve):
+    return Backend(sqlite_engine, make_relay, serve, _exits)
+
+
+@pytest.fixture
+def on_mysql(engine, relay_tables, make_relay, _exits, serve):
+    return Backend(engine, make_relay, serve, _exits)
+
+
+@pytest.fixture
+def outbox(monkeypatch):
+    """Counts the reads of all hubs. They fail while ``down``, and wait while ``open`` is not set."""
+    state = SimpleNamespace(down=False, reads=0, at_once=0, most_at_once=0, open=threading.Event())
+    state.open.set()
+    read, lock = ChannelLog.read, threading.Lock()
+
+    def counted(log, work):
+        with lock:
+            state.reads, state.at_once = state.reads + 1, state.at_once + 1
+            state.most_at_once = max(state.most_at_once, state.at_once)
+        try:
+            state.open.wait()
+            if state.down:
+                raise OperationalError("SELECT", (), Exception(2003, "Can't connect to MySQL server"))
+            return read(log, work)
+        finally:
+            with lock:
+                state.at_once -= 1
+
+    monkeypatch.setattr(ChannelLog, "read", counted)
+    yield state
+    state.open.set()
+
+
+def offsets(reply):
+    return [each["offset"] for each in reply["publications"]]
+
+
+def data_of(reply):
+    return [json.loads(bytes(each["data"])) for each in reply["publications"]]
+
+
+# Recovery
+
+
+async def test_a_client_recovers_on_another_server_after_redis_has_lost_everything(on_mysql, redis_client):
+    first = await on_mysql.serve()
+    ann = await first.peer("A")
+    on_mysql.record("a", "b")
+    await ann.has("a", "b")
+    assert ann.positions["room:A"] == on_mysql.since(2)
+    await ann.cut()
+
+    large = "é" * 40_000
+    on_mysql.record("c", large, correlation_id="order 7")
+    live = await first.hub.history("room:A", -1, (2, ""))
+    redis_client.flushall()
+    second = await on_mysql.serve()
+    back = await second.peer(like=ann)
+    reply = await back.subscribe()
+    assert (reply["recovered"], reply["offset"], offsets(reply)) == (True, 2, [3, 4])
+    assert [each["tags"] for each in reply["publications"]] == [each["tags"] for each in live["publications"]]
+    assert back.data == ["c", large]
+    assert second.how() == ["outbox"]
+
+
+async def test_render_gets_the_same_entry_from_the_outbox_as_from_the_stream(on_mysql, no_checks):
+    seen = []
+    first = await on_mysql.serve(render=lambda entry: seen.append((entry.id, entry.fields)))
+    await first.peer("A")
+    on_mysql.record({"a": 1}, correlation_id="c", causation_id="d", schema_version=3)
+    await until(lambda: seen)
+    second = await on_mysql.serve(render=lambda entry: seen.append((entry.id, entry.fields)))
+    reply = await (await second.peer()).subscribe(**START)
+    assert (reply["recovered"], reply["offset"], reply["publications"]) == (True, 1, [])
+    assert seen[1:] == seen[:1]
+
+
+async def test_a_long_way_back_comes_in_pages_and_survives_a_cut(backend):
+    backend.record(*range(1, 701), send=False)
+    server = await backend.serve(max_buffered=8000)
+    ann = await server.peer()
+    reply = await ann.subscribe(**START)
+    assert (reply["recovered"], reply["offset"]) == (True, 0)
+    assert 0 < len(reply["publications"]) < 30
+    await ann.cut()
+    back = await server.peer("A", like=ann)
+    for number in range(701, 711):
+        backend.record(number, send=number == 710)
+        await asyncio.sleep(0)
+    await back.has(*range(len(ann.data) + 1, 711))
+    assert ann.data == list(range(1, len(ann.data) + 1))
+    assert not back.pushes
+
+
+async def test_deleted_rows_give_false_and_never_a_gap(on_mysql):
+    on_mysql.record(*range(1, 601), send=False)
+    on_mysql.delete("sequence IN (1, 2, 500)")
+    server = await on_mysql.serve()
+    for offset, recovered in ((0, False), (1, False), (2, False), (499, False), (500, True), (601, False)):
+        peer = await server.peer()
+        reply = await peer.subscribe(**on_mysql.since(offset))
+        assert (reply["recovered"], reply["offset"]) == (recovered, 500 if recovered else 600), offset
+        await peer.has(*(range(501, 601) if recovered else ()))
+    assert server.how() == ["deleted"] * 4 + ["outbox", "future"]
+
+    on_mysql.delete()
+    peer = await (await on_mysql.serve()).peer()
+    assert (await peer.subscribe(**on_mysql.since(599), flag=2))["code"] == 112
+    assert (await peer.subscribe(**on_mysql.since(600)))["recovered"]
+
+
+async def test_rows_that_are_deleted_while_a_client_catches_up_end_its_subscription(backend):
+    backend.record(*range(1, 601), send=False)
+
+    def render(entry):
+        if entry.sequence == 300:
+            backend.delete("sequence = 550")
+        return entry.data
+
+    ann = await (await backend.serve(render=render)).peer()
+    assert (await ann.subscribe(**START))["recovered"]
+    assert (await ann.push())["unsubscribe"]["code"] == 2500
+    assert ann.data == list(range(1, 550))
+    assert not (await ann.subscribe())["recovered"]
+
+
+async def test_sequences_of_the_application_may_have_holes(on_mysql):
+    for sequence in (10, 20, 1 << 50):
+        on_mysql.record(sequence, sequence=sequence)
+    server = await on_mysql.serve()
+    for offset, missed in ((15, [20, 1 << 50]), (0, [10, 20, 1 << 50])):
+        reply = await (await server.peer()).subscribe(**on_mysql.since(offset))
+        assert (reply["recovered"], offsets(reply)) == (True, missed)
+
+
+async def test_an_event_that_render_cannot_make_gives_false(backend):
+    def render(entry):
+        if entry.json() == "lost":
+            raise NotRecoverableError
+        return entry.data
+
+    ann = await (await backend.serve(render=render)).peer("A")
+    backend.record("a", "lost", "b")
+    assert (await ann.push())["unsubscribe"]["code"] == 2500
+    reply = await ann.subscribe()
+    assert (ann.data, reply["recovered"], reply["offset"]) == (["a"], False, 3)
+
+
+# Live
+
+
+async def test_a_gap_is_filled_before_the_event_that_shows_it(backend, no_checks):
+    ann = await (await backend.serve()).peer("A")
+    backend.record("a")
+    backend.record("dead", "discarded", send=False)
+    backend.change("status = 'DEAD_LETTER'", "sequence = 2")
+    backend.change("status = 'DISCARDED'", "sequence = 3")
+    backend.record("b")
+    await ann.has("a", "dead", "b")
+    backend.change("status = 'PENDING', replays = 1", "sequence = 2")
+    assert backend.relay.run_once() == 1
+    backend.record("c")
+    await ann.has("a", "dead", "b", "c")
+
+
+async def test_a_loss_in_redis_is_invisible(backend, redis_client):
+    ann = await (await backend.serve()).peer("A")
+    backend.record("a")
+    await ann.has("a")
+    # The loop is blocked, so the hub never sees this entry. No later one shows the gap.
+    backend.record("b")
+    redis_client.flushall()
+    await ann.has("a", "b")
+    backend.record("c")
+    await until(lambda: backend.relay.run_once() is not None and redis_client.xlen(key("A")) == 3)
+    await backend.relay.publish("room:A", "t", "direct")
+    await ann.has("a", "b", "c", "direct")
+    assert not ann.pushes
+
+
+async def test_clients_join_and_get_recorded_events_while_redis_is_down(backend, redis_server):
+    redis_server.kill()
+    ann = await (await backend.serve(settings={"reconnect_delay_max": 0.1})).peer("A")
+    backend.record("a", send=False)
+    await ann.has("a")
+    redis_server.start()
+    publisher = backend.make_relay()
+    async with asyncio.timeout(30):
+        while "direct" not in ann.data:
+            await publisher.publish("room:A", "t", "direct")
+            await asyncio.sleep(0.05)
+
+
+async def test_direct_events_are_live_only_and_do_not_move_the_position(backend, no_checks):
+    server = await backend.serve()
+    ann = await server.peer("A")
+    backend.record("a")
+    await backend.relay.publish(Event("room:A", "t", "numbered", sequence=2))
+    entry_id = await backend.relay.publish("room:A", "t", "direct")
+    await ann.has("a", "numbered", "direct")
+    assert ann.positions["room:A"]["offset"] == 1
+    assert await server.hub.position("room:A", entry_id) == (1, backend.epoch)
+    backend.record("b")
+    await ann.has("a", "numbered", "direct", "b")
+    assert offsets(await (await server.peer()).subscribe(**START)) == [1, 2]
+
+
+async def test_entries_of_an_earlier_release_move_the_position(on_mysql, redis_client, no_checks):
+    ann = await (await on_mysql.serve()).peer("A")
+    with Session(on_mysql.engine) as session, session.begin():
+        recorded = on_mysql.relay.record(session, "room:A", "t", "old")
+    add(redis_client, "A", "old", "old", id=str(recorded.event_id), sequence=f"{1:020d}")
+    add(redis_client, "A", "direct")
+    await ann.has("old", "direct")
+    assert ann.positions["room:A"]["offset"] == 1
+
+
+@pytest.mark.parametrize("held_by", ["pause", "block"])
+async def test_events_that_an_operator_holds_back_wait(on_mysql, held_by):
+    settings = {"on_dead_letter": "block"} if held_by == "block" else {}
+    on_mysql.record("a", "b")
+    first = await on_mysql.serve(settings=settings)
+    ann = await first.peer("A")
+    if held_by == "pause":
+        on_mysql.pause()
+    on_mysql.record("dead", "c", "d", send=False)
+    on_mysql.change("status = 'DEAD_LETTER'", "sequence = 3")
+    await ann.has("dead")
+
+    second = await on_mysql.serve(settings=settings)
+    bob, eve = await second.peer(), await second.peer()
+    assert offsets(await bob.subscribe(**on_mysql.since(1))) == [2, 3]
+    # The backend's position includes what waits.
+    reply = await eve.subscribe(**on_mysql.since(4))
+    assert (reply["recovered"], reply["offset"]) == (True, 4)
+    assert (await first.hub.history("room:A"))["offset"] == 3
+    on_mysql.resume()
+    on_mysql.relay.run_once()
+    await ann.has("dead", "c", "d")
+    await bob.has("b", "dead", "c", "d")
+    await eve.has("d")
+
+
+async def test_rooms_follow_a_change_of_shards(backend, no_checks):
+    server = await backend.serve()
+    rooms = "ABCDEFGH"
+    ann = await server.peer(*rooms)
+    assert "epoch" in await ann.ask("subscribe", channel="chat:A")
+    for shards in (5, 1):
+        ann.data.clear()
+        execute(backend.engine, f"UPDATE zzol_relay_stream SET shards = {shards}")
+        for relay in (server.relay, backend.relay):
+            relay._following.refresh()
+        await until(lambda: all(room.shard.position for room in server.hub._rooms))
+        if shards == 5:
+            assert (await ann.push())["channel"] == "chat:A"
+        await until(lambda: all(room.shard.position for room in server.hub._rooms))
+        for room in rooms:
+            backend.record(room, room=room)
+            await backend.relay.publish(f"room:{room}", "t", room.lower())
+        await until(lambda: len(ann.data) == 2 * len(rooms))
+        assert sorted(ann.data) == [*rooms, *rooms.lower()]
+    assert not ann.pushes
+
+
+# Epochs
+
+
+async def test_a_new_epoch_and_each_switch_give_false(backend):
+    # This process does not say whether the stream is durable.
+    server = await backend.serve([Stream(name="room", shards=2)])
+    backend.record("a")
+    ann = await server.peer("A")
+    assert ann.positions["room:A"] == backend.since(1)
+    for epoch in ("'db-restored'", "NULL", "'db-again'"):
+        execute(backend.engine, f"UPDATE zzol_relay_stream SET durable_epoch = {epoch} WHERE name = 'room'")
+        assert (await ann.push())["unsubscribe"]["code"] == 2500
+        reply = await ann.subscribe_patiently()
+        assert not reply["recovered"]
+        assert (reply["offset"] == 1 and reply["epoch"] == backend.epoch) == (epoch != "NULL")
+    assert not (await (await server.peer()).subscribe(recover=True, offset=0, epoch="_"))["recovered"]
+
+
+async def test_a_client_may_know_a_new_epoch_before_the_hub(backend, no_checks):
+    server = await backend.serve()
+    backend.record("a")
+    await server.peer("A")
+    execute(backend.engine, "UPDATE zzol_relay_stream SET durable_epoch = 'db-new' WHERE name = 'room'")
+    assert offsets(await (await server.peer()).subscribe(**backend.since(0))) == [1]
+
+
+async def test_a_database_that_has_gone_back_ends_the_subscriptions(backend):
+    backend.record("a", "b")
+    ann = await (await backend.serve()).peer("A")
+    backend.delete("sequence = 2")
+    execute(backend.engine, "UPDATE zzol_outbox_channel SET last_sequence = 1")
+    assert (await ann.push())["unsubscribe"]["code"] == 2500
+    reply = await ann.subscribe()
+    assert (reply["recovered"], reply["offset"]) == (False, 1)
+
+
+# Snapshots
+
+
+async def test_a_snapshot_of_the_database_is_followed_by_the_later_events(backend):
+    async def snapshot(member):
+        taken = await server.relay.snapshot(member.channel, lambda session: "state")
+        backend.record(f"after {taken.sequence}")
+        return taken
+
+    server = await backend.serve(snapshot=snapshot)
+    ann = await server.peer()
+    reply = await ann.subscribe()
+    assert (reply["data"], reply["offset"], reply["epoch"]) == ("state", 0, backend.epoch)
+    backend.record("waits", send=False)
+    bob = await server.peer()
+    assert (await bob.subscribe())["offset"] == 2
+    await ann.has("after 0", "waits", "after 2")
+    await bob.has("after 2")
+
+
+async def test_a_snapshot_of_the_stream_gets_the_sequence_of_its_entry(on_mysql):
+    on_mysql.record(*range(1, 13))
+    ids = column(on_mysql.engine, "SELECT stream_entry_id FROM zzol_outbox_event ORDER BY sequence")
+    server = await on_mysql.serve(snapshot=lambda member: Snapshot("state", member.data))
+    for entry_id, position in ((ids[1], 2), (ids[10], 11), ("1-0", 0), (None, 12)):
+        peer = await server.peer()
+        assert (await peer.subscribe(data=entry_id))["offset"] == position
+        await peer.has(*range(position + 1, 13))
+
+
+# History
+
+
+async def test_history_pages_through_all_that_the_outbox_has(on_mysql):
+    on_mysql.record(*range(1, 601), send=False)
+    on_mysql.change("status = 'DISCARDED'", "sequence = 7")
+    on_mysql.delete("sequence IN (1, 3, 4)")
+    kept = [number for number in range(2, 601) if number not in (3, 4, 7)]
+    server = await on_mysql.serve()
+    ann = await server.peer("A")
+    for reverse in (False, True, False):
+        got, since = [], {}
+        while page := offsets(await ann.ask("history", channel="room:A", limit=-1, reverse=reverse, **since)):
+            assert len(page) <= 256
+            got += page
+            since = {"since": {"offset": page[-1], "epoch": on_mysql.epoch}}
+        assert got == (kept[::-1] if reverse else kept)
+
+    on_mysql.record(601, send=False)
+    reply = await server.hub.history("room:A", 3, reverse=True)
+    assert (data_of(reply), reply["offset"], reply["epoch"]) == ([601, 600, 599], 601, on_mysql.epoch)
+    assert data_of(await server.hub.history("room:A", 3, (5, ""))) == [6, 8, 9]
+    assert data_of(await server.hub.history("room:A", 3, (1, ""))) == [2]
+    for since in ((2, ""), (5, "db-other"), (602, "")):
+        with pytest.raises(RefusedError, match="unrecoverable"):
+            await server.hub.history("room:A", 3, since)
+
+
+async def test_large_events_make_short_pages(backend):
+    backend.record(*[str(number) * 30_000 for number in range(9)], send=False)
+    server = await backend.serve(max_buffered=200_000)
+    assert offsets(await server.hub.history("room:A", -1)) == [1, 2, 3]
+    assert offsets(await server.hub.history("room:A", -1, reverse=True)) == [9, 8, 7]
+    ann = await server.peer()
+    await ann.subscribe(**START)
+    await ann.has(*[str(number) * 30_000 for number in range(9)])
+
+
+# The database
+
+
+async def test_without_the_database_live_delivery_and_memory_go_on(backend, outbox):
+    backend.record("a")
+    server = await backend.serve()
+    ann = await server.peer("A")
+    outbox.down = True
+    backend.record("b")
+    await backend.relay.publish(Event("room:A", "t", "numbered", sequence=9))
+    await backend.relay.publish("room:A", "t", "direct")
+    await ann.has("b", "direct")
+
+    bob, eve = await server.peer(), await server.peer()
+    assert offsets(await bob.subscribe(**backend.since(1))) == [2]
+    for reply in (await eve.subscribe(**START), await eve.subscribe("B")):
+        assert (reply["code"], reply["temporary"]) == (100, True)
+    with pytest.raises(BrokerUnavailableError, match="database"):
+        await server.hub.history("room:A", -1)
+    late = await (await backend.serve()).peer()
+    assert (await late.subscribe())["temporary"]
+    assert "epoch" in await late.ask("subscribe", channel="chat:A")
+
+    outbox.down = False
+    await ann.has("b", "direct", "numbered")
+    assert offsets(await eve.subscribe(**START)) == [1, 2]
+
+
+async def test_a_crowd_recovers_with_few_queries_on_two_connections(on_mysql, outbox, no_checks):
+    rooms, chance = [f"r{number}" for number in range(200)], random.Random(1)
+    with Session(on_mysql.engine) as session, session.begin():
+        on_mysql.relay.record_all(session, [Event(f"room:{room}", "t", n) for room in rooms for n in range(1, 6)])
+    server = await on_mysql.serve(subscriptions=200, command_timeout=60)
+    peers = [await server.peer(user=str(number)) for number in range(5)]
+    statements, epoch = [], on_mysql.epoch
+    event.listen(server.relay._database.engine, "before_cursor_execute", lambda *call: statements.append(call[2]))
+
+    # A database that is slower than the clients, whatever the speed of this machine.
+    outbox.open.clear()
+    wanted = [(peer, room, chance.randrange(5)) for room in rooms for peer in peers]
+    replies = asyncio.gather(*[p.subscribe(room, recover=True, offset=n, epoch=epoch) for p, room, n in wanted])
+    await until(lambda: sum(room.visitors for room in server.hub._rooms) == 1000)
+    outbox.open.set()
+    assert [offsets(reply) for reply in await replies] == [list(range(n + 1, 6)) for _, _, n in wanted]
+    assert len([each for each in statements if "zzol_outbox" in each]) <= 20
+    assert outbox.most_at_once <= 2
+
+
+async def test_a_crowd_in_one_channel_shares_its_pages(backend, outbox, no_checks):
+    backend.record(*range(1, 1001), send=False)
+    server = await backend.serve(command_timeout=60)
+    peers = [await server.peer(user=str(number)) for number in range(30)]
+    outbox.open.clear()
+    outbox.reads = 0
+    replies = asyncio.gather(*[peer.subscribe(recover=True, offset=30 - n) for n, peer in enumerate(peers)])
+    await until(lambda: sum(room.visitors for room in server.hub._rooms) == 30)
+    outbox.open.set()
+    await replies
+    for number, peer in enumerate(peers):
+        await peer.has(*range(31 - number, 1001))
+    assert outbox.reads <= 20

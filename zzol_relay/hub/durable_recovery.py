@@ -1,0 +1,126 @@
+"""The past of a durable room: where a client begins, and the history that clients ask for.
+
+All functions raise ``BrokerUnavailableError`` if they need the database and it is down, and ``RefusedError``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Literal, NamedTuple
+
+from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.log import get_logger
+from zzol_relay.hub.codes import ErrorCode, RefusedError, try_again
+from zzol_relay.hub.durable_room import DurableRoom
+from zzol_relay.hub.protocol import Reply
+from zzol_relay.hub.publication import Publication
+from zzol_relay.hub.recovery import Snapshot
+from zzol_relay.hub.room_log import Page
+
+__all__ = ["Moment", "history", "missed_since", "position_of"]
+
+_log = get_logger("zzol_relay.hub")
+
+_MARKING = (0.0, 0.02, 0.05, 0.1, 0.25, 0.5)
+"""Seconds to wait, one after the other, for a row that was sent to be marked."""
+
+
+class Moment(NamedTuple):
+    """How far a room and its shard were when the hub asked for a snapshot."""
+
+    head: int
+    head_entry: str
+    entry: str
+
+    @classmethod
+    def of(cls, room: DurableRoom) -> Moment:
+        return cls(room.log.head, room.head_entry, room.shard.position)
+
+
+async def missed_since(
+    room: DurableRoom, offset: int, epoch: str
+) -> Page | Literal["epoch", "future", "deleted", "far"]:
+    """The first page of what a client has missed, or why it cannot get all of it."""
+    if epoch not in ("", room.epoch):
+        return "epoch"
+    if not await _exists(room, offset):
+        return "future"
+    page = await room.log.after(offset)
+    if page.hole is not None:
+        return page.hole.why
+    return page if await room.log.is_whole_after(page.until) else "deleted"
+
+
+async def position_of(room: DurableRoom, snapshot: Snapshot | None, asked: Moment) -> int:
+    """The last sequence that is in a snapshot. Without one, a client begins at the head."""
+    if snapshot is None:
+        return room.log.head
+    position = snapshot.sequence
+    if snapshot.id is not None or not position:
+        position = max(position, await _sequence_at(room, snapshot.id or asked.entry, asked))
+    # The client would be sent back for the same snapshot again and again.
+    if (await room.log.after(position)).hole is not None:
+        _log.warning("a snapshot is too far behind its stream", extra={"stream": room.shard.stream})
+        raise try_again("the state of the room is behind; try again")
+    return position
+
+
+async def history(
+    room: DurableRoom,
+    limit: int,
+    since: tuple[int, str] | None,
+    reverse: bool,
+    wait_for_turn: Callable[[str, int], Awaitable[None]],
+    max_entries: int,
+) -> Reply:
+    """See ``Hub.history``."""
+    log, head = room.log, room.log.head
+    limit = max_entries if limit < 0 else min(limit, max_entries)
+    position, epoch = since or (head + 1 if reverse else 0, "")
+    if limit and since and (epoch not in ("", room.epoch) or not (reverse or await _exists(room, position))):
+        raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
+    # Without a position, nothing can be missing behind it.
+    across_holes = not position
+    found: list[Publication] = []
+    size = 0
+    while len(found) < limit and size < log.max_size and (position > 1 if reverse else position < head):
+        if reverse:
+            publications, position = await log.before(position)
+        else:
+            page = await log.after(position)
+            publications, position = page.publications, page.until
+            if page.hole is not None:
+                if not (across_holes or found or publications):
+                    raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
+                position = page.hole.until if across_holes else head
+        for each in publications[: limit - len(found)]:
+            size += each.size
+            if found and size > log.max_size:
+                break
+            found.append(each)
+    await wait_for_turn(room.channel, size)
+    room.check_not_lost()
+    return {"publications": [each.as_reply() for each in found], "epoch": room.epoch, "offset": log.head}
+
+
+async def _exists(room: DurableRoom, sequence: int) -> bool:
+    """The backend, or another server, may know a sequence before it has reached this room."""
+    return sequence <= room.log.last or sequence <= (await room.read_end()).last
+
+
+async def _sequence_at(room: DurableRoom, entry_id: str, asked: Moment) -> int:
+    if asked.head_entry and entry_order(asked.head_entry) <= entry_order(entry_id) <= entry_order(asked.entry):
+        return asked.head
+    if not asked.entry:
+        raise try_again("temporarily unavailable")
+    if entry_id == asked.entry == "0-0":
+        # Redis is empty, so a reader has nothing left to read.
+        return asked.head
+    for pause in _MARKING:
+        await asyncio.sleep(pause)
+        if (sequence := await asyncio.shield(room.reader.sequence_at(room.channel, entry_id))) is not None:
+            if sequence == room.log.head and not room.head_entry:
+                room.head_entry = entry_id
+            return sequence
+    raise try_again("an event of the room is on its way; try again")

@@ -1,0 +1,167 @@
+"""All that a hub asks the database about durable streams. The questions of many rooms go together, on few threads."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import threading
+from collections import OrderedDict
+from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from zzol_relay.core.errors import BrokerUnavailableError
+from zzol_relay.core.log import get_logger
+from zzol_relay.database.channel_log import ChannelLog, End, Range, Rows
+from zzol_relay.database.errors import outage_text
+from zzol_relay.streams.tasks import end_tasks
+
+__all__ = ["ENDS_AT_ONCE", "LogReader"]
+
+_log = get_logger("zzol_relay.hub")
+
+T = TypeVar("T")
+_Method = Callable[[Any, Sequence[Any]], Sequence[Any]]
+
+ENDS_AT_ONCE = 1000
+_AT_ONCE = 100
+_GATHER = 0.005
+"""Seconds that a question waits for others."""
+
+
+class LogReader:
+    """See ``ChannelLog`` for the questions. Equal ones share an answer, which is never older than the question.
+
+    So shield a future before you await it. It may raise ``BrokerUnavailableError``. The rooms bound the queue: each has
+    only a few questions at a time. ``on_switch(stream)`` is called when a stream's epoch has changed, before any answer
+    that belongs to the new one.
+    """
+
+    def __init__(self, log: ChannelLog, connections: int, on_switch: Callable[[str], None]) -> None:
+        self.epochs: dict[str, str] | None = None
+        """The epoch of each durable stream. None until the database has answered."""
+        self._log = log
+        self._connections = connections
+        self._on_switch = on_switch
+        self._asked: OrderedDict[_Method, dict[Hashable, asyncio.Future[Any]]] = OrderedDict()
+        self._workers: set[asyncio.Task[Any]] = set()
+        self._reads = itertools.count(1)
+        self._epochs_read = 0
+        self._failing = False
+
+    def refresh(self) -> asyncio.Future[None]:
+        """Read the epochs, as every question does."""
+        return self._ask(_nothing, None)
+
+    def end(self, channel: str, released: int | None) -> asyncio.Future[End]:
+        return self._ask(self._log.ends, (channel, released))
+
+    def rows(self, wanted: Range) -> asyncio.Future[Rows]:
+        return self._ask(self._log.ranges, wanted)
+
+    def is_whole(self, channel: str, after: int, until: int) -> asyncio.Future[bool]:
+        return self._ask(self._log.are_whole, (channel, after, until))
+
+    def predecessor(self, channel: str, sequence: int, event_id: str) -> asyncio.Future[int | None]:
+        return self._ask(self._log.predecessors, (channel, sequence, event_id))
+
+    def sequence_at(self, channel: str, entry_id: str) -> asyncio.Future[int | None]:
+        return self._ask(self._log.sequences_at, (channel, entry_id))
+
+    async def stop(self) -> None:
+        await end_tasks(tuple(self._workers))
+        self._workers.clear()
+        self._fail_all("the hub has stopped")
+
+    def _ask(self, method: _Method, question: Hashable) -> asyncio.Future[Any]:
+        asked = self._asked.setdefault(method, {})
+        if question not in asked:
+            asked[question] = asyncio.get_running_loop().create_future()
+        if len(self._workers) < self._connections:
+            self._workers.add(asyncio.create_task(self._work(), name="zzol-relay-hub-outbox"))
+        return asked[question]
+
+    async def _work(self) -> None:
+        try:
+            while self._asked:
+                await asyncio.sleep(_GATHER)
+                if self._asked:
+                    await self._answer(*self._next_batch())
+        finally:
+            self._workers.discard(asyncio.current_task())
+
+    def _next_batch(self) -> tuple[_Method, dict[Hashable, asyncio.Future[Any]]]:
+        """The kinds of questions take turns."""
+        method, asked = self._asked.popitem(last=False)
+        questions = list(itertools.islice(asked, ENDS_AT_ONCE if method == self._log.ends else _AT_ONCE))
+        batch = {question: asked.pop(question) for question in questions}
+        if asked:
+            self._asked[method] = asked
+        return method, batch
+
+    async def _answer(self, method: _Method, batch: dict[Hashable, asyncio.Future[Any]]) -> None:
+        number, questions, why = next(self._reads), list(batch), "the hub has stopped"
+        try:
+            answers, epochs = await _on_thread(lambda: self._log.read(lambda connection: method(connection, questions)))
+            self._failing = False
+            if number > self._epochs_read:
+                self._epochs_read = number
+                self._take_epochs(epochs)
+            for future, answer in zip(batch.values(), answers, strict=True):
+                future.set_result(answer)
+        except Exception as error:
+            outage = outage_text(error)
+            why = f"the database cannot be read: {outage or type(error).__name__}"
+            if outage is not None:
+                self._fail_all(why)
+            elif not self._failing:
+                _log.warning("the hub could not read the outbox", exc_info=True)
+            self._failing = True
+        finally:
+            for future in batch.values():
+                _fail(future, why)
+
+    def _take_epochs(self, epochs: dict[str, str]) -> None:
+        before, self.epochs = self.epochs or {}, epochs
+        for stream in before.keys() | epochs.keys():
+            if before.get(stream) != epochs.get(stream):
+                self._on_switch(stream)
+
+    def _fail_all(self, why: str) -> None:
+        while self._asked:
+            for future in self._asked.popitem()[1].values():
+                _fail(future, why)
+
+
+def _nothing(connection: Any, questions: Sequence[None]) -> Sequence[None]:
+    return questions
+
+
+def _fail(future: asyncio.Future[Any], why: str) -> None:
+    if not future.done():
+        future.set_exception(BrokerUnavailableError(why))
+        # All who have asked may have gone, and asyncio would log the error.
+        future.exception()
+
+
+async def _on_thread(work: Callable[[], T]) -> T:
+    """Not on the loop's executor: a database that hangs would take the application's threads, and hold up its exit."""
+    loop = asyncio.get_running_loop()
+    outcome: asyncio.Future[T] = loop.create_future()
+
+    def end(tell: Callable[[Any], None], value: Any) -> None:
+        if not outcome.done():
+            tell(value)
+
+    def run() -> None:
+        result: tuple[Callable[[Any], None], Any]
+        try:
+            result = outcome.set_result, work()
+        except Exception as error:
+            result = outcome.set_exception, error
+        # The loop may be closed by now.
+        with suppress(RuntimeError):
+            loop.call_soon_threadsafe(end, *result)
+
+    threading.Thread(target=run, name="zzol-relay-hub-outbox", daemon=True).start()
+    return await outcome
