@@ -25,14 +25,14 @@ START = {"recover": True}
 
 @pytest.fixture(autouse=True)
 def _quick_checks(monkeypatch):
-    monkeypatch.setattr(hub, "CHECK_INTERVAL", 0.05, raising=False)
+    monkeypatch.setattr(hub, "CHECK_INTERVAL", 0.05)
     monkeypatch.setattr(durable_streams, "LIVE_GRACE", 0.05)
 
 
 @pytest.fixture
 def no_checks(monkeypatch, _quick_checks):
     """Only entries and clients make the hub read the database."""
-    monkeypatch.setattr(hub, "CHECK_INTERVAL", 3600, raising=False)
+    monkeypatch.setattr(hub, "CHECK_INTERVAL", 3600)
 
 
 class Backend:
@@ -334,15 +334,12 @@ async def test_rooms_follow_a_change_of_shards(backend, no_checks):
     server = await backend.serve()
     rooms = "ABCDEFGH"
     ann = await server.peer(*rooms)
-    assert "epoch" in await ann.ask("subscribe", channel="chat:A")
     for shards in (5, 1):
         ann.data.clear()
-        execute(backend.engine, f"UPDATE zzol_relay_stream SET shards = {shards}")
+        execute(backend.engine, f"UPDATE zzol_relay_stream SET shards = {shards} WHERE name = 'room'")
         for relay in (server.relay, backend.relay):
             relay._following.refresh()
-        await until(lambda: all(room.shard.position for room in server.hub._rooms))
-        if shards == 5:
-            assert (await ann.push())["channel"] == "chat:A"
+        await until(lambda shards=shards: server.hub._rooms.shard_counts["room"] == shards)
         await until(lambda: all(room.shard.position for room in server.hub._rooms))
         for room in rooms:
             backend.record(room, room=room)

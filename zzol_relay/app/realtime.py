@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import math
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from zzol_relay.core.errors import PausedError, UnknownStreamError
@@ -20,9 +20,10 @@ from zzol_relay.hub.hub import Hub
 from zzol_relay.hub.tokens import ClientAuthenticator
 from zzol_relay.projections import Projection
 from zzol_relay.projections.state_type import Misfits
-from zzol_relay.settings import Settings, Stream
+from zzol_relay.settings import Settings
 from zzol_relay.streams.direct_publisher import DirectPublisher, SyncDirectPublisher
 from zzol_relay.streams.guard import Guards
+from zzol_relay.streams.layouts import KnownLayouts
 from zzol_relay.streams.live_reader import LiveReaders
 from zzol_relay.streams.requests import Requests
 from zzol_relay.streams.subscription import Feed, Listener, Loss, Subscription, SubscriptionState
@@ -36,7 +37,7 @@ class RealTime:
     def __init__(
         self,
         settings: Settings,
-        streams: Mapping[str, Stream],
+        streams: KnownLayouts,
         complete: Callable[[Event], Event],
         pauses: KnownPauses,
         observe: Observer,
@@ -63,6 +64,7 @@ class RealTime:
         )
         self._readers = LiveReaders(settings)
         self._feeds = {name: Feed(settings, stream, observe, self._readers) for name, stream in streams.items()}
+        streams.watch(lambda name: self._feeds[name].reshard(streams[name].shards))
         self._subscriptions: weakref.WeakSet[Subscription] = weakref.WeakSet()
         self._hubs: weakref.WeakSet[Hub] = weakref.WeakSet()
 

@@ -25,7 +25,7 @@ from zzol_relay.hub.replay_buffer import ReplayBuffer
 from zzol_relay.hub.room import Room
 from zzol_relay.hub.room_log import RoomLog
 from zzol_relay.hub.shard import Shard
-from zzol_relay.streams.entry import Entry
+from zzol_relay.streams.entry import Entry, previous_sequence
 
 __all__ = ["LIVE_GRACE", "DurableRoom"]
 
@@ -250,7 +250,3 @@ def _sequence_of(entry: Entry) -> int:
     """0 unless it has a sequence that a recorded event could have."""
     sequence = entry.sequence or 0
     return sequence if 0 < sequence <= MAX_SEQUENCE else 0
-
-
-def previous_sequence(entry: Entry) -> int | None:
-    return entry._number(b"prevsequence")

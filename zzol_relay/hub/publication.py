@@ -13,7 +13,7 @@ from zzol_relay.core.telemetry import HubRenderFailed, Observer
 from zzol_relay.hub.connection import Frames
 from zzol_relay.hub.positions import offset_of
 from zzol_relay.hub.protocol import Codec, Reply, as_json
-from zzol_relay.streams.entry import Entry
+from zzol_relay.streams.entry import Entry, former_ids, is_repeat
 
 __all__ = ["NotRecoverableError", "Publication", "Render", "Renderer", "after_sequence", "latest_only", "pushes"]
 
@@ -100,9 +100,9 @@ class Renderer:
         tags = {"type": entry.type, "id": entry.event_id}
         if (sequence := entry.sequence) is not None:
             tags["sequence"] = str(sequence)
-        if former := entry.fields.get("formerids", b"").decode(errors="replace").split():
-            return Publication(data, entry.id, tags, sequence, entry.latest, former[-1])
-        return Publication(data, entry.id, tags, sequence, entry.latest)
+        former, repeat = former_ids(entry), is_repeat(entry)
+        first = former[-1] if former else entry.id if repeat else ""
+        return Publication(data, entry.id, tags, sequence, entry.latest, first, repeat)
 
     def _report(self, entry: Entry, error: Exception) -> None:
         if (entry.channel, entry.id) in self._reported:

@@ -64,9 +64,12 @@ class Rooms:
         self._noted_epoch = noted_epoch
         self._feeds = {feed.stream: feed for feed in feeds}
         self._subscriptions = {
-            feed.stream: Subscription(feed, [self._on_entries], self._on_loss, by_shard=True, on_demand=True)
+            feed.stream: Subscription(
+                feed, [self._on_entries], self._on_loss, by_shard=True, on_demand=True, repeats=True,
+                on_reshard=functools.partial(self._follow_layout, feed.stream),
+            )
             for feed in feeds
-        }
+        }  # fmt: skip
         self._keys: dict[str, Sequence[str]] = {}
         self._shards: dict[str, Shard] = {}
         self._opening: dict[Shard, asyncio.Task[None]] = {}
