@@ -99,7 +99,7 @@ def _rows(connection: Connection) -> dict[str, Row]:
     columns = "event_id, channel, sequence, created_at, stream_entry_id, former_entry_ids"
     found = connection.execute(text(f"SELECT {columns} FROM zzol_outbox_event ORDER BY id"))
     return {
-        _id(event_id): Row(channel, sequence, at.replace(tzinfo=UTC).timestamp(), entry, (lost or "").split(" ")[-1])
+        _id(event_id): Row(channel, sequence, at.replace(tzinfo=UTC).timestamp(), entry, *(lost or "").split()[-1:])
         for event_id, channel, sequence, at, entry, lost in found
     }
 
