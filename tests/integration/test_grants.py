@@ -199,7 +199,12 @@ def repair_and_restore(engine: Engine, producer: Relay, client: redis.Redis, fac
     client.xgroup_create(KEY, "elsewhere", "0")
     client.xreadgroup("elsewhere", "one", {KEY: ">"}, count=1)
     wait_until(lambda: any(b"elsewhere" in (each or b"") for each in column(engine, GROUPS)))
-    record(producer, engine, "lost")
+    with producer.begin(engine) as connection:
+        producer.record(connection, "room:lost", "t")
+        # As if it was recorded before a change of shards.
+        connection.exec_driver_sql(
+            "UPDATE zzol_outbox_event SET stream_key = 'zzol:{room:7}' WHERE id = LAST_INSERT_ID()"
+        )
     wait_until(
         lambda: column(engine, "SELECT id FROM zzol_outbox_event WHERE channel = 'room:lost' AND status = 'PUBLISHED'")
     )

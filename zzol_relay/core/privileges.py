@@ -32,7 +32,7 @@ class Needs:
 # Only these columns may change. Nobody may update the event itself.
 _DELIVERED = (
     "status", "retry_count", "last_error", "due_at", "claim_token", "stream_entry_id", "published_by",
-    "former_entry_ids",
+    "former_entry_ids", "stream_key",
 )  # fmt: skip
 _SCHEDULED = ("due_at", "ended_at", "last_error")
 _OPERATED = ("status", "retry_count", "due_at", "claim_token", "replays", "stream_entry_id")
@@ -48,7 +48,7 @@ _MAINTENANCE: dict[str, TableNeeds] = {
     "relay_pause": _READ,
     "relay_shard": {"SELECT": (), "INSERT": (), "UPDATE": ()},
     "relay_check": {"SELECT": (), "INSERT": (), "UPDATE": ()},
-    "relay_stream": {"SELECT": (), "INSERT": (), "UPDATE": ()},
+    "relay_stream": {"SELECT": (), "UPDATE": ()},
 }
 _INBOX_MAINTENANCE: dict[str, TableNeeds] = {
     "inbox_event": {"SELECT": (), "DELETE": ()},
@@ -82,6 +82,8 @@ NEEDS: dict[Role, Needs] = {
             "outbox_scheduled": {"SELECT": (), "INSERT": (), "UPDATE": _SCHEDULED, "DELETE": ()},
             **_CONSUMED,
             **_MAINTENANCE,
+            # It declares streams.
+            "relay_stream": {"SELECT": (), "INSERT": (), "UPDATE": ()},
         },
         _PUBLISH | _GROUPS | _HUB | {"pexpire", "xread", "xrevrange"},
     ),
