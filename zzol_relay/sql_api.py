@@ -5,7 +5,7 @@ The functions take their settings from the environment, unless you pass ``settin
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from typing import Literal
 
@@ -18,7 +18,8 @@ from zzol_relay.core.errors import ConfigurationError, SchemaError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.server_requirements import Check
 from zzol_relay.database.connection import Database
-from zzol_relay.database.errors import is_missing_table, is_retryable
+from zzol_relay.database.errors import is_missing_table, is_outage, is_retryable
+from zzol_relay.database.layouts import LayoutStore
 from zzol_relay.database.migrate import schema_lock
 from zzol_relay.database.procedures import Fault, Procedures, StreamRow
 from zzol_relay.settings import Settings, Stream, by_name
@@ -45,11 +46,13 @@ def install(
     run it at any time, and in several processes at once. Callers go on working and keep their grants. Procedures of a
     newer release stay as they are.
 
+    After ``zzol-relay reshard``, a stream keeps that number of shards, whatever ``streams`` says.
+
     Raises ``ConfigurationError`` if a stream is known with other shards or another ``key_prefix``, unless you pass
     ``change=True``. It tries the procedures at the end, and raises ``SchemaError`` with the steps if they do not work.
     """
     settings = settings or Settings.load()
-    streams = list(by_name(streams).values())
+    streams = _following(engine, settings, by_name(streams).values(), LayoutStore.resharded)
     wanted = {stream.name: _row(stream, settings) for stream in streams}
     with _procedures(engine, settings, lock=True) as procedures:
         known = procedures.streams()
@@ -58,7 +61,8 @@ def install(
         for name, row in wanted.items():
             if not change and (difference := _other_keys(name, row, known)):
                 raise ConfigurationError(
-                    f"{difference}. If you mean it, run 'zzol-relay sql-api install --change' with the same streams"
+                    f"{difference}. If you mean it, run 'zzol-relay sql-api install --change' with the same streams."
+                    " To change the shards of a stream that has had events, run 'zzol-relay reshard' instead"
                 )
         done = procedures.install()
         for name, row in wanted.items():
@@ -82,7 +86,7 @@ def problems(
     If the database user may call the procedures, this tries them in a transaction that it rolls back.
     """
     settings = settings or Settings.load()
-    streams = list(streams)
+    streams = _following(engine, settings, streams, LayoutStore.resharded)
     with _procedures(engine, settings) as procedures:
         known = procedures.streams()
         if not known:
@@ -94,6 +98,7 @@ def problems(
 
 def check(settings: Settings, running: Iterable[Stream]) -> Check:
     """The line of ``zzol-relay check``. ``running`` are the streams of the processes that run."""
+    running = _following(settings.database_url, settings, running, LayoutStore.shards)
     with _procedures(settings.database_url, settings) as procedures:
         known = procedures.streams()
         if not known:
@@ -108,6 +113,26 @@ def check(settings: Settings, running: Iterable[Stream]) -> Check:
         fix = f"grant EXECUTE on {settings.table_prefix}record to this user"
         return Check("procedures", "warn", "not tried: they are missing, or this user may not call them", fix)
     return Check("procedures", "ok", f"they work for the streams {', '.join(sorted(known))}")
+
+
+def _following(
+    engine: Engine | AsyncEngine | str,
+    settings: Settings,
+    streams: Iterable[Stream],
+    read: Callable[[LayoutStore], Mapping[str, int]],
+) -> list[Stream]:
+    """The streams with the numbers of shards that ``read`` finds."""
+    shards: Mapping[str, int] = {}
+    database = Database(engine, settings)
+    try:
+        shards = read(LayoutStore(database))
+    except (DBAPIError, SchemaError) as error:
+        # The owner of the procedures need not have access to this table.
+        if is_outage(error):
+            raise
+    finally:
+        database.dispose()
+    return [msgspec.structs.replace(each, shards=shards.get(each.name, each.shards)) for each in streams]
 
 
 def _faults(procedures: Procedures, known: str, streams: list[Stream]) -> list[Fault] | None:

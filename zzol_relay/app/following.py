@@ -8,12 +8,13 @@ change, however long it was frozen, and whatever Redis has lost meanwhile.
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from zzol_relay.core.errors import SchemaError
+from zzol_relay.core.errors import BrokerError, SchemaError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.pauses import KnownPauses, Pause
 from zzol_relay.core.telemetry import Observer
@@ -25,9 +26,11 @@ from zzol_relay.database.layouts import LayoutStore
 from zzol_relay.database.pauses import PauseStore
 from zzol_relay.settings import Settings
 from zzol_relay.streams.cluster import Servers
+from zzol_relay.streams.keys import stream_keys
 from zzol_relay.streams.layout_notes import LayoutNotes
 from zzol_relay.streams.layouts import KnownLayouts
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
+from zzol_relay.streams.resharding import ShardMover
 
 __all__ = ["Following"]
 
@@ -63,6 +66,8 @@ class Following:
         self._changing = threading.Lock()
         self._has_declared = False
         self._has_read = False
+        # A change of shards waits this long after its pause.
+        layouts.direct.expire(2 * settings.heartbeat_interval / 5, lambda: self._notes.read(list(layouts)))
         self.pauses = KnownPauses(self._read, on_resume)
         self.publisher = OutboxPublisher(settings, layouts.values(), observe, self._catch_up)
 
@@ -88,7 +93,7 @@ class Following:
 
     def follow_notes(self) -> None:
         """As long as this process has never read the numbers from the database, take them from Redis."""
-        if not self._has_read and (shards := self._notes.read(list(self._layouts))):
+        if not self._has_read and (shards := self._notes.read_if_possible(list(self._layouts))):
             with self._changing:
                 if not self._has_read:
                     self._layouts.follow(shards)
@@ -102,15 +107,17 @@ class Following:
         return True
 
     def _read(self) -> Sequence[Pause]:
+        started = time.monotonic()
         pauses = self._pause_store.all()
         # The heartbeat tries again, and reports the error.
         with suppress(SQLAlchemyError, SchemaError):
             self.declare()
         # Read after the pauses, and used before them: when a change of shards lifts its pause, the new number is known.
-        shards = {name: layout.shards for name, layout in self._store.all().items()}
+        shards = self._store.shards()
         with self._changing:
             before, self._has_read = self._layouts.shards(), True
             self._layouts.follow(shards)
+        self._layouts.direct.confirm(started)
         if before != self._layouts.shards():
             self._on_change()
         return pauses
@@ -123,16 +130,33 @@ class Following:
             declared = self._layouts.declared
             if self._has_declared or not declared:
                 return
-            known = self._store.all()
-            differing = [name for name in declared if name not in known or known[name].shards != declared[name].shards]
+            known = self._store.shards()
+            differing = [name for name in declared if known.get(name) != declared[name].shards]
             others = self._others() if differing else []
             self._store.declare(declared.values(), _shards_of_earlier_releases(others))
             DurableStore(self._database).declare(declared.values())
+            for name in differing:
+                if name in known and not any(self._uses_another_number(each, name) for each in others):
+                    self._change_if_unused(name, known[name], declared[name].shards)
             self._has_declared = True
 
     def _others(self) -> list[Instance]:
         everybody = InstanceStore(self._database).all()
         return [each for each in everybody if not each.is_silent(self._settings.heartbeat_interval)]
+
+    def _uses_another_number(self, process: Instance, name: str) -> bool:
+        wanted = self._layouts.declared[name].shards
+        return process.declares("streams").get(name, wanted) != wanted
+
+    def _change_if_unused(self, name: str, old: int, new: int) -> None:
+        """A stream that has never had an event takes the declared number: there is nothing to move."""
+        keys, shards = stream_keys(self._settings.key_prefix, name, old), ShardMover(self._redis)
+        with suppress(BrokerError):
+            if name in self._store.resharded() or any(view.last_id != "0-0" for view in shards.look(keys).values()):
+                return
+            if self._store.change_if_unused(name, keys, new):
+                _log.warning("a stream without events has new shards", extra={"stream": name, "shards": new})
+                self._notes.write({name: new}, {key: shards.fence(key) for key in keys})
 
 
 def _shards_of_earlier_releases(processes: Sequence[Instance]) -> Mapping[str, int]:

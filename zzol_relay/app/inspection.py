@@ -109,7 +109,7 @@ class InspectedRelay(RelayProcess):
 
     @property
     def streams(self) -> Mapping[str, Stream]:
-        """The streams of this relay, by name."""
+        """The streams of this relay, by name, with the numbers of shards that the deployment has now."""
         return dict(self._streams)
 
     def observe(self, observer: Observer) -> None:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
 from sqlalchemy import Connection, select, update
 from sqlalchemy.exc import IntegrityError
 
+from zzol_relay.core.lifecycle import Status
 from zzol_relay.database.connection import Database
 from zzol_relay.settings import Stream
 
@@ -63,6 +64,30 @@ class LayoutStore:
 
         if wanted:
             self._db.run("layouts", work)
+
+    def shards(self) -> dict[str, int]:
+        """The number of shards of each stream."""
+        return {name: layout.shards for name, layout in self.all().items()}
+
+    def resharded(self) -> dict[str, int]:
+        """The number of shards of each stream for which an operator has chosen it."""
+        chosen = select(self._t.c.name, self._t.c.shards).where(self._t.c.resharded != 0)
+        return {row.name: row.shards for row in self._db.read("layouts", chosen)}
+
+    def change_if_unused(self, name: str, keys: Sequence[str], shards: int) -> bool:
+        """Give a stream with the shards ``keys`` another number, unless rows were published there or it is paused."""
+        t, outbox, pause = self._t, self._db.tables.outbox.c, self._db.tables.pause.c
+        newest = select(outbox.stream_key, outbox.status).order_by(outbox.id.desc()).limit(_NEWEST_ROWS).subquery()
+        sent = select(newest).where(newest.c.stream_key.in_(keys), newest.c.status != Status.PENDING.value)
+        paused = select(pause.kind).where(pause.name == name)
+        unchanged = (t.c.name == name, t.c.shards == len(keys), t.c.resharded == 0)
+
+        def work(connection: Connection) -> bool:
+            if any(connection.execute(each.limit(1)).first() for each in (paused, sent)):
+                return False
+            return bool(connection.execute(update(t).where(*unchanged).values(shards=shards)).rowcount)
+
+        return self._db.run("layouts", work)
 
     def _read(self, connection: Connection) -> dict[str, Layout]:
         c = self._t.c

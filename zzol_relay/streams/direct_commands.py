@@ -35,7 +35,8 @@ class DirectCommands:
 
     def __init__(self, settings: Settings, streams: Mapping[str, Stream], complete: Callable[[Event], Event]) -> None:
         self._settings = settings
-        self._streams = streams if isinstance(streams, KnownLayouts) else KnownLayouts(settings.key_prefix, streams)
+        layouts = streams if isinstance(streams, KnownLayouts) else KnownLayouts(settings.key_prefix, streams)
+        self._streams, self.keys = layouts.declared, layouts.direct
         self._complete = complete
         self._dedup_ms = str(round(settings.dedup_window * 1000))
         # Redis's time, taken from its entry ids. If this machine's clock is ahead, it must not trim fresh entries.
@@ -48,13 +49,12 @@ class DirectCommands:
             raise InvalidEventError(
                 "event_id", "once=True needs an event_id, to recognise the event when you repeat it"
             )
-        stream = self._streams.declared.get(event.stream)
+        stream = self._streams.get(event.stream)
         if stream is None:
             raise UnknownStreamError(event.stream, tuple(self._streams))
         data = encode_data(event.data, self._settings.max_payload_bytes)
         event = self._complete(event)
-        key = self._streams.key_of(event)
-        assert key is not None
+        key = self.keys.of(event)
         return Prepared(event, stream, key, entry_fields(event, data, self._settings.source), len(data), once)
 
     def add(self, prepared: Prepared, *, trim: bool = True) -> tuple[Any, ...]:

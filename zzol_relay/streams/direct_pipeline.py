@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Literal
 
 from hiredis import pack_command
@@ -77,6 +77,7 @@ class DirectPipeline:
     """Sends events from one event loop at a time. It refuses events that do not fit into ``backlog``.
 
     On a cluster, the connection goes to the node that holds ``key``. It is opened for the first event.
+    ``pipeline_of`` finds the pipeline for an event whose shard has changed while it waited.
     """
 
     def __init__(
@@ -86,6 +87,7 @@ class DirectPipeline:
         backlog: Backlog,
         observe: Observer,
         key: str,
+        pipeline_of: Callable[[Prepared], DirectPipeline],
         *,
         closed: bool = False,
     ) -> None:
@@ -99,6 +101,8 @@ class DirectPipeline:
             self._probe, delay=settings.reconnect_delay, delay_max=settings.reconnect_delay_max, observe=observe
         )
         self._failed_key = key
+        self._pipeline_of = pipeline_of
+        self._keys = commands.keys.by_stream
         self._pending: deque[_Waiting] = deque()
         self._wake = asyncio.Event()
         self._sender: asyncio.Task[None] | None = None
@@ -160,12 +164,38 @@ class DirectPipeline:
                     self._wake.clear()
                     # This goes on in the next turn of the loop, when everything from this turn is queued.
                     await self._wake.wait()
+                if self._pending and self._commands.keys.is_stale():
+                    await self._check_keys()
+                if self._keys is not self._commands.keys.by_stream:
+                    self._move_pending()
                 batch = self._take()
                 if batch:
                     await self._send(batch)
         finally:
             # After a cancellation, the next event starts a new task, perhaps on another loop.
             self._disconnect()
+
+    async def _check_keys(self) -> None:
+        try:
+            async with asyncio.timeout(self._timeout):
+                await asyncio.wrap_future(self._commands.keys.check_soon())
+        except (RedisError, OSError) as error:
+            reason = f"no answer within {self._timeout:g} s" if isinstance(error, TimeoutError) else describe(error)
+            self._give_up(self._failed_key, reason)
+
+    def _move_pending(self) -> None:
+        self._keys = self._commands.keys.by_stream
+        for _ in range(len(self._pending)):
+            waiting = self._pending.popleft()
+            waiting.prepared.key = self._commands.keys.of(waiting.prepared.event)
+            if (pipeline := self._pipeline_of(waiting.prepared)) is self:
+                self._pending.append(waiting)
+                continue
+            self._backlog.remove(waiting.prepared.size)
+            try:
+                pipeline.put(waiting.prepared, waiting.answer)
+            except BrokerUnavailableError as error:
+                self._tell((waiting,), "unavailable", error)
 
     def _sender_ended(self, sender: asyncio.Task[None]) -> None:
         # A callback also runs for a task that was cancelled before its first step. If a new task has started since,

@@ -82,7 +82,13 @@ class DirectPublisher:
         pipeline = self._pipelines.get(name)
         if pipeline is None:
             pipeline = DirectPipeline(
-                self._settings, self._commands, self._backlog, self._observe, prepared.key, closed=self._closed
+                self._settings,
+                self._commands,
+                self._backlog,
+                self._observe,
+                prepared.key,
+                self._pipeline,
+                closed=self._closed,
             )
             self._pipelines[name] = pipeline
         return pipeline
@@ -150,11 +156,14 @@ class SyncDirectPublisher:
 
     def _send(self, prepared: Prepared, *, with_script: bool) -> Any:
         """Redis's reply, or an exception."""
-        if prepared.once:
-            command = self._commands.add_once(prepared, with_script=with_script)
-        else:
-            command = self._commands.add(prepared)
         try:
+            if self._commands.keys.is_stale():
+                self._commands.keys.check()
+            prepared.key = self._commands.keys.of(prepared.event)
+            if prepared.once:
+                command = self._commands.add_once(prepared, with_script=with_script)
+            else:
+                command = self._commands.add(prepared)
             (reply,) = exchange(self._servers.of(prepared.key), [command])
         except RedisError as error:
             reply = NotConnectedError(describe(error))

@@ -11,6 +11,7 @@ from redis.exceptions import RedisError
 from zzol_relay.streams.cluster import Servers
 from zzol_relay.streams.keys import ShardKeys, stream_key
 from zzol_relay.streams.redis_client import exchange
+from zzol_relay.streams.redis_errors import describe, error_code
 
 __all__ = ["LayoutNotes"]
 
@@ -21,21 +22,32 @@ _WRITE = (
 
 
 class LayoutNotes:
-    """The field ``layout`` in the hash of a stream's first shard. No method raises if Redis fails."""
+    """The field ``layout`` in the hash of a stream's first shard."""
 
     def __init__(self, servers: Servers, key_prefix: str) -> None:
         self._servers = servers
         self._prefix = key_prefix
         self._written: dict[str, tuple[str, int]] = {}
 
+    def read_if_possible(self, streams: Sequence[str]) -> dict[str, int]:
+        """Like ``read``, but empty if Redis does not answer."""
+        try:
+            return self.read(streams)
+        except RedisError:
+            return {}
+
     def read(self, streams: Sequence[str]) -> dict[str, int]:
-        """The numbers of those streams that have a note."""
+        """The numbers of those streams that have a note. Raises ``RedisError`` if a single Redis does not answer."""
         replies = self._ask(streams, lambda name, key: ("HGET", key, "layout"))
+        failures = [reply for reply in replies.values() if isinstance(reply, Exception) and not error_code(reply)]
+        # In a cluster, the other nodes can take events all the same.
+        if failures and self._servers.single is not None:
+            raise RedisError(describe(failures[0]))
         numbers = {name: int(reply) for name, reply in replies.items() if isinstance(reply, str) and reply.isdecimal()}
         return {name: count for name, count in numbers.items() if 0 < count <= 1024}
 
     def write(self, shards: Mapping[str, int], epochs: Mapping[str, str]) -> None:
-        """Write each number once in each epoch. It must have been read after ``epochs``, which are by shard."""
+        """Write each number once in each epoch, or do nothing if Redis fails. Read them after ``epochs``."""
         notes = {name: (epochs.get(self._first(name), ""), count) for name, count in shards.items()}
         due = [name for name, note in notes.items() if note[0] and note != self._written.get(name)]
         replies = self._ask(due, lambda name, key: ("EVAL", _WRITE, 1, key, *notes[name]))

@@ -9,6 +9,7 @@ import msgspec
 from zzol_relay.core.events import Event
 from zzol_relay.core.log import get_logger
 from zzol_relay.settings import Stream
+from zzol_relay.streams.direct_keys import DirectKeys
 from zzol_relay.streams.keys import shard_of, stream_keys
 
 __all__ = ["KnownLayouts"]
@@ -28,6 +29,7 @@ class KnownLayouts(Mapping[str, Stream]):
         self._streams = dict(declared)
         self._keys = {name: stream_keys(key_prefix, name, each.shards) for name, each in declared.items()}
         self._watchers: list[Callable[[str], None]] = []
+        self.direct = DirectKeys(key_prefix, self._keys)
 
     def __getitem__(self, name: str) -> Stream:
         return self._streams[name]
@@ -68,9 +70,9 @@ class KnownLayouts(Mapping[str, Stream]):
     def follow(self, shards: Mapping[str, int]) -> None:
         """Use these numbers from now on. One thread at a time may call this."""
         changed = {name: count for name, count in shards.items() if count != len(self.keys_of(name))}
-        if not changed:
-            return
-        self._keys = self._keys | {name: stream_keys(self._prefix, name, count) for name, count in changed.items()}
+        if changed:
+            self._keys = self._keys | {name: stream_keys(self._prefix, name, n) for name, n in changed.items()}
+        self.direct.by_stream = self._keys
         for name in sorted(changed.keys() & self._streams.keys()):
             declared, count = self.declared[name], changed[name]
             self._streams[name] = msgspec.structs.replace(declared, shards=count)
@@ -80,7 +82,10 @@ class KnownLayouts(Mapping[str, Stream]):
             else:
                 _log.warning(
                     "this process uses the deployment's number of shards, not the one that it declares",
-                    extra={**about, "to_change_it": f"zzol-relay reshard {name} {declared.shards}"},
+                    extra={
+                        **about,
+                        "fix": f"declare shards={count}, or run 'zzol-relay reshard {name} {declared.shards}'",
+                    },
                 )
             for callback in tuple(self._watchers):
                 callback(name)

@@ -1,0 +1,74 @@
+"""Chooses the shards of direct events, also in a process that cannot ask the database."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+
+from zzol_relay.core.events import Event
+from zzol_relay.core.log import get_logger
+from zzol_relay.streams.keys import shard_of, stream_keys
+
+__all__ = ["DirectKeys"]
+
+_log = get_logger("zzol_relay.direct")
+
+
+class DirectKeys:
+    """``by_stream`` has the keys of each stream. It is replaced when they change.
+
+    They get stale if the database was not read for a while: the relay is not started, the database is down, or the
+    process was frozen. A publisher then calls ``check``. Recorded events never rely on that: Redis may be an old copy.
+    """
+
+    def __init__(self, key_prefix: str, by_stream: Mapping[str, tuple[str, ...]]) -> None:
+        self.by_stream = by_stream
+        self._prefix = key_prefix
+        self._read_notes: Callable[[], Mapping[str, int]] = dict
+        self._fresh_for = self._fresh_until = math.inf
+
+    def expire(self, after: float, read_notes: Callable[[], Mapping[str, int]]) -> None:
+        """Trust the keys only for so many seconds after a reading. ``read_notes`` asks Redis for the numbers."""
+        self._read_notes, self._fresh_for, self._fresh_until = read_notes, after, -math.inf
+
+    def confirm(self, read_at: float) -> None:
+        """The keys were right at this ``time.monotonic()``."""
+        self._fresh_until = read_at + self._fresh_for
+
+    def is_stale(self) -> bool:
+        return time.monotonic() > self._fresh_until
+
+    def of(self, event: Event) -> str:
+        keys = self.by_stream[event.stream]
+        return keys[shard_of(event.partition, len(keys))] if len(keys) > 1 else keys[0]
+
+    def check(self) -> None:
+        """Take the numbers that Redis has. Raises ``RedisError`` if it does not answer."""
+        started = time.monotonic()
+        for name, shards in self._read_notes().items():
+            if shards != len(self.by_stream[name]):
+                _log.warning(
+                    "direct events use the number of shards that Redis has noted",
+                    extra={"stream": name, "shards": shards},
+                )
+                self.by_stream = {**self.by_stream, name: stream_keys(self._prefix, name, shards)}
+        self.confirm(started)
+
+    def check_soon(self) -> Future[None]:
+        """``check`` on a new thread. Those of an event loop may all be waiting for the database."""
+        done: Future[None] = Future()
+        done.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                self.check()
+            except Exception as error:
+                done.set_exception(error)
+            else:
+                done.set_result(None)
+
+        threading.Thread(target=run, name="zzol-relay-direct-keys", daemon=True).start()
+        return done
