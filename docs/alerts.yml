@@ -50,8 +50,20 @@ groups:
         expr: max(max_over_time(zzol_redis_lost_shards[5m])) > 0
         labels: {severity: page}
         annotations:
-          summary: Redis lost entries that it had acknowledged.
+          summary: Redis lost recorded events, and the worker could not send them again.
           runbook: docs/operations.md#redislostdata
+      - alert: LossCheckBehind
+        # Without a worker or without Redis, other alerts fire. A check that fails may have no new events to look up.
+        expr: >-
+          (max(zzol_redis_unverified_age_seconds) > 60
+          or sum(increase(zzol_loop_failures_total{loop="loss-check"}[3m])) > 0
+          and max(zzol_redis_unverified_age_seconds))
+          unless (min(zzol_worker_heartbeat_age_seconds) > 60 or max(zzol_circuit_open) > 0)
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: No worker looks for lost events; a loss in Redis would not be repaired.
+          runbook: docs/operations.md#losscheckbehind
       - alert: ShardUnusable
         expr: increase(zzol_redis_shards_unusable_total[10m]) > 0
         labels: {severity: page}

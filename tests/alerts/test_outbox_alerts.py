@@ -2,13 +2,16 @@
 
 import threading
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 
 from tests.support.outbox import KEY, execute, let_time_pass, record
 from tests.support.streams import entries, statuses
-from tests.support.waiting import wait_until
+from tests.support.waiting import until, wait_until
+from zzol_relay import Stream
 from zzol_relay.core.telemetry import Claimed, DeadLettered, LoopFailed, Recovered, ShardUnusable
+from zzol_relay.database.verification import VerificationStore
 
 CRASHING_WORKER = """
     import os
@@ -133,8 +136,52 @@ def test_RedisUnavailable(start, prometheus, runbook, engine, redis_server):
     prometheus.expect(after=1)
 
 
+async def test_a_repaired_loss_alerts_nobody(start, prometheus, engine, redis_client):
+    """Neither do the lost direct events, nor the age of the recorded ones while they wait to be sent again."""
+    app = start("app", [Stream(name="room", groups=True)], lambda session, event: None)
+    async with app.subscribe("room"):
+        record(app, engine, count=3)
+        await app.publish("room:A", "tap")
+        await until(lambda: prometheus.highest("consumer_entries") == 4 and statuses(engine) == {"PUBLISHED": 3})
+        await until(lambda: prometheus.highest("redis_unverified") == 0)
+        execute(engine, "UPDATE zzol_outbox_event SET created_at = created_at - INTERVAL 9 MINUTE")
+        prometheus.hold(1)
+        app.pauses.pause("stream", "room", reason="to look at the waiting events")
+        await until(app.paused)
+        redis_client.flushall()
+        await until(lambda: statuses(engine) == {"PENDING": 3})
+        prometheus.hold(5)
+        app.pauses.resume("stream", "room")
+        await until(lambda: prometheus.highest('consumer_entries_total{consumer="ranking",outcome="duplicates"') == 3)
+        assert (prometheus.highest("outbox_restored"), prometheus.highest("redis_repaired_events")) == (3, 3)
+        prometheus.hold(10)
+        prometheus.expect_silence(10, before=16)
+
+
+def test_LossCheckBehind(start, prometheus, runbook, engine):
+    app = start(worker=False)
+    with mock.patch.object(VerificationStore, "read", side_effect=RuntimeError("may not read relay_check")):
+        worker = start("worker", [])
+        prometheus.hold(1)
+        failures = prometheus.highest('loop_failures_total{loop="loss-check"')
+        wait_until(lambda: prometheus.highest('loop_failures_total{loop="loss-check"') > max(0, failures))
+        prometheus.repeat(8)
+        prometheus.expect("LossCheckBehind")
+        prometheus.expect(after=4)
+        # Nobody scrapes the worker.
+        del prometheus.targets["worker"]
+        execute(engine, "UPDATE zzol_relay_duty SET holder = NULL WHERE name = 'gauges'")
+        record(app, engine)
+        wait_until_published(engine)
+        execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 61 SECOND")
+        prometheus.expect("LossCheckBehind", after=6)
+        assert "A loss would not be repaired" in runbook.run()
+    worker.run_once()
+    prometheus.expect(after=1)
+
+
 def test_RedisLostData(start, prometheus, runbook, engine, redis_client):
-    app = start()
+    app = start(restore="manual")
 
     def lose_data():
         record(app, engine, count=3)

@@ -22,10 +22,12 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.older import older_redis
 from tests.support.outbox import execute
 from tests.support.streams import statuses
-from tests.support.waiting import wait_until
+from tests.support.waiting import until, wait_until
 from zzol_relay import Stream
+from zzol_relay.app.trimming import trimming
 from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled
 from zzol_relay.streams.consumer_group import Group
+from zzol_relay.streams.keys import stream_keys
 
 pytestmark = [pytest.mark.usefixtures("relay_tables", "quick"), ON_ONE_DATABASE]
 
@@ -265,6 +267,37 @@ def test_a_repaired_event_behind_later_ones_is_a_replay(shop, days, handled):
     add_entry(here.redis, "A", 1, sequence=1, formerids=f"{round(time.time() - days * 86400) * 1000}-0 nonsense")
     wait_until(lambda: group_is_done(here.redis))
     assert seen == handled
+
+
+def test_a_running_consumer_follows_the_number_of_shards(shop, effects):
+    here = shop()
+    billing = here.consume(heartbeat_interval=0.5)
+    for shards in (4, 2):
+        execute(here.engine, f"UPDATE zzol_relay_stream SET shards = {shards}")
+        for relay in (here.app, here.worker):
+            relay._following.refresh()
+        for channel in "ABCDEFGH":
+            here.record(channel, [shards])
+        here.work()
+        effects.wait_for(8 if shards == 4 else 16)
+    assert {channel: effects.of(channel) for channel in "ABCDEFGH"} == {channel: [4, 2] for channel in "ABCDEFGH"}
+    wait_until(lambda: sum(loop.startswith("consumer") for loop in billing.health().loops) == 2)
+
+
+async def test_the_trimmer_for_other_languages_follows_the_shards_and_waits_for_a_lost_group(shop, database_url):
+    here = shop(BRIEF, database_url=database_url)
+    keys = stream_keys("zzol", "orders", 2)
+    async with trimming(here.app, lambda fact: None):
+        execute(here.engine, "UPDATE zzol_relay_stream SET shards = 2")
+        here.app._following.refresh()
+        here.redis.xgroup_create(KEY, "php", "0", mkstream=True)
+        here.work()
+        here.redis.flushall()
+        here.redis.xadd(keys[0], {"needed": "yes"}, id="1-1")
+        for _ in range(2):
+            here.redis.xadd(keys[1], {"needed": "no"})
+            await until(lambda: here.redis.xlen(keys[1]) == 0)
+        assert here.redis.xlen(keys[0]) == 1
 
 
 def test_a_consumer_with_a_database_of_its_own_meets_no_gap(shop, sqlite_engine):

@@ -65,10 +65,10 @@ class Prometheus:
         self._check({'group by (alertname) (ALERTS{alertstate="firing"})': [f'{{alertname="{a}"}}' for a in alerts]})
         self.fired.update(alerts)
 
-    def expect_silence(self, minutes: int) -> None:
-        """No alert fires at any time within the next minutes."""
+    def expect_silence(self, minutes: int, *, before: int = 0) -> None:
+        """No alert fires at any time within the next minutes, and none has fired in the ``before`` minutes."""
         self.hold(minutes)
-        self._check({f'last_over_time(ALERTS{{alertstate="firing"}}[{minutes * 60 - 1}s])': []})
+        self._check({f'last_over_time(ALERTS{{alertstate="firing"}}[{(before + minutes) * 60 - 1}s])': []})
 
     def expect_data(self, queries: Iterable[str]) -> None:
         """Each query finds at least one series."""

@@ -10,7 +10,7 @@ from zzol_relay import Settings
 from zzol_relay.core.observers import AGE_BOUNDS, Counters
 from zzol_relay.core.telemetry import Published
 from zzol_relay.database.instances import Instance
-from zzol_relay.database.losses import DataLoss
+from zzol_relay.database.losses import DataLoss, Repaired
 from zzol_relay.database.statistics import Backlog, Overview
 from zzol_relay.operations.deployment_state import Point, Sample
 from zzol_relay.operations.diagnosis import Finding, diagnose
@@ -66,6 +66,8 @@ def failing(attempts: int) -> Instance:
     return instance(failing={"billing": {"event_id": "e", "attempts": attempts, "error": "no"}})
 
 
+NEW = {"repairs_losses": True, "follows_layouts": True, "layouts": {"room": 4}}
+ONE_SHARD = {"streams": {"room": 1}}
 NOT_READY = {"ready": False}
 LOSS = DataLoss(("zzol:{room:0}",), datetime(2026, 1, 1), datetime(2026, 1, 2), 9.0)
 
@@ -104,6 +106,17 @@ LOSS = DataLoss(("zzol:{room:0}",), datetime(2026, 1, 1), datetime(2026, 1, 2), 
          ["critical consumer-blocked:billing", "warning consumer-dead-letters"]),
         ({"overview": overview(cleanup_age=27 * 3600.0)}, ["warning cleanup"]),
         ({"overview": overview(backlog={"data_loss": LOSS})}, ["critical data-loss"]),
+        ({"overview": overview(backlog={"repaired": Repaired(LOSS.stream_keys, 7, 9.0)})}, ["notice repaired"]),
+        ({"overview": overview(backlog={"unverified_age": 59.0})}, []),
+        ({"overview": overview(backlog={"unverified_age": 301.0})}, ["warning unverified"]),
+        ({"overview": overview(backlog={"unverified_age": 301.0}), "instances": (instance(**NEW),)},
+         ["critical unverified"]),
+        ({"overview": overview(backlog={"unverified_age": 301.0}), "instances": ()}, ["critical no-worker"]),
+        ({"instances": (instance(declared={"streams": {"room": 4}}, **NEW),)}, []),
+        ({"instances": (instance(declared=ONE_SHARD, **NEW),)}, ["notice shards:room"]),
+        ({"instances": (instance(**NEW), instance("b:2", declared=ONE_SHARD))}, ["critical shards-ignored"]),
+        ({"keeps": {"room": 7 * 86400.0}}, ["warning keep-ignored"]),
+        ({"keeps": {"room": 7 * 86400.0}, "instances": (instance(**NEW),)}, []),
         ({"instances": (failing(2),)}, []),
         ({"instances": (failing(3), failing(2))}, ["warning failing:billing"]),
         ({"redis": lag(59.0)}, []),

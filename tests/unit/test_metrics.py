@@ -18,7 +18,7 @@ from tests.support.processes import ROOT
 from zzol_relay import Backlog, ConfigurationError, Pause, Relay, Stream, SubscriptionState
 from zzol_relay.core import telemetry as t
 from zzol_relay.database.instances import Failing
-from zzol_relay.database.losses import DataLoss
+from zzol_relay.database.losses import DataLoss, Repaired
 from zzol_relay.embedded import sqlite_url
 from zzol_relay.metrics import BUCKETS, METRICS, Metrics
 
@@ -103,6 +103,8 @@ READ = """
     outbox_last_published_timestamp_seconds 1.8e+09
     outbox_oldest_unpublished_age_seconds 7.5
     redis_lost_shards 2.0
+    redis_repaired_events 11.0
+    redis_unverified_age_seconds 4.5
     scheduled_late_seconds 3.5
     subscription_deaf_readers 1.0
     subscription_lag_entries{stream_key="k"} 8.0
@@ -141,7 +143,9 @@ def test_metrics_that_are_read_from_the_relay(tmp_path, monkeypatch):
     Metrics(registry).attach(relay)
     now = datetime.fromtimestamp(NOW, UTC).replace(tzinfo=None)
     by_status = {"PENDING": 4, "IN_PROGRESS": 5, "DEAD_LETTER": 6, "PUBLISHED": 9}
-    backlog = Backlog(by_status, 7.5, now, DataLoss(("a", "b"), now, now, 1.0), {"c": 8}, 2.5, 3.5)
+    backlog = Backlog(
+        by_status, 7.5, now, DataLoss(("a", "b"), now, now, 1.0), {"c": 8}, 2.5, 3.5, Repaired(("a",), 11, 1.0), 4.5
+    )
     reader = SubscriptionState("k", f"{NOW * 1000:.0f}-1", lag_entries=8, lag_ms=9000, silent_for=0.5, deaf=True)
     for name, value in (
         ("errors", {"observer": 1, "hook": 2}),

@@ -54,7 +54,7 @@ class Consumers:
         observe: Observer,
         liveness: LivenessTracker,
         pauses: KnownPauses,
-        streams: Mapping[str, Stream] | None = None,
+        streams: Mapping[str, Stream],
     ) -> None:
         self._engine = engine
         self._database = database
@@ -62,7 +62,7 @@ class Consumers:
         self._observe = observe
         self._liveness = liveness
         self._pauses = pauses
-        self._streams = {} if streams is None else streams
+        self._streams = streams
         self._following: list[asyncio.Task[None]] = []
         self._stopping = asyncio.Event()
         self._deadline = 0.0
@@ -167,7 +167,7 @@ class Consumers:
         runner.start()
 
     def _shards(self, consumer: Consumer) -> int:
-        return self._streams.get(consumer.stream.name, consumer.stream).shards
+        return self._streams[consumer.stream.name].shards
 
     def _make_runner(self, consumer: Consumer, engine: Engine | AsyncEngine) -> ConsumerRunner:
         settings = self._settings

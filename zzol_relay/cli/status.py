@@ -10,7 +10,7 @@ from zzol_relay.cli.context import Json, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_json, print_pairs, print_table
 from zzol_relay.database.migrate import current_revision, head_revision
-from zzol_relay.operations.diagnosis import Finding, process_state
+from zzol_relay.operations.diagnosis import Finding, is_well, process_state
 from zzol_relay.operations.formatting import format_duration, format_time
 
 __all__ = ["status"]
@@ -45,7 +45,8 @@ def status(
             }
         )
     else:
-        print_pairs([pair for finding in findings for pair in _lines(finding)] or [("Health", "all is well")])
+        well: list[tuple[str, object]] = [("Health", "all is well")] if is_well(findings) else []
+        print_pairs([*well, *(pair for finding in findings for pair in _lines(finding))])
     if not json and not health:
         print_pairs(
             [

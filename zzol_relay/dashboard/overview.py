@@ -19,7 +19,7 @@ from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.live import Crowded
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.operations.deployment_state import Sample
-from zzol_relay.operations.diagnosis import diagnose, process_state
+from zzol_relay.operations.diagnosis import diagnose, is_well, process_state
 
 __all__ = ["OverviewPages"]
 
@@ -94,9 +94,11 @@ class OverviewPages:
 
     def _values(self, sample: Sample) -> dict[str, Any]:
         settings = self._site.settings
+        findings = diagnose(sample, settings)
         return {
             "sample": sample,
-            "findings": diagnose(sample, settings),
+            "findings": findings,
+            "well": is_well(findings),
             "charts": charts(sample.history),
             "state": lambda instance: process_state(instance, settings),
         }

@@ -15,6 +15,8 @@ from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.ordering import OutgoingEvent
 from zzol_relay.database.claim_query import select_outgoing, to_outgoing
 from zzol_relay.database.connection import Database
+from zzol_relay.database.dialect import utc_now
+from zzol_relay.database.layouts import LayoutStore
 from zzol_relay.database.outbox import in_stream
 from zzol_relay.settings import Settings
 
@@ -32,16 +34,18 @@ class PublishedRow:
     event_id: uuid.UUID
     stream_key: str
     entry_id: str
+    channel: str
 
 
 class RepublishStore:
-    """Reads rows in status PUBLISHED. It changes only their entry ids."""
+    """Reads rows in status PUBLISHED. It changes only their entry ids, and when they were published."""
 
     def __init__(self, database: Database, settings: Settings) -> None:
         self._db = database
         self._t = database.tables.outbox
         self._prefix = settings.key_prefix
         self.now = database.now
+        self.layouts = LayoutStore(database).all
 
     def published(self, since: datetime, until: datetime, stream: str | None) -> Iterator[list[PublishedRow]]:
         """The rows published from ``since`` until before ``until`` (UTC, without time zone), in pages."""
@@ -49,12 +53,15 @@ class RepublishStore:
         conditions = [c.status == Status.PUBLISHED.value, c.due_at < until]
         if stream is not None:
             conditions.append(in_stream(c.stream_key, self._prefix, stream))
-        page: Any = select(c.id, c.event_id, c.stream_key, c.stream_entry_id, c.due_at).where(*conditions).limit(PAGE)
+        page: Any = select(c.id, c.event_id, c.stream_key, c.stream_entry_id, c.channel, c.due_at)
+        page = page.where(*conditions).limit(PAGE)
         after = c.due_at >= since
         while True:
             rows = self._db.read("republish", self._db.tables.by_due(page.where(after)))
             yield [
-                PublishedRow(row.id, uuid.UUID(bytes=bytes(row.event_id)), row.stream_key, row.stream_entry_id)
+                PublishedRow(
+                    row.id, uuid.UUID(bytes=bytes(row.event_id)), row.stream_key, row.stream_entry_id, row.channel
+                )
                 for row in rows
             ]
             if len(rows) < PAGE:
@@ -87,7 +94,8 @@ class RepublishStore:
         c = self._t.c
         unchanged = (c.status == Status.PUBLISHED.value, c.stream_entry_id == bindparam("old_entry"))
         statement = update(self._t).where(c.id == bindparam("row_id"), *unchanged)
-        statement = statement.values(stream_entry_id=bindparam("new_entry"))
+        # The loss check finds the rows of an entry's time by due_at.
+        statement = statement.values(stream_entry_id=bindparam("new_entry"), due_at=utc_now())
         parameters = [{"row_id": id_, "old_entry": old, "new_entry": new} for id_, old, new in sorted(entries)]
         return self._db.run(
             "republish", lambda connection: sum(connection.execute(statement, each).rowcount for each in parameters)

@@ -37,7 +37,8 @@ class Backlog:
 
     A count of 100,001 means "more than 100,000"; the oldest row may then be older than ``oldest_unpublished_age``.
     ``data_loss`` says what Redis has lost and the relay could not repair, until an operator republishes or dismisses
-    it. ``repaired`` says what it has repaired in the last hour.
+    it. ``repaired`` says what it has repaired in the last hour. ``unverified_age`` is how long ago the oldest event was
+    published that the loss check has not looked up in Redis yet, or 0.
     ``consumer_dead_letters`` counts by consumer. ``worker_beat_age`` is the age of the newest heartbeat of any worker,
     None if all workers have signed off. ``scheduled_late`` is how long the next scheduled event is overdue, or 0.
     """
@@ -50,6 +51,7 @@ class Backlog:
     worker_beat_age: float | None = None
     scheduled_late: float = 0.0
     repaired: Repaired | None = None
+    unverified_age: float = 0.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -161,7 +163,17 @@ def _read_backlog(connection: Connection, tables: Tables, statuses: Iterable[Sta
         _read_worker_beat_age(connection, tables),
         max(0.0, float(late or 0)),
         repaired,
+        _read_unverified_age(connection, tables),
     )
+
+
+def _read_unverified_age(connection: Connection, tables: Tables) -> float:
+    c, check = tables.outbox.c, tables.check.c
+    oldest = select(seconds_since(c.due_at)).where(c.status == Status.PUBLISHED.value)
+    if checked := connection.execute(select(check.checked_at, check.checked_id)).first():
+        # The index can only use the first condition.
+        oldest = oldest.where(c.due_at >= checked[0], (c.due_at > checked[0]) | (c.id > checked[1]))
+    return max(0.0, float(connection.execute(tables.by_due(oldest.limit(1))).scalar() or 0))
 
 
 def _count_by_consumer(connection: Connection, table: Any, condition: Any, limit: int) -> dict[str, int]:

@@ -121,6 +121,8 @@ class Metrics:
         values["zzol_outbox_oldest_unpublished_age_seconds", ()] = backlog.oldest_unpublished_age or 0.0
         values["zzol_scheduled_late_seconds", ()] = backlog.scheduled_late
         values["zzol_redis_lost_shards", ()] = len(backlog.data_loss.stream_keys) if backlog.data_loss else 0
+        values["zzol_redis_repaired_events", ()] = backlog.repaired.events if backlog.repaired else 0
+        values["zzol_redis_unverified_age_seconds", ()] = backlog.unverified_age
         beat_age = backlog.worker_beat_age
         values["zzol_worker_heartbeat_age_seconds", ()] = math.inf if beat_age is None else beat_age
         for consumer, count in backlog.consumer_dead_letters.items():

@@ -89,6 +89,8 @@ METRICS = (
     Metric("zzol_circuit_openings", "counter", "How often this process could no longer reach Redis."),
     Metric("zzol_redis_data_losses", "counter", "How often this process noticed that a shard had lost events."),
     Metric("zzol_redis_lost_shards", "gauge", "Shards with lost events, until somebody republishes or dismisses them."),
+    Metric("zzol_redis_repaired_events", "gauge", "Lost events in each shard's last repair, for an hour after it."),
+    Metric("zzol_redis_unverified_age_seconds", "gauge", "Age of the oldest event that awaits the loss check, or 0."),
     Metric("zzol_redis_shards_unusable", "counter", "How often one shard refused writes while Redis was up."),
     Metric("zzol_worker_heartbeat_age_seconds", "gauge", "Age of the newest heartbeat of any worker, or +Inf."),
     Metric("zzol_binlog_connected", "gauge", "With wake=binlog: 1 while this process reads the binary log."),

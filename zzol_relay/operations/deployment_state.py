@@ -68,6 +68,7 @@ class Sample:
     hidden_shards: int = 0
     pauses: tuple[Pause, ...] = ()
     neighbours: tuple[Deployment, ...] = ()
+    keeps: Mapping[str, float] = dataclasses.field(default_factory=dict)
 
     @property
     def now(self) -> Point:
@@ -93,6 +94,7 @@ class Sampler:
         self._refresh_at = float("-inf")
         self._pauses: tuple[Pause, ...] = ()
         self._keys: list[str] = []
+        self._keeps: Mapping[str, float] = {}
         self._database = SingleFlight(self._ask_database, "zzol-relay-dashboard-db")
         self._redis = SingleFlight(self._ask_redis, "zzol-relay-dashboard-redis")
 
@@ -125,6 +127,7 @@ class Sampler:
                 hidden_shards=max(0, len(self._keys) - _SHARDS),
                 pauses=self._pauses,
                 neighbours=self._neighbours,
+                keeps=self._keeps,
             )
 
     def _point(self, overview: Overview | None) -> Point:
@@ -144,6 +147,7 @@ class Sampler:
         if time.monotonic() > self._refresh_at:
             self._settled = parts.overview.settled()
             self._keys = parts.shards()
+            self._keeps = parts.keeps()
             self._refresh_at = time.monotonic() + _REFRESH
         return overview, instances
 

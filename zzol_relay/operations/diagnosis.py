@@ -6,7 +6,7 @@ The dashboard, ``zzol-relay status`` and ``relay.diagnose()`` all show these fin
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import UTC
 from typing import Literal
 
@@ -16,8 +16,9 @@ from zzol_relay.database.statistics import MAX_RETRIES
 from zzol_relay.operations.deployment_state import Sample
 from zzol_relay.operations.formatting import format_count, format_duration
 from zzol_relay.settings import Settings
+from zzol_relay.streams.keys import logical_stream
 
-__all__ = ["Finding", "Level", "ProcessState", "diagnose", "is_silent", "process_state"]
+__all__ = ["Finding", "Level", "ProcessState", "diagnose", "is_silent", "is_well", "process_state"]
 
 Level = Literal["critical", "warning", "notice"]
 ProcessState = Literal["live", "not ready", "hung", "silent"]
@@ -26,6 +27,7 @@ _LEVELS: tuple[Level, ...] = ("critical", "warning", "notice")
 _LATE = 30.0
 _VERY_LATE = 300.0
 _CONSUMER_BEHIND = 60.0
+_UNVERIFIED = 60.0
 _CLEANUP_OVERDUE = 26 * 3600.0
 _MEMORY_FULL = 0.9
 _FAILURES_IN_A_ROW = 3
@@ -62,12 +64,19 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
         *_streams(sample),
         *_pauses(sample, settings),
         *_processes(sample, settings),
+        *_layouts(sample, settings),
         *_events(sample),
+        *_losses(sample, settings),
         *_retries(sample),
         *_consumers(sample, settings),
         *_projections(sample, settings),
     ]
     return sorted(found, key=lambda finding: _LEVELS.index(finding.level))
+
+
+def is_well(findings: Iterable[Finding]) -> bool:
+    """Whether nothing is wrong. A loss that was repaired is only news."""
+    return all(finding.name == "repaired" for finding in findings)
 
 
 def process_state(instance: Instance, settings: Settings) -> ProcessState:
@@ -222,6 +231,93 @@ def _processes(sample: Sample, settings: Settings) -> Iterator[Finding]:
         )  # fmt: skip
 
 
+def _layouts(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    running = [each for each in sample.instances if not is_silent(each, settings)]
+    differing = {
+        stream: (each.name, declared, used)
+        for each in running
+        for stream, declared in each.declares("streams").items()
+        if (used := each.reported("layouts").get(stream, declared)) != declared
+    }
+    for stream, (name, declared, used) in sorted(differing.items()):
+        yield Finding(
+            f"shards:{stream}", "notice",
+            f"The process {name} declares shards={declared} for the stream {stream}, and uses the deployment's {used}.",
+            f"Nothing is wrong. To keep {used}, declare that number. To get {declared}, run the command below.",
+            "#streams", f"zzol-relay reshard {stream} {declared}",
+        )  # fmt: skip
+    present = {stream: shards for each in running for stream, shards in each.reported("layouts").items()}
+    if astray := [
+        f"{each.name} ({stream})"
+        for each in running
+        for stream, declared in each.declares("streams").items()
+        if not each.counters.get("follows_layouts") and present.get(stream, declared) != declared
+    ]:
+        yield Finding(
+            "shards-ignored", "critical",
+            f"Some processes use another number of shards than the deployment: {', '.join(astray[:5])}.",
+            "They run an earlier release, so their readers miss events, and their events get out of order. Stop them,"
+            " or upgrade them.",
+            "#instances",
+        )  # fmt: skip
+    kept = sorted(name for name, seconds in sample.keeps.items() if seconds > settings.retention)
+    earlier = _earlier_workers(running)
+    if kept and earlier:
+        yield Finding(
+            "keep-ignored", "warning",
+            f"Some workers ignore keep of the streams {', '.join(kept[:5])}: {', '.join(earlier[:5])}.",
+            "They run an earlier release. Upgrade or stop them before the next cleanup. Otherwise it deletes events"
+            " that are older than the setting retention, and clients that have missed these must load their state"
+            " again.",
+            "#instances",
+        )  # fmt: skip
+
+
+def _losses(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    if sample.overview is None:
+        return
+    backlog = sample.overview.backlog
+    if (loss := backlog.data_loss) is not None:
+        yield Finding(
+            "data-loss", "critical",
+            f"Redis lost events that it had acknowledged. This was found {format_duration(loss.age)} ago.",
+            (f"They are not sent again automatically, because {loss.why}. " if loss.why else "")
+            + "Run the command below. It sends the missing events again, behind newer ones, and none twice. If nobody"
+            " needs them, run 'zzol-relay dismiss-loss' instead.",
+            "loss",
+            loss.remedy,
+        )  # fmt: skip
+    if (repaired := backlog.repaired) is not None:
+        streams = sorted({logical_stream(key) for key in repaired.stream_keys})
+        yield Finding(
+            "repaired", "notice",
+            f"Recorded events that Redis lost, and that the relay took from the outbox again"
+            f" {format_duration(repaired.age)} ago: {repaired.events:,} ({', '.join(streams[:5])}).",
+            "You need not do anything: the worker sends them in order. Direct events of that time are gone. If you did"
+            " not expect a restart or a failover of Redis, find out why it happened.",
+            "#streams",
+        )  # fmt: skip
+    workers = [each for each in sample.instances if "worker" in each.role and not is_silent(each, settings)]
+    # Other findings explain it if no worker runs, or none reaches Redis.
+    can_check = sample.redis_error is None and any(each.circuit != "open" for each in workers)
+    if backlog.unverified_age > _UNVERIFIED and can_check:
+        earlier = _earlier_workers(workers)
+        yield Finding(
+            "unverified", "critical" if backlog.unverified_age > _VERY_LATE and not earlier else "warning",
+            f"No worker has looked for the published events in Redis for {format_duration(backlog.unverified_age)}. A"
+            " loss would not be repaired.",
+            f"Upgrade or stop the workers that run an earlier release: {', '.join(earlier[:5])}." if earlier
+            else "Search the workers' logs for 'loss-check', and run 'zzol-relay check --role worker'. The check then"
+            " catches up by itself.",
+            "#instances",
+        )  # fmt: skip
+
+
+def _earlier_workers(running: Iterable[Instance]) -> list[str]:
+    """Those that know neither the loss check nor ``keep``."""
+    return [each.name for each in running if "worker" in each.role and not each.counters.get("repairs_losses")]
+
+
 def _events(sample: Sample) -> Iterator[Finding]:
     overview = sample.overview
     if overview is None:
@@ -257,26 +353,6 @@ def _events(sample: Sample) -> Iterator[Finding]:
             "Replay or discard the dead letters of these channels. Their later events wait because on_dead_letter is"
             " \"block\".",
             "dead-letters",
-        )  # fmt: skip
-    loss = overview.backlog.data_loss
-    if loss is not None:
-        yield Finding(
-            "data-loss", "critical",
-            f"Redis lost events that it had acknowledged. This was found {format_duration(loss.age)} ago.",
-            (f"They are not sent again automatically, because {loss.why}. " if loss.why else "")
-            + "Run the command below. It sends the missing events again, behind newer ones, and none twice. If nobody"
-            " needs them, run 'zzol-relay dismiss-loss' instead.",
-            "loss",
-            loss.remedy,
-        )  # fmt: skip
-    if (repaired := overview.backlog.repaired) is not None:
-        yield Finding(
-            "repaired", "notice",
-            f"Recorded events that Redis lost, and that the relay sent again from the outbox: {repaired.events:,}, in"
-            f" {len(repaired.stream_keys)} shard(s). That was {format_duration(repaired.age)} ago.",
-            "You need not do anything. Direct events of that time are gone. If you did not expect a restart or a"
-            " failover of Redis, find out why it happened.",
-            "#streams",
         )  # fmt: skip
     if overview.cleanup_age is not None and overview.cleanup_age > _CLEANUP_OVERDUE:
         yield Finding(

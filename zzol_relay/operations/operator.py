@@ -15,6 +15,7 @@ from zzol_relay.core.telemetry import Observer
 from zzol_relay.database.audit import AuditStore
 from zzol_relay.database.connection import Database
 from zzol_relay.database.dead_letters import ConsumerDeadLetterStore, OutboxDeadLetterStore
+from zzol_relay.database.durable_streams import DurableStore
 from zzol_relay.database.find_events import EventFinder
 from zzol_relay.database.instances import InstanceStore
 from zzol_relay.database.losses import LossStore
@@ -57,6 +58,7 @@ class OperatorTools:
         self._key_prefix = settings.key_prefix
         self.overview = StatisticsStore(database)
         self.instances = InstanceStore(database).all
+        self.keeps = DurableStore(database).keeps
         self.audit = AuditStore(database)
         self.finder = EventFinder(database)
         self.dead_letters = DeadLetters(OutboxDeadLetterStore(database, settings), self.audit, wake)
@@ -75,7 +77,7 @@ class OperatorTools:
         found = set(self.overview.stream_keys())
         for instance in self.instances():
             found.update(instance.reported("broken_shards"))
-            for name, shards in instance.declares("streams").items():
+            for name, shards in (instance.reported("layouts") or instance.declares("streams")).items():
                 if isinstance(shards, int) and 0 < shards <= 1024:
                     found.update(stream_keys(self._key_prefix, name, shards))
         return sorted(found)

@@ -15,14 +15,17 @@ from datetime import UTC, datetime
 from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.ordering import Mode, OutgoingEvent
+from zzol_relay.core.shard_state import later
 from zzol_relay.core.telemetry import Observer, Restored
 from zzol_relay.database.audit import AuditStore
 from zzol_relay.database.losses import DataLoss, LossStore
 from zzol_relay.database.republish import PublishedRow, RepublishStore
 from zzol_relay.operations.dead_letters import process_user
 from zzol_relay.settings import Settings
+from zzol_relay.streams.keys import shard_of, stream_keys
 from zzol_relay.streams.outbox_publisher import OutboxPublisher
 from zzol_relay.streams.outcome import OutcomeKind, Presence
+from zzol_relay.streams.verification import Verifier
 
 __all__ = ["Republished", "Republisher", "slices"]
 
@@ -38,7 +41,8 @@ class Republished:
     - ``examined``: published in the given time.
     - ``absent``: missing in Redis. These are sent again.
     - ``trimmed``: missing because of their age. These are not sent, unless you ask for it; then they count as absent.
-    - ``unknown``: cannot be looked up, because their entry id is unknown.
+    - ``unknown``: cannot be looked up, because their entry id is unknown, or a change of shards has moved their
+      channel.
     - ``restored``: sent again.
     - ``remembered``: not sent, because Redis remembers that it got them within the dedup window. An interrupted run has
       sent them already. If somebody deleted the entries by hand, run it again after the window.
@@ -56,10 +60,11 @@ class Republished:
 
 @dataclasses.dataclass(slots=True)
 class _Search:
-    """``absent`` holds the ids of missing rows, 8 bytes each."""
+    """``absent`` holds the ids of missing rows, 8 bytes each. ``newest_lost`` has an entry id for each shard."""
 
     counts: Republished
     absent: array[int]
+    newest_lost: dict[str, str] = dataclasses.field(default_factory=dict)
 
 
 class Republisher:
@@ -149,11 +154,16 @@ class Republisher:
         report: Callable[[Republished], None],
     ) -> _Search:
         search = _Search(Republished(), array("Q"))
+        prefix = self._settings.key_prefix
+        keys = {name: stream_keys(prefix, name, layout.shards) for name, layout in self._store.layouts().items()}
         for page in self._store.published(*window, stream):
-            known = [row for row in page if row.entry_id]
+            known = [row for row in page if row.entry_id and _is_in_its_shard(row, keys)]
             found = self._look_for(known)
             absent = [id_ for id_, presence in found.items() if presence is Presence.ABSENT]
             trimmed = [id_ for id_, presence in found.items() if presence is Presence.TRIMMED]
+            for row in known:
+                if found[row.id] is Presence.ABSENT:
+                    search.newest_lost[row.stream_key] = later(search.newest_lost.get(row.stream_key, ""), row.entry_id)
             if include_trimmed:
                 absent, trimmed = absent + trimmed, []
             search.absent.extend(absent)
@@ -179,6 +189,9 @@ class Republisher:
 
     def _restore(self, search: _Search) -> Iterator[Republished]:
         done = search.counts
+        # The restored entries would hide a loss that no check has seen yet, and readers must learn of it.
+        for key, entry_id in search.newest_lost.items():
+            Verifier(self._publisher.servers).announce_loss(key, entry_id)
         # The row ids of a channel are in sequence order, because they are inserted under the channel's lock. The order
         # in which the rows were published may differ.
         ids = sorted(search.absent)
@@ -235,6 +248,15 @@ def slices(sizes: Mapping[int, int], max_bytes: int) -> Iterator[list[int]]:
         total += size
     if part:
         yield part
+
+
+def _is_in_its_shard(row: PublishedRow, keys: Mapping[str, Sequence[str]]) -> bool:
+    """False if the channel has another shard now. All consumers had handled its events before that change."""
+    stream, _, key = row.channel.partition(":")
+    present = keys.get(stream)
+    if not present or present[0].partition(":{")[0] != row.stream_key.partition(":{")[0]:
+        return True
+    return row.stream_key == present[shard_of(row.channel, len(present))] if key else row.stream_key in present
 
 
 def _utc(name: str, moment: datetime) -> datetime:

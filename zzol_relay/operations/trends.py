@@ -22,6 +22,7 @@ COUNTS = (
     "dead_lettered",
     "claims_lost",
     "data_losses",
+    "restored",
 )
 """The counters that the dashboard shows."""
 
