@@ -213,11 +213,11 @@ def test_ShardUnusable(start, prometheus, runbook, engine, redis_client, caplog)
     redis_client.set(KEY, "of another program")
     record(app, engine)
     app.facts.wait_for(ShardUnusable, count=2)
-    wait_until(app.republish.loss)
-    prometheus.expect("ShardUnusable", "RedisLostData", after=1)
+    prometheus.expect("ShardUnusable", after=1)
     logged = next(each for each in caplog.records if "Redis refuses writes to this shard" in each.getMessage())
     runbook.run(STREAM_KEY=logged.stream_key)
     wait_until_published(engine)
+    wait_until(app.republish.loss)
     prometheus.expect("RedisLostData", after=12)
 
 
