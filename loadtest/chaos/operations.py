@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import random
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -15,8 +16,7 @@ from zzol_relay.core.pauses import PauseKind
 
 __all__ = ["Operator"]
 
-_ATTEMPT = 8.0
-_GIVE_UP = 75.0
+_GIVE_UP = 50.0
 _ABOUT_PROCESSES = ("health", "circuit", "stalled")
 """For half a minute, these findings repeat the last heartbeat of a process that was killed."""
 
@@ -24,7 +24,7 @@ _ABOUT_PROCESSES = ("health", "circuit", "stalled")
 class Operator:
     """``actions`` has what it can do, by the name in the schedule; each takes seconds. Call one at a time.
 
-    Like a person, it repeats a command that fails. It raises the last error after 75 seconds.
+    Like a person, it repeats a command that fails. It raises the last error after 50 seconds.
     """
 
     def __init__(self, settings: Settings, streams: Sequence[Stream], log: ActionLog, seed: int) -> None:
@@ -56,9 +56,11 @@ class Operator:
     def _reshard(self, stream: str) -> None:
         shards = self._rng.choice([number for number in range(1, MAX_SHARDS + 1) if number != self._shards[stream]])
         self._shards[stream] = shards
+        # On a busy machine the consumer is far behind, and needs a longer pause.
+        timeouts = itertools.chain((8.0, 16.0), itertools.repeat(30.0))
         self._insist(
             f"reshard {stream} {shards}",
-            lambda relay: relay.reshard(stream, shards, timeout=_ATTEMPT, progress=self._log.write),
+            lambda relay: relay.reshard(stream, shards, timeout=next(timeouts), progress=self._log.write),
         )
         self.resharded[stream] = time.time()
 

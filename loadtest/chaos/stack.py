@@ -18,10 +18,10 @@ from loadtest.chaos.databases import DatabasePair, replication_options
 from loadtest.chaos.losses import RedisLosses
 from loadtest.chaos.plan import Plan
 from loadtest.chaos.redises import ClusterRedis, SentinelRedis
-from loadtest.chaos.shared import TABLES
+from loadtest.chaos.shared import TABLES, streams
 from loadtest.proxy import TcpProxy
 from loadtest.run.stack import DURABLE, Program, through
-from zzol_relay import Settings, migrate
+from zzol_relay import Settings, migrate, sql_api
 from zzol_relay.embedded import RedisServer, free_port
 from zzol_relay.embedded.process import HOST
 
@@ -60,6 +60,7 @@ class Stack:
                 self.faults["mysql-switchover"] = lambda _: pair.switch_over()
                 self.faults["mysql-failover"] = lambda _: pair.fail_over()
             migrate(self.engine, settings=Settings.load({}))
+            sql_api.install(self.engine, streams(plan.activities), settings=Settings.load({}))
             with self.engine.begin() as connection:
                 for statement in TABLES:
                     connection.execute(text(statement))
