@@ -64,11 +64,18 @@ async def test_the_tutorial(browser, run_child, tmp_path):
     uvicorn(bobs_port)
     await both_see_everything()
 
+    # A page that loads the room again replaces its lines.
+    for page in (ann, bob):
+        await page.locator("li").first.evaluate("line => line.id = 'kept'")
     servers.send("")
     servers.wait_for_line("Redis is away", 60)
     await ann_says("while Redis is away")
     servers.send("")
+    servers.wait_for_line("Redis runs", 60, 2)
+    await ann_says("after Redis came back empty")
     await both_see_everything()
+    for page in (ann, bob):
+        await expect(page.locator("#kept")).to_have_count(1)
     await bob.reload()
     await both_see_everything()
 

@@ -29,6 +29,8 @@ NO_DATABASE = "mysql+pymysql://app:hunter2@127.0.0.1:1/game"
         ('[streams."a b"]', "[streams.a b]: name"),
         (ROOM + 'subscribe = "all"', "use one of 'nobody', 'token', 'user', 'anyone'"),
         (ROOM + "shard = 2", "did you mean 'shards'"),
+        (ROOM + 'durable = "always"', "[streams.room]: durable: 'always' is neither true nor false"),
+        (ROOM + 'keep = "for ever"', "[streams.room]: keep: 'for ever' is not a duration"),
         (ROOM + "origins = []", "move 'origins' to the top"),
         (ROOM + "[limits]\nconections = 1", "did you mean 'connections'"),
         (ROOM + "[limits]\napi_body = 0", "api_body must be above 0"),

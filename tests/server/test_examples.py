@@ -9,11 +9,12 @@ import psutil
 import pytest
 import requests
 from playwright.async_api import async_playwright, expect
-from sqlalchemy import make_url, text
+from sqlalchemy import create_engine, make_url, text
 
 from tests.support.browser import launch_options
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.node import installed
+from tests.support.outbox import execute
 from tests.support.processes import ROOT, Child
 from tests.support.server import API_KEY, Server, line_with, program
 from tests.support.waiting import wait_until
@@ -48,6 +49,15 @@ def dev():
 def exported(dev) -> dict[str, str]:
     """The variables that the server has printed for the examples."""
     return dict(pair.split("=") for line in dev.lines if line.startswith("export") for pair in line.split()[1:])
+
+
+@pytest.fixture
+def database(dev):
+    """The database of the server, without bookings."""
+    engine = create_engine(dev.get("/dev/state").json()["facts"]["Database"])
+    execute(engine, "DROP TABLE IF EXISTS booking")
+    yield engine
+    engine.dispose()
 
 
 @pytest.fixture
@@ -91,7 +101,7 @@ async def test_the_page_shows_what_its_commands_send(dev, page):
 
 
 @pytest.mark.parametrize(("room", "language"), list(enumerate(BACKENDS, start=101)))
-async def test_a_booking_appears_in_the_browser(dev, exported, page, room, language):
+async def test_a_booking_appears_in_the_browser(dev, exported, database, page, room, language):
     with program(language, *BACKENDS[language].split(), directory=EXAMPLES, PORT="0", **exported) as backend:
         address = await open_bookings(page, backend, dev)
         for number, guest, answer in (
@@ -105,11 +115,23 @@ async def test_a_booking_appears_in_the_browser(dev, exported, page, room, langu
             await expect(page.get_by_role("status")).to_contain_text(answer, timeout=PATIENCE)
         shown = [f"bob has booked room {room + 9}", f'민수 "🎲" has booked room {room}']
         await expect(page.locator("li")).to_have_text(shown, timeout=PATIENCE)
+
+        async def book_between_state_and_subscription(route):
+            state = await route.fetch()
+            await page.request.put(f"{address}/rooms/200", data="late")
+            await route.fulfill(response=state)
+
+        await page.route("**/state", book_between_state_and_subscription, times=1)
+        await page.reload()
+        await expect(page.get_by_role("status")).to_contain_text("Connected.", timeout=PATIENCE)
+        await page.request.put(f"{address}/rooms/201", data="last")
+        shown = ["last has booked room 201", "late has booked room 200", *shown]
+        await expect(page.locator("li")).to_have_text(shown, timeout=PATIENCE)
         with program("node", EXAMPLES / "measure.js", 3, address, dev.socket_url) as client:
             assert json.loads(client.wait_for_line("{", 60))["events"] == 3
 
 
-async def test_the_plain_sql_client(dev, exported, page):
+async def test_the_plain_sql_client(dev, exported, database, page):
     command = '$(command -v mysql || command -v mariadb) -u "$MYSQL_USER" "$MYSQL_DATABASE" < booking.sql'
     with program("php", *BACKENDS["php"].split(), directory=EXAMPLES, **exported) as backend:
         await open_bookings(page, backend, dev)

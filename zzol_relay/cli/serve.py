@@ -18,13 +18,14 @@ from zzol_relay.cli.failures import Exit, explain
 from zzol_relay.cli.output import print_table
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.server_requirements import Check
+from zzol_relay.operations.formatting import format_duration
 from zzol_relay.server import schema
 from zzol_relay.server.config import Config, api_keys, has_dashboard, load_config, load_settings, read_file, tokens_of
 from zzol_relay.settings import Settings, server_variables
 
 __all__ = ["serve"]
 
-_OPEN_STREAM = {"subscribe": "user", "publish": "user"}
+_OPEN_STREAM: dict[str, Any] = {"subscribe": "user", "publish": "user"}
 
 
 def serve(
@@ -63,7 +64,8 @@ def serve(
     settings = load_settings(file, given | _given(api_key=api_key, token_key=token_key))
     values = {"presence": dev, **file, **server_variables(os.environ), **_given(host=host, port=port, origins=origin)}
     names = stream or []
-    config = load_config(values, dict.fromkeys(["room", *names], _OPEN_STREAM) if dev else {name: {} for name in names})
+    more = {name: _OPEN_STREAM if dev else {} for name in names}
+    config = load_config(values, {"room": _OPEN_STREAM | {"durable": True}, **more} if dev else more)
     with private_servers(settings, config) if dev else contextlib.nullcontext(settings) as settings:
         _validate(settings, dev)
         options.start_logging("warning" if check or dev else "info")
@@ -108,10 +110,12 @@ def _validate(settings: Settings, dev: bool) -> None:
 
 
 def _report(settings: Settings, config: Config) -> None:
-    checks = [
-        Check(f"stream {name}", "ok", f"subscribe: {stream.subscribe}, publish: {stream.publish}")
-        for name, stream in config.streams.items()
-    ]
+    checks = []
+    for name, stream in config.streams.items():
+        rules = f"subscribe: {stream.subscribe}, publish: {stream.publish}"
+        if stream.durable:
+            rules += f", durable for {format_duration(max(stream.keep or 0, settings.retention))}"
+        checks.append(Check(f"stream {name}", "ok", rules))
     for name, on, without, fix in (
         ("origins", config.origins, "no web page may connect", 'set origins = ["https://your.site"]'),
         ("HTTP API", settings.api_key, "refuses every call", "set ZZOL_API_KEY"),

@@ -103,7 +103,9 @@ class DevPage:
             "Token key": settings.token_key,
             "API": f"{self._address}/api",
             "API key": settings.api_key,
-            "Streams": ", ".join(self._relay.streams),
+            "Streams": ", ".join(
+                name + " (durable)" * bool(each.durable) for name, each in self._relay.streams.items()
+            ),
             "Database": settings.database_url,
             "Redis": settings.redis_url,
         }

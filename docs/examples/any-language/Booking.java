@@ -13,6 +13,7 @@ import java.sql.DriverManager;
 import java.sql.SQLException;
 import java.sql.SQLIntegrityConstraintViolationException;
 import java.util.Base64;
+import java.util.StringJoiner;
 import javax.crypto.Mac;
 import javax.crypto.spec.SecretKeySpec;
 
@@ -37,6 +38,20 @@ public class Booking {
                 db.rollback();
                 return false;
             }
+        }
+    }
+
+    /** All bookings, and the position in the channel that belongs to exactly these. */
+    static String state() throws SQLException {
+        try (var db = connect(); var call = db.createStatement(); var select = db.createStatement()) {
+            db.setAutoCommit(false);
+            var position = call.executeQuery("CALL zzol_position('room:lobby')");
+            var rows = select.executeQuery("SELECT JSON_OBJECT('room', room, 'guest', guest) FROM booking ORDER BY room");
+            var bookings = new StringJoiner(", ", "[", "]");
+            while (rows.next()) bookings.add(rows.getString(1));
+            position.next();
+            return "{\"position\": {\"offset\": %s, \"epoch\": \"%s\"}, \"bookings\": %s}"
+                .formatted(position.getLong("offset"), position.getString("epoch"), bookings);
         }
     }
 
@@ -67,6 +82,8 @@ public class Booking {
                 var guest = new String(http.getRequestBody().readAllBytes(), UTF_8);
                 var booked = book(Integer.parseInt(request.split("/")[2]), guest);
                 answer(http, booked ? 201 : 409, booked ? "Booked." : "This room is taken.");
+            } else if (request.equals("GET /state")) {
+                answer(http, 200, state());
             } else {
                 // Your backend would check the login before it gives out a token.
                 answer(http, 200, request.equals("GET /token") ? token() : Files.readString(Path.of("index.html")));

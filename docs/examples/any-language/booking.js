@@ -31,6 +31,19 @@ async function book(room, guest) {
   }
 }
 
+/** All bookings, and the position in the channel that belongs to exactly these. */
+async function state() {
+  const db = await pool.getConnection();
+  try {
+    await db.beginTransaction();
+    const [[[position]]] = await db.query("CALL zzol_position(?)", ["room:lobby"]);
+    const [bookings] = await db.query("SELECT room, guest FROM booking ORDER BY room");
+    return JSON.stringify({ position, bookings });
+  } finally {
+    await db.rollback().finally(() => db.release());
+  }
+}
+
 /** A JWT that lets a user into the channel for an hour. Any JWT library can make it. */
 function token() {
   const claims = { sub: "visitor", allow: ["room:lobby"], exp: Math.floor(Date.now() / 1000) + 3600 };
@@ -41,6 +54,7 @@ function token() {
 async function handle(request) {
   const room = `${request.method} ${request.url}`.match(/^PUT \/rooms\/(\d{1,9})$/)?.[1];
   if (room) return (await book(Number(room), await text(request))) ? [201, "Booked."] : [409, "This room is taken."];
+  if (request.url === "/state") return [200, await state()];
   // Your backend would check the login before it gives out a token.
   return [200, request.url === "/token" ? token() : readFileSync("index.html")];
 }

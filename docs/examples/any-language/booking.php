@@ -17,6 +17,16 @@ function book(PDO $db, int $room, string $guest): bool
     }
 }
 
+/** All bookings, and the position in the channel that belongs to exactly these. */
+function state(PDO $db): string
+{
+    $db->beginTransaction();
+    $position = $db->query("CALL zzol_position('room:lobby')")->fetchObject();
+    $bookings = $db->query('SELECT room, guest FROM booking ORDER BY room')->fetchAll(PDO::FETCH_OBJ);
+    $db->commit();
+    return json_encode(['position' => $position, 'bookings' => $bookings]);
+}
+
 /** A JWT that lets a user into the channel for an hour. Any JWT library can make it. */
 function token(): string
 {
@@ -27,12 +37,17 @@ function token(): string
 }
 
 $request = "$_SERVER[REQUEST_METHOD] $_SERVER[REQUEST_URI]";
-if (preg_match('~^PUT /rooms/(\d{1,9})$~', $request, $match)) {
+$connect = function (): PDO {
     $db = require __DIR__ . '/database.php';
     $db->exec('CREATE TABLE IF NOT EXISTS booking (room INT PRIMARY KEY, guest TEXT) CHARSET utf8mb4');
-    $booked = book($db, (int) $match[1], file_get_contents('php://input'));
+    return $db;
+};
+if (preg_match('~^PUT /rooms/(\d{1,9})$~', $request, $match)) {
+    $booked = book($connect(), (int) $match[1], file_get_contents('php://input'));
     http_response_code($booked ? 201 : 409);
     echo $booked ? 'Booked.' : 'This room is taken.';
+} elseif ($request === 'GET /state') {
+    echo state($connect());
 } else {
     // Your backend would check the login before it gives out a token.
     echo $request === 'GET /token' ? token() : file_get_contents('index.html');

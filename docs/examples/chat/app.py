@@ -13,7 +13,7 @@ from zzol_relay import Relay, Stream, migrate
 from zzol_relay.hub import RefusedError, Tokens
 
 engine = sa.create_engine(os.environ["ZZOL_DATABASE_URL"], pool_pre_ping=True)
-relay = Relay(engine, [Stream(name="chat")], redis_url=os.environ["ZZOL_REDIS_URL"])
+relay = Relay(engine, [Stream(name="chat", durable=True, keep="7d")], redis_url=os.environ["ZZOL_REDIS_URL"])
 messages = sa.Table(
     "message",
     sa.MetaData(),
