@@ -9,11 +9,14 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence, ValuesView
 from typing import Any, Self, TypeVar
 
+from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError, InvalidEventError, PublishUncertainError
 from zzol_relay.core.event_defaults import complete
 from zzol_relay.core.events import Event, event_of
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import ListenerFailed
+from zzol_relay.database.connection import Database
+from zzol_relay.database.trimmed_rows import TrimmedRows
 from zzol_relay.projections.shard import Context, Shard
 from zzol_relay.projections.state_type import Misfits, StateType
 from zzol_relay.projections.states import Apply, Change
@@ -51,6 +54,7 @@ class Projection(Mapping[str, S]):
         stream: Stream,
         feed: Feed,
         publish: Callable[..., Awaitable[str]],
+        database: Database | None = None,
         *,
         state: type[S],
         apply: Apply[S],
@@ -68,18 +72,23 @@ class Projection(Mapping[str, S]):
         self._type = StateType(state, restore)
         self._refused, self._refused_at = Misfits(0, 0, "", ""), -math.inf
         self._store = ProjectionStore(feed.settings, name, version)
-        self._subscription = Subscription(feed, [self._receive], self._lost, by_shard=True, on_demand=True)
+        self._subscription = Subscription(
+            feed, [self._receive], self._lost, by_shard=True, on_demand=True, repeats=True, on_reshard=self._follow
+        )
         interval = min(_SNAPSHOT_INTERVAL, stream.retention / 5 or _SNAPSHOT_INTERVAL)
-        keep = max(_CHANGES_OF_A_SHARD, _CHANGES // len(feed.keys))
-        context = Context(
-            name, self._store, self._subscription, interval, keep, self._apply_safely, self._type, self._timers_of,
-            in_use, self._changed, self._loaded, feed.observe,
+        self._context = Context(
+            name, self._store, database and TrimmedRows(database, feed.settings), feed, self._subscription, interval,
+            lambda: max(_CHANGES_OF_A_SHARD, _CHANGES // len(feed.keys)), self._apply_safely, self._type,
+            self._timers_of, in_use, self._changed, self._loaded, feed.observe,
         )  # fmt: skip
-        self._shards = {key: Shard(key, context, Timers(name, stream.name, publish, self._failed)) for key in feed.keys}
+        self._keys: tuple[str, ...] = ()
+        self._shards: dict[str, Shard[S]] = {}
         self._shard = functools.lru_cache(maxsize=4096)(self._find_shard)
         self._own_events: dict[str, asyncio.Future[Change[S] | None]] = {}
         self._watchers: dict[str, set[asyncio.Event]] = {}
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._retiring: set[asyncio.Task[None]] = set()
+        self._follow()
 
     async def start(self) -> Self:
         """Load the states, and keep them up to date. If Redis is away, this returns, and they are loaded later.
@@ -89,18 +98,21 @@ class Projection(Mapping[str, S]):
         if self._tasks:
             return self
         await self._subscription.start()
-        shards = self._shards.values()
+        self._follow()
+        shards = tuple(self._shards.values())
         rounds = [asyncio.create_task(shard.next_round()) for shard in shards]
-        self._tasks = [asyncio.create_task(shard.run(), name=f"zzol-relay-projection-{shard.key}") for shard in shards]
+        self._run_shards()
+        tasks = tuple(self._tasks.values())
         try:
-            for shard, first_round in zip(shards, rounds, strict=True):
-                await first_round
+            for shard, first_round, task in zip(shards, rounds, tasks, strict=True):
+                # A change of shards may end the task.
+                await asyncio.wait((first_round, task), return_when=asyncio.FIRST_COMPLETED)
                 if isinstance(shard.error, ConfigurationError):
                     raise shard.error
                 if shard.error is not None:
                     break
         except BaseException:
-            for shard in shards:
+            for shard in self._shards.values():
                 # Save nothing: the type may be wrong, and the states that it has set aside have missed entries.
                 shard.states = None
             await self.stop()
@@ -111,10 +123,10 @@ class Projection(Mapping[str, S]):
 
     async def stop(self) -> None:
         """Stop, and save snapshots. You may call it twice."""
-        tasks, self._tasks = self._tasks, []
+        tasks, self._tasks = self._tasks, {}
         if not tasks:
             return
-        await end_tasks(tasks)
+        await end_tasks([*tasks.values(), *self._retiring])
         await self._subscription.stop()
         for shard in self._shards.values():
             await shard.timers.stop()
@@ -126,7 +138,8 @@ class Projection(Mapping[str, S]):
         finally:
             self._store.close()
             for shard in self._shards.values():
-                shard.states = None
+                shard.forget()
+                shard.former = {}
 
     async def __aenter__(self) -> Self:
         return await self.start()
@@ -137,24 +150,20 @@ class Projection(Mapping[str, S]):
     # Reading
 
     def __getitem__(self, key: str) -> S:
-        states = self._shard(key).states
-        if states is None:
-            raise KeyError(key)
-        return states.by_key[key]
+        return self._shard(key).visible[key]
 
     def __iter__(self) -> Iterator[str]:
-        return iter([key for shard in self._shards.values() if (states := shard.states) for key in states.by_key])
+        return iter([key for shard in self._shards.values() for key in shard.visible])
 
     def __len__(self) -> int:
-        return sum(len(states.by_key) for shard in self._shards.values() if (states := shard.states))
+        return sum(len(shard.visible) for shard in self._shards.values())
 
     def values(self) -> ValuesView[S]:
         """The states of this moment."""
         # The inherited method would search the shard of each key.
         by_key: dict[str, S] = {}
         for shard in self._shards.values():
-            if shard.states is not None:
-                by_key |= shard.states.by_key
+            by_key |= shard.visible
         return by_key.values()
 
     @property
@@ -187,11 +196,11 @@ class Projection(Mapping[str, S]):
         With ``until``, wait for a state for which it is true, because another process may be a moment ahead of this
         one. After ``timeout`` seconds you get the state as it is, or ``BrokerUnavailableError`` if it is not loaded.
         """
-        shard = self._shard(key)
-        shard.use(key)
+        self._shard(key).use(key)
 
         def is_there() -> bool:
-            return shard.states is not None and (until is None or (key in self and bool(until(self[key]))))
+            loaded = self._shard(key).states is not None
+            return loaded and (until is None or (key in self and bool(until(self[key]))))
 
         if is_there():
             return self.get(key)
@@ -204,7 +213,7 @@ class Projection(Mapping[str, S]):
                     await changed.wait()
                     changed.clear()
         except TimeoutError:
-            if shard.states is None:
+            if (shard := self._shard(key)).states is None:
                 why = shard.error or ("it takes longer" if self._tasks else "start it with 'async with'")
                 raise BrokerUnavailableError(f"the projection {self.name!r} is not loaded: {why}") from shard.error
         finally:
@@ -256,8 +265,45 @@ class Projection(Mapping[str, S]):
     # Called by the subscription and the shards
 
     def _find_shard(self, key: str) -> Shard[S]:
-        keys = self._feed.keys
-        return self._shards[keys[shard_of(f"{self._feed.stream}:{key}", len(keys))]]
+        return self._shards[self._keys[shard_of(f"{self._feed.stream}:{key}", len(self._keys))]]
+
+    def _follow(self) -> None:
+        """Take the stream's present shards. Each loads its snapshot, and shows the former states until then."""
+        keys, old = self._feed.keys, self._shards
+        if keys == self._keys:
+            return
+        former: dict[str, S] = {}
+        asked: dict[str, float] = {}
+        for shard in old.values():
+            shard.leave_layout(len(keys))
+            former |= shard.former
+            asked |= shard.asked
+        end = max((shard.former_end for shard in old.values()), key=entry_order, default="")
+        self._keys, self._shards = keys, {key: old.get(key) or self._new_shard(key, len(keys)) for key in keys}
+        self._shard.cache_clear()
+        for shard in self._shards.values():
+            shard.former, shard.former_end, shard.asked = {}, end, {}
+        for key, state in former.items():
+            self._find_shard(key).former[key] = state
+        for key, at in asked.items():
+            self._find_shard(key).asked[key] = at
+        if self._tasks:
+            self._run_shards()
+            for key in old.keys() - keys:
+                task = self._tasks.pop(key)
+                task.cancel()
+                self._retiring.add(task)
+                task.add_done_callback(self._retiring.discard)
+        for key in old.keys() - keys:
+            self._subscription.close(key)
+
+    def _new_shard(self, key: str, shards: int) -> Shard[S]:
+        return Shard(key, shards, self._context, Timers(self.name, self._feed.stream, self._publish, self._failed))
+
+    def _run_shards(self) -> None:
+        for key, shard in self._shards.items():
+            if key not in self._tasks:
+                self._tasks[key] = asyncio.create_task(shard.run(), name=f"zzol-relay-projection-{key}")
 
     def _receive(self, shard: str, entries: Sequence[Entry]) -> None:
         self._shards[shard].receive(entries)

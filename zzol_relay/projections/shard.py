@@ -5,6 +5,9 @@ which fires its timers and saves its states before their entries are trimmed.
 
 If Redis loses entries, processes may have read different parts of them. Each notes how far it had come: its basis. The
 highest basis replaces the snapshot, and all others load that snapshot. Then they agree again.
+
+If entries are trimmed before the states have them, the process stops, and loads the shard again. A change of shards
+ends in a load too: ``reshard`` has moved the snapshots.
 """
 
 from __future__ import annotations
@@ -13,19 +16,27 @@ import asyncio
 import contextlib
 import dataclasses
 import time
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Generic, TypeVar
+
+import msgspec
 
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import EntriesMissed, ListenerFailed, LoopFailed, Observer
+from zzol_relay.database.trimmed_rows import TrimmedRows
+from zzol_relay.projections.basis import Basis, after_gap, after_loss, from_nothing, furthest
+from zzol_relay.projections.gaps import Gap
 from zzol_relay.projections.state_type import Misfit, StateType, is_other_type
 from zzol_relay.projections.states import Apply, Change, States
 from zzol_relay.projections.timers import Timer, Timers
 from zzol_relay.streams.entry import Entry
-from zzol_relay.streams.projection_store import Header, Lease, ProjectionStore
-from zzol_relay.streams.subscription import Loss, Subscription
+from zzol_relay.streams.live_shard import LiveShard
+from zzol_relay.streams.projection_store import Header, Lease, Notes, Page, ProjectionStore
+from zzol_relay.streams.seen_events import SeenEvents
+from zzol_relay.streams.subscription import Feed, Loss, Subscription
 
 __all__ = ["Context", "Shard"]
 
@@ -43,17 +54,23 @@ _STATES_AT_ONCE = 50
 """After encoding or decoding so many, let the event loop deliver entries."""
 _GAP_WAIT = 2.5
 """Seconds to wait for a newer snapshot if entries behind the present one were trimmed."""
+_ARRIVED = 10_000
+"""So many new entries are kept during a load, because Redis may trim them before we come to them."""
+_PATIENCE = 30.0
+"""Seconds for which a load waits for the database, or for the end of a change of shards."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Context(Generic[S]):
-    """What all shards of a projection share. ``keep`` is how many changes a shard remembers."""
+    """What all shards of a projection share. ``keep()`` is how many changes a shard remembers."""
 
     name: str
     store: ProjectionStore
+    outbox: TrimmedRows | None
+    feed: Feed
     subscription: Subscription
     snapshot_interval: float
-    keep: int
+    keep: Callable[[], int]
     apply: Apply[S]
     type: StateType[S]
     timers: Callable[[S | None], tuple[Timer, ...]]
@@ -64,29 +81,57 @@ class Context(Generic[S]):
 
 
 class Shard(Generic[S]):
-    """``states`` is None while this process does not hold the shard. ``error`` is why the last round failed."""
+    """``states`` is None while this process does not hold the shard. ``error`` is why the last round failed.
 
-    def __init__(self, key: str, context: Context[S], timers: Timers) -> None:
+    ``former`` has its states from before a change of shards, until it is loaded. They were read up to ``former_end``.
+    """
+
+    def __init__(self, key: str, shards: int, context: Context[S], timers: Timers) -> None:
+        self.former: dict[str, S] = {}
+        self.former_end = ""
+        self.asked: dict[str, float] = {}
+        self._shards = shards
         self.key = key
         self.timers = timers
         self.states: States[S] | None = None
         self.error: Exception | None = None
         self._context = context
-        self._epoch = ""
-        self._basis: tuple[int, ...] = ()
+        # The epoch of our states, and the id at which it began.
+        self._epoch = self._began = ""
+        self._basis: Basis = ()
         # The snapshot from which our states differ only in their unsaved keys, if there is one.
         self._saved: Header | None = None
-        self._asked: dict[str, float] = {}
+        # Our states from before a gap. A load goes on from them, unless the snapshot is newer.
+        self._stopped: States[S] | None = None
+        self._waiting_since: float | None = None
         self._ahead = False
         self._losses = 0
-        self._arrived: list[Entry] | None = None
+        self._arrived: deque[Entry] | None = None
         self._wake = asyncio.Event()
         self._round_done = asyncio.Event()
+
+    @property
+    def visible(self) -> dict[str, S]:
+        """The states that the application sees."""
+        return self.former if self.states is None else self.states.by_key
+
+    @property
+    def _live(self) -> LiveShard:
+        return self._context.feed.shards[self.key]
+
+    def leave_layout(self, shards: int) -> None:
+        """The stream has so many shards now, and channels have moved. Keep our states only to show them."""
+        if (states := self.states or self._stopped) is not None:
+            self.former, self.former_end = states.by_key, states.position
+        self._shards, self._waiting_since = shards, None
+        self.forget()
+        self._losses += 1
+        self._wake.set()
 
     def use(self, key: str) -> None:
         """Somebody asks for the channel with this key."""
         if self._context.in_use is not None:
-            self._asked[key] = time.monotonic()
+            self.asked[key] = time.monotonic()
         if self.states is None and self.error is None:
             self._wake.set()
 
@@ -104,25 +149,37 @@ class Shard(Generic[S]):
         changed = {}
         for entry in entries:
             # Loading may have come further than the subscription.
-            self._ahead = self._ahead and entry_order(entry.id) <= entry_order(states.position)
-            change = states.recent.get(entry.id) if self._ahead else states.apply(entry)
+            had = self._ahead and entry_order(entry.id) <= entry_order(states.position)
+            self._ahead = had and entry.id != states.position
+            change = states.recent.get(entry.id) if had else states.apply(entry)
             if change is not None:
                 changed[change.key] = states.by_key.get(change.key)
                 self._context.changed(entry, change)
         for key, state in changed.items():
             self.timers.set(key, self._context.timers(state))
+        self._count(states)
 
     def lost(self, loss: Loss) -> None:
         """The subscription cannot deliver some entries."""
         self._losses += 1
         self._wake.set()
+        if self._arrived is not None:
+            self._arrived.clear()
+        states, check = self.states or self._stopped, self._live.check
+        if states is None:
+            return
+        # After an earlier loss, our position may be below entries that an older copy has brought back now.
+        read = max(states.position, furthest(self._basis), key=entry_order)
         if isinstance(loss, EntriesMissed):
-            # Another process may have read them, and saved a snapshot.
-            self._forget()
-        elif self.states is not None:
-            self._basis = max(self._basis, entry_order(self.states.position))
-            self._epoch, self._ahead = self._context.subscription.epoch(self.key), False
-            self.states.rewind(self._context.subscription.end(self.key))
+            self.forget()
+            self._stopped, self._arrived = states, deque(maxlen=_ARRIVED)
+        elif check.shards not in (0, self._shards) and entry_order(check.moved) >= entry_order(read):
+            self.leave_layout(self._shards)
+        else:
+            self._basis = after_loss(self._basis, states.position, self._began)
+            self._epoch, self._began = self._live.epoch, check.lost_to
+            states.rewind(min(read, check.last, key=entry_order), check.lost_to)
+            self._count(states)
 
     async def run(self) -> None:
         """Look after the shard until cancelled."""
@@ -156,7 +213,8 @@ class Shard(Generic[S]):
         if not lease.owner and not self._is_used():
             # Redis may have lost data just now. Then this is the only copy.
             if await self._save(lease, interval=0) and not self._is_used():
-                self._forget()
+                self.forget()
+                self.former = {}
                 context.subscription.close(self.key)
             return
         repaired = await self._was_repaired(lease)
@@ -166,9 +224,14 @@ class Shard(Generic[S]):
             await self._save(lease, context.snapshot_interval + _ROUND * (3 if lacks_some else not lease.owner))
         if self.states is None or repaired or (lease.header.epoch == self._epoch and lease.header.basis > self._basis):
             await context.subscription.open(self.key)
-            if not await self._load(accept_gap=False):
-                await asyncio.sleep(_GAP_WAIT)
-                await self._load(accept_gap=True)
+            if self._arrived is None:
+                self._arrived = deque(maxlen=_ARRIVED)
+            try:
+                if not await self._load(accept_gap=False):
+                    await asyncio.sleep(_GAP_WAIT)
+                    await self._load(accept_gap=True)
+            finally:
+                self._arrived = None
 
     async def _was_repaired(self, lease: Lease) -> bool:
         """Whether an operator or another process has replaced a saved state that we have set aside."""
@@ -185,16 +248,27 @@ class Shard(Generic[S]):
         if in_use is None:
             return True
         now = time.monotonic()
-        for key in [key for key, at in self._asked.items() if now - at > _LINGER]:
+        for key in [key for key, at in self.asked.items() if now - at > _LINGER]:
             if in_use(key):
-                self._asked[key] = now
+                self.asked[key] = now
             else:
-                del self._asked[key]
-        return bool(self._asked)
+                del self.asked[key]
+        return bool(self.asked)
 
-    def _forget(self) -> None:
-        self.states = None
+    def forget(self) -> None:
+        """Drop the states and their timers."""
+        self.states = self._stopped = self._arrived = None
         self.timers.clear()
+
+    def _count(self, states: States[S]) -> None:
+        if states.count is None and states.position == self._live.position:
+            states.count = self._live.counted
+
+    def _is_patient(self) -> bool:
+        """Whether a load may still fail, and wait for the next round."""
+        if self._waiting_since is None:
+            self._waiting_since = time.monotonic()
+        return time.monotonic() - self._waiting_since < _PATIENCE
 
     async def _save(self, lease: Lease, interval: float) -> bool:
         """Returns False if a snapshot was due, and Redis did not take it."""
@@ -210,6 +284,9 @@ class Shard(Generic[S]):
             if not newer or abs(lease.now - old.saved) < interval * 1000:
                 return True
         header = Header(self._epoch, self._basis, states.position, lease.now)
+        notes = msgspec.json.encode(
+            Notes(header, self._shards, self._began, states.seen, states.count, states.incomplete)
+        )
         whole = self._saved is None or old.epoch != self._epoch
         changed: Mapping[str, S | Misfit | None] = (
             {**states.by_key, **states.set_aside} if whole else {key: states.by_key.get(key) for key in states.unsaved}
@@ -218,51 +295,121 @@ class Shard(Generic[S]):
         self._saved = None
         states.unsaved.clear()
         encoded = await _convert(changed, self._context.type.encode)
-        if not await self._context.store.save(self.key, header, encoded, replaces=old, whole=whole):
+        if not await self._context.store.save(self.key, header, notes, encoded, replaces=old, whole=whole):
             return False
         self._saved = header
         return True
 
     async def _load(self, *, accept_gap: bool) -> bool:
         """Read the snapshot and the entries behind it. Returns False if it stopped at a gap."""
-        context, losses = self._context, self._losses
-        epoch = context.subscription.epoch(self.key)
-        header, data = await context.store.read(self.key)
-        states = States(await _convert(data, context.type.decode), header.position, context.apply, context.keep)
-        self._report_misfits(states)
-        basis = header.basis if header.epoch == epoch else max(header.basis, entry_order(header.position))
-        try:
-            while True:
-                # The pages contain everything that has arrived until now.
-                self._arrived = []
-                page = await context.store.entries(self.key, states.position)
-                if page.gap:
-                    if not accept_gap:
-                        return False
-                    _log.error(
-                        "entries were trimmed before a snapshot had them; the projection goes on without them",
-                        extra={"key": self.key, "behind": states.position},
-                    )
-                    context.observe(LoopFailed(f"projection {context.name}", "entries were trimmed", 0.0))
-                    basis = (*max(basis[:2], entry_order(states.position)), self.timers.clock.now())
-                for entry in page.entries:
+        context, losses, epoch = self._context, self._losses, self._live.epoch
+
+        def check(in_epoch: str = epoch) -> None:
+            if losses != self._losses or in_epoch != epoch or not epoch:
+                raise BrokerUnavailableError("Redis was away or lost entries while the shard was loaded")
+
+        states, basis, saved = await self._begin(epoch)
+        is_new = saved is not None and not saved.epoch
+        while True:
+            page = await context.store.entries(self.key, states.position)
+            check(page.epoch)
+            if (gap := self._gap_before(page, states)) is not None:
+                # Without a snapshot, the states are those of the entries that the stream still has.
+                if gap.missing != 0 and not is_new:
+                    await self._search(gap)
+                if gap.missing != 0 and not accept_gap:
+                    return False
+                async for entry in gap.entries():
+                    check()
                     states.apply(entry)
-                if page.last:
-                    break
-            for entry in self._arrived:
-                if entry_order(entry.id) > entry_order(states.position):
+                check()
+                if gap.missing != 0:
+                    basis = self._accept(gap, states, basis)
+                    states.incomplete = not is_new
+                states.count = page.trimmed
+            for entry in page.entries:
+                if entry_order(entry.id) >= entry_order(page.kept_from) or gap is None:
                     states.apply(entry)
-        finally:
-            self._arrived = None
-        if losses != self._losses or not epoch:
-            raise BrokerUnavailableError("Redis was away or lost entries while the shard was loaded")
-        self._forget()
-        self.states, self._epoch, self._basis, self._ahead = states, epoch, basis, True
-        self._saved = header
+            if page.last and gap is None:
+                break
+        # The last page has all that had arrived when we asked for it.
+        for entry in self._arrived or ():
+            if entry_order(entry.id) > entry_order(states.position):
+                states.apply(entry)
+        self.forget()
+        self.states, self._epoch, self._basis, self._saved = states, epoch, basis, saved
+        self._ahead = entry_order(states.position) > entry_order(self._live.position)
+        self.former, self._waiting_since, self._began = {}, None, self._live.check.lost_to
+        self._count(states)
         for key, state in states.by_key.items():
             self.timers.set(key, context.timers(state))
         context.loaded()
         return True
+
+    async def _begin(self, epoch: str) -> tuple[States[S], Basis, Header | None]:
+        """The states to go on from, their basis, and their snapshot if they are from one."""
+        context, check = self._context, self._live.check
+        notes, data = await context.store.read(self.key)
+        header = notes.header
+        if check.shards and self._shards not in (check.shards, notes.shards) and self._is_patient():
+            raise BrokerUnavailableError(f"the stream has {check.shards} shards in Redis, and {self._shards} here")
+        basis = header.basis if header.epoch == epoch else after_loss(header.basis, header.position, notes.began)
+        if not header.epoch:
+            basis = from_nothing(check.lost_to)
+        stopped = self._stopped
+        if stopped and (self._basis, entry_order(stopped.position)) >= (basis, entry_order(header.position)):
+            return stopped, self._basis, None
+        if self.former and check.shards != self._shards and basis <= entry_order(self.former_end):
+            # Redis has lost the snapshots that were moved.
+            position = min(self.former_end, check.last, key=entry_order)
+            states = States(dict(self.former), position, context.apply, context.keep())
+            states.seen = SeenEvents.up_to(self.former_end)
+            return states, (*entry_order(self.former_end), 0, 0), None
+        states = States(await _convert(data, context.type.decode), header.position, context.apply, context.keep())
+        self._report_misfits(states)
+        states.seen, states.count, states.incomplete = notes.seen or states.seen, notes.count, notes.incomplete
+        if header.position == check.moved:
+            states.count = check.moved_count
+        elif header.position == "0-0":
+            states.count = 0
+        if header.epoch != epoch:
+            states.seen.lost(check.lost_to)
+        if states.incomplete:
+            _log.warning(
+                "the saved states lack entries that were trimmed before they were read", extra={"key": self.key}
+            )
+        return states, basis, header
+
+    def _gap_before(self, page: Page, states: States[S]) -> Gap | None:
+        size = None if states.count is None else page.trimmed - states.count
+        if not page.trimmed or entry_order(page.kept_from) <= entry_order(states.position):
+            return None
+        if size is not None and size <= 0:
+            return None
+        gap = Gap(self.key, states.position, page.kept_from, size)
+        gap.take(self._arrived or ())
+        return gap
+
+    async def _search(self, gap: Gap) -> None:
+        if self._context.outbox is None:
+            return
+        try:
+            await gap.search(self._context.outbox, self.timers.clock.now())
+        except Exception:
+            if self._is_patient():
+                raise
+
+    def _accept(self, gap: Gap, states: States[S], basis: Basis) -> Basis:
+        """Go on without some entries. Returns a new basis, so that all processes take the same states."""
+        _log.error(
+            "entries were trimmed before a snapshot had them; the projection goes on without them",
+            extra={"key": self.key, "behind": gap.after, "entries": gap.missing or "unknown"},
+        )
+        self._context.observe(LoopFailed(f"projection {self._context.name}", "entries were trimmed", 0.0))
+        basis = after_gap(basis, gap.after, self.timers.clock.now())
+        if states is self._stopped:
+            self._basis = basis
+        return basis
 
     def _report_misfits(self, states: States[S]) -> None:
         """Raises ``ConfigurationError`` if the type of the state has changed."""

@@ -11,6 +11,7 @@ import msgspec
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.projections.state_type import Misfit
 from zzol_relay.streams.entry import Entry
+from zzol_relay.streams.seen_events import SeenEvents
 
 __all__ = ["Apply", "Change", "States"]
 
@@ -41,6 +42,12 @@ class States(Generic[S]):
         self.by_key = {key: state for key, state in saved.items() if not isinstance(state, Misfit)}
         self.set_aside = {key: state for key, state in saved.items() if isinstance(state, Misfit)}
         self.position = position
+        self.seen = SeenEvents.up_to(position)
+        """The recorded events that the states have had. They change nothing if a repair sends them again."""
+        self.count: int | None = None
+        """How many entries the shard had ever had at ``position``, if that is known."""
+        self.incomplete = False
+        """Whether entries were trimmed that the states have never had."""
         self.recent: OrderedDict[str, Change[S]] = OrderedDict()
         self.unsaved: set[str] = set()
         """The keys that got an entry since the last snapshot."""
@@ -49,10 +56,12 @@ class States(Generic[S]):
         self._forgotten = position
 
     def apply(self, entry: Entry) -> Change[S] | None:
-        """Apply the next entry. Returns None if its channel has no key."""
+        """Apply the next entry. Returns None if its channel has no key, or if the states have had its event."""
         self.position = entry.id
+        if self.count is not None:
+            self.count += 1
         key = entry.key
-        if key is None:
+        if key is None or self.seen.is_repeat(entry):
             return None
         if key in self.set_aside:
             return Change(entry.id, key, None, None, None)
@@ -76,7 +85,9 @@ class States(Generic[S]):
             return entry_id != self._forgotten
         return entry_order(self._forgotten) < entry_order(entry_id) < entry_order(self.position)
 
-    def rewind(self, end: str) -> None:
-        """Redis lost entries, and the shard now ends at ``end``. Later ids may be given again."""
-        self.position = self._forgotten = min(self.position, end, key=entry_order)
+    def rewind(self, position: str, lost_to: str) -> None:
+        """Redis may have lost entries up to ``lost_to``. Ids behind ``position`` may be given again."""
+        self.position = self._forgotten = position
+        self.count = None
+        self.seen.lost(lost_to)
         self.recent.clear()

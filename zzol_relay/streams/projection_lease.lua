@@ -3,7 +3,7 @@
 --
 -- It also runs while Redis is full: projections must go on.
 --
--- KEYS  1 hash of the projection in this shard (snapshot, state:<key>, owner, used, ends)
+-- KEYS  1 hash of the projection in this shard (snapshot, notes, state:<key>, owner, used, ends)
 -- ARGV  1 name of the process
 --       2 '1' if the process needs the shard itself. It then takes the lease from an owner that does not.
 --       3 milliseconds for which the lease lasts; 0 gives it up

@@ -9,7 +9,8 @@
 --       2 header of the snapshot to replace, or ''
 --       3 new header
 --       4 '1' if all states follow, '0' if only those that have changed
---       5... pairs of a channel's key and its state; '' removes the state
+--       5 notes of the new snapshot
+--       6... pairs of a channel's key and its state; '' removes the state
 --
 -- Replies 1 if it was updated.
 if redis.call('HGET', KEYS[2], 'epoch') ~= ARGV[1] or (redis.call('HGET', KEYS[1], 'snapshot') or '') ~= ARGV[2] then
@@ -21,7 +22,7 @@ redis.call('HSET', KEYS[1], 'saving', '')
 redis.call('HDEL', KEYS[1], 'saving')
 
 local written = {}
-for index = 5, #ARGV, 2 do
+for index = 6, #ARGV, 2 do
   local field, state = 'state:' .. ARGV[index], ARGV[index + 1]
   written[field] = true
   if state == '' then
@@ -35,5 +36,5 @@ for _, field in ipairs(old_fields) do
     redis.call('HDEL', KEYS[1], field)
   end
 end
-redis.call('HSET', KEYS[1], 'snapshot', ARGV[3])
+redis.call('HSET', KEYS[1], 'snapshot', ARGV[3], 'notes', ARGV[5])
 return 1

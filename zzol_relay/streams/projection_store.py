@@ -9,15 +9,18 @@ from typing import NamedTuple
 
 import msgspec
 
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.shard_state import behind
 from zzol_relay.settings import Settings
 from zzol_relay.streams import scripts
 from zzol_relay.streams.cluster import cluster_url
 from zzol_relay.streams.connection import AsyncClient
 from zzol_relay.streams.entry import Entry
+from zzol_relay.streams.epochs import epoch_command
 from zzol_relay.streams.keys import ShardKeys
+from zzol_relay.streams.live_shard import stream_info
+from zzol_relay.streams.seen_events import SeenEvents
 
-__all__ = ["Header", "Lease", "Page", "ProjectionStore"]
+__all__ = ["Header", "Lease", "Notes", "Page", "ProjectionStore"]
 
 _PAGE = 200
 
@@ -26,12 +29,28 @@ class Header(msgspec.Struct, frozen=True):
     """Describes a snapshot. It has the states after the entry ``position``, and was ``saved`` at these milliseconds.
 
     ``basis`` says how far its maker had read when entries were last lost. Of two bases, the higher one knows more.
+    It must not get more fields: earlier releases compare its JSON with their own.
     """
 
     epoch: str = ""
     basis: tuple[int, ...] = ()
     position: str = "0-0"
     saved: int = 0
+
+
+class Notes(msgspec.Struct, frozen=True):
+    """More about the snapshot with this ``header``. Earlier releases and ``reshard`` save snapshots without notes.
+
+    It was saved when the stream had so many ``shards``, in an epoch that ``began`` at this id. ``States`` describes
+    the rest.
+    """
+
+    header: Header
+    shards: int = 0
+    began: str = ""
+    seen: SeenEvents | None = None
+    count: int | None = None
+    incomplete: bool = False
 
 
 class Lease(NamedTuple):
@@ -43,11 +62,16 @@ class Lease(NamedTuple):
 
 
 class Page(NamedTuple):
-    """Some entries. ``last``: they reach the end of the shard. ``gap``: entries before them may have been trimmed."""
+    """Some entries. ``last``: they reach the end of the shard, which is in this ``epoch``.
+
+    So many entries were ``trimmed`` from the shard, and all with an id below ``kept_from``.
+    """
 
     entries: Sequence[Entry]
     last: bool
-    gap: bool
+    epoch: str
+    trimmed: int
+    kept_from: str
 
 
 class ProjectionStore:
@@ -66,14 +90,16 @@ class ProjectionStore:
         ((owner, now, header),) = await self._client(shard).execute(("EVAL", scripts.PROJECTION_LEASE, 1, *arguments))
         return Lease(bool(owner), now, _header(header))
 
-    async def read(self, shard: str) -> tuple[Header, dict[str, bytes]]:
+    async def read(self, shard: str) -> tuple[Notes, dict[str, bytes]]:
         """The snapshot, or an empty one. Its states are JSON, by key."""
         (reply,) = await self._client(shard).execute(
             ("HGETALL", shard + self._suffix), wait=self._settings.redis_timeout
         )
         fields = {name.decode(): value for name, value in zip(reply[::2], reply[1::2], strict=True)}
         states = {name.removeprefix("state:"): value for name, value in fields.items() if name.startswith("state:")}
-        return _header(fields.get("snapshot")), states
+        header = _header(fields.get("snapshot"))
+        notes = msgspec.json.decode(fields["notes"], type=Notes) if "notes" in fields else Notes(header)
+        return notes if notes.header == header else Notes(header), states
 
     async def read_some(self, shard: str, keys: Sequence[str]) -> list[bytes | None]:
         """The saved states with these keys."""
@@ -81,7 +107,7 @@ class ProjectionStore:
         return list(reply)
 
     async def save(
-        self, shard: str, header: Header, states: dict[str, bytes], *, replaces: Header, whole: bool
+        self, shard: str, header: Header, notes: bytes, states: dict[str, bytes], *, replaces: Header, whole: bool
     ) -> bool:
         """Save a snapshot, if the one that it ``replaces`` is still there. Returns whether it was saved.
 
@@ -89,7 +115,14 @@ class ProjectionStore:
         """
         keys = (shard + self._suffix, ShardKeys(shard).shard)
         old = msgspec.json.encode(replaces) if replaces.epoch else b""
-        arguments = (header.epoch, old, msgspec.json.encode(header), int(whole), *itertools.chain(*states.items()))
+        arguments = (
+            header.epoch,
+            old,
+            msgspec.json.encode(header),
+            int(whole),
+            notes,
+            *itertools.chain(*states.items()),
+        )
         (saved,) = await self._client(shard).execute(
             ("EVAL", scripts.PROJECTION_SAVE, 2, *keys, *arguments), wait=self._settings.redis_timeout
         )
@@ -97,17 +130,15 @@ class ProjectionStore:
 
     async def entries(self, shard: str, after: str) -> Page:
         """The next entries behind the id ``after``."""
-        found, info = await self._client(shard).execute(
+        found, info, (epoch, *_) = await self._client(shard).execute(
             ("XRANGE", shard, f"({after}", "+", "COUNT", _PAGE),
             ("XINFO", "STREAM", shard),
+            epoch_command(shard, ""),
             wait=self._settings.redis_timeout,
         )
-        gap = False
-        if info is not None:
-            stream = dict(zip(info[::2], info[1::2], strict=True))
-            first = stream[b"first-entry"][0] if stream[b"first-entry"] else stream[b"last-generated-id"]
-            gap = stream.get(b"entries-added") != stream[b"length"] and entry_order(first.decode()) > entry_order(after)
-        return Page([Entry(id_.decode(), raw or ()) for id_, raw in found], len(found) < _PAGE, gap)
+        last, added, length, first = stream_info(info)
+        entries = [Entry(id_.decode(), raw or ()) for id_, raw in found]
+        return Page(entries, len(found) < _PAGE, epoch.decode(), (added or length) - length, first or behind(last))
 
     def close(self) -> None:
         """Close the connections."""

@@ -1,0 +1,67 @@
+"""Finds the entries that Redis has trimmed before a projection's states had them."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import AsyncIterator, Iterable
+
+from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.errors import SchemaError
+from zzol_relay.database.trimmed_rows import TrimmedRows
+from zzol_relay.streams.entry import Entry
+
+__all__ = ["Gap"]
+
+_MAX_ROWS = 500_000
+_ROWS_AT_ONCE = 100
+
+
+@dataclasses.dataclass(slots=True)
+class Gap:
+    """The entries of the shard ``key`` between the ids ``after`` and ``before``. ``size`` is their number, if known.
+
+    Some may have arrived through the subscription, and recorded events have their rows in the outbox.
+    """
+
+    key: str
+    after: str
+    before: str
+    size: int | None
+    _found: dict[str, Entry | int] = dataclasses.field(default_factory=dict)
+    _outbox: TrimmedRows | None = None
+
+    @property
+    def missing(self) -> int | None:
+        """How many entries were not found. None if unknown."""
+        return None if self.size is None else max(0, self.size - len(self._found))
+
+    def take(self, arrived: Iterable[Entry]) -> None:
+        """``arrived`` are entries that have followed each other in the shard."""
+        low, high = entry_order(self.after), entry_order(self.before)
+        entries = {entry_order(entry.id): entry for entry in arrived}
+        self._found |= {entry.id: entry for at, entry in entries.items() if low < at < high}
+        if entries and min(entries) <= low and high <= max(entries):
+            self.size = len(self._found)
+
+    async def search(self, outbox: TrimmedRows, now_ms: int) -> None:
+        """Look for the rest in the outbox. Raises if the database fails."""
+        self._outbox = outbox
+        pages = outbox.find(self.key, self.after, self.before, now_ms)
+        try:
+            while len(self._found) < _MAX_ROWS and (page := await asyncio.to_thread(next, pages, None)) is not None:
+                for entry_id, row_id in page.items():
+                    self._found.setdefault(entry_id, row_id)
+        except SchemaError:
+            # An application that only publishes directly needs no tables.
+            return
+
+    async def entries(self) -> AsyncIterator[Entry]:
+        """What was found, in order. Raises ``LookupError`` if a row has changed since the search."""
+        found = sorted(self._found.items(), key=lambda each: entry_order(each[0]))
+        for start in range(0, len(found), _ROWS_AT_ONCE):
+            some = found[start : start + _ROWS_AT_ONCE]
+            rows = [each for _, each in some if isinstance(each, int)]
+            fields = await asyncio.to_thread(self._outbox.entries, rows) if rows and self._outbox else {}
+            for entry_id, each in some:
+                yield Entry(entry_id, fields[entry_id]) if isinstance(each, int) else each
