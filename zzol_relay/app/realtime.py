@@ -78,8 +78,11 @@ class RealTime:
 
     def projection(self, name: str, stream: str, **options: Any) -> Projection[Any]:
         feed = self._feed(stream)
-        self._projections.append(Projection(name, self._streams[stream], feed, self.direct.publish, **options))
-        return self._projections[-1]
+        projection: Projection[Any] = Projection(
+            name, self._streams[stream], feed, self.direct.publish, self._database, **options
+        )
+        self._projections.append(projection)
+        return projection
 
     def misfits(self) -> dict[str, Misfits]:
         """By projection, the states that do not fit their type. Any thread may ask."""

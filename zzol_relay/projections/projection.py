@@ -67,6 +67,7 @@ class Projection(Mapping[str, S]):
         self.name = name
         self.errors = 0
         self._feed = feed
+        feed.has_projection = True
         self._publish = publish
         self._apply, self._timers, self._on_change = apply, timers, on_change
         self._type = StateType(state, restore)

@@ -5,7 +5,7 @@ the replies mean. This module keeps three rules for it:
 
 - Each shard is checked on each new connection before it is read, and every few seconds after that.
 - Entries are delivered only if their shard's epoch, asked after the read on the same connection, has not changed.
-- After a pause or a full read, the shard is also asked whether entries before them were trimmed.
+- If trimming can have overtaken the reader, the shard is also asked whether it has.
 """
 
 from __future__ import annotations
@@ -333,7 +333,9 @@ class _Reads:
         self._rows = {key: rows for key, rows in replies[0] or () if rows and key in self._shards}
         if not self._rows:
             return False
-        self._behind = [key for key in self._rows if self._shards[key].behind]
+        self._behind = [
+            key for key, rows in self._rows.items() if self._shards[key].may_have_gap(len(rows), self._count)
+        ]
         if self._ask_epochs and not self._behind:
             return self._deliver(dict(zip(self._ask_epochs, replies[1:], strict=True)), {})
         ask_infos: list[Command] = [("XINFO", "STREAM", key) for key in self._behind]

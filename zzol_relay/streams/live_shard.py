@@ -168,7 +168,7 @@ class LiveShard:
         self.counted: int | None = None
         """Of all entries ever added, how many were read or were there before the start. None if unknown."""
         self.behind = False
-        """Entries may have been trimmed unread. The next ones must pass ``after_gap``."""
+        """Unread entries may have grown older than the retention."""
         self.has_repeats = False
         """Whether some of the entries that are being delivered are repeats."""
         self._lost = lost
@@ -261,6 +261,12 @@ class LiveShard:
     def is_in(self, epoch: bytes | None) -> bool:
         """Whether this reply to ``ask_epoch`` is our epoch. If not, check the shard before you deliver more of it."""
         return epoch == self._epoch
+
+    def may_have_gap(self, rows: int, full: int) -> bool:
+        """Whether a read of so many ``rows`` must pass ``after_gap``. A read has ``full`` rows at most."""
+        # Trimming by length overtakes a quick reader only if a full read is left, or the stream is shorter than that.
+        length = self.check.length if self.check.trimmed or self.counted is None else self.counted
+        return self.behind or rows == full or length < full
 
     def after_gap(self, rows: Sequence[Any], info: Any) -> Sequence[Any]:
         """Report entries that were trimmed unread. Returns the rows behind them. ``info`` is XINFO after the read."""

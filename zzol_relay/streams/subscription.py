@@ -60,6 +60,8 @@ class Feed:
         """They get each batch in this order: the order of their starts."""
         self.loop: asyncio.AbstractEventLoop | None = None
         """The loop of the subscriptions."""
+        self.has_projection = False
+        """A projection may apply repeats, so the memory of this process may change with them."""
         self._retention = stream.retention
         self._holds: Counter[str] = Counter()
 
