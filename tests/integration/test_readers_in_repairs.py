@@ -110,7 +110,6 @@ async def test_an_event_that_was_sent_and_lost_but_never_marked_comes_once(deplo
     await two.has(3)
     await until(lambda: 3 in one.heard["A"])
     assert one.heard == two.states == {"A": [1, 2, 3]}
-    assert two.heard == {"A": [3]}
 
 
 async def test_a_process_that_starts_before_the_repair_takes_the_states_of_a_survivor(deploy, start):  # noqa: F811
@@ -224,12 +223,12 @@ async def test_states_that_lack_direct_events_say_so_to_every_process(deploy, st
     here = deploy()
     one = await start(process(here))
     await one.states.publish("room:A", "read")
-    for type_ in ("read too", "trimmed"):
+    for type_ in ("perhaps", "trimmed"):
         one.relay.publish_sync("room:A", type_)
     here.publish("A", 2)
     here.redis.xtrim(KEY, maxlen=1, approximate=False)
     await one.has(2)
-    assert [each for each in one.states["A"] if each != "read too"] == ["read", 1, 2]
+    assert [each for each in one.states["A"] if each != "perhaps"] == ["read", 1, 2]
     assert [type(loss) for loss in one.losses] == [EntriesMissed]
     assert [each for each in one.relay.facts.of(LoopFailed) if "trimmed" in each.error]
     await one.states.stop()

@@ -60,7 +60,12 @@ class RealTime:
         self.direct_sync = SyncDirectPublisher(settings, streams, admit, observe)
         self.guards = Guards(settings, observe)
         self.requests = Requests(
-            settings, functools.partial(self.direct.publish, once=True), self.subscribe, complete, observe
+            settings,
+            functools.partial(self.direct.publish, once=True),
+            self.subscribe,
+            complete,
+            observe,
+            lambda name: streams[name].shards,
         )
         self._readers = LiveReaders(settings)
         self._feeds = {name: Feed(settings, stream, observe, self._readers) for name, stream in streams.items()}

@@ -88,6 +88,10 @@ class LiveReaders:
                 self._ending.add(task)
                 task.add_done_callback(self._ending.discard)
 
+    def check_soon(self, shard: LiveShard) -> None:
+        """Do not wait for the regular check. A connection of a cluster ends its blocking read first."""
+        self._readers[shard].check_soon(shard)
+
     def separate(self, shards: Sequence[LiveShard]) -> None:
         """Give each shard its own connection from now on. Some clusters hide behind one ``redis://`` address."""
         self._cluster = True
@@ -138,10 +142,13 @@ class _Reader:
 
     def add(self, shard: LiveShard) -> None:
         self.shards[shard] = None
+        self.check_soon(shard)
+
+    def check_soon(self, shard: LiveShard) -> None:
         self._unchecked.append(shard)
         if self._reads is not None:
             self._reads.until = 0.0
-            if self._waking is None or self._waking.done():
+            if not self._key and (self._waking is None or self._waking.done()):
                 self._waking = asyncio.create_task(self._wake(), name="zzol-relay-subscription-wake")
 
     def remove(self, shard: LiveShard) -> None:

@@ -28,7 +28,7 @@ from zzol_relay.core.retry_policy import backoff
 from zzol_relay.core.telemetry import LateAnswer, Observer, RequestAnswered, RequestFailed
 from zzol_relay.settings import Settings
 from zzol_relay.streams.entry import Entry
-from zzol_relay.streams.subscription import Listener, Loss, Subscription
+from zzol_relay.streams.subscription import Listener, Loss, Subscription, is_doubt
 
 __all__ = ["Requests"]
 
@@ -42,6 +42,8 @@ class _Request:
     types: frozenset[str]
     changed: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
     entry_id: str | None = None
+    shards: int = 0
+    """How many its stream had when it was sent."""
     answer: Entry | None = None
     problem: Exception | None = None
 
@@ -63,7 +65,9 @@ class Requests:
         subscribe: Callable[[str, Sequence[Listener], Callable[[Loss], None]], Subscription],
         complete: Callable[[Event], Event],
         observe: Observer,
+        shards_of: Callable[[str], int],
     ) -> None:
+        self._shards_of = shards_of
         self._limit = settings.request_limit
         self._base = settings.reconnect_delay
         self._cap = min(settings.reconnect_delay_max, _MAX_PAUSE)
@@ -156,14 +160,14 @@ class Requests:
             if request.entry_id is None:
                 try:
                     request.entry_id = sent_as = await self._publish(event)
+                    request.shards = self._shards_of(request.stream)
                     if not self._closed:
                         request.problem = None
                     continue
                 except PausedError:
                     if sent_as is None:
                         raise
-                    # It went out before the pause, so its answer may still come. A change of shards pauses the stream,
-                    # and the new shard would take it for another request.
+                    # It went out before the pause, so its answer may still come.
                     request.entry_id = sent_as
                 except (BrokerUnavailableError, PublishUncertainError) as error:
                     # Try again: the event is added only once. If only Redis's reply was lost, the answer may come
@@ -203,5 +207,7 @@ class Requests:
     def _on_loss(self, loss: Loss) -> None:
         # The requests may be lost, too, so send them again. If Redis still has one, it recognises the event's id.
         for request in self._waiting.values():
-            request.entry_id = None
-            request.changed.set()
+            # After a change of shards it would not: the id is remembered in the old shard.
+            if not is_doubt(loss) or request.entry_id is None or request.shards == self._shards_of(request.stream):
+                request.entry_id = None
+                request.changed.set()

@@ -93,6 +93,8 @@ class Feed:
         # Those first that need new shards from their beginning: the others would open them at their end.
         for subscription in sorted(self.subscriptions, key=lambda each: each._on_demand):
             subscription._follow()
+        for shard in self.shards.values():
+            self.readers.check_soon(shard)
 
     def _report(self, loss: Loss) -> None:
         for subscription in self.subscriptions:
