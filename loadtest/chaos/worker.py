@@ -32,7 +32,7 @@ def _main(directory: str, name: str, seed: str, *activities: str) -> None:
             {"id": event.event_id.bytes, "entry": event.entry_id},
         )
         if rng.random() < 0.1:
-            remember(session, relay.record(session, event.reply("answered", channel=f"{DURABLE}:{event.key}")))
+            remember(session, relay.record(session, event.reply("answered", channel=f"{DURABLE}:re-{event.key}")))
         if "failing-handlers" in activities and rng.random() < 0.003:
             raise RuntimeError("this handler fails sometimes, on purpose")
         if "lost-transactions" in activities and rng.random() < 0.003:
