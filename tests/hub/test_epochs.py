@@ -20,36 +20,30 @@ def older():
         yield older
 
 
-@pytest.mark.parametrize("stays", [True, False], ids=["the server stays", "a new server"])
-async def test_redis_returns_twice_with_the_same_copy(stays, older, serve):
-    async def publish(*data):
+@pytest.mark.parametrize("crashes", [1, 2])
+async def test_redis_returns_with_a_copy_that_has_the_epoch_of_the_client(crashes, older, serve):
+    def publish(*data):
         with older.client() as client:
             add(client, "A", *data)
 
     settings = {"redis_url": older.server.url}
     server = await serve(settings=settings)
-    peer = await server.peer("A")
-    await publish("in the copy")
-    await peer.has("in the copy")
+    away, stays = await server.peer("A"), await server.peer("A")
+    publish("in the copy")
+    await away.has("in the copy")
+    await away.cut()
     older.save()
+    publish(1, 2, 3, 4, 5)
+    await stays.has("in the copy", 1, 2, 3, 4, 5)
+    if crashes == 2:
+        await asyncio.to_thread(older.come_back)
+        await stays.push()
+    # No running process knows what the copy lacks.
+    await server.hub.stop()
     await asyncio.to_thread(older.come_back)
-    await peer.push()
-    assert not (await peer.subscribe_patiently())["recovered"]
-    await peer.cut()
-    if not stays:
-        await server.hub.stop()
-    await publish(1, 2, 3, 4, 5)
-    await asyncio.to_thread(older.come_back)
-    await publish(6)
-    back = await (server if stays else await serve(settings=settings)).peer(like=peer)
-    result = await back.subscribe_patiently()
-    if result["recovered"]:
-        # From the memory of a server that has not reached Redis again. It says so as soon as it has.
-        assert stays
-        assert back.data == [1, 2, 3, 4, 5][: len(back.data)]
-        await back.push()
-        result = await back.subscribe_patiently()
-    assert not result["recovered"]
+    publish(6)
+    back = await (await serve(settings=settings)).peer(like=away)
+    assert ((await back.subscribe_patiently())["recovered"], back.data) == (False, [])
 
 
 async def test_the_history_of_a_restarted_redis_is_in_a_new_epoch_before_anybody_else_asks(older):

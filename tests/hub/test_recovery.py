@@ -130,13 +130,14 @@ async def test_entries_that_were_trimmed_before_the_hub_read_them_are_a_loss(
     assert not peer.data
 
 
-async def test_a_client_that_got_entries_from_behind_a_gap_has_not_recovered(serve, redis_client):
+async def test_a_client_gets_no_entries_from_behind_a_gap(serve, redis_client):
     peer = await (await serve()).peer("A")
     with redis_client.pipeline() as at_once:
         for number in (1, 2):
             at_once.xadd(key("A"), {"subject": "room:A", "data": number}, maxlen=1, approximate=False)
         at_once.execute()
     assert (await peer.push())["unsubscribe"]["code"] == 2500
+    assert not peer.data, "with their offsets it would recover at another server"
     assert not (await peer.subscribe_patiently())["recovered"]
 
 

@@ -6,6 +6,7 @@ import pytest
 from sqlalchemy import text
 
 from tests.support.hub import key
+from tests.support.outbox import execute
 from tests.support.streams import statuses
 from tests.support.waiting import until, wait_until
 from zzol_relay import Stream
@@ -122,6 +123,32 @@ async def test_the_snapshot_of_a_consumer_is_followed_by_the_repaired_events_tha
     await asyncio.gather(peer.has(*range(handled + 1, 5)), away.has(*range(handled + 1, 5)))
 
 
+async def remembering(serve):
+    """A server whose snapshot is the list of the numbers that its subscription has got."""
+    state = []
+    server = await serve(snapshot=lambda member: Snapshot(state))
+
+    def keep(stream, entries):
+        state.extend(each.json() for each in entries if each.sequence)
+
+    await server.relay.subscribe("room", keep).start()
+    return server
+
+
+async def test_a_snapshot_from_memory_has_what_its_process_got_before_the_loss(backend, serve):
+    server = await remembering(serve)
+    peer = await server.peer("A")
+    await backend.record(1, 2)
+    await peer.has(1, 2)
+    (result,) = await backend.lose_all(peer)
+    away = await server.peer(like=peer)
+    await backend.record(3)
+    await peer.has(1, 2, 3)
+    assert (result["data"], peer.pushes) == ([1, 2], [])
+    result = await away.subscribe()
+    assert (result["recovered"], result["data"], away.data) == (False, [1, 2, 3], []), "any process may have made it"
+
+
 async def test_a_snapshot_from_memory_is_made_again_if_it_may_lack_a_repaired_event(backend, serve):
     await backend.record(1, 2)
     await backend.lose_all()
@@ -133,3 +160,47 @@ async def test_a_snapshot_from_memory_is_made_again_if_it_may_lack_a_repaired_ev
     assert (await moved.push())["unsubscribe"]["code"] == SUBSCRIBE_AGAIN
     result = await moved.subscribe_patiently()
     assert (result["recovered"], result["data"], moved.data) == (False, [1, 2], [])
+
+
+async def test_a_projection_that_the_repair_builds_again_gives_new_snapshots(backend, serve, sqlite_engine, make_relay):
+    await backend.record(1, 2)
+    await backend.lose_all()
+    relay = make_relay(sqlite_engine, [Stream(name="room", shards=2)], start=False, redis_timeout=10)
+
+    def apply(state, entry):
+        return (*(state or ()), entry.json()) if entry.sequence else state, None
+
+    numbers = relay.projection("numbers", stream="room", state=tuple[int, ...], apply=apply)
+    await numbers.start()
+    try:
+        peer = await (await serve(relay=relay, snapshot=lambda member: Snapshot(numbers.get("A", ())))).peer()
+        state = (await peer.subscribe())["data"]
+        await backend.record(3)
+        while 3 not in state + peer.data:
+            await until(lambda: peer.pushes or 3 in peer.data)
+            if peer.pushes:
+                peer.pushes.clear()
+                state = (await peer.subscribe_patiently())["data"]
+        assert state + peer.data == [1, 2, 3]
+    finally:
+        await relay.__aexit__(None, None, None)
+
+
+async def test_a_snapshot_that_names_an_earlier_entry_is_followed_by_the_repaired_events_behind_it(backend, serve):
+    await backend.record(1, 2, 3)
+    second = backend.redis.xrange(key("A"))[1][0]
+    await backend.lose_all()
+    await backend.repair()
+    peer = await (await serve(snapshot=lambda member: Snapshot([1, 2], second))).peer("A")
+    await peer.has("wakes the readers", 3)
+
+
+async def test_an_event_that_was_lost_before_its_row_was_marked_does_not_come_twice(backend, serve):
+    peer = await (await serve()).peer("A")
+    await backend.record(1)
+    await peer.has(1)
+    execute(backend.engine, "UPDATE zzol_outbox_event SET status = 'PENDING', stream_entry_id = ''")
+    await backend.lose_all(peer)
+    await backend.record(2)
+    assert [fields.get("formerids") for _, fields in backend.redis.xrange(key("A"))] == [None] * 3
+    await peer.has(1, 2)

@@ -46,6 +46,7 @@ class Snapshot:
 
     ``id``: the state has every entry of the shard up to this one, and no later one. By default that is the last entry
     that this process had read when the hub called you. ``sequence``: it also has all recorded events up to this one.
+    Give it if you know it, also if it is 0: without it, the repair of a loss in Redis may need new snapshots.
     """
 
     data: Any
@@ -124,7 +125,8 @@ async def after_snapshot(room: Room, snapshot: Snapshot, position: str, max_byte
     after, sequence = snapshot.id or position, int(snapshot.sequence or 0)
     state = State.COUNTED
     if snapshot.sequence is _Sequence.UNKNOWN or snapshot.sequence is None:
-        state = State.UNKNOWN if entry_order(after) < entry_order(position) else State.MEMORY
+        is_behind = entry_order(after) < entry_order(position)
+        state = State.UNKNOWN if is_behind or room.shard.may_apply_repeats else State.MEMORY
     # Entries are trimmed only after consumers have handled them, so those are in the snapshot.
     missed = await _read_after(room, after, ignore_trimmed=True)
     if missed.how == "future":

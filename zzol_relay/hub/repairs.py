@@ -24,7 +24,7 @@ class State(enum.Enum):
     MEMORY = enum.auto()
     """It is from the memory of this process, whose listeners do not get repeats either."""
     UNKNOWN = enum.auto()
-    """It may be from the memory of any process."""
+    """It may be from a projection, or from the memory of another process."""
 
 
 def news(publications: Sequence[Publication], state: State, sequence: int) -> list[Publication] | None:

@@ -77,6 +77,11 @@ class Shard:
         """It changes when Redis loses entries."""
         return self._subscription.epoch(self.key)
 
+    @property
+    def may_apply_repeats(self) -> bool:
+        """Whether this process has a projection of the stream. Unlike listeners, it may need repeats."""
+        return self._subscription._feed.has_projection
+
     async def ask_epoch(self) -> str:
         """Like ``epoch``, also if the shard is not read. Then an answer of Redis serves until ``close_if_unused``."""
         async with self._asking:
