@@ -77,8 +77,9 @@ class Projection(Mapping[str, S]):
             feed, [self._receive], self._lost, by_shard=True, on_demand=True, repeats=True, on_reshard=self._follow
         )
         interval = min(_SNAPSHOT_INTERVAL, stream.retention / 5 or _SNAPSHOT_INTERVAL)
+        outbox = None if database is None else TrimmedRows(database, feed.settings)
         self._context = Context(
-            name, self._store, database and TrimmedRows(database, feed.settings), feed, self._subscription, interval,
+            name, self._store, outbox, feed, self._subscription, interval,
             lambda: max(_CHANGES_OF_A_SHARD, _CHANGES // len(feed.keys)), self._apply_safely, self._type,
             self._timers_of, in_use, self._changed, self._loaded, feed.observe,
         )  # fmt: skip
