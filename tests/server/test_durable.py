@@ -60,7 +60,7 @@ def test_history_pages_through_the_outbox(serve, server_env, engine, redis_clien
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 50}, 60)
     epoch = load(engine)[1]["epoch"]
     published = server.post("publish", {"channel": "room:A", "data": "live only"}).json()
-    assert published == {"result": {"offset": 50, "epoch": epoch}}
+    assert published == {"result": {}}
     redis_client.flushall()
 
     def pages(**request):

@@ -160,6 +160,9 @@ class Calls:
         event = Event(channel, tags.type, data, event_id=event_id, latest=tags.latest)
         async with self._large if len(message.data) > _SMALL else contextlib.nullcontext():
             entry_id = await self._relay.publish(event, once=bool(key))
+        if self._streams[event.stream].durable:
+            # The event has no position there, and the call must not wait for the database.
+            return {}
         try:
             offset, epoch = await self._hub.position(channel, entry_id)
         except (BrokerError, RefusedError) as error:
