@@ -22,7 +22,7 @@ pytestmark = [ON_MARIADB_11_TOO, pytest.mark.usefixtures("relay_tables")]
 NAMES = ("zzol_record", "zzol_record_at", "zzol_cancel", "zzol_position", "zzol_write", "zzol_write_spare")
 ROUTINES = "SELECT routine_name FROM information_schema.routines WHERE routine_schema = DATABASE()"
 EVENTS = "SELECT COUNT(*) FROM zzol_outbox_event"
-WITH_VERSION_2 = "05d6208"
+WITH_VERSION_2, WITH_VERSION_3 = "05d6208", "ad22230"
 
 
 def plain(url: URL) -> str:
@@ -34,11 +34,11 @@ def check(url: URL, **settings: Any) -> Any:
 
 
 @pytest.fixture(scope="module")
-def install_version_2(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., None]:
-    folder = tmp_path_factory.mktemp("version-2")
-    archive = subprocess.run(["git", "archive", WITH_VERSION_2, "zzol_relay"], cwd=ROOT, capture_output=True)
+def install_old(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Callable[..., None]:
+    commit, folder = getattr(request, "param", WITH_VERSION_2), tmp_path_factory.mktemp("release")
+    archive = subprocess.run(["git", "archive", commit, "zzol_relay"], cwd=ROOT, capture_output=True)
     if archive.returncode:
-        pytest.skip(f"this clone lacks the commit {WITH_VERSION_2}")
+        pytest.skip(f"this clone lacks the commit {commit}")
     subprocess.run(["tar", "-x"], input=archive.stdout, cwd=folder, check=True)
 
     def install(url: URL, **env: str) -> None:
@@ -88,8 +88,8 @@ def test_a_restored_copy_writes_to_its_own_tables(engine, restore):
     assert check(staging.url).verdict == "ok"
 
 
-def test_a_restored_copy_of_version_2_is_found_and_repaired(engine, restore, install_version_2, database_server):
-    install_version_2(engine.url, ZZOL_SCHEMA=engine.url.database)
+def test_a_restored_copy_of_version_2_is_found_and_repaired(engine, restore, install_old, database_server):
+    install_old(engine.url, ZZOL_SCHEMA=engine.url.database)
     staging = restore()
     # This user cannot read the bodies.
     blind = create_user(staging, "app")
@@ -112,14 +112,15 @@ def test_a_restored_copy_of_version_2_is_found_and_repaired(engine, restore, ins
     assert check(engine.url).verdict == check(staging.url).verdict == "ok"
 
 
-def test_version_2_works_until_its_owner_updates_it_and_callers_keep_their_grants(engine, install_version_2):
+@pytest.mark.parametrize("install_old", [WITH_VERSION_2, WITH_VERSION_3], indirect=True)
+def test_an_old_version_works_until_its_owner_updates_it_and_callers_keep_their_grants(engine, install_old):
     owner = create_user(engine, "procedures")
-    install_version_2(owner)
+    install_old(owner)
     caller = create_user(engine, "caller", without="zzol_position")
     assert sql_api.install(engine) == sql_api.problems(engine) == []
     assert check(engine.url).verdict == "warn"
-    assert "updated zzol_write" in sql_api.install(plain(owner))
-    install_version_2(owner)
+    assert {"updated zzol_write", "created zzol_position"} <= {*sql_api.install(plain(owner))}
+    install_old(owner)
     assert check(owner).verdict == "ok"
     with connect(caller) as connection:
         run(connection, "CALL zzol_record_at('room:A', 't', '0', '2400-01-01', @id)")
