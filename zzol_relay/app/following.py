@@ -133,10 +133,16 @@ class Following:
             known = self._store.shards()
             differing = [name for name in declared if known.get(name) != declared[name].shards]
             others = self._others() if differing else []
-            self._store.declare(declared.values(), _shards_of_earlier_releases(others))
+            in_use = _shards_of_earlier_releases(others)
+            self._store.declare(declared.values(), in_use)
             DurableStore(self._database).declare(declared.values())
             for name in differing:
-                if name in known and not any(self._uses_another_number(each, name) for each in others):
+                if name not in known or any(self._uses_another_number(each, name) for each in others):
+                    continue
+                if name in in_use:
+                    # The number was changed while an earlier release ran again.
+                    self._store.change(name, known[name], declared[name].shards)
+                else:
                     self._change_if_unused(name, known[name], declared[name].shards)
             self._has_declared = True
 
@@ -146,7 +152,7 @@ class Following:
 
     def _uses_another_number(self, process: Instance, name: str) -> bool:
         wanted = self._layouts.declared[name].shards
-        return process.declares("streams").get(name, wanted) != wanted
+        return bool(process.declares("streams").get(name, wanted) != wanted)
 
     def _change_if_unused(self, name: str, old: int, new: int) -> None:
         """A stream that has never had an event takes the declared number: there is nothing to move."""
@@ -154,7 +160,7 @@ class Following:
         with suppress(BrokerError):
             if name in self._store.resharded() or any(view.last_id != "0-0" for view in shards.look(keys).values()):
                 return
-            if self._store.change_if_unused(name, keys, new):
+            if not self._store.has_sent(keys) and self._store.change(name, old, new):
                 _log.warning("a stream without events has new shards", extra={"stream": name, "shards": new})
                 self._notes.write({name: new}, {key: shards.fence(key) for key in keys})
 

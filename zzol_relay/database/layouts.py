@@ -74,20 +74,19 @@ class LayoutStore:
         chosen = select(self._t.c.name, self._t.c.shards).where(self._t.c.resharded != 0)
         return {row.name: row.shards for row in self._db.read("layouts", chosen)}
 
-    def change_if_unused(self, name: str, keys: Sequence[str], shards: int) -> bool:
-        """Give a stream with the shards ``keys`` another number, unless rows were published there or it is paused."""
-        t, outbox, pause = self._t, self._db.tables.outbox.c, self._db.tables.pause.c
-        newest = select(outbox.stream_key, outbox.status).order_by(outbox.id.desc()).limit(_NEWEST_ROWS).subquery()
+    def has_sent(self, keys: Sequence[str]) -> bool:
+        """Whether one of the newest rows may have been sent to these shards."""
+        c = self._db.tables.outbox.c
+        newest = select(c.stream_key, c.status).order_by(c.id.desc()).limit(_NEWEST_ROWS).subquery()
         sent = select(newest).where(newest.c.stream_key.in_(keys), newest.c.status != Status.PENDING.value)
-        paused = select(pause.kind).where(pause.name == name)
-        unchanged = (t.c.name == name, t.c.shards == len(keys), t.c.resharded == 0)
+        return bool(self._db.read("layouts", sent.limit(1)))
 
-        def work(connection: Connection) -> bool:
-            if any(connection.execute(each.limit(1)).first() for each in (paused, sent)):
-                return False
-            return bool(connection.execute(update(t).where(*unchanged).values(shards=shards)).rowcount)
-
-        return self._db.run("layouts", work)
+    def change(self, name: str, old: int, new: int) -> bool:
+        """Store another number of shards, unless ``reshard`` has chosen the old one, or may be at work."""
+        t, pause = self._t, self._db.tables.pause.c
+        paused = select(pause.kind).where(pause.name == name).exists()
+        change = update(t).where(t.c.name == name, t.c.shards == old, t.c.resharded == 0, ~paused).values(shards=new)
+        return self._db.run("layouts", lambda connection: bool(connection.execute(change).rowcount))
 
     def _read(self, connection: Connection) -> dict[str, Layout]:
         c = self._t.c
