@@ -12,7 +12,8 @@ from sqlalchemy import event
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
-from tests.support.hub import add, key
+from loadtest.proxy import TcpProxy
+from tests.support.hub import TOKENS, add, key
 from tests.support.outbox import column, execute
 from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError, Event, Stream
@@ -179,6 +180,22 @@ async def test_a_long_way_back_comes_in_pages_and_survives_a_cut(backend):
     await back.has(*range(len(ann.data) + 1, 711))
     assert ann.data == list(range(1, len(ann.data) + 1))
     assert not back.pushes
+
+
+async def test_a_client_that_is_behind_gets_direct_events_and_may_refresh_its_token(backend, outbox, no_checks):
+    server = await backend.serve(anonymous=True)
+    ann, token = await server.open(), TOKENS.issue("", channel="room:A")
+    await ann.ask("connect")
+    assert "epoch" in await ann.subscribe(token=token)
+    outbox.open.clear()
+    backend.record("dead", send=False)
+    backend.change("status = 'DEAD_LETTER'")
+    backend.record("a")
+    await backend.relay.publish("room:A", "t", "direct")
+    await ann.has("direct")
+    assert "code" not in await ann.ask("sub_refresh", channel="room:A", token=TOKENS.issue("ann", channel="room:A"))
+    outbox.open.set()
+    await ann.has("direct", "dead", "a")
 
 
 async def test_deleted_rows_give_false_and_never_a_gap(on_mysql):
@@ -453,6 +470,28 @@ async def test_large_events_make_short_pages(backend):
     await ann.has(*[str(number) * 30_000 for number in range(9)])
 
 
+async def test_a_busy_room_is_exact_for_clients_that_come_and_go(backend, redis_client):
+    chance, count = random.Random(7), 0
+    servers = [await backend.serve(replay_entries=5), await backend.serve(replay_bytes=10)]
+    peers = [await servers[0].peer("A", user=str(number)) for number in range(4)]
+    earlier = [[] for _ in peers]
+    for _ in range(60):
+        new = chance.randint(1, 12)
+        backend.record(*range(count + 1, count + new + 1), send=chance.random() < 0.7)
+        count += new
+        if chance.random() < 0.1:
+            redis_client.flushall()
+        number = chance.randrange(8)
+        if number < len(peers):
+            await peers[number].cut()
+            earlier[number] += peers[number].data
+            peers[number] = await chance.choice(servers).peer("A", user=str(number), like=peers[number])
+        await asyncio.sleep(0)
+    for peer, had in zip(peers, earlier, strict=True):
+        assert had == list(range(1, len(had) + 1))
+        await peer.has(*range(len(had) + 1, count + 1))
+
+
 # The database
 
 
@@ -481,6 +520,25 @@ async def test_without_the_database_live_delivery_and_memory_go_on(backend, outb
     assert offsets(await eve.subscribe(**START)) == [1, 2]
 
 
+async def test_a_gap_is_filled_when_the_database_is_back(on_mysql, make_relay, serve, _exits):
+    url = on_mysql.engine.url
+    proxy = _exits.enter_context(TcpProxy("127.0.0.1", url.port))
+    through_proxy = url.set(port=proxy.port).render_as_string(hide_password=False)
+    server = await serve(relay=_exits.push_async_exit(make_relay(through_proxy, STREAMS, start=False)))
+    ann = await server.peer("A")
+    proxy.refuse()
+    proxy.cut()
+    on_mysql.record("a")
+    on_mysql.record("dead", send=False)
+    on_mysql.change("status = 'DEAD_LETTER'", "sequence = 2")
+    on_mysql.record("b")
+    await ann.has("a")
+    assert (await ann.subscribe("B"))["temporary"]
+    proxy.heal()
+    await ann.has("a", "dead", "b")
+    assert not ann.pushes
+
+
 async def test_a_crowd_recovers_with_few_queries_on_two_connections(on_mysql, outbox, no_checks):
     rooms, chance = [f"r{number}" for number in range(200)], random.Random(1)
     with Session(on_mysql.engine) as session, session.begin():
@@ -501,16 +559,18 @@ async def test_a_crowd_recovers_with_few_queries_on_two_connections(on_mysql, ou
     assert outbox.most_at_once <= 2
 
 
-async def test_a_crowd_in_one_channel_shares_its_pages(backend, outbox, no_checks):
-    backend.record(*range(1, 1001), send=False)
+@pytest.mark.parametrize(("deleted", "recovered"), [("0", True), ("sequence < 99", False), ("sequence = 500", False)])
+async def test_a_crowd_in_one_channel_shares_its_pages(backend, outbox, no_checks, deleted, recovered):
+    backend.record(*range(1, 601), send=False)
+    backend.delete(deleted)
     server = await backend.serve(command_timeout=60)
-    peers = [await server.peer(user=str(number)) for number in range(30)]
+    peers = [await server.peer(user=str(number)) for number in range(20)]
     outbox.open.clear()
     outbox.reads = 0
-    replies = asyncio.gather(*[peer.subscribe(recover=True, offset=30 - n) for n, peer in enumerate(peers)])
-    await until(lambda: sum(room.visitors for room in server.hub._rooms) == 30)
+    replies = asyncio.gather(*[peer.subscribe(recover=True, offset=20 - n) for n, peer in enumerate(peers)])
+    await until(lambda: sum(room.visitors for room in server.hub._rooms) == 20)
     outbox.open.set()
-    await replies
-    for number, peer in enumerate(peers):
-        await peer.has(*range(31 - number, 1001))
-    assert outbox.reads <= 20
+    assert {reply["recovered"] for reply in await replies} == {recovered}
+    for number, peer in enumerate(peers if recovered else ()):
+        await peer.has(*range(21 - number, 601))
+    assert outbox.reads <= 12

@@ -24,10 +24,11 @@ function drive(Centrifuge, WebSocket, controlUrl) {
       client.on("error", (c) => tell("error", "", c.error.code));
       client.connect();
     },
-    subscribe(channel, token = "", next = "", data = null) {
+    subscribe(channel, token = "", next = "", data = null, position = null, how = "since") {
+      const getState = async () => (tell("state", channel), position);
       const sub = client.newSubscription(channel, {
         minResubscribeDelay: 100, maxResubscribeDelay: 500, joinLeave: true, data: data && encode(data),
-        ...tokens(channel, token, next),
+        ...tokens(channel, token, next), ...(position && (how === "since" ? { since: position } : { getState })),
       });
       const values = {
         subscribed: (c) => ({ recovered: c.recovered, data: decode(c.data) }),

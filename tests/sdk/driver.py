@@ -57,7 +57,11 @@ class Driver:
         )  # fmt: skip
         await self.client.connect()
 
-    async def subscribe(self, channel, token="", next_token="", data=None):
+    async def subscribe(self, channel, token="", next_token="", data=None, position=None, how=None):
+        async def get_state(_):
+            await self.tell("state", channel)
+            return centrifuge.StreamPosition(**position)
+
         options = self.options(
             centrifuge.SubscriptionEventHandler(), channel, token, next_token,
             subscribed=lambda c: {"recovered": c.recovered, "data": self.decode(c.data)},
@@ -66,6 +70,8 @@ class Driver:
             leave=lambda c: self.person(c.info),
             publication=lambda c: self.publication(c.pub),
         )  # fmt: skip
+        if position:
+            options["get_state"] = get_state
         await self.client.new_subscription(
             channel, max_resubscribe_delay=0.5, join_leave=True, data=data and self.encode(data), **options
         ).subscribe()

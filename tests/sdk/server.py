@@ -38,9 +38,12 @@ def rpc(client, method, data):
     raise RefusedError("no such method", code=404)
 
 
-async def main(port, database_url, redis_url, origin, asgi=False, presence=True, redis_timeout=10, **limits):
+async def main(
+    port, database_url, redis_url, origin, asgi=False, presence=True, redis_timeout=10, durable=None, **limits
+):
     settings = Settings.load({}, redis_url=redis_url, redis_timeout=redis_timeout, reconnect_delay_max=0.2)
-    relay = Relay(database_url, STREAMS, settings=settings, worker=False, observers=[observe])
+    streams = [Stream(name="room", shards=4, retention=0, durable=durable), *STREAMS[1:]]
+    relay = Relay(database_url, streams, settings=settings, worker=False, observers=[observe])
 
     async def publish(member, data):
         await relay.publish(member.channel, "said", data)

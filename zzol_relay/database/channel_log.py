@@ -253,9 +253,8 @@ class ChannelLog:
         )  # fmt: skip
         fields = entry_fields(event, bytes(large[id_] if data is None else data), self._settings.source)
         fields[-2:-2] = ("prevsequence", str(before or 0))
-        entry_id = entry_id or f"{max(0, int(occurred_at.timestamp() * 1000))}-{sequence}"
         raw = [each.encode() if isinstance(each, str) else each for each in fields]
-        return LogRow(sequence, before or 0, entry_id, raw)
+        return LogRow(sequence, before or 0, entry_id or "0-0", raw)
 
 
 def _fitting(asked: Range, rows: Sequence[Sequence[Any]]) -> Sequence[Sequence[Any]]:

@@ -79,8 +79,8 @@ class DurableRoom(Room):
         if self._asking is not None:
             self._asking.cancel()
 
-    def discard(self, member: Member) -> None:
-        super().discard(member)
+    def leave(self, member: Member) -> None:
+        super().leave(member)
         if task := self._behind.pop(member, None):
             task.cancel()
 

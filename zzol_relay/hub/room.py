@@ -69,6 +69,10 @@ class Room:
             if not self._by_user[user]:
                 del self._by_user[user]
 
+    def leave(self, member: Member) -> None:
+        """Like ``discard``, but for good."""
+        self.discard(member)
+
     def close(self) -> None:
         """Its members subscribe again, and learn then whether they have missed something."""
         self.removed = True

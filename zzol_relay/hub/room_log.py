@@ -78,6 +78,7 @@ class RoomLog:
         self._serving: asyncio.Task[None] | None = None
         self._one_question = asyncio.Lock()
         self._whole_after, self._proven_at = 0, -_PROOF_LASTS
+        self._deleted_after = -1
 
     @property
     def _start(self) -> int:
@@ -138,7 +139,10 @@ class RoomLog:
             if now - self._proven_at > _PROOF_LASTS:
                 self._whole_after, self._proven_at = self._start, now
             until = min(self._whole_after, self._start)
+            if position <= self._deleted_after:
+                return False
             if position < until and not await asyncio.shield(self._reader.is_whole(self._channel, position, until)):
+                self._deleted_after = position
                 return False
             self._whole_after = min(position, self._whole_after)
             return True
@@ -157,10 +161,11 @@ class RoomLog:
                 if stopped:
                     raise
                 return
+            end = page.until if page.hole is None else page.hole.until
             for answer, position in self._wanted.items():
-                if not answer.done() and (start <= position < page.until or position == start):
-                    rest = page._replace(publications=after_sequence(page.publications, position))
-                    answer.set_result(self._fitted(rest))
+                if not answer.done() and (start <= position < end or position == start):
+                    rest = after_sequence(page.publications, position)
+                    answer.set_result(self._fitted(Page(max(position, page.until), rest, page.hole, page.source)))
 
     async def _read_page(self, after: int) -> Page:
         until = self._start

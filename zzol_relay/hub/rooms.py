@@ -162,7 +162,7 @@ class Rooms:
 
     def leave(self, member: Member) -> None:
         room = self._rooms[member.channel]
-        room.discard(member)
+        room.leave(member)
         self._note_if_empty(room)
 
     def remove_unused(self, now: float) -> None:
