@@ -81,19 +81,19 @@ class Backend:
 
 
 @pytest.fixture
-async def _exits():
+async def exits():
     async with contextlib.AsyncExitStack() as exits:
         yield exits
 
 
 @pytest.fixture
-def backend(sqlite_engine, make_relay, _exits, serve):
-    return Backend(sqlite_engine, make_relay, serve, _exits)
+def backend(sqlite_engine, make_relay, exits, serve):
+    return Backend(sqlite_engine, make_relay, serve, exits)
 
 
 @pytest.fixture
-def on_mysql(engine, relay_tables, make_relay, _exits, serve):
-    return Backend(engine, make_relay, serve, _exits)
+def on_mysql(engine, relay_tables, make_relay, exits, serve):
+    return Backend(engine, make_relay, serve, exits)
 
 
 @pytest.fixture
@@ -520,11 +520,11 @@ async def test_without_the_database_live_delivery_and_memory_go_on(backend, outb
     assert offsets(await eve.subscribe(**START)) == [1, 2]
 
 
-async def test_a_gap_is_filled_when_the_database_is_back(on_mysql, make_relay, serve, _exits):
+async def test_a_gap_is_filled_when_the_database_is_back(on_mysql, make_relay, serve, exits):
     url = on_mysql.engine.url
-    proxy = _exits.enter_context(TcpProxy("127.0.0.1", url.port))
+    proxy = exits.enter_context(TcpProxy("127.0.0.1", url.port))
     through_proxy = url.set(port=proxy.port).render_as_string(hide_password=False)
-    server = await serve(relay=_exits.push_async_exit(make_relay(through_proxy, STREAMS, start=False)))
+    server = await serve(relay=exits.push_async_exit(make_relay(through_proxy, STREAMS, start=False)))
     ann = await server.peer("A")
     proxy.refuse()
     proxy.cut()
