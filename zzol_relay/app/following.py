@@ -40,7 +40,7 @@ _log = get_logger("zzol_relay")
 class Following:
     """Refreshes ``layouts`` and ``pauses``, and tells ``publisher`` which epochs it may use.
 
-    ``on_change`` is called when a stream's number of shards is new.
+    ``on_change`` is called when a stream's number of shards is new, and after each reading while one changes.
     """
 
     def __init__(
@@ -76,6 +76,12 @@ class Following:
         epochs = self.publisher.latest_epochs()
         self.pauses.refresh()
         self.publisher.use(epochs)
+        if self.changing():
+            self._on_change()
+
+    def changing(self) -> list[str]:
+        """The streams whose number of shards is being changed."""
+        return [pause.name for pause in self.pauses.current if pause.kind == "reshard"]
 
     def learn(self) -> None:
         """Read all that publishing has to know. Raises ``BrokerUnavailableError``, but no errors of the database."""

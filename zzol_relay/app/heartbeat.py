@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from zzol_relay.app.consumers import Consumers
@@ -10,6 +10,7 @@ from zzol_relay.app.realtime import RealTime
 from zzol_relay.core.observers import Counters
 from zzol_relay.operations.process_health import Health
 from zzol_relay.settings import Settings
+from zzol_relay.streams.keys import logical_stream
 from zzol_relay.streams.layouts import KnownLayouts
 
 __all__ = ["heartbeat"]
@@ -23,9 +24,11 @@ def heartbeat(
     realtime: RealTime,
     broken_shards: Mapping[str, str],
     settings: Settings,
+    changing: Collection[str],
 ) -> dict[str, Any]:
-    """Other releases read this too, so only add to it."""
+    """Other releases read this too, so only add to it. ``changing`` are the streams whose shards are being changed."""
     loops = {loop: round(age, 3) for loop, age in health.loops.items()}
+    read = realtime.subscription_states() if changing else ()
     return {
         **counters.counts(),
         "health": {
@@ -51,4 +54,9 @@ def heartbeat(
         "repairs_losses": True,
         "follows_layouts": True,
         "layouts": streams.shards(),
+        # A change of shards waits until subscriptions have read all of the old ones.
+        "reads": {
+            name: {each.stream_key: each.position for each in read if logical_stream(each.stream_key) == name}
+            for name in changing
+        },
     }

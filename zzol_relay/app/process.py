@@ -420,6 +420,7 @@ class RelayProcess:
             self._realtime,
             self._holds.broken,
             self.settings,
+            self._following.changing(),
         )
         self._instances.beat(self._id, self.name, __version__, self._role, self.circuit, counters)
 
