@@ -10,19 +10,24 @@ from typing import Literal
 
 from zzol_relay.core.log import get_logger
 
-__all__ = ["MAX_REASON", "KnownPauses", "Pause", "PauseKind"]
+__all__ = ["MAX_REASON", "RESHARD_REASON", "KnownPauses", "Pause", "PauseKind", "change_of"]
 
 _log = get_logger("zzol_relay.pauses")
 
 MAX_REASON = 200
 PauseKind = Literal["consumer", "stream", "all"]
+RESHARD_REASON = "its shards change from {} to {}"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Pause:
-    """An operator (``actor``) has paused a consumer, the publishing of a stream, or all of them. ``since`` is UTC."""
+    """An operator (``actor``) has paused a consumer, the publishing of a stream, or all of them. ``since`` is UTC.
 
-    kind: PauseKind
+    The kind ``"reshard"`` pauses a stream while its shards change. It is apart from an operator's own pause of that
+    stream, so neither lifts the other.
+    """
+
+    kind: PauseKind | Literal["reshard"]
     name: str
     reason: str
     actor: str
@@ -31,19 +36,27 @@ class Pause:
     @property
     def subject(self) -> str:
         """What is paused, as the start of a sentence."""
-        return {"consumer": "The consumer ", "stream": "The stream ", "all": "Everything"}[self.kind] + self.name
+        return {"consumer": "The consumer ", "all": "Everything"}.get(self.kind, "The stream ") + self.name
 
     @property
     def resume_command(self) -> str:
         """The shell command that lifts it."""
+        if self.kind == "reshard":
+            return f"zzol-relay reshard {self.name} {change_of(self)[1]}"
         return f"zzol-relay resume {self.kind} {self.name}".rstrip()
 
     def covers(self, kind: PauseKind, name: str = "") -> bool:
         """Whether it stops this consumer or stream."""
-        return self.kind == "all" or (self.kind, self.name) == (kind, name)
+        return self.kind == "all" or ("stream" if self.kind == "reshard" else self.kind, self.name) == (kind, name)
 
     def __str__(self) -> str:
         return f"{self.subject} is paused by {self.actor}: {self.reason.rstrip('.')}"
+
+
+def change_of(pause: Pause) -> tuple[int, int]:
+    """The old and the new number of shards in a pause of the kind ``"reshard"``."""
+    old, new = (int(word) for word in pause.reason.split() if word.isdigit())
+    return old, new
 
 
 class KnownPauses:
@@ -78,4 +91,4 @@ class KnownPauses:
     @property
     def streams(self) -> list[str]:
         """The streams that are paused by name."""
-        return [pause.name for pause in self.current if pause.kind == "stream"]
+        return sorted({pause.name for pause in self.current if pause.kind in ("stream", "reshard")})

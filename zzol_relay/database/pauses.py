@@ -7,7 +7,7 @@ from typing import Any
 from sqlalchemy import Connection, delete, select
 from sqlalchemy.exc import IntegrityError
 
-from zzol_relay.core.pauses import Pause, PauseKind
+from zzol_relay.core.pauses import Pause
 from zzol_relay.database.audit import write_audit
 from zzol_relay.database.connection import Database
 from zzol_relay.database.dialect import utc_now
@@ -26,7 +26,7 @@ class PauseStore:
         chosen = select(self._t).order_by(self._t.c.kind, self._t.c.name)
         return self._db.run("pauses", lambda connection: [Pause(*row) for row in connection.execute(chosen)])
 
-    def add(self, kind: PauseKind, name: str, reason: str, actor: str) -> bool:
+    def add(self, kind: str, name: str, reason: str, actor: str) -> bool:
         """False if it is paused already."""
         insert = self._t.insert().values(kind=kind, name=name, reason=reason, actor=actor[:128], since=utc_now())
         try:
@@ -34,7 +34,7 @@ class PauseStore:
         except IntegrityError:
             return False
 
-    def remove(self, kind: PauseKind, name: str, actor: str) -> bool:
+    def remove(self, kind: str, name: str, actor: str) -> bool:
         """False if there is no such pause."""
         t = self._t
         return self._change("resume", delete(t).where(t.c.kind == kind, t.c.name == name), actor, {kind: name})

@@ -9,30 +9,32 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import orjson
-from sqlalchemy import Connection, select, update
+from sqlalchemy import Connection, false, select, update
 
 from zzol_relay.core.errors import ReshardError
 from zzol_relay.core.lifecycle import Status
-from zzol_relay.core.shard_state import behind
+from zzol_relay.core.shard_state import behind, later
 from zzol_relay.database.audit import write_audit
 from zzol_relay.database.connection import Database
 from zzol_relay.database.dialect import utc_now
+from zzol_relay.database.instances import Instance, InstanceStore
 from zzol_relay.database.tables import UNCLAIMED
 
 __all__ = ["ReshardStore", "Unsent"]
 
-_UNSENT = (Status.PENDING.value, Status.IN_PROGRESS.value, Status.DEAD_LETTER.value)
+_UNSENT = (Status.PENDING.value, Status.IN_PROGRESS.value)
 
 
 class Unsent(NamedTuple):
-    """A row that is not marked as published. It has an ``entry_id`` if Redis has lost it, or if it is replayed."""
+    """A row that waits or is being sent. ``is_lost``: it was published before, and Redis has lost it."""
 
     id: int
     stream_key: str
     event_id: str
     replays: int
     status: str
-    entry_id: str
+    is_claimed: bool
+    is_lost: bool
 
 
 class ReshardStore:
@@ -72,9 +74,17 @@ class ReshardStore:
     def unsent(self, keys: Collection[str], limit: int) -> list[Unsent]:
         """In one statement, because rows that wait change their place in the index."""
         c = self._t.outbox.c
-        chosen = select(c.id, c.stream_key, c.event_id, c.replays, c.status, c.stream_entry_id)
+        lost = (c.stream_entry_id != "") & c.former_entry_ids.is_not(None)
+        chosen = select(c.id, c.stream_key, c.event_id, c.replays, c.status, c.claim_token != UNCLAIMED, lost)
         rows = self._db.read("reshard", chosen.where(c.status.in_(_UNSENT), c.stream_key.in_(keys)).limit(limit))
         return [Unsent(id_, key, str(uuid.UUID(bytes=bytes(event))), *rest) for id_, key, event, *rest in rows]
+
+    def take_over(self, ids: Collection[int]) -> None:
+        """Leave these new rows to the poller. The processes that recorded them can no longer mark them."""
+        t = self._t.outbox
+        ours = update(t).where(t.c.id.in_(ids), t.c.status == Status.PENDING.value).values(claim_token=UNCLAIMED)
+        if ids:
+            self._db.run("reshard", lambda connection: connection.execute(ours))
 
     def mark(self, entries: Mapping[int, str]) -> None:
         """Mark rows as published whose sender has not done so. ``entries`` has their entry ids, by row id."""
@@ -89,37 +99,71 @@ class ReshardStore:
                     published.where(t.c.id == id_, t.c.status.in_(_UNSENT)).values(stream_entry_id=entry)
                 )
 
-        self._db.run("reshard", work)
+        if entries:
+            self._db.run("reshard", work)
 
     def has_open_loss(self, keys: Collection[str]) -> bool:
         """Whether lost events of these shards are left to the operator."""
         c = self._t.shard.c
         return bool(self._db.read("reshard", select(c.epoch).where(c.stream_key.in_(keys), c.lost_since.is_not(None))))
 
-    def switch(
-        self, stream: str, old: int, keys: Sequence[str], ends: Mapping[str, str], groups: Sequence[str], actor: str
-    ) -> None:
-        """Give the stream the shards ``keys``. ``ends`` has the last entry id of each old and new shard.
+    def running(self, heartbeat_interval: float) -> list[Instance]:
+        return [each for each in InstanceStore(self._db).all() if not each.is_silent(heartbeat_interval)]
 
-        Entries up to there are handled, so the loss check never sends them again.
-        """
+    def rehearse(self, stream: str) -> None:
+        """Raise now if this account may not make the last steps. Changes nothing."""
         t = self._t
 
         def work(connection: Connection) -> None:
-            # First, because it waits for the open transactions that have called a procedure.
-            for_sql = update(t.stream).where(t.stream.c.name == stream)
-            connection.execute(for_sql.values(shards=len(keys), stream_keys=" ".join(keys).encode()))
-            layout = update(t.layout).where(t.layout.c.name == stream, t.layout.c.shards == old)
-            if not connection.execute(layout.values(shards=len(keys))).rowcount:
-                raise ReshardError(f"somebody else has changed the shards of {stream}")
-            # A loss check that has begun must not save what it has read before.
-            connection.execute(update(t.check).values(version=t.check.c.version + 1))
+            for table in (t.layout, t.stream):
+                connection.execute(update(table).where(table.c.name == stream, false()).values(shards=1))
+
+        self._db.run("reshard", work)
+
+    def seal(self, ends: Mapping[str, str]) -> None:
+        """Entries up to these ids of their shards are handled and will move. So the loss check no longer seeks them."""
+        c = self._t.shard.c
+
+        def work(connection: Connection) -> None:
+            self._outdate_checks(connection)
+            chosen = select(c.stream_key, c.given_up_until).where(c.stream_key.in_(ends))
+            known = {key: until or "" for key, until in connection.execute(chosen)}
             for key, end in sorted(ends.items()):
-                names = orjson.dumps(groups if key in keys else [])
-                values = {"kept_from": behind(end), "given_up_until": behind(end), "group_names": names}
-                if not connection.execute(update(t.shard).where(t.shard.c.stream_key == key).values(values)).rowcount:
-                    connection.execute(t.shard.insert().values(stream_key=key, epoch="", **values))
-            detail = {"stream": stream, "from": old, "to": len(keys)}
+                until = later(behind(end), known.get(key, ""))
+                values = {"kept_from": behind(end), "given_up_until": until}
+                if key in known:
+                    connection.execute(update(self._t.shard).where(c.stream_key == key).values(values))
+                else:
+                    connection.execute(self._t.shard.insert().values(stream_key=key, epoch="", **values))
+
+        self._db.run("reshard", work)
+
+    def switch(self, stream: str, old: Sequence[str], new: Sequence[str], groups: Sequence[str], actor: str) -> None:
+        """Give the stream the shards ``new``, with these consumer groups."""
+        t = self._t
+
+        def work(connection: Connection) -> None:
+            layout = update(t.layout).where(t.layout.c.name == stream, t.layout.c.shards == len(old))
+            if not connection.execute(layout.values(shards=len(new))).rowcount:
+                raise ReshardError(f"somebody else has changed the shards of {stream}")
+            self._outdate_checks(connection)
+            for keys, names in ((new, groups), (old[len(new) :], [])):
+                chosen = update(t.shard).where(t.shard.c.stream_key.in_(keys))
+                connection.execute(chosen.values(group_names=orjson.dumps(names)))
+            detail = {"stream": stream, "from": len(old), "to": len(new)}
             write_audit(connection, t, actor=actor, action="reshard", affected=1, detail=detail)
 
         self._db.run("reshard", work)
+
+    def tell_procedures(self, stream: str, keys: Sequence[str]) -> bool:
+        """Give the stored procedures these shards, if they know the stream with others. Returns whether they did."""
+        t = self._t.stream
+        if not self._db.read("reshard", select(t.c.name).where(t.c.name == stream, t.c.shards != len(keys))):
+            return False
+        change = update(t).where(t.c.name == stream).values(shards=len(keys), stream_keys=" ".join(keys).encode())
+        self._db.run("reshard", lambda connection: connection.execute(change))
+        return True
+
+    def _outdate_checks(self, connection: Connection) -> None:
+        """A loss check that has begun must not save what it has read before."""
+        connection.execute(update(self._t.check).values(version=self._t.check.c.version + 1))

@@ -55,7 +55,7 @@ class Clients:
         if event.stream not in shards or not event.key:
             raise ConfigurationError(f"no running hub serves the channel {channel!r}")
         for pause in self._pauses.list():
-            if (pause.kind, pause.name) in (("all", ""), ("stream", event.stream)):
+            if pause.covers("stream", event.stream):
                 raise PausedError(f"{pause}. The test message was not published")
         self._note("test-message", actor, channel=channel, event_ids=[event.event_id])
         streams = {event.stream: Stream(name=event.stream, shards=shards[event.stream])}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from builtins import list as list_of
 
 from zzol_relay.core.errors import ConfigurationError, InvalidEventError
@@ -12,9 +11,7 @@ from zzol_relay.database.instances import InstanceStore
 from zzol_relay.database.pauses import PauseStore
 from zzol_relay.operations.dead_letters import process_user
 
-__all__ = ["RESHARD_REASON", "Pauses", "change_of"]
-
-RESHARD_REASON = "its shards change from {} to {}"
+__all__ = ["Pauses"]
 
 
 class Pauses:
@@ -63,19 +60,12 @@ class Pauses:
     def resume(self, kind: PauseKind, name: str = "", *, actor: str | None = None) -> bool:
         """Lift one pause. Returns False if there was none. Resuming ``"all"`` leaves the other pauses in place."""
         _validate(kind, name)
-        for pause in self.list():
-            if (pause.kind, pause.name) == (kind, name) and (change := change_of(pause)):
-                raise ConfigurationError(f"{pause}. If that has stopped, run 'zzol-relay reshard {name} {change[1]}'")
         return self._store.remove(kind, name, actor or process_user())
 
 
-def change_of(pause: Pause) -> tuple[int, int] | None:
-    """The old and the new number of shards, if ``reshard`` has made this pause."""
-    match = re.fullmatch(RESHARD_REASON.format("([0-9]+)", "([0-9]+)"), pause.reason)
-    return (int(match[1]), int(match[2])) if match and pause.kind == "stream" else None
-
-
 def _validate(kind: str, name: str) -> None:
+    if kind == "reshard":
+        raise ConfigurationError(f"only 'zzol-relay reshard {name} SHARDS' lifts this pause; run it if it has stopped")
     if kind not in ("consumer", "stream", "all") or (kind == "all") == bool(name):
         raise ConfigurationError("give 'consumer' or 'stream' with a name, or 'all' without one")
     try:

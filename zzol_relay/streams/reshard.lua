@@ -1,24 +1,88 @@
 #!lua flags=allow-oom
--- Begin a new epoch in a shard whose stream changes its number of shards, and give it its new contents in the same step.
+-- Replace the contents of a shard with its drafts, and begin a new epoch in the same step.
 --
 -- KEYS  1 the stream
---       2 hash of the shard (epoch, cause, birth)
---       3 and more: pairs of a hash of a projection, and the hash that replaces it. Without that one, it is deleted.
--- ARGV  1 name of the new epoch
---       2 delete the entries below this id; '' only begins the epoch
+--       2 hash of the shard
+--       3 hash that says that the drafts are complete (plan, end, epoch)
+--       4 draft of the stream
+--       5 and more: pairs of a hash of a projection and its draft. Without a draft, the hash is deleted.
+-- ARGV  1 the new number of shards
+--       2 an id that no moved entry is above
+--       3 '1' if the old shards were trimmed
+--       4 and more: consumer groups, which have handled all moved entries
 --
--- The cause is "restart": readers doubt their positions, and nobody is alerted.
-if ARGV[2] ~= '' then
-  redis.call('XTRIM', KEYS[1], 'MINID', ARGV[2])
-  -- Its channels have had events in other shards, so it is not complete from its start.
-  redis.call('HSET', KEYS[2], 'birth', string.reverse(ARGV[1]))
+-- "end" is the id up to which the stream was copied, or '' if Redis has lost the copy. Then the stream stays.
+-- Replies 0 if there are no drafts. The fields that it sets in the hash of the shard:
+--   plan         shows that this shard is done
+--   shards       the number of shards that its contents are sorted for
+--   moved        entries up to this id are history: live readers begin behind it
+--   moved_count  how many entries the stream had ever had at that id
+--   ended        the last id of its former contents. A reader that had not come so far has missed entries.
+local function below(a, b)
+  local a_ms, a_number = string.match(a, '^(%d+)-(%d+)$')
+  local b_ms, b_number = string.match(b, '^(%d+)-(%d+)$')
+  a_ms, b_ms = tonumber(a_ms), tonumber(b_ms)
+  return a_ms < b_ms or (a_ms == b_ms and tonumber(a_number) < tonumber(b_number))
 end
-for i = 3, #KEYS, 2 do
-  if redis.call('TYPE', KEYS[i + 1]).ok == 'none' then
-    redis.call('DEL', KEYS[i])
+
+local function exists(key)
+  return redis.call('TYPE', key).ok ~= 'none'
+end
+
+local function replace(key, draft)
+  if exists(draft) then
+    redis.call('RENAME', draft, key)
   else
-    redis.call('RENAME', KEYS[i + 1], KEYS[i])
+    redis.call('DEL', key)
   end
 end
-redis.call('HSET', KEYS[2], 'epoch', ARGV[1], 'cause', ARGV[1] .. ' restart')
+
+local function about(name)
+  local reply = redis.call('XINFO', 'STREAM', KEYS[1])
+  for i = 1, #reply, 2 do
+    if reply[i] == name then
+      return reply[i + 1]
+    end
+  end
+end
+
+local plan, copied, epoch = unpack(redis.call('HMGET', KEYS[3], 'plan', 'end', 'epoch'))
+if not plan then
+  return 0
+end
+local moved, ended, late = ARGV[2], exists(KEYS[1]) and about('last-generated-id') or '0-0', {}
+if copied ~= '' then
+  -- From programs that do not respect the pause.
+  late, ended = redis.call('XRANGE', KEYS[1], '(' .. copied, '+'), copied
+  replace(KEYS[1], KEYS[4])
+end
+if not exists(KEYS[1]) then
+  redis.call('XGROUP', 'CREATE', KEYS[1], 'draft', '0', 'MKSTREAM')
+  redis.call('XGROUP', 'DESTROY', KEYS[1], 'draft')
+end
+-- Readers compare this count with the length to find out whether entries were trimmed.
+local count = math.max(about('entries-added'), about('length') + ARGV[3])
+if not below(moved, about('last-generated-id')) then
+  redis.call('XSETID', KEYS[1], moved, 'ENTRIESADDED', count)
+end
+for i = 4, #ARGV do
+  -- Fails if the stream has stayed and has the group.
+  redis.pcall('XGROUP', 'CREATE', KEYS[1], ARGV[i], moved, 'ENTRIESREAD', count)
+end
+for _, entry in ipairs(late) do
+  redis.call('XADD', KEYS[1], '*', unpack(entry[2]))
+end
+for i = 5, #KEYS, 2 do
+  replace(KEYS[i], KEYS[i + 1])
+end
+
+local ms, number = string.match(moved, '^(%d+)-(%d+)$')
+local lost_to = redis.call('HGET', KEYS[2], 'lost_to') or moved
+-- The cause is "restart": readers doubt their positions, and nobody is alerted.
+redis.call(
+  'HSET', KEYS[2], 'epoch', epoch, 'cause', epoch .. ' restart', 'plan', plan, 'shards', ARGV[1], 'moved', moved,
+  'moved_count', count, 'ended', ended, 'lost_to', below(lost_to, moved) and moved or lost_to,
+  'trimmed_from', '0-0', 'trimmed_to', string.format('%s-%.0f', ms, number + 1)
+)
+redis.call('DEL', KEYS[3])
 return 1

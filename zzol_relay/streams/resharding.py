@@ -1,4 +1,7 @@
-"""What a change of a stream's number of shards reads and writes in Redis. Synchronous."""
+"""What a change of a stream's number of shards reads and writes in Redis. Synchronous.
+
+The new contents of a shard are written to drafts beside it. One script then puts them in its place.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ import contextlib
 import itertools
 import re
 import secrets
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -14,7 +17,6 @@ from redis.exceptions import RedisError
 
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerError, BrokerUnavailableError
-from zzol_relay.core.shard_state import behind
 from zzol_relay.streams import scripts
 from zzol_relay.streams.cluster import Servers
 from zzol_relay.streams.epochs import epoch_command
@@ -23,21 +25,48 @@ from zzol_relay.streams.projection_store import Header
 from zzol_relay.streams.redis_client import exchange
 from zzol_relay.streams.redis_errors import describe, error_code, is_outage
 
-__all__ = ["Cargo", "Saved", "ShardMover", "ShardView"]
+__all__ = ["DRAFT", "Plan", "Saved", "ShardMover", "ShardView", "States", "broker_errors"]
 
+DRAFT = ":draft"
+"""Behind the key of a shard: the draft of its stream. The keys of its other drafts begin with that."""
 _PROJECTION = ":projection:"
 _AT_ONCE = 200
-_PART = 1 << 18
-"""Characters of the cargo in one command."""
+
+States = Mapping[str, Mapping[str, str]]
+"""Saved states by projection (``name:version``), and then by the key of their channel."""
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """What all shards of one ``change`` have in common. Each keeps it, so that another process can finish the change.
+
+    No moved entry is above ``moved``. ``trimmed``: the old shards had lost their oldest entries. ``running`` are the
+    ``projections`` that a process has a lease of. ``basis`` is above that of every snapshot, so that processes load
+    the moved states and do not save their own.
+    """
+
+    change: str
+    shards: int
+    moved: str
+    trimmed: bool
+    groups: list[str]
+    projections: list[str]
+    running: list[str]
+    basis: int
 
 
 class ShardView(NamedTuple):
-    """A shard at one moment. ``groups`` says for each consumer group whether it has acknowledged every entry."""
+    """A shard at one moment. ``groups`` says for each consumer group whether it has acknowledged every entry.
+
+    ``drafted`` is the plan whose drafts are complete, and ``installed`` the last one that was carried out.
+    """
 
     epoch: str
     last_id: str
     length: int
+    trimmed: bool
     groups: dict[str, bool]
+    drafted: Plan | None
+    installed: Plan | None
 
 
 class Saved(NamedTuple):
@@ -47,133 +76,147 @@ class Saved(NamedTuple):
     running: bool
 
 
-class Cargo(msgspec.Struct):
-    """What moves to the new shards. ``states`` are by projection (``name:version``), and then by the channel's key.
-
-    ``basis`` is above that of every snapshot, so that processes load the moved states and do not save their own.
-    """
-
-    change: str
-    groups: list[str]
-    states: dict[str, dict[str, str]]
-    running: list[str]
-    basis: int
-
-
 class ShardMover:
     """Raises ``BrokerUnavailableError`` while Redis is away, and ``BrokerError`` if it refuses a command."""
 
     def __init__(self, servers: Servers) -> None:
         self._servers = servers
 
+    def rehearse(self, key: str) -> None:
+        """Try the commands of ``install`` on other keys. If Redis refused one there, it would not undo the others."""
+        one, two = f"{key}{DRAFT}:one", f"{key}{DRAFT}:two"
+        self.ask(
+            key, ("DEL", one), ("XGROUP", "CREATE", one, "g", "0", "MKSTREAM"), ("XGROUP", "DESTROY", one, "g"),
+            ("XSETID", one, "1-0"), ("XADD", one, "*", "a", "b"), ("RENAME", one, two), ("DEL", one, two),
+        )  # fmt: skip
+
     def look(self, keys: Sequence[str]) -> dict[str, ShardView]:
         """If Redis was emptied or restarted, this begins a new epoch."""
-        views = {}
-        for key in keys:
-            state, (epoch, last_id, _) = self._ask(key, ("EVAL", scripts.STREAM_STATE, 1, key), epoch_command(key, ""))
-            length, groups = (state[0], self._ask(key, ("XINFO", "GROUPS", key))[0]) if state else (0, ())
-            done = {
-                group["name"]: not group["pending"]
-                and (not length or entry_order(group["last-delivered-id"]) >= entry_order(last_id))
-                for group in map(_by_name, groups)
-            }
-            views[key] = ShardView(epoch, last_id, length, done)
-        return views
+        return {key: self._look(key) for key in keys}
 
-    def fence(self, key: str) -> str:
-        """Begin a new epoch, and return it. Redis refuses recorded events that were prepared in an earlier one."""
-        self._ask(key, epoch_command(key, ""))
+    def _look(self, key: str) -> ShardView:
+        kind, drafted, installed, (epoch, last_id, _) = self.ask(
+            key, ("TYPE", key), ("HGET", _ready(key), "plan"), ("HGET", ShardKeys(key).shard, "plan"),
+            epoch_command(key, ""),
+        )  # fmt: skip
+        length, added, groups = 0, 0, []
+        if kind != "none":
+            (length, added), groups = self.ask(key, ("EVAL", _COUNTS, 1, key), ("XINFO", "GROUPS", key))
+        done = {
+            group["name"]: not group["pending"]
+            and (not length or entry_order(group["last-delivered-id"]) >= entry_order(last_id))
+            for group in map(_by_name, groups)
+        }
+        plans = (msgspec.json.decode(plan, type=Plan) if plan else None for plan in (drafted, installed))
+        return ShardView(epoch, last_id, length, added != length, done, *plans)
+
+    def fence(self, key: str) -> tuple[str, str]:
+        """Begin a new epoch. Returns the old and the new one. Redis refuses recorded events of the old one."""
         epoch = secrets.token_hex(8)
-        self._ask(key, ("EVAL", scripts.RESHARD, 2, key, ShardKeys(key).shard, epoch, ""))
-        return epoch
+        _, before = self.ask(key, epoch_command(key, ""), ("EVAL", _FENCE, 1, ShardKeys(key).shard, epoch))
+        return before, epoch
 
     def entries_of(self, key: str, events: Sequence[tuple[str, int]]) -> list[str | None]:
         """The entry that Redis remembers for each event, given as its id and the number of its replay."""
-        return self._ask(key, *(("GET", ShardKeys(key).seen(*event)) for event in events))
+        return self.ask(key, *(("GET", ShardKeys(key).seen(*event)) for event in events))
 
-    def projections(self, keys: Collection[str]) -> set[str]:
-        """The projections that have a hash in one of these shards of a stream. This scans all keys of Redis."""
-        pattern = re.sub(r"[\\*?\[\]]", r"\\\g<0>", min(keys).rpartition(":")[0]) + f":*}}{_PROJECTION}*"
-        with self._errors():
-            found = [name for client in self._servers.all() for name in client.scan_iter(pattern, 5000, "hash")]
-        parts = (name.partition("}" + _PROJECTION) for name in found)
-        return {projection for shard, _, projection in parts if shard + "}" in keys}
+    def projections(self, keys: Sequence[str]) -> dict[str, set[str]]:
+        """For each of these shards of a stream, the projections that have a hash there."""
+        found: dict[str, set[str]] = {key: set() for key in keys}
+        for key, name in self._scan(keys[0], _PROJECTION):
+            found.get(key, set()).add(name)
+        return found
 
     def saved(self, key: str, projection: str) -> Saved:
-        (header, ends), now = self._ask(key, ("HMGET", key + _PROJECTION + projection, "snapshot", "ends"), ("TIME",))
-        running = ends is not None and int(ends) > int(now[0]) * 1000
+        (header, ends), now = self.ask(key, ("HMGET", key + _PROJECTION + projection, "snapshot", "ends"), ("TIME",))
+        running = ends is not None and int(ends) > int(now[0]) * 1000 + int(now[1]) // 1000
         return Saved(msgspec.json.decode(header, type=Header) if header else Header(), running)
 
     def states(self, key: str, projection: str) -> dict[str, str]:
         """The saved states, by the key of their channel."""
-        fields = _by_name(self._ask(key, ("HGETALL", key + _PROJECTION + projection))[0])
+        fields = _by_name(self.ask(key, ("HGETALL", key + _PROJECTION + projection))[0])
         return {name.removeprefix("state:"): state for name, state in fields.items() if name.startswith("state:")}
 
-    def keep(self, key: str, cargo: Cargo) -> None:
-        """Store the cargo beside this shard, for the next call if this process dies."""
-        text = msgspec.json.encode(cargo).decode()
-        parts = [("HSET", f"{key}:cargo", at, text[at : at + _PART]) for at in range(0, len(text), _PART)]
-        self._ask(key, ("DEL", f"{key}:cargo"), *parts)
+    def draft(self, key: str, plan: Plan, states: States | None, end: str) -> None:
+        """Write the drafts of the snapshots, and note that the shard is ready for ``install``.
 
-    def kept(self, key: str, change: str) -> Cargo | None:
-        """The cargo of this change, if Redis has all of it."""
-        parts = _by_name(self._ask(key, ("HGETALL", f"{key}:cargo"))[0])
-        try:
-            cargo = msgspec.json.decode("".join(parts[at] for at in sorted(parts, key=int)), type=Cargo)
-        except msgspec.DecodeError:
-            return None
-        return cargo if cargo.change == change else None
-
-    def forget(self, key: str) -> None:
-        self._ask(key, ("DEL", f"{key}:cargo"))
-
-    def fill(self, key: str, cargo: Cargo, states: Mapping[str, Mapping[str, str] | None]) -> str:
-        """Empty a shard, and give it the cargo's groups and these states (None: no snapshot). Returns its new epoch."""
-        view = self.look([key])[key]
-        # A shard that was out of use may still have groups that have been removed since.
-        self._ask(
-            key,
-            *(("XGROUP", "DESTROY", key, name) for name in view.groups if name not in cargo.groups),
-            *(("XGROUP", "CREATE", key, name, "0", "MKSTREAM") for name in cargo.groups if name not in view.groups),
-        )
-        epoch, hashes = secrets.token_hex(8), []
-        now = int(self._ask(key, ("TIME",))[0][0]) * 1000
-        header = Header(epoch=epoch, basis=(cargo.basis, 0), position=view.last_id, saved=now)
-        for projection, by_key in states.items():
-            draft = f"{key}:draft:{projection}"
+        Projections that ``states`` lacks lose their hash. With None they all keep it. ``end`` is the id up to which
+        the shard's entries were copied; with '' it keeps them.
+        """
+        now = int(self.ask(key, ("TIME",))[0][0]) * 1000
+        epoch = secrets.token_hex(8)
+        header = Header(epoch=epoch, basis=(plan.basis, 0), position=plan.moved, saved=now)
+        for name in plan.projections:
+            draft = key + DRAFT + _PROJECTION + name
             commands: list[tuple[Any, ...]] = [("DEL", draft)]
-            if by_key is not None:
-                fields = itertools.chain.from_iterable((f"state:{name}", state) for name, state in by_key.items())
+            if states is not None and name in states:
+                fields = itertools.chain.from_iterable((f"state:{each}", state) for each, state in states[name].items())
                 commands.append(("HSET", draft, "snapshot", msgspec.json.encode(header)))
                 while some := list(itertools.islice(fields, 2 * _AT_ONCE)):
                     commands.append(("HSET", draft, *some))
-            self._ask(key, *commands)
-            hashes += (key + _PROJECTION + projection, draft)
-        keys = (key, ShardKeys(key).shard, *hashes)
-        # Drafts that were written before a loss are incomplete.
-        if self.look([key])[key].epoch != view.epoch:
-            raise BrokerUnavailableError("Redis was emptied or restarted")
-        self._ask(key, ("EVAL", scripts.RESHARD, len(keys), *keys, epoch, behind(view.last_id)))
-        return epoch
+            self.ask(key, *commands)
+        own = plan if states is not None else msgspec.structs.replace(plan, projections=[])
+        self.ask(key, ("HSET", _ready(key), "plan", msgspec.json.encode(own), "end", end, "epoch", epoch))
 
-    def _ask(self, key: str, *commands: tuple[Any, ...]) -> list[Any]:
-        with self._errors():
+    def install(self, key: str, plan: Plan, *, retired: bool) -> None:
+        """Put the drafts in the place of the shard's contents. Does nothing if they are gone."""
+        hashes = [key + part + _PROJECTION + name for name in plan.projections for part in ("", DRAFT)]
+        keys = (key, ShardKeys(key).shard, _ready(key), key + DRAFT, *hashes)
+        arguments = (plan.shards, plan.moved, int(plan.trimmed), *(() if retired else plan.groups))
+        self.ask(key, ("EVAL", scripts.RESHARD, len(keys), *keys, *arguments))
+
+    def discard(self, key: str) -> None:
+        """Delete the drafts of all shards of this shard's stream."""
+        # A shard must not seem ready while some of its drafts are gone.
+        for shard, name in sorted(self._scan(key, DRAFT), key=lambda found: found[1] != ":ready"):
+            self.ask(shard, ("DEL", shard + DRAFT + name))
+
+    def ask(self, key: str, *commands: tuple[Any, ...]) -> list[Any]:
+        """Send commands to the server of this shard."""
+        with broker_errors(self._servers):
             replies = exchange(self._servers.of(key), commands)
             for reply in replies:
-                if isinstance(reply, Exception) and error_code(reply) != "BUSYGROUP":
+                if isinstance(reply, Exception):
                     raise reply
         return replies
 
-    @contextlib.contextmanager
-    def _errors(self) -> Iterator[None]:
-        try:
-            yield
-        except (RedisError, OSError) as error:
-            self._servers.refresh()
-            code = error_code(error)
-            if not code or is_outage(error) or code in ("MOVED", "ASK", "TRYAGAIN") or "no such key" in str(error):
-                raise BrokerUnavailableError(f"Redis is unavailable: {describe(error)}") from error
-            raise BrokerError(f"Redis refuses a command: {describe(error)}") from error
+    def _scan(self, key: str, part: str) -> list[tuple[str, str]]:
+        """The keys of this stream that consist of a shard, ``part`` and a rest. Reads the names of all keys."""
+        pattern = re.sub(r"[\\*?\[\]]", r"\\\g<0>", key.rpartition(":")[0]) + f":*}}{part}*"
+        with broker_errors(self._servers):
+            found = {name for client in self._servers.all() for name in client.scan_iter(pattern, 5000)}
+        pieces = (name.partition("}") for name in found)
+        return [(shard + "}", rest.removeprefix(part)) for shard, _, rest in pieces if rest.startswith(part)]
+
+
+# XINFO STREAM alone would also send two entries, which need not be text.
+_COUNTS = """
+local reply, found = redis.call('XINFO', 'STREAM', KEYS[1]), {}
+for i = 1, #reply, 2 do found[reply[i]] = reply[i + 1] end
+return {found['length'], found['entries-added']}
+"""
+_FENCE = """
+local before = redis.call('HGET', KEYS[1], 'epoch')
+redis.call('HSET', KEYS[1], 'epoch', ARGV[1], 'cause', ARGV[1] .. ' restart')
+return before
+"""
+
+
+@contextlib.contextmanager
+def broker_errors(servers: Servers) -> Iterator[None]:
+    """Raise ``BrokerUnavailableError`` for the errors of Redis that pass, and ``BrokerError`` for the others."""
+    try:
+        yield
+    except (RedisError, OSError) as error:
+        servers.refresh()
+        code = error_code(error)
+        if not code or (is_outage(error) and code not in ("OOM", "NOPERM")) or "no such key" in str(error):
+            raise BrokerUnavailableError(f"Redis is unavailable: {describe(error)}") from error
+        raise BrokerError(f"Redis refuses a command: {describe(error)}") from error
+
+
+def _ready(key: str) -> str:
+    return f"{key}{DRAFT}:ready"
 
 
 def _by_name(reply: Sequence[Any]) -> dict[str, Any]:
