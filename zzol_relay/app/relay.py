@@ -29,7 +29,7 @@ from zzol_relay.operations.dead_letters import process_user
 from zzol_relay.operations.resharding import Resharding
 from zzol_relay.outbox.recorder import Target
 from zzol_relay.projections import Change, Projection, Timer
-from zzol_relay.streams.subscription import Entry, Listener, Subscription
+from zzol_relay.streams.subscription import Entry, Listener, Loss, Subscription
 
 __all__ = ["Relay"]
 
@@ -175,7 +175,9 @@ class Relay(InspectedRelay):
 
     # Reading events
 
-    def subscribe(self, stream: str, *listeners: Listener) -> Subscription:
+    def subscribe(
+        self, stream: str, *listeners: Listener, on_loss: Callable[[Loss], None] | None = None
+    ) -> Subscription:
         """Read everything that is added to a stream from now on.
 
         ::
@@ -189,8 +191,12 @@ class Relay(InspectedRelay):
 
         Listeners are called on the event loop, so they must be quick. Events of one channel come in order. Events that
         are added while this process is down are not read: use ``consumer`` for those.
+
+        ``on_loss`` is called before later entries if some may be missing: with ``DataLossDetected`` after Redis has
+        lost data or was restarted and after a change of shards, and with ``EntriesMissed`` if they were trimmed first.
+        Recorded events that Redis has lost still come, once.
         """
-        return self._realtime.subscribe(stream, listeners)
+        return self._realtime.subscribe(stream, listeners, on_loss or (lambda loss: None))
 
     def hub(
         self,
@@ -371,8 +377,9 @@ class Relay(InspectedRelay):
     ) -> bool:
         """Change the number of a stream's shards in all processes. Returns False if it has that number already.
 
-        It pauses the stream, and waits up to ``timeout`` seconds until consumers and projections have handled all
-        events. It blocks, so do not call it on their event loop. ``progress`` is called with a line for each step.
+        It pauses the stream, waits up to ``timeout`` seconds until its readers have handled all events, and moves its
+        entries, groups and states. It blocks, so do not call it on the readers' event loop. ``progress`` is called with
+        a line for each step.
 
         Raises ``ReshardError`` if something holds it up. After an error or a crash, you can call it again.
         """

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import orjson
 from sqlalchemy import Connection, false, select, update
+from sqlalchemy.exc import OperationalError
 
 from zzol_relay.core.errors import ReshardError
 from zzol_relay.core.lifecycle import Status
@@ -52,7 +53,10 @@ class ReshardStore:
             return
         place = (self._t.metadata.schema or self._db.url.database, self._t.prefix, stream)
         name = "zzol-reshard-" + hashlib.sha256(repr(place).encode()).hexdigest()[:32]
-        connection = self._db.open_dedicated()
+        try:
+            connection = self._db.open_dedicated()
+        except self._db.engine.dialect.loaded_dbapi.Error as error:
+            raise OperationalError(None, None, error) from error
 
         def ask(question: str, otherwise: str) -> None:
             try:
@@ -144,7 +148,7 @@ class ReshardStore:
 
         def work(connection: Connection) -> None:
             layout = update(t.layout).where(t.layout.c.name == stream, t.layout.c.shards == len(old))
-            if not connection.execute(layout.values(shards=len(new))).rowcount:
+            if not connection.execute(layout.values(shards=len(new), resharded=1)).rowcount:
                 raise ReshardError(f"somebody else has changed the shards of {stream}")
             self._outdate_checks(connection)
             for keys, names in ((new, groups), (old[len(new) :], [])):

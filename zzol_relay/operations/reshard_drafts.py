@@ -147,10 +147,7 @@ class Drafts:
             # Direct events have no fence. They end when each process has read the pause.
             time.sleep(2 * self._settings.heartbeat_interval / 5)
         for key in change.old:
-            before, epoch = self._redis.fence(key)
-            if before != self._epochs[key]:
-                raise StartAgainError("Redis was emptied or restarted")
-            self._epochs[key] = epoch
+            self._epochs[key] = self._redis.fence(key, self._epochs[key])
         return pause
 
     def _look(self, pause: Pause) -> dict[str, ShardView]:
@@ -165,27 +162,36 @@ class Drafts:
         """Raises ``_NotYetError`` until every reader has handled every event that was sent to the old shards."""
         change, views = self._change, self._look(pause)
         old = {key: views[key] for key in change.old}
+        running = change.running()
         declared = {
             name
-            for each in change.running()
+            for each in running
             for name in each.declares("consumers")
             if each.reported("declared", "consumers", name).get("stream") == change.stream
         }
         for name in sorted(declared.union(*(view.groups for view in old.values()))):
-            if not all(view.groups.get(name, not view.length) for view in old.values()):
+            if not all(view.groups.get(name, not view.newest) for view in old.values()):
                 raise _NotYetError(
                     f"the consumer group {name} has not handled all events; it may be slow, stopped, paused or blocked"
                     " by an event that fails"
                 )
         for name in self._names(change.old):
             for key, view in old.items():
-                header, running = self._redis.saved(key, name)
-                at_end = not view.length or entry_order(header.position) >= entry_order(view.last_id)
-                if not at_end or (running and header.epoch != view.epoch):
+                header, leased = self._redis.saved(key, name)
+                at_end = entry_order(header.position) >= entry_order(view.newest)
+                if not at_end or (leased and header.epoch != view.epoch):
                     raise _NotYetError(
                         f"the projection {name} has not saved all events; start it, or delete its keys"
                         f" (*:projection:{name}) if that version is out of use"
                     )
+        # A process that has missed its heartbeats is probably dead. If not, its subscriptions report what they miss.
+        for each in (each for each in running if "reads" in each.counters):
+            if change.stream in each.declares("streams") and each.beat_age < 2 * self._settings.heartbeat_interval:
+                reads = each.reported("reads", change.stream)
+                if change.stream not in each.reported("reads") or any(
+                    entry_order(reads[key]) < entry_order(view.newest) for key, view in old.items() if reads.get(key)
+                ):
+                    raise _NotYetError(f"the process {each.name} has not read all events")
         self._settle()
         return views
 

@@ -15,6 +15,7 @@
 -- Replies 0 if there are no drafts. The fields that it sets in the hash of the shard:
 --   plan         shows that this shard is done
 --   shards       the number of shards that its contents are sorted for
+--   layout       the same, for processes without a database. Running processes write it again after a loss.
 --   moved        entries up to this id are history: live readers begin behind it
 --   moved_count  how many entries the stream had ever had at that id
 --   ended        the last id of its former contents. A reader that had not come so far has missed entries.
@@ -80,8 +81,8 @@ local ms, number = string.match(moved, '^(%d+)-(%d+)$')
 local lost_to = redis.call('HGET', KEYS[2], 'lost_to') or moved
 -- The cause is "restart": readers doubt their positions, and nobody is alerted.
 redis.call(
-  'HSET', KEYS[2], 'epoch', epoch, 'cause', epoch .. ' restart', 'plan', plan, 'shards', ARGV[1], 'moved', moved,
-  'moved_count', count, 'ended', ended, 'lost_to', below(lost_to, moved) and moved or lost_to,
+  'HSET', KEYS[2], 'epoch', epoch, 'cause', epoch .. ' restart', 'plan', plan, 'shards', ARGV[1], 'layout', ARGV[1],
+  'moved', moved, 'moved_count', count, 'ended', ended, 'lost_to', below(lost_to, moved) and moved or lost_to,
   'trimmed_from', '0-0', 'trimmed_to', string.format('%s-%.0f', ms, number + 1)
 )
 redis.call('DEL', KEYS[3])

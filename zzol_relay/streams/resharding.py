@@ -57,12 +57,13 @@ class Plan(msgspec.Struct, frozen=True):
 class ShardView(NamedTuple):
     """A shard at one moment. ``groups`` says for each consumer group whether it has acknowledged every entry.
 
-    ``drafted`` is the plan whose drafts are complete, and ``installed`` the last one that was carried out.
+    ``newest`` is its last entry, or '' if it is empty. ``drafted`` is the plan whose drafts are complete, and
+    ``installed`` the last one that was carried out.
     """
 
     epoch: str
     last_id: str
-    length: int
+    newest: str
     trimmed: bool
     groups: dict[str, bool]
     drafted: Plan | None
@@ -87,7 +88,8 @@ class ShardMover:
         one, two = f"{key}{DRAFT}:one", f"{key}{DRAFT}:two"
         self.ask(
             key, ("DEL", one), ("XGROUP", "CREATE", one, "g", "0", "MKSTREAM"), ("XGROUP", "DESTROY", one, "g"),
-            ("XSETID", one, "1-0"), ("XADD", one, "*", "a", "b"), ("RENAME", one, two), ("DEL", one, two),
+            ("XSETID", one, "1-0"), ("XADD", one, "*", "a", "b"), ("XLEN", one), ("PTTL", one),
+            ("RENAME", one, two), ("DEL", one, two),
         )  # fmt: skip
 
     def look(self, keys: Sequence[str]) -> dict[str, ShardView]:
@@ -99,22 +101,24 @@ class ShardMover:
             key, ("TYPE", key), ("HGET", _ready(key), "plan"), ("HGET", ShardKeys(key).shard, "plan"),
             epoch_command(key, ""),
         )  # fmt: skip
-        length, added, groups = 0, 0, []
+        newest, trimmed, groups = "", 0, []
         if kind != "none":
-            (length, added), groups = self.ask(key, ("EVAL", _COUNTS, 1, key), ("XINFO", "GROUPS", key))
+            (newest, trimmed), groups = self.ask(key, ("EVAL", _COUNTS, 1, key), ("XINFO", "GROUPS", key))
         done = {
-            group["name"]: not group["pending"]
-            and (not length or entry_order(group["last-delivered-id"]) >= entry_order(last_id))
+            group["name"]: not group["pending"] and entry_order(group["last-delivered-id"]) >= entry_order(newest)
             for group in map(_by_name, groups)
         }
         plans = (msgspec.json.decode(plan, type=Plan) if plan else None for plan in (drafted, installed))
-        return ShardView(epoch, last_id, length, added != length, done, *plans)
+        return ShardView(epoch, last_id, newest, bool(trimmed), done, *plans)
 
-    def fence(self, key: str) -> tuple[str, str]:
-        """Begin a new epoch. Returns the old and the new one. Redis refuses recorded events of the old one."""
+    def fence(self, key: str, follows: str = "") -> str:
+        """Begin a new epoch, and return it. Redis refuses recorded events that were prepared in an earlier one.
+
+        Returns '' if it was meant to follow a certain epoch, and the shard was in another.
+        """
         epoch = secrets.token_hex(8)
         _, before = self.ask(key, epoch_command(key, ""), ("EVAL", _FENCE, 1, ShardKeys(key).shard, epoch))
-        return before, epoch
+        return epoch if follows in ("", before) else ""
 
     def entries_of(self, key: str, events: Sequence[tuple[str, int]]) -> list[str | None]:
         """The entry that Redis remembers for each event, given as its id and the number of its replay."""
@@ -193,7 +197,7 @@ class ShardMover:
 _COUNTS = """
 local reply, found = redis.call('XINFO', 'STREAM', KEYS[1]), {}
 for i = 1, #reply, 2 do found[reply[i]] = reply[i + 1] end
-return {found['length'], found['entries-added']}
+return {found['last-entry'] and found['last-entry'][1] or '', found['entries-added'] - found['length']}
 """
 _FENCE = """
 local before = redis.call('HGET', KEYS[1], 'epoch')

@@ -1,0 +1,166 @@
+"""A change of shards while everything runs: consumers, projections, subscriptions and WebSocket clients."""
+
+import asyncio
+import contextlib
+import threading
+from datetime import timedelta
+
+import pytest
+from sqlalchemy.orm import Session
+
+from tests.support.cluster import start_cluster
+from tests.support.consumers import write
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.hub import serving
+from tests.support.outbox import column, execute
+from tests.support.streams import statuses
+from tests.support.waiting import until
+from zzol_relay import Event, Stream
+from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed
+
+pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
+
+ROOMS = [str(number) for number in range(100)]
+WATCHED = ROOMS[:8]
+
+
+def remember(state, entry):
+    return [*(state or []), entry.json()], None
+
+
+def by_room(pairs):
+    found = {}
+    for room, number in pairs:
+        found.setdefault(room, []).append(number)
+    return found
+
+
+@pytest.fixture(params=["single", "cluster"])
+def options(request):
+    with start_cluster() if request.param == "cluster" else contextlib.nullcontext() as cluster:
+        yield {"redis_url": cluster.url} if cluster else {}
+
+
+@pytest.fixture
+def record(engine):
+    def record(relay, number, rooms=ROOMS, **options):
+        with Session(engine) as session, session.begin():
+            for room in sorted(rooms):
+                relay.record(session, Event(f"room:{room}", "t", number), **options)
+
+    return lambda *arguments, **options: asyncio.to_thread(record, *arguments, **options)
+
+
+async def test_nothing_is_lost_or_reordered(engine, make_relay, effects, facts, options, record):
+    def make(shards, **more):
+        stream = Stream(name="room", shards=shards, groups=True, durable=True)
+        return make_relay(engine, [stream], start=False, **options, **more)
+
+    app, operator = make(1), make_relay(engine, [], start=False, worker=False, **options)
+    may_consume, heard = threading.Event(), []
+
+    @app.consumer("slow", stream="room")
+    def consume(session, event):
+        assert may_consume.wait(60)
+        write(session, event)
+
+    async def change(shards, number):
+        """The consumer is behind when the stream is paused. Events are recorded during the pause."""
+        may_consume.clear()
+        await record(app, number)
+        await until(lambda: len(heard) >= (number + 1) * len(ROOMS))
+        said = []
+        command = asyncio.create_task(asyncio.to_thread(operator.reshard, "room", shards, progress=said.append))
+        await until(lambda: command.done() or any("group slow" in line for line in said))
+        await record(app, number + 1)
+        may_consume.set()
+        assert await command
+
+    async def all_have(count):
+        expected = {room: list(range(count)) for room in ROOMS}
+        with contextlib.suppress(TimeoutError):
+            await until(lambda: effects.count() == len(heard) == count * len(ROOMS) and dict(states) == expected, 60)
+        assert (by_room(effects.all()), by_room(heard), dict(states)) == (expected, expected, expected)
+        for peer in peers:
+            await peer.has(*range(count))
+
+    async with (
+        app,
+        app.subscribe("room", lambda _, entries: heard.extend((each.key, each.json()) for each in entries)),
+        app.projection("all", stream="room", state=list, apply=remember) as states,
+        serving(app) as served,
+    ):
+        peers = [await served.peer(room) for room in WATCHED]
+        await record(app, 2, at=timedelta(hours=1))
+        await change(4, 0)
+        await all_have(2)
+        execute(engine, "UPDATE zzol_outbox_scheduled SET due_at = UTC_TIMESTAMP(6)")
+        await all_have(3)
+        await change(3, 3)
+        await all_have(5)
+        # This process still declares one shard.
+        async with (
+            make(1, worker=False) as late,
+            late.projection("all", stream="room", state=list, apply=remember) as new,
+        ):
+            assert dict(new) == dict(states)
+            await record(late, 5)
+            await all_have(6)
+        await until(lambda: statuses(engine) == {"PUBLISHED": 600})
+    assert column(engine, "SELECT COUNT(*) FROM zzol_relay_shard WHERE lost_since IS NOT NULL") == [0]
+    assert (facts.of(DataLossDetected), facts.of(EntriesMissed)) == ([], [])
+
+
+async def test_a_dead_letter_is_replayed_to_the_new_shard_and_clients_of_ordinary_streams_are_told(
+    engine, make_relay, record
+):
+    app = make_relay(engine, [Stream(name="room")], start=False)
+    async with app, serving(app) as served:
+        peer = await served.peer(*WATCHED)
+        await asyncio.to_thread(app.pauses.pause, "stream", "room", reason="a test", force=True)
+        await until(lambda: app._pauses.current)
+        await record(app, 0, WATCHED)
+        execute(engine, "UPDATE zzol_outbox_event SET status = 'DEAD_LETTER'")
+        app.pauses.resume("stream", "room")
+        assert await asyncio.to_thread(app.reshard, "room", 4)
+        await peer.cut()
+        again = await served.peer(like=peer)
+        for room in WATCHED:
+            assert not (await again.subscribe_patiently(room)).get("recovered")
+        for letter in app.dead_letters.list():
+            app.dead_letters.replay(letter.event_id)
+        await again.has(*[0] * len(WATCHED))
+    assert len(set(column(engine, "SELECT stream_key FROM zzol_outbox_event"))) > 1
+
+
+@pytest.mark.parametrize("loss", ["emptied", "older copy"])
+async def test_a_loss_right_after_the_change(engine, make_relay, effects, own_redis, own_client, record, loss):
+    app = make_relay(engine, [Stream(name="room", groups=True)], start=False, redis_url=own_redis.url)
+    app.consumer("all", stream="room")(write)
+    heard = []
+
+    async def all_have(count):
+        expected = {room: list(range(count)) for room in WATCHED}
+        with contextlib.suppress(TimeoutError):
+            await until(lambda: effects.count() == len(heard) == count * len(WATCHED) and dict(states) == expected, 30)
+        assert (by_room(effects.all()), by_room(heard), dict(states)) == (expected, expected, expected)
+
+    async with (
+        app,
+        app.subscribe("room", lambda _, entries: heard.extend((each.key, each.json()) for each in entries)),
+        app.projection("all", stream="room", state=list, apply=remember) as states,
+    ):
+        await record(app, 0, WATCHED)
+        await all_have(1)
+        own_client.save()
+        await record(app, 1, WATCHED)
+        assert await asyncio.to_thread(app.reshard, "room", 4)
+        await record(app, 2, WATCHED)
+        if loss == "emptied":
+            own_client.flushall()
+        else:
+            own_redis.kill()
+            own_redis.start()
+        await record(app, 3, WATCHED)
+        await all_have(4)
+    assert column(engine, "SELECT COUNT(*) FROM zzol_relay_shard WHERE lost_since IS NOT NULL") == [0]
