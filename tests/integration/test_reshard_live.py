@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
@@ -14,7 +15,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import serving
 from tests.support.outbox import column, execute
 from tests.support.streams import statuses
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_until
 from zzol_relay import Event, Stream
 from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed
 
@@ -127,10 +128,25 @@ async def test_a_dead_letter_is_replayed_to_the_new_shard_and_clients_of_ordinar
         again = await served.peer(like=peer)
         for room in WATCHED:
             assert not (await again.subscribe_patiently(room)).get("recovered")
-        for letter in app.dead_letters.list():
-            app.dead_letters.replay(letter.event_id)
+        app.dead_letters.replay([letter.event_id for letter in app.dead_letters.list()])
         await again.has(*[0] * len(WATCHED))
     assert len(set(column(engine, "SELECT stream_key FROM zzol_outbox_event"))) > 1
+
+
+async def test_it_waits_for_a_subscription_whose_loop_is_blocked(engine, make_relay, facts):
+    app, heard, said = make_relay(engine, [Stream(name="room")], start=False), [], []
+    async with app, app.subscribe("room", lambda _, entries: heard.extend(each.key for each in entries)):
+        await asyncio.to_thread(app.beat)
+        with ThreadPoolExecutor() as threads:
+            # More than one read returns.
+            for room in ROOMS * 7:
+                app.publish_sync(f"room:{room}", "t")
+            command = threads.submit(app.reshard, "room", 4, progress=said.append)
+            wait_until(lambda: command.done() or any("has not read all events" in line for line in said))
+            with contextlib.suppress(TimeoutError):
+                command.result(1.0)
+            assert await asyncio.wrap_future(command)
+    assert (heard, facts.of(EntriesMissed)) == (ROOMS * 7, [])
 
 
 @pytest.mark.parametrize("loss", ["emptied", "older copy"])

@@ -185,7 +185,7 @@ class Drafts:
                         f" (*:projection:{name}) if that version is out of use"
                     )
         # A process that has missed its heartbeats is probably dead. If not, its subscriptions report what they miss.
-        for each in (each for each in running if "reads" in each.counters):
+        for each in running:
             if change.stream in each.declares("streams") and each.beat_age < 2 * self._settings.heartbeat_interval:
                 reads = each.reported("reads", change.stream)
                 if change.stream not in each.reported("reads") or any(
