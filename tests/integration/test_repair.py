@@ -401,6 +401,35 @@ def test_a_loss_before_any_worker_has_run(engine, make_relay, redis_client, grou
 
 
 @ON_ONE_DATABASE
+@pytest.mark.parametrize(
+    ("read", "deleted", "alerts"), [(0, True, True), (0, False, False), (1, True, False)], ids=["gone", "kept", "read"]
+)
+def test_a_loss_that_reaches_back_further_than_the_outbox_is_not_silent(deploy, read, deleted, alerts):
+    here = deploy(Stream(name="room", groups=True))
+    here.redis.xgroup_create(KEY, "behind", "0", mkstream=True)
+    (event,) = here.record("old")
+    entry_id = f"{(here.redis.time()[0] - 2 * 86400) * 1000}-0"
+    here.redis.xadd(KEY, {"id": str(event.event_id)}, id=entry_id)
+    published = "status = 'PUBLISHED', stream_entry_id = :entry, due_at = due_at - INTERVAL 2 DAY"
+    execute(here.engine, f"UPDATE zzol_outbox_event SET {published}", entry=entry_id)
+    if read:
+        here.redis.xreadgroup("behind", "one", {KEY: ">"}, noack=True)
+    here.publish("A", 2)
+    if deleted:
+        assert here.worker.cleanup() == 1
+    here.redis.flushall()
+    here.publish("A")
+    assert (here.sequences("A"), here.sequences("old")) == ([1, 2, 3], [] if deleted else [1])
+    loss = here.worker.republish.loss()
+    assert (loss is not None and "older than the outbox keeps" in loss.why) == alerts
+
+    here.worker.republish.dismiss()
+    here.redis.flushall()
+    here.publish("A")
+    assert (here.sequences("A"), here.worker.republish.loss()) == ([1, 2, 3, 4], None)
+
+
+@ON_ONE_DATABASE
 def test_old_events_that_are_being_repaired_do_not_count_as_late(deploy):
     here = deploy()
     here.publish("A")

@@ -251,7 +251,7 @@ def test_it_is_audited_and_changes_nothing_else_in_the_rows(relay, engine, redis
     lose(redis_client, *entries(redis_client)[1:])
     # A row without an entry id is only counted.
     execute(engine, "UPDATE zzol_outbox_event SET stream_entry_id = '' WHERE sequence = 5")
-    columns = "id, status, due_at, retry_count, replays"
+    columns = "id, status, retry_count, replays"
     before = outbox_rows(engine, columns)
     assert republish(relay, stream="room", actor="ann") == Republished(examined=5, absent=3, restored=3, unknown=1)
     republish(relay, dry_run=True)

@@ -86,8 +86,8 @@ class ShardState:
 
     Redis loses the end of a stream. So while it has the ``witness``, its newest entry at that check, it also has all
     that the check has looked up. Entries below ``kept_from`` were past their retention, and every group had
-    acknowledged them. Those below ``given_up_until`` are left to the operator. ``doubted_at`` is set for a while after
-    a loss or a restart of Redis.
+    acknowledged them. Those below ``given_up_until`` are not sent again by a repair. ``doubted_at`` is set for a
+    while after a loss or a restart of Redis.
     """
 
     epoch: str = ""

@@ -13,6 +13,7 @@ from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.shard_state import PublishedEntry
 from zzol_relay.database.connection import Database
 from zzol_relay.database.dialect import from_now, utc_now
+from zzol_relay.database.durable_streams import DurableStore
 from zzol_relay.database.parking import update_by_id
 
 __all__ = ["MissingEvent", "RepairStore"]
@@ -49,6 +50,10 @@ class RepairStore:
             MissingEvent(by_id[id_], str(uuid.UUID(event_id)), *rest)
             for id_, event_id, *rest in (orjson.loads(text) for (text,) in found)
         ]
+
+    def keep(self, stream: str) -> float:
+        """The stream's ``keep`` in seconds; 0 if it has none."""
+        return DurableStore(self._db).keeps().get(stream, 0.0)
 
     def send_again(self, stream_key: str, rows: Collection[PublishedEntry]) -> int:
         """Put rows of a shard at the front of the queue, unless they have got another entry. Returns how many."""

@@ -88,7 +88,8 @@ class _Shard:
     """A shard during one round. ``cause`` says why it is in a new epoch, if it is.
 
     ``search_from`` is set while its rows have to be searched for lost events. ``failed``: Redis has not answered for
-    it, or has lost entries during this round, so the next one must search it.
+    it, or has lost entries during this round, so the next one must search it. ``may_lack`` are the first and the
+    last entry that it may have lost, until the search has found a row that shows where the loss begins.
     """
 
     key: str
@@ -99,6 +100,7 @@ class _Shard:
     is_known: bool
     search_from: datetime | None = None
     failed: bool = False
+    may_lack: tuple[str, str] | None = None
 
     @property
     def retention_ms(self) -> int:
@@ -162,6 +164,9 @@ class _Round:
             )
             if found.letters.strip("PT") or key in self._suspects:
                 self._plan_search(shard, self._suspects.get(key, datetime.max))
+            owed = later(state.kept_from, shard.state.given_up_until), state.witness.entry_id
+            if found.letters == "A" and state.kept_from and later(*owed) == owed[1]:
+                shard.may_lack = owed
             if shard.cause:
                 shard.state = dataclasses.replace(shard.state, doubted_at=self._progress.now)
                 self._bring_groups_back(shard)
@@ -213,8 +218,10 @@ class _Round:
         since = Cursor(min(shard.search_from or datetime.max for shard in shards.values()))
         for page in self._check.store.published(since, self._progress.now):
             rows = [row for row in page if row.stream_key in shards and self._owes(row)]
-            for key, missing in self._missing(shards, rows).items():
+            lost = self._missing(shards, rows)
+            for key, missing in lost.items():
                 self._repair.take(key, missing, knows_shard=shards[key].is_known)
+            _bound_losses(shards, page, {row.id for missing in lost.values() for row, _ in missing})
             if not self._may_continue():
                 for shard in shards.values():
                     shard.failed = True
@@ -260,6 +267,8 @@ class _Round:
         return self._shards[row.stream_key].state.owes(row, self._progress.checked)
 
     def _report(self, shard: _Shard) -> None:
+        if shard.may_lack and not shard.failed:
+            self._report_deleted_rows(shard, shard.may_lack[0])
         loss = self._repair.end(shard.key)
         if loss is None:
             return
@@ -282,6 +291,17 @@ class _Round:
             # The publisher reports all other causes.
             self._check.observe(DataLossDetected(shard.key, LOSS_REASONS["behind"]))
 
+    def _report_deleted_rows(self, shard: _Shard, oldest: str) -> None:
+        """Alert the operator if the loss reaches back further than the outbox does."""
+        now_ms, shard.may_lack = shard.holdings.now_ms, None
+        age = timedelta(milliseconds=now_ms - entry_order(oldest)[0])
+        if age > self._repair.rows_are_kept(shard.key):
+            why = "the stream held events that are older than the outbox keeps them, and these cannot be sent again"
+            self._check.losses.open(shard.key, max(self._progress.now - age, BEGINNING), why)
+            _log.error("Redis lost events that the outbox does not have any more", extra={"stream_key": shard.key})
+            searched = f"{now_ms - SLOWEST_MARKING // timedelta(milliseconds=1)}-0"
+            shard.state = dataclasses.replace(shard.state, given_up_until=later(shard.state.given_up_until, searched))
+
     def _end(self, shard: _Shard, *, caught_up: bool) -> None:
         state = shard.state
         if shard.failed:
@@ -290,10 +310,23 @@ class _Round:
         if not shard.cause and shard.holdings.groups is not None:
             state = dataclasses.replace(state, groups=shard.holdings.groups)
         # A lost row whose marking commits late is found at its second lookup. It has to be owed until then.
-        if state.doubted_at is None or (caught_up and self._progress.now - state.doubted_at > SLOWEST_MARKING):
-            kept_from = later(state.kept_from, shard.holdings.kept_from(shard.retention_ms))
-            state = dataclasses.replace(state, kept_from=kept_from, doubted_at=None)
+        if state.doubted_at is not None and caught_up and self._progress.now - state.doubted_at > SLOWEST_MARKING:
+            # What nobody needed was not sent again. It stays lost if a new group begins further back.
+            given_up = later(state.given_up_until, state.kept_from)
+            state = dataclasses.replace(state, given_up_until=given_up, doubted_at=None)
+        if state.doubted_at is None:
+            state = dataclasses.replace(state, kept_from=shard.holdings.kept_from(shard.retention_ms))
         self._states[shard.key] = state
 
     def _leave_unverified(self, key: str) -> None:
         self._states[key] = dataclasses.replace(self._states.get(key, ShardState()), witness=UNVERIFIED)
+
+
+def _bound_losses(shards: Mapping[str, _Shard], page: Iterable[PublishedEntry], missing: Collection[int]) -> None:
+    """The cleanup deletes the oldest rows first. So if a row from before the loss is left, all lost ones are."""
+    for row in page:
+        shard = shards.get(row.stream_key)
+        if shard and shard.may_lack and row.entry_id:
+            first, last = shard.may_lack
+            if row.entry_id == first or (row.id not in missing and later(row.entry_id, last) == last):
+                shard.may_lack = None

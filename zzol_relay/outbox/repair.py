@@ -6,7 +6,7 @@ import collections
 import dataclasses
 import functools
 from collections.abc import Callable, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from zzol_relay.core.shard_state import PublishedEntry, later
 from zzol_relay.database.instances import InstanceStore
@@ -90,6 +90,10 @@ class Repair:
     def end(self, key: str) -> ShardLoss | None:
         """What the shard has lost since the last call; None if nothing."""
         return self._losses.pop(key, None)
+
+    def rows_are_kept(self, key: str) -> timedelta:
+        """How long the outbox keeps the published rows of a shard at least."""
+        return timedelta(seconds=max(self._settings.retention, self._store.keep(logical_stream(key))))
 
     @functools.cached_property
     def _earlier_release(self) -> str:

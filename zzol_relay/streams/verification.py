@@ -56,9 +56,13 @@ class Verifier:
         }
         return {key: (epoch, cause) for key, (epoch, _, cause) in self._ask(commands).items()}
 
-    def announce_loss(self, stream_key: str, entry_id: str) -> None:
-        """Begin a new epoch, so that readers learn of the loss, unless one has begun since this entry was added."""
-        self._ask({stream_key: epoch_command(stream_key, entry_id)})
+    def announce_loss(self, stream_key: str, entry_id: str) -> tuple[str, str] | None:
+        """Begin a new epoch, so that readers learn of the loss, unless one has begun since this entry was added.
+
+        Returns the epoch and its cause.
+        """
+        reply = self._ask({stream_key: epoch_command(stream_key, entry_id)}).get(stream_key)
+        return None if reply is None else (reply[0], reply[2])
 
     def look_up(
         self, wanted: Mapping[str, tuple[str, Iterable[Witness | PublishedEntry]]], *, describe: bool = False

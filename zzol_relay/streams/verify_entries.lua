@@ -77,6 +77,9 @@ local function groups()
     local needed = string.format('%.0f-%.0f', ms, number + 1)
     if group['pending'] > 0 then
       needed = redis.call('XPENDING', KEYS[1], group['name'])[2]
+    elseif below(group['last-delivered-id'], last) then
+      local unread = redis.call('XRANGE', KEYS[1], needed, '+', 'COUNT', 1)[1]
+      needed = unread and unread[1] or needed
     end
     found[#found + 1] = group['name']
     found[#found + 1] = needed
