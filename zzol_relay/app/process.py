@@ -162,7 +162,7 @@ class RelayProcess:
             verifier,
             settings.key_prefix,
             lambda: Repair(repairs, verifier, self._instances, settings, self._resume),
-            observe,
+            self._publisher.report_loss,
             self._follow_epochs,
         )
         self._restore_check = RestoreCheck(

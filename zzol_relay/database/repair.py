@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Collection, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import orjson
 from sqlalchemy import Connection, Select, case, func, select, update
@@ -68,7 +68,7 @@ class RepairStore:
             "retry_count": 0,
         }
         published = c.status == Status.PUBLISHED.value
-        locked: Select[int, str] = self._db.tables.by_id(
+        locked: Select[Any] = self._db.tables.by_id(
             select(c.id, c.stream_entry_id).where(c.id.in_(entries), published)
         )
 

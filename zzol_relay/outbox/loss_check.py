@@ -24,12 +24,10 @@ from zzol_relay.core.shard_state import (
     behind,
     later,
 )
-from zzol_relay.core.telemetry import DataLossDetected, Observer
 from zzol_relay.database.layouts import Layout, LayoutStore
 from zzol_relay.database.losses import LossStore
 from zzol_relay.database.verification import SLOWEST_MARKING, VerificationStore
 from zzol_relay.outbox.repair import Repair
-from zzol_relay.streams.epochs import LOSS_REASONS
 from zzol_relay.streams.keys import logical_stream, stream_keys
 from zzol_relay.streams.verification import AT_ONCE, Verifier
 
@@ -60,7 +58,7 @@ class LossCheck:
     verifier: Verifier
     key_prefix: str
     make_repair: Callable[[], Repair]
-    observe: Observer
+    report_loss: Callable[[str, str, str], None]
     on_epoch: Callable[[], None]
 
     def __post_init__(self) -> None:
@@ -285,11 +283,10 @@ class _Round:
             # New events of their channels wait for them until this is saved.
             until = later(shard.state.given_up_until, behind(loss.newest))
             shard.state = dataclasses.replace(shard.state, given_up_until=until)
-        if not shard.cause:
-            self._verifier.announce_loss(shard.key, loss.newest)
-        elif shard.cause == "restart":
-            # The publisher reports all other causes.
-            self._check.observe(DataLossDetected(shard.key, LOSS_REASONS["behind"]))
+        epoch, cause = shard.state.epoch, shard.cause
+        if not cause:
+            epoch, cause = self._verifier.announce_loss(shard.key, loss.newest) or (epoch, "other")
+        self._check.report_loss(shard.key, epoch, "behind" if cause == "restart" else cause)
 
     def _report_deleted_rows(self, shard: _Shard, oldest: str) -> None:
         """Alert the operator if the loss reaches back further than the outbox does."""
