@@ -36,6 +36,7 @@ from zzol_relay.database.dead_letter_queue import ConsumerDeadLetter
 from zzol_relay.database.error_groups import ErrorGroup
 from zzol_relay.database.failure_list import DeadLetterFilter
 from zzol_relay.database.outbox import OutboxRecord
+from zzol_relay.database.positions import Position
 from zzol_relay.database.retries import Retry
 from zzol_relay.database.statistics import Backlog
 from zzol_relay.migrations import migrate
@@ -76,6 +77,7 @@ __all__ = [
     "Pause",
     "PausedError",
     "PayloadTooLargeError",
+    "Position",
     "PublishUncertainError",
     "RecordingError",
     "RejectedError",

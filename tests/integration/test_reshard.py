@@ -1,6 +1,7 @@
 """The command that changes the number of a stream's shards, without other processes. See also test_reshard_live."""
 
 import asyncio
+import re
 import uuid
 from unittest import mock
 
@@ -9,7 +10,9 @@ import redis
 
 from tests.support.cli import run_cli
 from tests.support.databases import ON_ONE_DATABASE
+from tests.support.grants import PAGE, create_user
 from tests.support.outbox import KEY, column, execute, record
+from tests.support.processes import ROOT
 from tests.support.streams import statuses
 from tests.support.waiting import until
 from zzol_relay import ConfigurationError, Event, PausedError, ReshardError, Stream
@@ -220,6 +223,33 @@ def test_a_redis_without_room_or_without_a_privilege_changes_nothing(make, engin
         relay.reshard("room", 2)
     assert (layout(engine), relay.pauses.list(), redis_client.xlen(KEY)) == ([1], [], 10)
     assert redis_client.keys("*draft*") == []
+
+
+async def test_the_privileges_of_the_manual_are_enough(make, make_relay, engine, redis_client, redis_server):
+    page = (ROOT / "docs" / "scaling.md").read_text(encoding="utf-8")
+    rules = " ".join(re.findall(r"ACL SETUSER zzol_operator (.*?)```", PAGE + page, re.S))
+    redis_client.execute_command("ACL", "SETUSER", "operator", *rules.split())
+    url = create_user(engine, "operator", without="alembic_version")
+    operator = make_relay(
+        url.render_as_string(hide_password=False), [], start=False,
+        redis_url=redis_server.url.replace("//", "//operator:change-me@"),
+    )  # fmt: skip
+    await count_once(make(2), engine, 1)
+    with pytest.raises(ReshardError, match=r"denied.*were not changed"):
+        operator.reshard("room", 4)
+    operator._database.engine.dispose()
+    for line in re.findall(r"GRANT .*(?=;)", page):
+        line = line.replace("`game`", f"`{engine.url.database}`")
+        execute(engine, line.replace("'zzol_operator'@'%'", f"'{url.username}'@'127.0.0.1'"))
+    for key in stream_keys("zzol", "room", 2):
+        redis_client.xgroup_create(key, "php", "$", mkstream=True)
+    execute(engine, "UPDATE zzol_outbox_event SET status = 'PENDING', stream_entry_id = '', claim_token = event_id")
+    assert operator.reshard("room", 4)
+    await count_once(make(4), engine, 2)
+    redis_client.flushall()
+    with pytest.raises(ReshardError, match="wait for a worker"):
+        operator.reshard("room", 2, timeout=0.01)
+    assert [each for each in redis_client.acl_log() if each["object"] != "client|setinfo"] == []
 
 
 def test_refusals_change_nothing(make, engine, database):

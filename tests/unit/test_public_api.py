@@ -16,9 +16,9 @@ PUBLIC = [
     "ConsumerDeadLetter", "DeadLetterError", "DeadLetterFilter", "DirectEvent", "EmbeddedServiceError", "Entry",
     "ErrorGroup", "Event", "EventError", "EventHistory", "Finding", "ForbiddenTransitionError", "GuardBusyError",
     "Health", "InboundEvent", "InvalidEventError", "Listener", "Observer", "OutboxRecord", "Pause", "PausedError",
-    "PayloadTooLargeError", "PublishUncertainError", "RecordingError", "RejectedError", "Relay", "RelayError",
-    "RelayStatus", "Republished", "RequestError", "RequestTimeoutError", "ReshardError", "Retry", "SchemaError",
-    "SequenceError", "Settings", "StateMachine", "Status", "Stream", "Subscription", "SubscriptionState",
+    "PayloadTooLargeError", "Position", "PublishUncertainError", "RecordingError", "RejectedError", "Relay",
+    "RelayError", "RelayStatus", "Republished", "RequestError", "RequestTimeoutError", "ReshardError", "Retry",
+    "SchemaError", "SequenceError", "Settings", "StateMachine", "Status", "Stream", "Subscription", "SubscriptionState",
     "TelemetryEvent", "TooManyRequestsError", "UnknownStreamError", "__version__", "migrate", "stream_keys",
 ]  # fmt: skip
 ROOT = Path(zzol_relay.__file__).parent

@@ -19,6 +19,7 @@ from zzol_relay.consumers.sequence_check import GapPolicy, ReplayPolicy
 from zzol_relay.core.errors import UnknownStreamError
 from zzol_relay.core.events import Event, event_of
 from zzol_relay.core.inbound_event import InboundEvent
+from zzol_relay.database.positions import Position, read_position
 from zzol_relay.hub.callbacks import Callbacks, OnPublish, OnRpc, OnSend, OnSnapshot, OnSubscribe, OnUnsubscribe
 from zzol_relay.hub.hub import Hub
 from zzol_relay.hub.limits import Limits
@@ -120,6 +121,19 @@ class Relay(InspectedRelay):
         """
         notice_fork()
         return self._recorder.begin(engine)
+
+    def position(self, target: Target, channel: str) -> Position:
+        """Where a channel of a durable stream stands, as the transaction of ``target`` sees it.
+
+        Call it first, and then read the channel's state in the same transaction. Under REPEATABLE READ, a client that
+        subscribes from this position gets exactly the events that are not in that state. Under READ COMMITTED it misses
+        none, but may get one that is. With an ``AsyncSession``, write
+        ``await session.run_sync(relay.position, channel)``.
+
+        Raises ``ConfigurationError`` if the stream is not durable.
+        """
+        notice_fork()
+        return read_position(self._database, target, channel)
 
     # Publishing events without a transaction
 

@@ -10,6 +10,7 @@ import typer
 from zzol_relay.cli.check import check
 from zzol_relay.cli.context import Options
 from zzol_relay.cli.dashboard import dashboard
+from zzol_relay.cli.database_restored import database_restored
 from zzol_relay.cli.dead_letters import app as dead_letters
 from zzol_relay.cli.failures import reported
 from zzol_relay.cli.find import find
@@ -59,6 +60,7 @@ app.command("check")(check)
 app.command("status")(status)
 app.command("pause")(pause)
 app.command("resume")(resume)
+app.command("database-restored")(database_restored)
 app.command("reshard")(reshard)
 app.add_typer(retries, name="retries")
 app.add_typer(dead_letters, name="dead-letters")
