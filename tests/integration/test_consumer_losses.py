@@ -228,6 +228,18 @@ def test_an_entry_that_gets_the_id_of_a_lost_one_is_not_taken_for_it(shop, effec
     assert effects.of("A") == [1, 2]
 
 
+def test_a_dead_letter_with_the_entry_id_of_an_earlier_one_is_kept(shop):
+    here = shop()
+    here.consume(lambda session, event: 1 / 0, max_attempts=1)
+    id_ = add_entry(here.redis, "A", 1)
+    wait_until(lambda: group_is_done(here.redis))
+    ((_, fields),) = here.redis.xrange(KEY)
+    here.redis.flushall()
+    here.redis.xadd(KEY, fields | {"id": fields["id"][:-12] + "0" * 12}, id=id_)
+    wait_until(lambda: group_is_done(here.redis))
+    assert here.worker.status().backlog.consumer_dead_letters == {"billing": 2}
+
+
 def test_repaired_events_that_were_applied_dead_or_waiting_for_a_retry(shop, effects):
     here, mended, calls = shop(), threading.Event(), []
 
@@ -270,15 +282,17 @@ def test_a_repaired_event_behind_later_ones_is_a_replay(shop, days, handled):
 
 
 def test_a_running_consumer_follows_the_number_of_shards(shop, effects):
+    """It misses nothing of a new shard, even if it comes there later than the first events."""
     here = shop()
-    billing = here.consume(heartbeat_interval=0.5)
+    billing = here.consume(declare={"start": "end"}, heartbeat_interval=3600)
     for shards in (4, 2):
-        execute(here.engine, f"UPDATE zzol_relay_stream SET shards = {shards}")
+        execute(here.engine, f"UPDATE zzol_relay_stream SET shards = {shards}, resharded = 1")
         for relay in (here.app, here.worker):
             relay._following.refresh()
         for channel in "ABCDEFGH":
             here.record(channel, [shards])
         here.work()
+        billing._following.refresh()
         effects.wait_for(8 if shards == 4 else 16)
     assert {channel: effects.of(channel) for channel in "ABCDEFGH"} == {channel: [4, 2] for channel in "ABCDEFGH"}
     wait_until(lambda: sum(loop.startswith("consumer") for loop in billing.health().loops) == 2)
@@ -288,7 +302,7 @@ async def test_the_trimmer_for_other_languages_follows_the_shards_and_waits_for_
     here = shop(BRIEF, database_url=database_url)
     keys = stream_keys("zzol", "orders", 2)
     async with trimming(here.app, lambda fact: None):
-        execute(here.engine, "UPDATE zzol_relay_stream SET shards = 2")
+        execute(here.engine, "UPDATE zzol_relay_stream SET shards = 2, resharded = 1")
         here.app._following.refresh()
         here.redis.xgroup_create(KEY, "php", "0", mkstream=True)
         here.work()

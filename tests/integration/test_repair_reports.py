@@ -52,6 +52,15 @@ def test_a_repaired_loss_is_healthy(engine, make_relay, redis_client, database_u
     assert ("All is well" in page, "3 (room)" in page) == (True, True)
 
 
+def test_shards_that_are_out_of_use_are_not_shown(engine, make_relay):
+    relay = make_relay(engine, [Stream(name="room", shards=2)], start=False)
+    relay.run_once()
+    relay.beat()
+    assert len(relay._operator.parts.shards()) == 2
+    execute(engine, "UPDATE zzol_relay_stream SET shards = 1, resharded = 1")
+    assert relay._operator.parts.shards() == [KEY]
+
+
 def test_republish_leaves_alone_what_the_repair_has_queued(relay, engine, redis_client):
     redis_client.flushall()
     relay._loss_check.run_once(at_once=True)
@@ -77,7 +86,7 @@ def test_republish_sends_nothing_into_a_shard_that_its_channel_has_left(engine, 
     for channel in "AD":
         record(relay, engine, channel)
     settle(relay, engine)
-    execute(engine, "UPDATE zzol_relay_stream SET shards = 2")
+    execute(engine, "UPDATE zzol_relay_stream SET shards = 2, resharded = 1")
     redis_client.flushall()
     relay._following.refresh()
     assert republish(relay) == Republished(examined=2, absent=1, restored=1, unknown=1)

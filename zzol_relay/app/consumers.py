@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import threading
 import time
 from collections.abc import Mapping
@@ -159,7 +160,8 @@ class Consumers:
                     self._observe(ConsumerBehind(consumer.name, key, 0, 0, 0.0))
                 about = {"consumer": consumer.name, "shards": self._shards(consumer)}
                 _log.info("the stream has another number of shards; reading them", extra=about)
-                self._start_runner(consumer, engine)
+                # A new shard may have got events already.
+                self._start_runner(dataclasses.replace(consumer, start="begin"), engine)
 
     def _start_runner(self, consumer: Consumer, engine: Engine | AsyncEngine) -> None:
         runner = self._running[consumer.name] = self._make_runner(consumer, engine)

@@ -71,6 +71,11 @@ class DeadLetterQueue:
         error: str,
     ) -> bool:
         """Store an entry in the caller's transaction. Returns False if it is stored already."""
+        event_id = event.event_id.bytes if event is not None and event.event_id is not None else None
+        stored = select(self._t.c.event_id).filter_by(consumer=consumer, stream_key=stream_key)
+        while (same := connection.execute(stored.filter_by(entry_id=entry_id)).first()) and same[0] != event_id:
+            # A Redis that has lost an entry may give its id to another event. With a leading zero, it is the same id.
+            entry_id = entry_id.replace("-", "-0")
         try:
             with connection.begin_nested():
                 connection.execute(
@@ -78,7 +83,7 @@ class DeadLetterQueue:
                         consumer=consumer,
                         stream_key=stream_key,
                         entry_id=entry_id,
-                        event_id=event.event_id.bytes if event is not None and event.event_id is not None else None,
+                        event_id=event_id,
                         event_type=event.type if event is not None else None,
                         channel=channel,
                         sequence=event.sequence if event is not None else None,

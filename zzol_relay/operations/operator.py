@@ -18,6 +18,7 @@ from zzol_relay.database.dead_letters import ConsumerDeadLetterStore, OutboxDead
 from zzol_relay.database.durable_streams import DurableStore
 from zzol_relay.database.find_events import EventFinder
 from zzol_relay.database.instances import InstanceStore
+from zzol_relay.database.layouts import LayoutStore
 from zzol_relay.database.losses import LossStore
 from zzol_relay.database.pauses import PauseStore
 from zzol_relay.database.republish import RepublishStore
@@ -58,6 +59,7 @@ class OperatorTools:
         self._key_prefix = settings.key_prefix
         self.overview = StatisticsStore(database)
         self.instances = InstanceStore(database).all
+        self._resharded = LayoutStore(database).resharded
         self.keeps = DurableStore(database).keeps
         self.audit = AuditStore(database)
         self.finder = EventFinder(database)
@@ -73,13 +75,19 @@ class OperatorTools:
         )
 
     def shards(self) -> list[str]:
-        """The keys of all shards that a relay has published to, or that a process declares or has found broken."""
+        """The keys of all shards that a relay has published to, or that a process uses or has found broken.
+
+        Those that a change of shards has taken out of use are left out.
+        """
         found = set(self.overview.stream_keys())
         for instance in self.instances():
             found.update(instance.reported("broken_shards"))
-            for name, shards in (instance.reported("layouts") or instance.declares("streams")).items():
+            for name, shards in {**instance.declares("streams"), **instance.reported("layouts")}.items():
                 if isinstance(shards, int) and 0 < shards <= 1024:
                     found.update(stream_keys(self._key_prefix, name, shards))
+        for name, shards in self._resharded().items():
+            present = stream_keys(self._key_prefix, name, shards)
+            found -= {key for key in found if key.startswith(f"{self._key_prefix}:{{{name}:")}.difference(present)
         return sorted(found)
 
 
