@@ -123,16 +123,14 @@ async def test_a_subscription(sqlite_engine, make_relay, facts):
         # As if it had found two entries that it has not read yet.
         shard = relay._realtime._feeds["room"].shards[KEY]
         ahead = f"{int(last.partition('-')[0]) + 3000}-0"
-        shard._check = dataclasses.replace(shard._check, last=ahead, added=5)
+        shard.check = dataclasses.replace(shard.check, last=ahead, added=5)
         assert value("subscription_lag_entries", stream_key=KEY) == 2
         assert value("subscription_lag_seconds", stream_key=KEY) == 3
 
 
 @ON_ONE_DATABASE
 def test_a_consumer(engine, relay_tables, make_relay, facts, redis_client):
-    relay: Relay = make_relay(
-        engine, [Stream(name="orders", groups=True)], worker=False, start=False, consumer_idle=0.3
-    )
+    relay: Relay = make_relay(engine, [Stream(name="orders", groups=True)], worker=False, start=False)
     value = Watch(relay)
 
     @relay.consumer("billing", stream="orders", types=["good", "no"])

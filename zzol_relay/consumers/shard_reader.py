@@ -205,8 +205,9 @@ class ShardReader:
             if self._consumer.start == "end" and not was_lost:
                 self._began_behind = await self.group.ensure("$")
             elif await self.group.ensure() and was_lost:
-                text = "the consumer group was missing in Redis; reading the shard from the beginning"
-                _log.warning(text, extra=self._about)
+                _log.warning(
+                    "the consumer group was missing in Redis; reading the shard from the beginning", extra=self._about
+                )
                 self._observe(GroupRestored(name, key))
         if self._began_behind is not None:
             await asyncio.to_thread(self._store.note_start, name, key, self._began_behind)
