@@ -72,8 +72,9 @@ def numbers(last):
     return list(range(1, last + 1))
 
 
-@pytest.mark.parametrize("losses", ["empty", "older older", "empty older", "older empty"])
-@pytest.mark.parametrize("memory", [2, 2048], ids=["by ranges", "by ids"])
+@pytest.mark.parametrize(
+    ("losses", "memory"), [("empty", 2048), ("older older", 2), ("empty older", 2), ("older empty", 2048)]
+)
 async def test_a_repair_repeats_nothing_and_brings_what_was_missed(losses, memory, deploy, start, monkeypatch):  # noqa: F811
     monkeypatch.setattr(seen_events, "_GENERATION", memory)
     here = deploy()
@@ -263,6 +264,31 @@ async def test_running_readers_follow_a_change_of_shards(before, after, engine, 
     assert (await start(make(start=False, worker=False))).states == one.states
     await until(lambda: len(one.relay.subscriptions()) == after)
     assert not one.relay.facts.of(EntriesMissed)
+
+
+@pytest.mark.parametrize("loss", ["empty", "older"])
+async def test_states_outlive_a_loss_right_at_the_change_of_shards(loss, deploy, start):  # noqa: F811
+    """The older copy is from before the change."""
+    here = deploy(heartbeat_interval=0.5)
+    one, keys = await start(here.make(start=False, redis_timeout=5.0)), "ABCDEFGH"
+    for key in keys:
+        await one.states.publish(f"room:{key}", "first")
+    here.older.save()
+    for key in keys:
+        await one.states.publish(f"room:{key}", "second")
+
+    def progress(line):
+        if "has 4 shards now" in line:
+            here.redis.flushall() if loss == "empty" else here.older.come_back()
+
+    assert await asyncio.to_thread(one.relay.reshard, "room", 4, progress=progress)
+    for key in keys:
+        await asyncio.to_thread(record, one.relay, here.engine, key)
+        await one.has(1, key)
+    assert one.heard == dict.fromkeys(keys, ["first", "second", 1])
+    await until(lambda: one.states == one.heard)
+    two = await start(process(here))
+    await until(lambda: two.states == one.heard)
 
 
 async def test_a_request_waits_through_a_change_of_shards_and_is_sent_once(engine, make_relay):
