@@ -11,7 +11,7 @@ from tests.integration.test_repair import deploy  # noqa: F401
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import KEY, execute, record
 from tests.support.waiting import until
-from zzol_relay import Event, Stream
+from zzol_relay import Event, Stream, stream_keys
 from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed, LoopFailed
 from zzol_relay.projections import projection, shard
 from zzol_relay.streams import live_reader, seen_events
@@ -31,7 +31,7 @@ class Reader:
     def __init__(self, relay):
         self.relay, self.heard, self.losses = relay, {}, []
         self.states = relay.projection("numbers", stream="room", state=list, apply=apply)
-        self.subscription = relay._realtime.subscribe("room", [self.hear], self.losses.append)
+        self.subscription = relay.subscribe("room", self.hear, on_loss=self.losses.append)
 
     def hear(self, stream, entries):
         for entry in entries:
@@ -289,6 +289,23 @@ async def test_states_outlive_a_loss_right_at_the_change_of_shards(loss, deploy,
     await until(lambda: one.states == one.heard)
     two = await start(process(here))
     await until(lambda: two.states == one.heard)
+
+
+async def test_a_process_sorts_its_own_states_if_the_moved_ones_are_lost(deploy, start):  # noqa: F811
+    """The command was killed after the switch, and then Redis was emptied."""
+    here = deploy()
+    one, keys = await start(process(here)), "ABCDEFGH"
+    for key in keys:
+        await one.states.publish(f"room:{key}", "first")
+    here.redis.flushall()
+    one.relay._realtime._feeds["room"].reshard(4)
+
+    def saved_keys():
+        hashes = (here.redis.hkeys(f"{key}:projection:numbers:1") for key in stream_keys("zzol", "room", 4))
+        return [[name for name in names if name.startswith("state:")] for names in hashes]
+
+    await until(lambda: all(found := saved_keys()) and sum(map(len, found)) == len(keys))
+    assert one.states == {key: ["first"] for key in keys}
 
 
 async def test_a_request_waits_through_a_change_of_shards_and_is_sent_once(engine, make_relay):

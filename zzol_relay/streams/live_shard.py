@@ -88,6 +88,11 @@ class _Check:
     ended: str = ""
 
     @property
+    def layout(self) -> tuple[object, ...]:
+        """Changes when ``reshard`` fills the shard, also if it does so again after a loss."""
+        return self.shards, self.moved, self.moved_count
+
+    @property
     def trimmed(self) -> int:
         return 0 if self.added is None else self.added - self.length
 
@@ -360,7 +365,7 @@ class LiveShard:
 
     async def _enter_epoch(self, shard: _Check, before: _Check, ask: Ask) -> None:
         doubt = DataLossDetected(self.key, LOSS_REASONS["restart"])
-        moved = shard.moved and (shard.moved, shard.shards) != (before.moved, before.shards)
+        moved = shard.moved and shard.layout != before.layout
         if moved and shard.birth == self._birth and entry_order(shard.moved) >= entry_order(self.position):
             # The stream has another number of shards now. All that was moved here is history.
             unread = entry_order(self.position) < entry_order(shard.ended)
