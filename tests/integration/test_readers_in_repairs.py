@@ -285,7 +285,7 @@ async def test_states_outlive_a_loss_right_at_the_change_of_shards(loss, deploy,
     for key in keys:
         await asyncio.to_thread(record, one.relay, here.engine, key)
         await one.has(1, key)
-    assert one.heard == dict.fromkeys(keys, ["first", "second", 1])
+    assert one.heard == {key: ["first", "second", 1] for key in keys}
     await until(lambda: one.states == one.heard)
     two = await start(process(here))
     await until(lambda: two.states == one.heard)
