@@ -194,11 +194,12 @@ def test_pages_and_batches_skip_no_event_and_keep_the_order(age, relay, engine, 
 def test_time_and_stream_select_the_events(relay, engine, redis_client):
     record(relay, engine, "A")
     record(relay, engine, "B")
-    execute(engine, "UPDATE zzol_outbox_event SET stream_key = 'zzol:{room_2:0}' WHERE channel = 'room:B'")
     relay.run_once()
+    moved = "stream_key = 'zzol:{room_2:0}', channel = 'room_2:B'"
+    execute(engine, f"UPDATE zzol_outbox_event SET {moved} WHERE channel = 'room:B'")
     redis_client.flushall()
     start = datetime.now(UTC)
-    execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 2 HOUR WHERE channel = 'room:B'")
+    execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 2 HOUR WHERE channel = 'room_2:B'")
     assert relay.republish(start - HOUR, dry_run=True).examined == 1
     assert relay.republish(start - 3 * HOUR, start - HOUR, dry_run=True).examined == 1
     assert relay.republish(start - 3 * HOUR, stream="room", dry_run=True).examined == 1

@@ -87,7 +87,7 @@ class _Shard:
 
     ``search_from`` is set while its rows have to be searched for lost events. ``failed``: Redis has not answered for
     it, or has lost entries during this round, so the next one must search it. ``may_lack`` are the first and the
-    last entry that it may have lost, until the search has found a row that shows where the loss begins.
+    last entry that it may have lost. ``has_all_rows``: the search has found a row that shows where the loss begins.
     """
 
     key: str
@@ -99,6 +99,7 @@ class _Shard:
     search_from: datetime | None = None
     failed: bool = False
     may_lack: tuple[str, str] | None = None
+    has_all_rows: bool = False
 
     @property
     def retention_ms(self) -> int:
@@ -266,7 +267,7 @@ class _Round:
 
     def _report(self, shard: _Shard) -> None:
         if shard.may_lack and not shard.failed:
-            self._report_deleted_rows(shard, shard.may_lack[0])
+            self._report_deleted_rows(shard, *shard.may_lack)
         loss = self._repair.end(shard.key)
         if loss is None:
             return
@@ -288,15 +289,19 @@ class _Round:
             epoch, cause = self._verifier.announce_loss(shard.key, loss.newest) or (epoch, "other")
         self._check.report_loss(shard.key, epoch, "behind" if cause == "restart" else cause)
 
-    def _report_deleted_rows(self, shard: _Shard, oldest: str) -> None:
+    def _report_deleted_rows(self, shard: _Shard, oldest: str, newest: str) -> None:
         """Alert the operator if the loss reaches back further than the outbox does."""
-        now_ms, shard.may_lack = shard.holdings.now_ms, None
-        age = timedelta(milliseconds=now_ms - entry_order(oldest)[0])
-        if age > self._repair.rows_are_kept(shard.key):
+        holdings, shard.may_lack = shard.holdings, None
+        age = timedelta(milliseconds=holdings.now_ms - entry_order(oldest)[0])
+        if age <= self._repair.rows_are_kept(shard.key):
+            return
+        if not shard.has_all_rows:
             why = "the stream held events that are older than the outbox keeps them, and these cannot be sent again"
             self._check.losses.open(shard.key, max(self._progress.now - age, BEGINNING), why)
             _log.error("Redis lost events that the outbox does not have any more", extra={"stream_key": shard.key})
-            searched = f"{now_ms - SLOWEST_MARKING // timedelta(milliseconds=1)}-0"
+        if not shard.has_all_rows or entry_order(holdings.first or behind(newest)) > entry_order(newest):
+            # No row has such an old entry any more, so the next loss does not reach back that far.
+            searched = f"{holdings.now_ms - SLOWEST_MARKING // timedelta(milliseconds=1)}-0"
             shard.state = dataclasses.replace(shard.state, given_up_until=later(shard.state.given_up_until, searched))
 
     def _end(self, shard: _Shard, *, caught_up: bool) -> None:
@@ -326,4 +331,4 @@ def _bound_losses(shards: Mapping[str, _Shard], page: Iterable[PublishedEntry], 
         if shard and shard.may_lack and row.entry_id:
             first, last = shard.may_lack
             if row.entry_id == first or (row.id not in missing and later(row.entry_id, last) == last):
-                shard.may_lack = None
+                shard.has_all_rows = True
