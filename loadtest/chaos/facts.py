@@ -123,7 +123,7 @@ class Evidence:
         return {event.event_id: event for events in self.direct for event in events}
 
     def may_be_trimmed(self, channel: str, entry_id: str) -> bool:
-        """Whether the retention or a change of shards may have deleted this entry."""
+        """Whether this entry is too old to be kept, or to be sent again after a loss."""
         return bool(entry_id) and time_of(entry_id) < self.kept_from.get(channel.partition(":")[0], 0.0)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import random
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -24,15 +25,14 @@ _ABOUT_PROCESSES = ("health", "circuit", "stalled")
 class Operator:
     """``actions`` has what it can do, by the name in the schedule; each takes seconds. Call one at a time.
 
-    Like a person, it repeats a command that fails. It raises the last error after 50 seconds.
+    Like a person, it repeats a command that fails.
     """
 
     def __init__(self, settings: Settings, streams: Sequence[Stream], log: ActionLog, seed: int) -> None:
         self._settings, self._streams, self._log = settings, streams, log
         self._rng = random.Random(f"{seed} shards")
         self._shards = {stream.name: stream.shards for stream in streams}
-        self.resharded: dict[str, float] = {}
-        """When each stream's last change of shards had ended, in Unix seconds."""
+        self._deadline = math.inf
         self.actions: dict[str, Callable[[float], None]] = {
             "pause-consumer": lambda seconds: self._pause("consumer", "chaos", seconds),
             "pause-room": lambda seconds: self._pause("stream", "room", seconds),
@@ -40,6 +40,10 @@ class Operator:
             "reshard-room": lambda _: self._reshard("room"),
             f"reshard-{DURABLE}": lambda _: self._reshard(DURABLE),
         }
+
+    def give_up_soon(self) -> None:
+        """A command that still fails 50 seconds from now raises its error."""
+        self._deadline = time.monotonic() + _GIVE_UP
 
     def status(self) -> tuple[list[str], set[str]]:
         """The texts of the alerts, and the names of the notices."""
@@ -62,10 +66,8 @@ class Operator:
             f"reshard {stream} {shards}",
             lambda relay: relay.reshard(stream, shards, timeout=next(timeouts), progress=self._log.write),
         )
-        self.resharded[stream] = time.time()
 
     def _insist(self, what: str, command: Callable[[Relay], object]) -> None:
-        deadline = time.monotonic() + _GIVE_UP
         while True:
             self._log.write(what)
             try:
@@ -73,7 +75,7 @@ class Operator:
                     command(relay)
             except (RelayError, SQLAlchemyError) as error:
                 self._log.write(f"failed: {error!r}")
-                if time.monotonic() > deadline:
+                if time.monotonic() > self._deadline:
                     raise
                 time.sleep(0.3)
             else:

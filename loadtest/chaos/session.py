@@ -13,7 +13,7 @@ import redis
 from sqlalchemy.exc import SQLAlchemyError
 
 from loadtest.chaos.evidence import collect, count_actions
-from loadtest.chaos.facts import Entry, Evidence, Finding
+from loadtest.chaos.facts import Entry, Evidence, Finding, during
 from loadtest.chaos.operations import Operator
 from loadtest.chaos.plan import Plan, operations, schedule
 from loadtest.chaos.shared import CALM, ActionLog, streams
@@ -60,6 +60,10 @@ class _Faults(FaultRunner):
         super().__init__(targets, faults, began, seed)
         self._own = own
 
+    def cancel(self) -> None:
+        """Begin no more faults."""
+        self._stopping.set()
+
     def _do(self, fault: Fault, killed: Sequence[Program]) -> None:
         if fault.kind in self._own:
             self._own[fault.kind](fault.seconds)
@@ -75,16 +79,11 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
         operator = Operator(Settings.load(stack.environment), streams(plan.activities), log, plan.seed)
         began = time.time()
         with watch_streams(stack.redis_url) as views:
-            happened = _break_things(plan, stack, operator, began, progress)
+            happened, troubles = _break_things(plan, stack, operator, directory, progress)
         for one in happened:
             log.write(f"{one.fault} {' '.join(one.killed)} lasted from {one.began:.3f} to {one.over:.3f}")
-        (directory / CALM).touch()
-        if "deadlocks" not in plan.without:
-            _wait_for_a_deadlock(directory)
-        troubles = [
-            f"{one.fault}: {one.went_wrong or 'never ended'}" for one in happened if one.went_wrong or not one.over
-        ]
-        troubles += stop_all(stack.producers)
+            if one.went_wrong or not one.over:
+                troubles.append(f"{one.fault}: {one.went_wrong or 'never ended'}")
         evidence = Evidence((), {}, ())
 
         def look() -> list[Finding]:
@@ -126,22 +125,28 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
 
 
 def _break_things(
-    plan: Plan, stack: Stack, operator: Operator, began: float, progress: Callable[[str], None]
-) -> list[Occurrence]:
-    """Returns when the time and all faults are over."""
-    runners = (
-        _Faults(stack, schedule(plan), stack.faults, began, plan.seed),
-        _Faults(stack, operations(plan), operator.actions, began, plan.seed),
-    )
-    for runner in runners:
-        runner.start()
+    plan: Plan, stack: Stack, operator: Operator, directory: Path, progress: Callable[[str], None]
+) -> tuple[list[Occurrence], list[str]]:
+    """Returns when the time is over and the producers have stopped: what happened, and which of them failed."""
+    began = time.time()
+    faults = _Faults(stack, schedule(plan), stack.faults, began, plan.seed)
+    commands = _Faults(stack, operations(plan), operator.actions, began, plan.seed)
+    faults.start()
+    commands.start()
     while (left := began + plan.seconds - time.time()) > 0:
         progress(f"{plan.seconds - left:.0f} of {plan.seconds:g} s")
         time.sleep(min(0.5, left))
     progress("waiting until everything is published and handled")
-    for runner in runners:
-        runner.finish()
-    return sorted((one for runner in runners for one in runner.occurrences), key=lambda one: one.began)
+    commands.cancel()
+    faults.finish()
+    (directory / CALM).touch()
+    if "deadlocks" not in plan.without:
+        _wait_for_a_deadlock(directory)
+    troubles = stop_all(stack.producers)
+    # On a busy machine, the consumer catches up only now. A change of shards waits for that.
+    operator.give_up_soon()
+    commands.finish()
+    return sorted([*faults.occurrences, *commands.occurrences], key=lambda one: one.began), troubles
 
 
 def _gather(
@@ -155,16 +160,20 @@ def _gather(
     evidence = collect(stack.engine, stack.redis_url, directory)
     now = time.time()
     alerts, notices = operator.status()
+    lossy = [(one.began, one.over) for one in happened if plan.loses_entries(one.fault.kind)]
+    kept_from = {stream.name: now - stream.retention for stream in streams(plan.activities)}
+    for one in happened:
+        # A repair does not go back behind a change of shards.
+        action, _, name = one.fault.kind.partition("-")
+        if action == "reshard" and during(lossy, one.began, now):
+            kept_from[name] = max(kept_from[name], one.over)
     return dataclasses.replace(
         evidence,
         earlier=views,
-        kept_from={
-            stream.name: max(now - stream.retention, operator.resharded.get(stream.name, 0.0))
-            for stream in streams(plan.activities)
-        },
+        kept_from=kept_from,
         alerts=alerts,
         notices=notices,
-        lossy=[(one.began, one.over) for one in happened if plan.loses_entries(one.fault.kind)],
+        lossy=lossy,
         split=[(one.began, one.over) for one in happened if plan.has_two_primaries(one.fault.kind)],
     )
 

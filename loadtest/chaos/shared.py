@@ -45,7 +45,7 @@ ALL_KEYS = (*stream_keys("zzol", "room", MAX_SHARDS), *stream_keys("zzol", DURAB
 HEARD = "heard"
 """The file with what the subscriptions got."""
 TOLD = "told"
-"""The file with the losses that their process has reported."""
+"""The file with the losses that they were told of."""
 RECEIVED = "received"
 """The file with what the WebSocket clients got."""
 CALM = "calm"

@@ -17,7 +17,6 @@ from loadtest.chaos.projection import project, report_states
 from loadtest.chaos.shared import HEARD, TOLD, ActionLog, stop_event, streams
 from zzol_relay import Entry, Relay, Settings
 from zzol_relay.cli.logs import configure
-from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed, TelemetryEvent
 
 __all__: list[str] = []
 
@@ -31,14 +30,12 @@ async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
         for entry in entries:
             heard.write(f"{entry.id} {entry.event_id}")
 
-    def observe(event: TelemetryEvent) -> None:
-        if isinstance(event, DataLossDetected | EntriesMissed):
-            told.write(repr(event))
+    def on_loss(loss: object) -> None:
+        told.write(repr(loss))
 
-    url = Settings.load().database_url
-    async with Relay(url, streams(activities), worker=False, name=name, observers=[observe]) as relay:
+    async with Relay(Settings.load().database_url, streams(activities), worker=False, name=name) as relay:
         for stream in relay.streams:
-            await relay.subscribe(stream, listen).start()
+            await relay.subscribe(stream, listen, on_loss=on_loss).start()
         async with project(relay) as projection:
             print("ready", flush=True)
             await report_states(projection, Path(directory), name, stop)
