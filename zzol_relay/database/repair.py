@@ -68,9 +68,7 @@ class RepairStore:
             "retry_count": 0,
         }
         published = c.status == Status.PUBLISHED.value
-        locked: Select[Any] = self._db.tables.by_id(
-            select(c.id, c.stream_entry_id).where(c.id.in_(entries), published)
-        )
+        locked: Select[Any] = self._db.tables.by_id(select(c.id, c.stream_entry_id).where(c.id.in_(entries), published))
 
         def work(connection: Connection) -> int:
             ids = [id_ for id_, entry in connection.execute(locked.with_for_update()) if entry == entries[id_]]
