@@ -34,7 +34,9 @@ class _Sequence(enum.IntEnum):
     """Tells a snapshot that names no sequence from one that has no recorded event yet."""
 
     UNKNOWN = 0
-    __repr__ = int.__repr__
+
+    def __repr__(self) -> str:
+        return str(self.value)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
