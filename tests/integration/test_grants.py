@@ -119,7 +119,7 @@ class User:
         deadline = time.monotonic() + 15
         while (unused := self.unused() - FOR_CHECK.union(later)) and time.monotonic() < deadline:
             time.sleep(0.05)
-        assert not unused, sorted(unused)
+        assert not unused, ", ".join(sorted(unused))
 
 
 FOR_CHECK = frozenset({"info", "SELECT outbox_channel ", "SELECT outbox_stream ", "SELECT inbox_checkpoint "})
@@ -281,6 +281,9 @@ def test_an_operator(make_user, engine, producer, make_relay, redis_client):
     redis_client.xadd(KEY, {"id": "direct"})
     redis_client.xgroup_create(KEY, "billing", "0")
     redis_client.xreadgroup("billing", "one", {KEY: ">"})
+    # A worker has left a loss to the operator.
+    execute(engine, "INSERT INTO zzol_relay_shard (stream_key, epoch, lost_since, lost_at)"
+                    " VALUES (:key, '', UTC_TIMESTAMP(), UTC_TIMESTAMP())", key=KEY)  # fmt: skip
     user = make_user("operator")
     relay = make_relay(user.engine, [], redis_url=user.redis_url, start=False)
     relay.ping_redis()
@@ -289,6 +292,10 @@ def test_an_operator(make_user, engine, producer, make_relay, redis_client):
     assert relay.retries.discard(DeadLetterFilter()) == 1
     assert relay.pauses.pause("all", reason="a test")
     assert relay.pauses.resume("all")
+    execute(engine, "INSERT INTO zzol_relay_stream (name, shards, retention_ms, has_groups, durable_epoch)"
+                    " VALUES ('room', 1, 0, 0, 'db-1')")  # fmt: skip
+    env = {"ZZOL_DATABASE_URL": user.url.render_as_string(hide_password=False)}
+    assert run_cli("database-restored", **env).out == "the stream room has a new epoch\n"
     done = relay.republish(datetime.now(UTC) - timedelta(hours=1), include_trimmed=True)
     assert (done.restored, done.failed) == (1, 1)
     assert relay.events.history(events[3].event_id).entry == "present"
@@ -301,7 +308,8 @@ def test_an_operator(make_user, engine, producer, make_relay, redis_client):
         for page in ("/", "/dead-letters", "/consumer-dead-letters", "/audit", f"/events/{events[3].event_id}"):
             assert visitor.get(page).status == 200, page
         assert visitor.get("/websockets").status == 200
-    user.check()
+    # Only reshard needs it, and test_reshard.py runs that as this user.
+    user.check("INSERT relay_shard ")
 
 
 @pytest.mark.parametrize("role", NEEDS)

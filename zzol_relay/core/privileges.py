@@ -115,7 +115,7 @@ NEEDS: dict[Role, Needs] = {
             "relay_secret": {"SELECT": (), "INSERT": ()},
             "relay_shard": {"SELECT": (), "INSERT": (), "UPDATE": ()},
             "relay_check": _READ,
-            "relay_stream": _READ,
+            "relay_stream": {"SELECT": (), "UPDATE": ("durable_epoch", "reuse_counts_from")},
         },
         _PUBLISH | {"ping", "xinfo|groups", "xpending", "xrevrange", "hgetall", "zcard", "zrange"},
     ),
