@@ -8,6 +8,7 @@ Each is in one ordinary and one durable channel. They come at different times, a
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import random
 import sys
@@ -16,6 +17,7 @@ from pathlib import Path
 
 import centrifuge
 from sqlalchemy import Engine, text
+from sqlalchemy.exc import OperationalError
 
 from loadtest.chaos.shared import BUSY_ROOMS, CALM, DURABLE, RECEIVED, ActionLog, application_engine, stop_event
 from loadtest.proxy import HOST
@@ -61,44 +63,43 @@ class _Listener(centrifuge.SubscriptionEventHandler):
 
 
 def _position(engine: Engine, channel: str) -> centrifuge.StreamPosition:
-    with engine.begin() as connection:
-        offset, epoch = connection.execute(text("CALL zzol_position(:channel)"), {"channel": channel}).one()
-    return centrifuge.StreamPosition(offset=int(offset), epoch=epoch)
+    """What a backend gives a client along with its state. Waits while the database is away."""
+    while True:
+        with contextlib.suppress(OperationalError), engine.begin() as connection:
+            offset, epoch = connection.execute(text("CALL zzol_position(:channel)"), {"channel": channel}).one()
+            return centrifuge.StreamPosition(offset=int(offset), epoch=epoch)
+        time.sleep(0.2)
 
 
-def _make_client(number: int, log: ActionLog, engine: Engine) -> centrifuge.Client:
-    """A third join the durable channel at its end, a third at a position from the database, a third at its start."""
-    url, name = f"ws://{HOST}:{os.environ['CHAOS_PORT']}", f"client-{number}"
-    client = centrifuge.Client(url, max_reconnect_delay=_MAX_DELAY, proxy=None)
-    ordinary, durable = (f"{stream}:R{number % BUSY_ROOMS}" for stream in ("room", DURABLE))
-    listener = _Listener(log, name, durable)
+async def _run_client(number: int, log: ActionLog, engine: Engine, rng: random.Random, calm: Path) -> centrifuge.Client:
+    """Returns the client when the chaos is over. It stays online.
 
-    async def get_state(channel: str) -> centrifuge.StreamPosition:
-        position = await asyncio.to_thread(_position, engine, channel)
-        return listener.loaded(position if number % 3 == 1 else centrifuge.StreamPosition(0, position.epoch))
-
-    client.new_subscription(ordinary, _Listener(log, name, ordinary), max_resubscribe_delay=_MAX_DELAY)
-    state = get_state if number % 3 else None
-    client.new_subscription(durable, listener, max_resubscribe_delay=_MAX_DELAY, get_state=state)
-    return client
-
-
-async def _come_and_go(client: centrifuge.Client, rng: random.Random, calm: Path) -> None:
-    """Returns when the chaos is over, and leaves the client online."""
+    A third join the durable channel at its end, a third at a position from the database, and a third at its start.
+    """
 
     async def wait(seconds: float) -> None:
         end = time.monotonic() + seconds
         while time.monotonic() < end and not calm.exists():
             await asyncio.sleep(0.1)
 
+    async def get_state(channel: str) -> centrifuge.StreamPosition:
+        # It must not wait: the SDK calls it again if the connection ends meanwhile, which would look like a loss.
+        return listeners[channel].loaded(position if number % 3 == 1 else centrifuge.StreamPosition(0, position.epoch))
+
+    ordinary, durable = (f"{stream}:R{number % BUSY_ROOMS}" for stream in ("room", DURABLE))
+    listeners = {channel: _Listener(log, f"client-{number}", channel) for channel in (ordinary, durable)}
     await wait(rng.uniform(0.0, 5.0))
-    for subscription in client.subscriptions().values():
-        await subscription.subscribe()
+    position = await asyncio.to_thread(_position, engine, durable)
+    await wait(rng.uniform(0.0, 1.0))
+    client = centrifuge.Client(f"ws://{HOST}:{os.environ['CHAOS_PORT']}", max_reconnect_delay=_MAX_DELAY, proxy=None)
+    for channel, listener in listeners.items():
+        state = get_state if channel == durable and number % 3 else None
+        await client.new_subscription(channel, listener, max_resubscribe_delay=_MAX_DELAY, get_state=state).subscribe()
     while True:
         await client.connect()
         await wait(rng.uniform(0.5, 6.0))
         if calm.exists():
-            return
+            return client
         await client.disconnect()
         # Sometimes for longer than the short retention.
         await wait(rng.uniform(0.0, 8.0 if rng.random() < 0.3 else 1.0))
@@ -107,13 +108,16 @@ async def _come_and_go(client: centrifuge.Client, rng: random.Random, calm: Path
 async def _main(directory: str, name: str, seed: str, *_: str) -> None:
     configure("warning", json=False)
     stop = stop_event()
-    log, engine = ActionLog(Path(directory, RECEIVED)), application_engine()
-    clients = [_make_client(number, log, engine) for number in range(_CLIENTS)]
+    log, engine, calm = ActionLog(Path(directory, RECEIVED)), application_engine(), Path(directory, CALM)
     print("ready", flush=True)
     async with asyncio.TaskGroup() as tasks:
-        for number, client in enumerate(clients):
-            tasks.create_task(_come_and_go(client, random.Random(f"{seed} {number}"), Path(directory, CALM)))
+        clients = [
+            tasks.create_task(_run_client(number, log, engine, random.Random(f"{seed} {number}"), calm))
+            for number in range(_CLIENTS)
+        ]
     await asyncio.to_thread(stop.wait)
+    for client in clients:
+        await client.result().disconnect()
 
 
 if __name__ == "__main__":
