@@ -135,6 +135,24 @@ async def test_states_and_groups_survive_a_loss_during_the_change(make, engine, 
     assert (statuses(engine), relay.pauses.list()) == ({"PUBLISHED": 24}, [])
 
 
+@pytest.mark.parametrize("killed", [False, True])
+async def test_moved_events_are_repaired_after_a_later_loss(make, engine, redis_client, killed):
+    await count_once(make(3), engine, 1)
+    await count_once(make(3), engine, 2)
+    relay = make(3)
+    if killed:
+        with accident(ReshardStore, "unseal", 1, kill), pytest.raises(Killed):
+            relay.reshard("room", 2)
+    relay.reshard("room", 2)
+    relay.run_once()
+    assert column(engine, "SELECT COUNT(*) FROM zzol_outbox_event WHERE former_entry_ids IS NOT NULL") == [0]
+    redis_client.flushall()
+    make(2).run_once()
+    found = {name: [int(each["sequence"]) for _, each in all_] for name, all_ in contents(redis_client, 2).items()}
+    assert found == {f"room:{room}": [1, 2] for room in ROOMS}
+    await count_once(make(2), engine, 3)
+
+
 def test_a_killed_change_can_be_cancelled_and_keeps_an_operators_pause(make, engine):
     relay = make()
     with accident(ShardMover, "draft", 1, kill), pytest.raises(Killed):

@@ -16,7 +16,7 @@ from tests.support.hub import serving
 from tests.support.outbox import column, execute
 from tests.support.streams import statuses
 from tests.support.waiting import until, wait_until
-from zzol_relay import Event, Stream
+from zzol_relay import Event, Stream, stream_keys
 from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
@@ -179,4 +179,9 @@ async def test_a_loss_right_after_the_change(engine, make_relay, effects, own_re
             own_redis.start()
         await record(app, 3, WATCHED)
         await all_have(4)
+        # The first event of a room is in its new shard again, and nobody has got it twice.
+        keys = stream_keys("zzol", "room", 4)[1:]
+        await until(lambda: all("0" in [each["data"] for _, each in own_client.xrange(key)] for key in keys))
+        await record(app, 4, WATCHED)
+        await all_have(5)
     assert column(engine, "SELECT COUNT(*) FROM zzol_relay_shard WHERE lost_since IS NOT NULL") == [0]

@@ -9,16 +9,17 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import orjson
-from sqlalchemy import Connection, false, select, update
+from sqlalchemy import Connection, case, false, select, update
 from sqlalchemy.exc import OperationalError
 
 from zzol_relay.core.errors import ReshardError
 from zzol_relay.core.lifecycle import Status
-from zzol_relay.core.shard_state import behind, later
+from zzol_relay.core.shard_state import PublishedEntry, behind, later
 from zzol_relay.database.audit import write_audit
 from zzol_relay.database.connection import Database
 from zzol_relay.database.dialect import utc_now
 from zzol_relay.database.instances import Instance, InstanceStore
+from zzol_relay.database.parking import update_by_id
 from zzol_relay.database.tables import UNCLAIMED
 
 __all__ = ["ReshardStore", "Unsent"]
@@ -142,8 +143,10 @@ class ReshardStore:
 
         self._db.run("reshard", work)
 
-    def switch(self, stream: str, old: Sequence[str], new: Sequence[str], groups: Sequence[str], actor: str) -> None:
-        """Give the stream the shards ``new``, with these consumer groups."""
+    def switch(
+        self, stream: str, old: Sequence[str], new: Sequence[str], groups: Sequence[str], moved: str, actor: str
+    ) -> None:
+        """Give the stream the shards ``new``, with these consumer groups. Their entries end at the id ``moved``."""
         t = self._t
 
         def work(connection: Connection) -> None:
@@ -151,6 +154,8 @@ class ReshardStore:
             if not connection.execute(layout.values(shards=len(new), resharded=1)).rowcount:
                 raise ReshardError(f"somebody else has changed the shards of {stream}")
             self._outdate_checks(connection)
+            sealed = update(t.shard).where(t.shard.c.stream_key.in_(new))
+            connection.execute(sealed.values(given_up_until=behind(moved)))
             for keys, names in ((new, groups), (old[len(new) :], [])):
                 chosen = update(t.shard).where(t.shard.c.stream_key.in_(keys))
                 connection.execute(chosen.values(group_names=orjson.dumps(names)))
@@ -158,6 +163,37 @@ class ReshardStore:
             write_audit(connection, t, actor=actor, action="reshard", affected=1, detail=detail)
 
         self._db.run("reshard", work)
+
+    def events(self, ids: Collection[int]) -> list[tuple[int, str, str]]:
+        """These rows with their channel and the id of their event."""
+        c = self._t.outbox.c
+        chosen = self._t.by_id(select(c.id, c.channel, c.event_id).where(c.id.in_(ids)))
+        rows = self._db.read("reshard", chosen) if ids else ()
+        return [(id_, channel, str(uuid.UUID(bytes=bytes(event)))) for id_, channel, event in rows]
+
+    def place(self, places: Mapping[PublishedEntry, tuple[str, str]]) -> int:
+        """Give published rows another shard and entry id, unless they have changed. Returns how many."""
+        if not places:
+            return 0
+        t = self._t.outbox
+        old = {row.id: row.entry_id for row in places}
+        keys, entries = (case({row.id: new[part] for row, new in places.items()}, value=t.c.id) for part in (0, 1))
+        unchanged = t.c.status == Status.PUBLISHED.value, t.c.stream_entry_id == case(old, value=t.c.id)
+        change = update_by_id(t).where(t.c.id.in_(old), *unchanged).values(stream_key=keys, stream_entry_id=entries)
+        return self._db.run("reshard", lambda connection: connection.execute(change).rowcount)
+
+    def unseal(self, bounds: Mapping[str, str], sealed: str) -> None:
+        """Let the loss check seek the entries of these shards from these ids on, beginning with its next round."""
+        t = self._t.shard
+
+        def work(connection: Connection) -> None:
+            self._outdate_checks(connection)
+            for key, bound in sorted(bounds.items()):
+                chosen = update(t).where(t.c.stream_key == key, t.c.given_up_until == sealed)
+                connection.execute(chosen.values(kept_from=bound, given_up_until=bound, witness=None))
+
+        if bounds:
+            self._db.run("reshard", work)
 
     def tell_procedures(self, stream: str, keys: Sequence[str]) -> bool:
         """Give the stored procedures these shards, if they know the stream with others. Returns whether they did."""

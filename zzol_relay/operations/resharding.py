@@ -21,6 +21,7 @@ from zzol_relay.database.layouts import LayoutStore
 from zzol_relay.database.pauses import PauseStore
 from zzol_relay.database.resharding import ReshardStore
 from zzol_relay.operations.formatting import format_error
+from zzol_relay.operations.moved_rows import update_moved_rows
 from zzol_relay.operations.reshard_drafts import LOOK_EVERY, Change, Drafts, StartAgainError, change_id
 from zzol_relay.settings import Settings
 from zzol_relay.streams.cluster import Servers
@@ -69,15 +70,21 @@ class Resharding:
             present = self._present()
             if present != self.shards:
                 self._carry_out(self._change(present, self.shards))
-            try:
-                # Last, because it waits for open transactions. Until then, the poller corrects the rows.
-                told = self._store.tell_procedures(self.stream, self._keys(self.shards))
-            except SQLAlchemyError as error:
-                raise ReshardError(
-                    f"the stream {self.stream} works with {self.shards} shards, but the stored procedures still compute"
-                    f" the old ones, which delays their events ({format_error(error)}). Run the command again"
-                ) from error
-            return bool(interrupted or told or present != self.shards)
+            return self._tidy_up() or bool(interrupted) or present != self.shards
+
+    def _tidy_up(self) -> bool:
+        """The steps that the stream need not wait for. Returns whether there was something to do."""
+        keys = self._keys(self.shards)
+        try:
+            if rows := update_moved_rows(self.database, self._redis, keys, self._keep_lock):
+                self.progress(f"updated {rows:,} rows of the outbox")
+            # This waits for open transactions. Until it is done, the poller corrects the rows of the procedures.
+            return self._store.tell_procedures(self.stream, keys) or rows > 0
+        except (BrokerError, ReshardError, SQLAlchemyError) as error:
+            raise ReshardError(
+                f"{_why(error)}. The stream works with its new shards, but run 'zzol-relay reshard {self.stream}"
+                f" {self.shards}' again, so that the outbox and the stored procedures are brought up to date"
+            ) from error
 
     def _carry_out(self, change: Change) -> None:
         while True:
@@ -159,7 +166,7 @@ class Resharding:
             self._keep_lock()
             self._redis.install(key, drafted, retired=key not in change.new)
         if not switched:
-            self._store.switch(self.stream, change.old, change.new, plan.groups, self.actor)
+            self._store.switch(self.stream, change.old, change.new, plan.groups, plan.moved, self.actor)
             self.progress(f"the stream {self.stream} has {len(change.new)} shards now")
         return plan
 

@@ -124,6 +124,18 @@ class ShardMover:
         """The entry that Redis remembers for each event, given as its id and the number of its replay."""
         return self.ask(key, *(("GET", ShardKeys(key).seen(*event)) for event in events))
 
+    def find_moved(self, key: str, events: Sequence[tuple[str, str]]) -> tuple[str, list[str]]:
+        """The shard's oldest entry, and the entry of each event (former entry id, event id). '' for none."""
+        words = [word for entry_id, event_id in events for word in (entry_id.partition("-")[0], event_id)]
+        parts = [words[start : start + _AT_ONCE] for start in range(0, len(words) or 1, _AT_ONCE)]
+        replies = self.ask(key, *(("EVAL", scripts.FIND_MOVED, 1, key, *part) for part in parts))
+        return replies[0][0], [entry_id for reply in replies for entry_id in reply[1:]]
+
+    def now(self, key: str) -> int:
+        """Unix milliseconds by the clock of the shard's server."""
+        ((seconds, microseconds),) = self.ask(key, ("TIME",))
+        return int(seconds) * 1000 + int(microseconds) // 1000
+
     def projections(self, keys: Sequence[str]) -> dict[str, set[str]]:
         """For each of these shards of a stream, the projections that have a hash there."""
         found: dict[str, set[str]] = {key: set() for key in keys}
@@ -132,8 +144,8 @@ class ShardMover:
         return found
 
     def saved(self, key: str, projection: str) -> Saved:
-        (header, ends), now = self.ask(key, ("HMGET", key + _PROJECTION + projection, "snapshot", "ends"), ("TIME",))
-        running = ends is not None and int(ends) > int(now[0]) * 1000 + int(now[1]) // 1000
+        ((header, ends),) = self.ask(key, ("HMGET", key + _PROJECTION + projection, "snapshot", "ends"))
+        running = ends is not None and int(ends) > self.now(key)
         return Saved(msgspec.json.decode(header, type=Header) if header else Header(), running)
 
     def states(self, key: str, projection: str) -> dict[str, str]:
@@ -147,9 +159,8 @@ class ShardMover:
         Projections that ``states`` lacks lose their hash. With None they all keep it. ``end`` is the id up to which
         the shard's entries were copied; with '' it keeps them.
         """
-        now = int(self.ask(key, ("TIME",))[0][0]) * 1000
         epoch = secrets.token_hex(8)
-        header = Header(epoch=epoch, basis=(plan.basis, 0), position=plan.moved, saved=now)
+        header = Header(epoch=epoch, basis=(plan.basis, 0), position=plan.moved, saved=self.now(key))
         for name in plan.projections:
             draft = key + DRAFT + _PROJECTION + name
             commands: list[tuple[Any, ...]] = [("DEL", draft)]

@@ -8,6 +8,7 @@ from importlib.resources import files
 __all__ = [
     "EPOCH",
     "FIND_ENTRIES",
+    "FIND_MOVED",
     "FORGET",
     "GUARD",
     "HUB_REGISTRY",
@@ -35,6 +36,7 @@ def _read(name: str) -> str:
 
 EPOCH = _read("detect_data_loss.lua")
 FIND_ENTRIES = _read("find_entries.lua")
+FIND_MOVED = _read("find_moved.lua")
 FORGET = _read("forget.lua")
 GUARD = _read("guard.lua")
 HUB_REGISTRY = _read("hub_registry.lua")
