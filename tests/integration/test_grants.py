@@ -298,6 +298,7 @@ def test_an_operator(make_user, engine, producer, make_relay, redis_client):
     assert run_cli("database-restored", **env).out == "the stream room has a new epoch\n"
     done = relay.republish(datetime.now(UTC) - timedelta(hours=1), include_trimmed=True)
     assert (done.restored, done.failed) == (1, 1)
+    assert relay.republish.dismiss()
     assert relay.events.history(events[3].event_id).entry == "present"
     assert len(relay.events.of_channel("room:A")) == len(relay.events.of_correlation("c")) == 4
     with served(relay.dashboard(password=PASSWORD)) as port:
