@@ -71,8 +71,8 @@ def test_with_redis_down_commits_succeed_and_do_not_wait_while_the_circuit_is_op
     facts.wait_for(circuit_closed)
     facts.wait_until(lambda: statuses(engine) == {"PUBLISHED": 21})
     found = entries_in_order(own_client)
-    # The first entry went with the server's memory: it had none on disk.
-    assert [e.data for e in found] == list(range(1, 21))
+    # The first entry went with the server's memory, and is sent again ahead of the others.
+    assert [e.data for e in found] == list(range(21))
     warnings = [r for r in caplog.records if r.name == "zzol_relay.circuit"]
     assert len(warnings) == 2
     assert {row.retry_count for row in outbox_rows(engine)} == {0}
