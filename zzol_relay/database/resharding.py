@@ -6,10 +6,10 @@ import contextlib
 import hashlib
 import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import orjson
-from sqlalchemy import Connection, case, false, select, update
+from sqlalchemy import Connection, Select, case, false, select, update
 from sqlalchemy.exc import OperationalError
 
 from zzol_relay.core.errors import ReshardError
@@ -167,7 +167,7 @@ class ReshardStore:
     def events(self, ids: Collection[int]) -> list[tuple[int, str, str]]:
         """These rows with their channel and the id of their event."""
         c = self._t.outbox.c
-        chosen = self._t.by_id(select(c.id, c.channel, c.event_id).where(c.id.in_(ids)))
+        chosen: Select[Any] = self._t.by_id(select(c.id, c.channel, c.event_id).where(c.id.in_(ids)))
         rows = self._db.read("reshard", chosen) if ids else ()
         return [(id_, channel, str(uuid.UUID(bytes=bytes(event)))) for id_, channel, event in rows]
 
