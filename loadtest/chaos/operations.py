@@ -17,7 +17,6 @@ from zzol_relay.core.pauses import PauseKind
 
 __all__ = ["Operator"]
 
-_GIVE_UP = 50.0
 _ABOUT_PROCESSES = ("health", "circuit", "stalled")
 """For half a minute, these findings repeat the last heartbeat of a process that was killed."""
 
@@ -33,6 +32,8 @@ class Operator:
         self._rng = random.Random(f"{seed} shards")
         self._shards = {stream.name: stream.shards for stream in streams}
         self._deadline = math.inf
+        self.moves: list[tuple[str, float, float]] = []
+        """For each change of shards: the stream, and from when to when its entries were moved, in Unix seconds."""
         self.actions: dict[str, Callable[[float], None]] = {
             "pause-consumer": lambda seconds: self._pause("consumer", "chaos", seconds),
             "pause-room": lambda seconds: self._pause("stream", "room", seconds),
@@ -41,9 +42,9 @@ class Operator:
             f"reshard-{DURABLE}": lambda _: self._reshard(DURABLE),
         }
 
-    def give_up_soon(self) -> None:
-        """A command that still fails 50 seconds from now raises its error."""
-        self._deadline = time.monotonic() + _GIVE_UP
+    def give_up_in(self, seconds: float) -> None:
+        """A command that still fails after these seconds raises its error."""
+        self._deadline = time.monotonic() + seconds
 
     def status(self) -> tuple[list[str], set[str]]:
         """The texts of the alerts, and the names of the notices."""
@@ -62,10 +63,18 @@ class Operator:
         self._shards[stream] = shards
         # On a busy machine the consumer is far behind, and needs a longer pause.
         timeouts = itertools.chain((8.0, 16.0), itertools.repeat(30.0))
+        moving: list[float] = []
+
+        def progress(line: str) -> None:
+            self._log.write(line)
+            if line.startswith("moving "):
+                moving.append(time.time())
+
         self._insist(
             f"reshard {stream} {shards}",
-            lambda relay: relay.reshard(stream, shards, timeout=next(timeouts), progress=self._log.write),
+            lambda relay: relay.reshard(stream, shards, timeout=next(timeouts), progress=progress),
         )
+        self.moves += [(stream, since, time.time()) for since in moving[:1]]
 
     def _insist(self, what: str, command: Callable[[Relay], object]) -> None:
         while True:

@@ -64,6 +64,12 @@ class _Faults(FaultRunner):
         """Begin no more faults."""
         self._stopping.set()
 
+    def wait(self, seconds: float) -> None:
+        """Wait until the faults that have begun are over, but not longer than this."""
+        deadline = time.monotonic() + seconds
+        for thread in self._threads:
+            thread.join(max(0.0, deadline - time.monotonic()))
+
     def _do(self, fault: Fault, killed: Sequence[Program]) -> None:
         if fault.kind in self._own:
             self._own[fault.kind](fault.seconds)
@@ -144,8 +150,8 @@ def _break_things(
         _wait_for_a_deadlock(directory)
     troubles = stop_all(stack.producers)
     # On a busy machine, the consumer catches up only now. A change of shards waits for that.
-    operator.give_up_soon()
-    commands.finish()
+    operator.give_up_in(_LONGEST_WAIT * plan.patience)
+    commands.wait(_LONGEST_WAIT * plan.patience + 90.0)
     return sorted([*faults.occurrences, *commands.occurrences], key=lambda one: one.began), troubles
 
 
@@ -162,11 +168,10 @@ def _gather(
     alerts, notices = operator.status()
     lossy = [(one.began, one.over) for one in happened if plan.loses_entries(one.fault.kind)]
     kept_from = {stream.name: now - stream.retention for stream in streams(plan.activities)}
-    for one in happened:
-        # A repair does not go back behind a change of shards.
-        action, _, name = one.fault.kind.partition("-")
-        if action == "reshard" and during(lossy, one.began, now):
-            kept_from[name] = max(kept_from[name], one.over)
+    for name, moving, done in operator.moves:
+        # All readers have handled these entries. A loss while they are moved does not bring them back.
+        if during(lossy, moving, done):
+            kept_from[name] = max(kept_from[name], done)
     return dataclasses.replace(
         evidence,
         earlier=views,
