@@ -430,6 +430,21 @@ def test_a_loss_that_reaches_back_further_than_the_outbox_is_not_silent(deploy, 
 
 
 @ON_ONE_DATABASE
+@pytest.mark.parametrize(("retention", "losses"), [("10m", 2), ("7d", 1)], ids=["empty-at-a-loss", "long-retention"])
+def test_a_stream_that_never_had_old_events_causes_no_alert_for_them(deploy, retention, losses):
+    here = deploy(Stream(name="room", groups=True, retention=retention))
+    here.redis.xgroup_create(KEY, "mail", "0", mkstream=True)
+    here.settle()
+    if losses == 2:
+        here.redis.flushall()
+        here.settle()
+    here.publish("A", 2)
+    here.redis.flushall()
+    here.publish("A")
+    assert (here.sequences("A"), here.worker.republish.loss()) == ([1, 2, 3], None)
+
+
+@ON_ONE_DATABASE
 def test_old_events_that_are_being_repaired_do_not_count_as_late(deploy):
     here = deploy()
     here.publish("A")

@@ -296,7 +296,7 @@ class _Round:
         if age <= self._repair.rows_are_kept(shard.key):
             return
         if not shard.has_all_rows:
-            why = "the stream held events that are older than the outbox keeps them, and these cannot be sent again"
+            why = "the stream held events that are older than the outbox keeps them (those are gone for good)"
             self._check.losses.open(shard.key, max(self._progress.now - age, BEGINNING), why)
             _log.error("Redis lost events that the outbox does not have any more", extra={"stream_key": shard.key})
         if not shard.has_all_rows or entry_order(holdings.first or behind(newest)) > entry_order(newest):
@@ -318,10 +318,25 @@ class _Round:
             state = dataclasses.replace(state, given_up_until=given_up, doubted_at=None)
         if state.doubted_at is None:
             state = dataclasses.replace(state, kept_from=shard.holdings.kept_from(shard.retention_ms))
+        if caught_up and state.kept_from and not shard.cause and (needed := _oldest_needed(shard)):
+            state = dataclasses.replace(state, kept_from=later(state.kept_from, needed))
         self._states[shard.key] = state
 
     def _leave_unverified(self, key: str) -> None:
         self._states[key] = dataclasses.replace(self._states.get(key, ShardState()), witness=UNVERIFIED)
+
+
+def _oldest_needed(shard: _Shard) -> str:
+    """A bound for ``kept_from`` that follows the shard's entries, also while it is in doubt; '' if it has none.
+
+    Without it, the next loss would seem to reach back to a time from which the shard had no entry. The bound stays
+    clear of the rows that still await their second lookup.
+    """
+    holdings = shard.holdings
+    if not holdings.first:
+        return ""
+    looked_up = f"{holdings.now_ms - 2 * SLOWEST_MARKING // timedelta(milliseconds=1)}-0"
+    return min(later(holdings.first, holdings.kept_from(shard.retention_ms)), looked_up, key=entry_order)
 
 
 def _bound_losses(shards: Mapping[str, _Shard], page: Iterable[PublishedEntry], missing: Collection[int]) -> None:
