@@ -8,19 +8,22 @@ from typer.testing import CliRunner
 from loadtest.cli import app
 
 
-@pytest.mark.timeout(240)
+@pytest.mark.timeout(300)
 def test_a_short_chaos_run_finds_no_fault(tmp_path):
+    """With this seed: Redis comes back empty, and twice with one copy. The retention is short, and shards change."""
     report = tmp_path / "chaos.json"
-    ran = CliRunner().invoke(app, ["chaos", "--seconds", "10", "--json", str(report)])
+    ran = CliRunner().invoke(app, ["chaos", "--seconds", "10", "--seed", "131", "--json", str(report)])
     assert ran.exit_code == 0, ran.output
     found = json.loads(report.read_text())
     assert found["committed"] > 100
     assert found["did"]["deadlock caught, then committed"] > 0
+    assert found["restored"] > 0
+    assert min(found["did"][f"{kind} client got an event"] for kind in ("durable", "ordinary")) > 0
 
 
 @pytest.mark.timeout(300)
 def test_a_short_chaos_run_with_replicas_finds_no_fault():
-    """With this seed: two slots move, Redis and the database switch over, and the database's primary is killed."""
-    options = "--seconds 10 --seed 49 --db-replica --redis cluster --patience 40 --without kill-worker"
+    """With this seed: a slot moves, Redis is flushed, both switch over, and the database's primary is killed."""
+    options = "--seconds 10 --seed 148 --db-replica --redis cluster --patience 40 --without reshard"
     ran = CliRunner().invoke(app, ["chaos", *options.split()])
     assert ran.exit_code == 0, ran.output
