@@ -52,7 +52,13 @@ def install(
     ``change=True``. It tries the procedures at the end, and raises ``SchemaError`` with the steps if they do not work.
     """
     settings = settings or Settings.load()
-    streams = _following(engine, settings, by_name(streams).values(), LayoutStore.resharded)
+    declared = by_name(streams)
+    streams = _following(engine, settings, declared.values(), LayoutStore.resharded)
+    for stream in streams:
+        if (shards := declared[stream.name].shards) != stream.shards:
+            fix = f"name {stream.shards} shards, or run 'zzol-relay reshard {stream.name} {shards}'"
+            about = {"stream": stream.name, "shards": stream.shards, "declared": shards, "fix": fix}
+            _log.warning("the procedures keep the deployment's number of shards", extra=about)
     wanted = {stream.name: _row(stream, settings) for stream in streams}
     with _procedures(engine, settings, lock=True) as procedures:
         known = procedures.streams()

@@ -223,10 +223,11 @@ def test_running_processes_note_the_number_again_after_a_loss(make, no_database,
     wait_until(lambda: redis_client.hget("zzol:{room:0}:shard", "layout") == "4")
 
 
-def test_the_procedures_keep_the_new_number_when_they_are_installed_again(operator, engine, redis_client):
+def test_the_procedures_keep_the_new_number_when_they_are_installed_again(operator, engine, caplog):
     streams = [Stream(name="room")]
     sql_api.install(engine, streams)
     operator.reshard("room", 4)
     assert sql_api.problems(engine, streams) == []
     assert sql_api.install(engine, streams) == sql_api.install(engine, streams, change=True) == []
+    assert any("zzol-relay reshard room 1" in getattr(each, "fix", "") for each in caplog.records)
     assert column(engine, "SELECT shards FROM zzol_outbox_stream") == [4]

@@ -161,6 +161,8 @@ def test_a_killed_change_can_be_cancelled_and_keeps_an_operators_pause(make, eng
     with pytest.raises(PausedError, match="zzol-relay reshard room 2"):
         relay.publish_sync("room:A", "t")
     assert not relay.pauses.resume("stream", "room")
+    (finding,) = (each for each in relay.diagnose() if each.name == "paused:room")
+    assert "was interrupted" in str(finding)
     assert relay.pauses.pause("stream", "room", reason="a migration", force=True)
     for shards in (1, 4):
         assert relay.reshard("room", shards)

@@ -35,10 +35,10 @@ def republish(
     yes: Yes = False,
     json: Json = False,
 ) -> None:
-    """Send events again that Redis has lost.
+    """Send lost events again that the worker has left to you.
 
-    Channels keep their order. Nothing is sent twice, so you can repeat it. It counts the missing events first and
-    asks for confirmation. The exit code is 1 if Redis refused some.
+    You need it only if status says so. Channels keep their order. Nothing is sent twice, so you can repeat it.
+    It counts the missing events first and asks for confirmation. The exit code is 1 if Redis refused some.
     """
     window: dict[str, Any] = {"stream": stream, "include_trimmed": include_trimmed}
     with open_relay(options_of(context)) as relay:

@@ -250,7 +250,7 @@ def _persistence(facts: RedisFacts) -> Check:
         return Check("persistence", "warn", "no AOF; RDB is unknown", "make sure that AOF or RDB is on")
     if facts.rdb:
         return Check("persistence", "ok", "RDB; a crash loses the events since the last snapshot")
-    fix = "set appendonly yes; without it, a restart loses all streams, and you have to run 'zzol-relay republish'"
+    fix = "set appendonly yes; without it, a restart loses all direct events, and the relay must resend the others"
     return Check("persistence", "warn", "neither AOF nor RDB", fix)
 
 

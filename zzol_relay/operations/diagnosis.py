@@ -141,9 +141,12 @@ def _pauses(sample: Sample, settings: Settings) -> Iterator[Finding]:
     for pause in sample.pauses:
         age = max(0.0, sample.at - pause.since.replace(tzinfo=UTC).timestamp())
         refused = "" if pause.kind == "consumer" else " Direct events are refused."
+        ending = "Resume it when the reason is gone."
+        if pause.kind == "reshard":
+            ending = "The change lifts this pause when it is done. If it was interrupted, run the command below."
         yield Finding(
             f"paused:{pause.name or pause.kind}", "warning", f"{pause}.",
-            f"Events have been waiting for up to {format_duration(age)}.{refused} Resume it when the reason is gone.",
+            f"Events have been waiting for up to {format_duration(age)}.{refused} {ending}",
             "pauses", pause.resume_command,
         )  # fmt: skip
     running = [each for each in sample.instances if not is_silent(each, settings)]
@@ -282,8 +285,9 @@ def _losses(sample: Sample, settings: Settings) -> Iterator[Finding]:
             "data-loss", "critical",
             f"Redis lost events that it had acknowledged. This was found {format_duration(loss.age)} ago.",
             (f"They are not sent again automatically, because {loss.why}. " if loss.why else "")
-            + "Run the command below. It sends the missing events again, behind newer ones, and none twice. If nobody"
-            " needs them, run 'zzol-relay dismiss-loss' instead.",
+            + "Run the command below. It sends the missing events again, behind newer ones. Consumers skip those that"
+            " they have handled; projections and subscriptions do not. If nobody needs the events,"
+            " run 'zzol-relay dismiss-loss' instead.",
             "loss",
             loss.remedy,
         )  # fmt: skip

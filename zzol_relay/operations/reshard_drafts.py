@@ -181,8 +181,8 @@ class Drafts:
                 at_end = entry_order(header.position) >= entry_order(view.newest)
                 if not at_end or (leased and header.epoch != view.epoch):
                     raise _NotYetError(
-                        f"the projection {name} has not saved all events; start it, or delete its keys"
-                        f" (*:projection:{name}) if that version is out of use"
+                        f"the projection {name} has not saved all events; if it runs, that takes a moment. If not,"
+                        f" start it, or delete its keys (*:projection:{name}) if that version is out of use"
                     )
         # A process that has missed its heartbeats is probably dead. If not, its subscriptions report what they miss.
         for each in running:
