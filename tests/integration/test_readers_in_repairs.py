@@ -308,6 +308,25 @@ async def test_a_process_sorts_its_own_states_if_the_moved_ones_are_lost(deploy,
     assert one.states == {key: ["first"] for key in keys}
 
 
+async def test_a_process_that_does_not_learn_of_new_shards_keeps_its_states(deploy, start, monkeypatch):  # noqa: F811
+    """As if it were cut off from the database. The moved snapshots have channels that it would look for elsewhere."""
+    monkeypatch.setattr("zzol_relay.projections.shard._PATIENCE", 0.0)
+    here = deploy(heartbeat_interval=0.5)
+    one, keys = await start(here.make(start=False, redis_timeout=5.0)), "ABCDEFGH"
+    for key in keys:
+        await one.states.publish(f"room:{key}", "first")
+    feed = one.relay._realtime._feeds["room"]
+    monkeypatch.setattr(feed.__class__, "reshard", lambda *_: None)
+    await asyncio.to_thread(one.relay.reshard, "room", 4, timeout=3.0)
+    await until(lambda: not one.states.available or len(one.states) != len(keys))
+    assert dict(one.states) == {key: ["first"] for key in keys}
+    monkeypatch.undo()
+    feed.reshard(4)
+    await until(lambda: one.states.available)
+    await one.states.publish("room:A", "second")
+    assert dict(one.states) == {key: ["first"] for key in keys} | {"A": ["first", "second"]}
+
+
 async def test_a_request_waits_through_a_change_of_shards_and_is_sent_once(engine, make_relay):
     relay = make_relay(engine, start=False, heartbeat_interval=0.5, redis_timeout=5)
     asked = []

@@ -89,6 +89,8 @@ class Shard(Generic[S]):
     def __init__(self, key: str, shards: int, context: Context[S], timers: Timers) -> None:
         self.former: dict[str, S] = {}
         self.former_end = ""
+        # Redis has changed the shards, and this process has yet to read their number from the database.
+        self._outdated = False
         self.asked: dict[str, float] = {}
         self._shards = shards
         self.key = key
@@ -123,7 +125,7 @@ class Shard(Generic[S]):
         """The stream has so many shards now, and channels have moved. Keep our states only to show them."""
         if (states := self.states or self._stopped) is not None:
             self.former, self.former_end = states.by_key, states.position
-        self._shards, self._waiting_since = shards, None
+        self._shards, self._waiting_since, self._outdated = shards, None, False
         self.forget()
         self._losses += 1
         self._wake.set()
@@ -175,6 +177,7 @@ class Shard(Generic[S]):
             self._stopped, self._arrived = states, deque(maxlen=_ARRIVED)
         elif check.shards not in (0, self._shards) and entry_order(check.moved) >= entry_order(read):
             self.leave_layout(self._shards)
+            self._outdated = True
         else:
             self._basis = after_loss(self._basis, states.position, self._began)
             self._epoch, self._began = self._live.epoch, check.lost_to
@@ -351,7 +354,7 @@ class Shard(Generic[S]):
         context, check = self._context, self._live.check
         notes, data = await context.store.read(self.key)
         header = notes.header
-        if check.shards and self._shards not in (check.shards, notes.shards) and self._is_patient():
+        if check.shards and self._shards not in (check.shards, notes.shards) and (self._outdated or self._is_patient()):
             raise BrokerUnavailableError(f"the stream has {check.shards} shards in Redis, and {self._shards} here")
         basis = header.basis if header.epoch == epoch else after_loss(header.basis, header.position, notes.began)
         if not header.epoch:
