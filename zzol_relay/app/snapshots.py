@@ -11,6 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 
 from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.database.pools import protect_pool
 from zzol_relay.database.snapshots import Reading, read_at_one_moment
 from zzol_relay.database.tables import Tables
 from zzol_relay.hub.recovery import Snapshot
@@ -50,6 +51,7 @@ async def take_snapshot(
 
 
 async def _with_connection(engine: Engine | AsyncEngine, work: Callable[[Connection], Reading]) -> Reading:
+    protect_pool(engine)
     if isinstance(engine, AsyncEngine):
         async with engine.connect() as connection:
             return await connection.run_sync(work)

@@ -47,6 +47,7 @@ from zzol_relay.database.dead_letter_queue import ConsumerDeadLetter, DeadLetter
 from zzol_relay.database.errors import is_missing_table, is_outage, is_read_only, is_retryable, log_failure
 from zzol_relay.database.failed_attempts import FailedAttempt, FailedAttempts
 from zzol_relay.database.inbox import Inbox
+from zzol_relay.database.pools import protect_pool
 from zzol_relay.settings import Settings
 from zzol_relay.streams.consumer_group import Received
 
@@ -367,6 +368,7 @@ def _is_unavailable(error: BaseException) -> bool:
 
 def _read_committed(engine: Engine | AsyncEngine) -> Engine | AsyncEngine:
     """Switching the level and back costs each transaction four round trips. So do it only if necessary."""
+    protect_pool(engine)
     # This is the argument of create_engine(). The server's default would not do: it may change with a failover.
     if getattr(engine.dialect, "_on_connect_isolation_level", None) == "READ COMMITTED":
         return engine

@@ -1,0 +1,37 @@
+"""Keeps a pool from shrinking when a connection with its own isolation level dies.
+
+SQLAlchemy sets the level back when the connection returns. If that statement fails, the pool never gets its place back,
+and after a few restarts of the database it has none left.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+from sqlalchemy import Engine, event
+from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy.pool import ConnectionPoolEntry
+
+__all__ = ["protect_pool"]
+
+
+def protect_pool(engine: Engine | AsyncEngine) -> None:
+    """Call it before you change the isolation level of this engine's connections. You may call it again."""
+    if not event.contains(engine.pool, "reset", _guard_finalizers):
+        event.listen(engine.pool, "reset", _guard_finalizers)
+
+
+def _guard_finalizers(connection: Any, entry: Any, state: object) -> None:
+    # A detached connection has no entry.
+    if finalizers := getattr(entry, "finalize_callback", None):
+        for place, finalizer in enumerate(tuple(finalizers)):
+            finalizers[place] = functools.partial(_finalize, entry, finalizer)
+
+
+def _finalize(entry: ConnectionPoolEntry, finalizer: Callable[[Any], None], connection: Any) -> None:
+    try:
+        finalizer(connection)
+    except Exception as error:
+        entry.invalidate(error)
