@@ -30,6 +30,10 @@ class Cursor(NamedTuple):
 
 BEGINNING = datetime(2000, 1, 1)
 
+_QUIET_MS = 300_000
+"""``kept_from`` of a shard that nobody needs anything of follows the clock, in such steps and so far behind."""
+_RANGES = 64
+
 
 class Witness(NamedTuple):
     """An entry. ``mark`` is the end of its event's id, because a Redis that has lost an entry may use its id again."""
@@ -39,7 +43,7 @@ class Witness(NamedTuple):
 
 
 UNVERIFIED = Witness("0-0", "unverified")
-"""No entry. As the witness of a shard, it makes the next check look up all events."""
+"""No entry. A witness with its mark makes the next check look up all events."""
 
 
 class PublishedEntry(NamedTuple):
@@ -71,13 +75,21 @@ class Holdings(NamedTuple):
     needed: str
     trim_ms: int
 
-    def kept_from(self, retention_ms: int) -> str:
-        """Nobody needs the entries below this id any more. A ``retention_ms`` of 0 is unknown or endless."""
-        # No further than the end, so that the state of an idle shard stays the same and need not be written.
+    def kept_from(self, retention_ms: int, before: str = "") -> str:
+        """Nobody needs the entries below this id any more. A ``retention_ms`` of 0 is unknown or endless.
+
+        A search for lost events reads all rows from that time on, of all shards. So it must not stay behind in an idle
+        shard. But mostly it stays what it was ``before``, so that it need not be written.
+        """
         end = behind(self.last_id)
         if not retention_ms or self.groups is None:
-            return self.first or end
-        return min(f"{max(0, self.now_ms - retention_ms)}-0", self.needed or end, end, key=entry_order)
+            needed = self.first or end
+        else:
+            needed = min(f"{max(0, self.now_ms - retention_ms)}-0", self.needed or end, end, key=entry_order)
+        if needed != end:
+            return needed
+        is_recent = _QUIET_MS <= self.now_ms - entry_order(before)[0] < 2 * _QUIET_MS
+        return later(end, before if is_recent else f"{max(0, self.now_ms - _QUIET_MS)}-0")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -86,8 +98,9 @@ class ShardState:
 
     Redis loses the end of a stream. So while it has the ``witness``, its newest entry at that check, it also has all
     that the check has looked up. Entries below ``kept_from`` were past their retention, and every group had
-    acknowledged them. Those below ``given_up_until`` are not sent again by a repair. ``doubted_at`` is set for a
-    while after a loss or a restart of Redis.
+    acknowledged them. Those below ``given_up_until`` are not sent again by a repair. Nor are those in ``left_out``:
+    the first and last entry of each loss that was left to the operator. ``doubted_at`` is set for a while after a loss
+    or a restart of Redis.
     """
 
     epoch: str = ""
@@ -96,6 +109,7 @@ class ShardState:
     given_up_until: str = ""
     groups: frozenset[str] = frozenset()
     doubted_at: datetime | None = None
+    left_out: tuple[tuple[str, str], ...] = ()
 
     @property
     def witnesses(self) -> tuple[Witness, ...]:
@@ -108,9 +122,21 @@ class ShardState:
         ``kept_from`` says nothing about a row that was never looked up: groups move past a lost entry too.
         """
         order = entry_order(row.entry_id)
-        if order < entry_order(self.given_up_until):
+        if order < entry_order(self.given_up_until) or (self.left_out and self.leaves_out(row.entry_id)):
             return False
         return order >= entry_order(self.kept_from) or row.cursor > checked
+
+    def leaves_out(self, entry_id: str) -> bool:
+        """Whether this entry was part of a loss that was left to the operator."""
+        return any(entry_order(first) <= entry_order(entry_id) <= entry_order(last) for first, last in self.left_out)
+
+    def without(self, first: str, last: str) -> ShardState:
+        """The state after these entries were left to the operator. Those before them are still owed."""
+        ranges = [each for each in self.left_out if entry_order(each[1]) >= entry_order(self.given_up_until)]
+        ranges = sorted([*ranges, (first, last)], key=lambda each: entry_order(each[0]))
+        if len(ranges) > _RANGES:
+            ranges[:2] = [(ranges[0][0], later(ranges[0][1], ranges[1][1]))]
+        return dataclasses.replace(self, left_out=tuple(ranges))
 
 
 def later(*entry_ids: str) -> str:

@@ -23,7 +23,10 @@ _SAME_REPAIR = 60.0
 
 
 class MissingEvent(NamedTuple):
-    """More about a row whose entry is missing. ``size`` is that of its data, in bytes."""
+    """More about a row whose entry is missing. ``size`` is that of its data, in bytes.
+
+    ``former`` are the entries that it had before earlier repairs.
+    """
 
     row: PublishedEntry
     event_id: str
@@ -31,6 +34,7 @@ class MissingEvent(NamedTuple):
     sequence: int | None
     replays: int
     size: int
+    former: Sequence[str]
 
 
 class RepairStore:
@@ -44,11 +48,14 @@ class RepairStore:
         """Leaves out rows that have been deleted."""
         c = self._t.c
         by_id = {row.id: row for row in rows}
-        fields = func.json_array(c.id, func.hex(c.event_id), c.channel, c.sequence, c.replays, func.length(c.payload))
+        about = (c.channel, c.sequence, c.replays, func.length(c.payload))
+        fields = func.json_array(c.id, func.hex(c.event_id), c.former_entry_ids, *about)
         found = self._db.read("repair", self._db.tables.by_id(select(fields).where(c.id.in_(by_id))))
+        # Each whole id ends with a space.
         return [
-            MissingEvent(by_id[id_], str(uuid.UUID(event_id)), *rest)
-            for id_, event_id, *rest in (orjson.loads(text) for (text,) in found)
+            MissingEvent(by_id[id_], str(uuid.UUID(event_id)), channel, sequence, replays, size, former)
+            for id_, event_id, ids, channel, sequence, replays, size in (orjson.loads(text) for (text,) in found)
+            for former in [(ids or "").split(" ")[:-1]]
         ]
 
     def keep(self, stream: str) -> float:

@@ -182,6 +182,7 @@ class Tables:
             Column("witness", ascii_name(64)),
             Column("kept_from", ascii_name(41)),
             Column("given_up_until", ascii_name(41)),
+            Column("left_out", blob()),
             Column("group_names", blob()),
             Column("doubted_at", utc_datetime()),
             # How many events the last repair has sent again.

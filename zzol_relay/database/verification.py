@@ -138,7 +138,9 @@ class VerificationStore:
 def _state(row: Row[Any]) -> ShardState:
     witness = UNVERIFIED if row.witness is None else Witness(*row.witness.split())
     groups = frozenset(orjson.loads(row.group_names or b"[]"))
-    return ShardState(row.epoch, witness, row.kept_from or "", row.given_up_until or "", groups, row.doubted_at)
+    left_out = tuple(map(tuple, orjson.loads(row.left_out or b"[]")))
+    bounds = row.kept_from or "", row.given_up_until or ""
+    return ShardState(row.epoch, witness, *bounds, groups, row.doubted_at, left_out)
 
 
 def _columns(state: ShardState) -> dict[str, Any]:
@@ -147,6 +149,7 @@ def _columns(state: ShardState) -> dict[str, Any]:
         "witness": " ".join(state.witness),
         "kept_from": state.kept_from,
         "given_up_until": state.given_up_until,
+        "left_out": orjson.dumps(state.left_out),
         "group_names": orjson.dumps(sorted(state.groups)),
         "doubted_at": state.doubted_at,
     }

@@ -161,7 +161,7 @@ class _Round:
                 cause if state.epoch not in ("", epoch) else "",
                 is_known=bool(state.kept_from or found.holdings.trim_ms),
             )
-            if found.letters.strip("PT") or key in self._suspects:
+            if found.letters.strip("PT") or state.witness.mark == UNVERIFIED.mark or key in self._suspects:
                 self._plan_search(shard, self._suspects.get(key, datetime.max))
             owed = later(state.kept_from, shard.state.given_up_until), state.witness.entry_id
             if found.letters == "A" and state.kept_from and later(*owed) == owed[1]:
@@ -282,8 +282,7 @@ class _Round:
                 extra={**about, "reason": loss.why_left},
             )
             # New events of their channels wait for them until this is saved.
-            until = later(shard.state.given_up_until, behind(loss.newest))
-            shard.state = dataclasses.replace(shard.state, given_up_until=until)
+            shard.state = shard.state.without(loss.oldest, loss.newest)
         epoch, cause = shard.state.epoch, shard.cause
         if not cause:
             epoch, cause = self._verifier.announce_loss(shard.key, loss.newest) or (epoch, "other")
@@ -293,7 +292,10 @@ class _Round:
         """Alert the operator if the loss reaches back further than the outbox does."""
         holdings, shard.may_lack = shard.holdings, None
         age = timedelta(milliseconds=holdings.now_ms - entry_order(oldest)[0])
-        if age <= self._repair.rows_are_kept(shard.key):
+        kept = self._repair.rows_are_kept(shard.key)
+        # The loss begins behind the newest entry that has survived.
+        young = min(f"{max(0, holdings.now_ms - kept // timedelta(milliseconds=1))}-0", newest, key=entry_order)
+        if age <= kept or self._verifier.has_any(shard.key, young, newest):
             return
         if not shard.has_all_rows:
             why = "the stream held events that are older than the outbox keeps them (those are gone for good)"
@@ -317,13 +319,16 @@ class _Round:
             given_up = later(state.given_up_until, state.kept_from)
             state = dataclasses.replace(state, given_up_until=given_up, doubted_at=None)
         if state.doubted_at is None:
-            state = dataclasses.replace(state, kept_from=shard.holdings.kept_from(shard.retention_ms))
+            state = dataclasses.replace(state, kept_from=shard.holdings.kept_from(shard.retention_ms, state.kept_from))
         if caught_up and state.kept_from and not shard.cause and (needed := _oldest_needed(shard)):
             state = dataclasses.replace(state, kept_from=later(state.kept_from, needed))
         self._states[shard.key] = state
 
     def _leave_unverified(self, key: str) -> None:
-        self._states[key] = dataclasses.replace(self._states.get(key, ShardState()), witness=UNVERIFIED)
+        state = self._states.get(key, ShardState())
+        # The witness's id still says how far a loss reaches.
+        witness = UNVERIFIED._replace(entry_id=state.witness.entry_id or UNVERIFIED.entry_id)
+        self._states[key] = dataclasses.replace(state, witness=witness)
 
 
 def _oldest_needed(shard: _Shard) -> str:
@@ -336,14 +341,15 @@ def _oldest_needed(shard: _Shard) -> str:
     if not holdings.first:
         return ""
     looked_up = f"{holdings.now_ms - 2 * SLOWEST_MARKING // timedelta(milliseconds=1)}-0"
-    return min(later(holdings.first, holdings.kept_from(shard.retention_ms)), looked_up, key=entry_order)
+    needed = holdings.kept_from(shard.retention_ms, shard.state.kept_from)
+    return min(later(holdings.first, needed), looked_up, key=entry_order)
 
 
 def _bound_losses(shards: Mapping[str, _Shard], page: Iterable[PublishedEntry], missing: Collection[int]) -> None:
     """The cleanup deletes the oldest rows first. So if a row from before the loss is left, all lost ones are."""
     for row in page:
         shard = shards.get(row.stream_key)
-        if shard and shard.may_lack and row.entry_id:
+        if shard and shard.may_lack and row.entry_id and not shard.state.leaves_out(row.entry_id):
             first, last = shard.may_lack
             if row.entry_id == first or (row.id not in missing and later(row.entry_id, last) == last):
                 shard.has_all_rows = True

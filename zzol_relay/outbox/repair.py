@@ -8,12 +8,14 @@ import functools
 from collections.abc import Callable, Sequence
 from datetime import datetime, timedelta
 
-from zzol_relay.core.shard_state import PublishedEntry, later
+from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.errors import BrokerUnavailableError
+from zzol_relay.core.shard_state import PublishedEntry, Witness, later
 from zzol_relay.database.instances import InstanceStore
 from zzol_relay.database.repair import MissingEvent, RepairStore
 from zzol_relay.settings import Settings
 from zzol_relay.streams.keys import logical_stream
-from zzol_relay.streams.verification import Memory, Verifier
+from zzol_relay.streams.verification import AT_ONCE, Memory, Verifier
 
 __all__ = ["Repair", "ShardLoss"]
 
@@ -23,11 +25,12 @@ _ENVELOPE = 250
 
 @dataclasses.dataclass(slots=True)
 class ShardLoss:
-    """What one shard has lost, up to the entry ``newest``.
+    """What one shard has lost, from the entry ``oldest`` to ``newest``.
 
     Events that were published from ``left_since`` on are left to the operator, if that is set.
     """
 
+    oldest: str
     newest: str = ""
     sent_again: int = 0
     left_since: datetime | None = None
@@ -62,10 +65,13 @@ class Repair:
         events = self._store.describe([row for row, _ in missing])
         memories = self._verifier.remembered(key, [(event.event_id, event.channel) for event in events])
         remembered = {event.row.id for event, memory in zip(events, memories, strict=True) if _has_had(memory, event)}
-        lost = [event for event in events if event.row.id not in remembered & may_be_trimmed]
+        may_be_trimmed |= self._had_before(key, [event for event in events if event.row.id in remembered])
+        not_lost = remembered & may_be_trimmed
+        lost = [event for event in events if event.row.id not in not_lost]
         if not lost:
             return
-        loss, stream = self._losses.setdefault(key, ShardLoss()), logical_stream(key)
+        loss, stream = self._losses.setdefault(key, ShardLoss(lost[0].row.entry_id)), logical_stream(key)
+        loss.oldest = min(loss.oldest, *(event.row.entry_id for event in lost), key=entry_order)
         loss.newest = later(loss.newest, *(event.row.entry_id for event in lost))
         self._bytes[stream] += sum(event.size + _ENVELOPE for event in lost)
         if loss.left_since is not None:
@@ -94,6 +100,17 @@ class Repair:
     def rows_are_kept(self, key: str) -> timedelta:
         """How long the outbox keeps the published rows of a shard at least."""
         return timedelta(seconds=max(self._settings.retention, self._store.keep(logical_stream(key))))
+
+    def _had_before(self, key: str, events: Sequence[MissingEvent]) -> set[int]:
+        """The rows whose former entries the shard has, or has trimmed: it is a copy from before their repair."""
+        former = [(event.row.id, Witness(entry_id, event.row.mark)) for event in events for entry_id in event.former]
+        had = set()
+        for some in (former[start : start + AT_ONCE] for start in range(0, len(former), AT_ONCE)):
+            found = self._verifier.look_up({key: ("", [entry for _, entry in some])}).get(key)
+            if found is None:
+                raise BrokerUnavailableError(f"Redis does not say which entries {key} has")
+            had |= {id_ for (id_, _), letter in zip(some, found.letters, strict=True) if letter != "A"}
+        return had
 
     @functools.cached_property
     def _earlier_release(self) -> str:

@@ -22,6 +22,8 @@ __all__ = ["AT_ONCE", "Lookup", "Memory", "Verifier"]
 
 AT_ONCE = 250
 """Entries in one call of a script. Redis serves nobody else while it runs."""
+# XRANGE alone would send the entry, which need not be text.
+_HAS_ANY = "return #redis.call('XRANGE', KEYS[1], ARGV[1], ARGV[2], 'COUNT', 1)"
 
 
 class Lookup(NamedTuple):
@@ -77,6 +79,10 @@ class Verifier:
             script = ("EVAL", scripts.VERIFY_ENTRIES, "2", key, ShardKeys(key).shard)
             commands[key] = (*script, epoch, "1" if describe else "", *pairs)
         return {key: _lookup(reply) for key, reply in self._ask(commands).items() if reply is not None}
+
+    def has_any(self, stream_key: str, first: str, last: str) -> bool:
+        """Whether the shard has an entry from one id to another. False if Redis does not answer."""
+        return bool(self._ask({stream_key: ("EVAL", _HAS_ANY, "1", stream_key, first, last)}).get(stream_key))
 
     def remembered(self, stream_key: str, events: Sequence[tuple[str, str]]) -> list[Memory]:
         """What Redis remembers of events, given as (event id, channel). Raises ``BrokerUnavailableError``."""

@@ -65,6 +65,7 @@ def upgrade() -> None:
         sa.Column("witness", ascii_name(64)),
         sa.Column("kept_from", ascii_name(41)),
         sa.Column("given_up_until", ascii_name(41)),
+        sa.Column("left_out", blob()),
         sa.Column("group_names", blob()),
         sa.Column("doubted_at", time()),
         sa.Column("repaired", sa.BigInteger()),
