@@ -38,7 +38,6 @@ def add_old_entry(here):
 def test_a_loss_that_was_left_to_the_operator_does_not_hide_a_larger_one(behind, restore):
     here = behind(**{"restore": restore} if restore == "manual" else {})
     here.publish("A", 3)
-    here.age(600)
     here.older.save()
     here.publish("B")
     start_an_earlier_release(here)

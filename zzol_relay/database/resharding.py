@@ -155,7 +155,7 @@ class ReshardStore:
                 raise ReshardError(f"somebody else has changed the shards of {stream}")
             self._outdate_checks(connection)
             sealed = update(t.shard).where(t.shard.c.stream_key.in_(new))
-            connection.execute(sealed.values(given_up_until=behind(moved)))
+            connection.execute(sealed.values(given_up_until=behind(moved), left_out=None))
             for keys, names in ((new, groups), (old[len(new) :], [])):
                 chosen = update(t.shard).where(t.shard.c.stream_key.in_(keys))
                 connection.execute(chosen.values(group_names=orjson.dumps(names)))
