@@ -206,4 +206,6 @@ class ReshardStore:
 
     def _outdate_checks(self, connection: Connection) -> None:
         """A loss check that has begun must not save what it has read before."""
-        connection.execute(update(self._t.check).values(version=self._t.check.c.version + 1))
+        c = self._t.check.c
+        # With sql_safe_updates, an UPDATE has to name the key.
+        connection.execute(update(self._t.check).where(c.id > 0).values(version=c.version + 1))

@@ -114,11 +114,12 @@ class VerificationStore:
             "rechecked_at": new.rechecked.at,
             "rechecked_id": new.rechecked.id,
         }
+        unchanged = update(check).where(check.c.id == _ROW, check.c.version == old.version)
 
         def work(connection: Connection) -> bool:
             if not old.version:
                 connection.execute(check.insert().values(id=_ROW, **values))
-            elif not connection.execute(update(check).where(check.c.version == old.version).values(values)).rowcount:
+            elif not connection.execute(unchanged.values(values)).rowcount:
                 return False
             for key in sorted(changed.keys() - old.shards.keys()):
                 # A process of an earlier release may insert it too.
