@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -21,6 +22,7 @@ from loadtest.chaos.redises import ClusterRedis, SentinelRedis
 from loadtest.chaos.shared import TABLES, streams
 from loadtest.proxy import TcpProxy
 from loadtest.run.stack import DURABLE, Program, through
+from tests.support.waiting import wait_until
 from zzol_relay import Settings, migrate, sql_api
 from zzol_relay.embedded import RedisServer, free_port
 from zzol_relay.embedded.process import HOST
@@ -79,6 +81,8 @@ class Stack:
             self.servers = [*self.hubs, *self.producers, *self.workers]
             with ThreadPoolExecutor(len(self.servers) + 1) as pool:
                 list(pool.map(Program.start, [*self.servers, self.clients]))
+            # The relay repairs a shard only if a worker has seen it before. Otherwise it alerts the operator.
+            wait_until(lambda: self._seen_shards() >= sum(one.shards for one in streams(plan.activities)), 60)
             self._exits = self._exits.pop_all()
 
     @property
@@ -91,6 +95,11 @@ class Stack:
 
     def __exit__(self, *exc_info: object) -> None:
         self._exits.close()
+
+    def _seen_shards(self) -> int:
+        time.sleep(0.1)
+        with self.engine.connect() as connection:
+            return int(connection.scalar(text("SELECT COUNT(*) FROM zzol_relay_shard WHERE kept_from <> ''")))
 
     def _start_redis(self, plan: Plan) -> tuple[RedisServer, str]:
         if plan.redis == "single":
