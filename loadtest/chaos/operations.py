@@ -22,7 +22,7 @@ _ABOUT_PROCESSES = ("health", "circuit", "stalled")
 
 
 class Operator:
-    """``actions`` has what it can do, by the name in the schedule; each takes seconds. Call one at a time.
+    """``actions`` has what it can do, by the name in the schedule; each takes seconds. Change one stream at a time.
 
     Like a person, it repeats a command that fails.
     """

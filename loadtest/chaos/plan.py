@@ -90,6 +90,11 @@ class Plan:
         unchosen = {name for bit, name in enumerate(("short-retention", "snapshots")) if not self.seed >> bit & 1}
         return sorted(ACTIVITIES.keys() - self.without - unchosen)
 
+    @property
+    def reshards_first(self) -> bool:
+        """Among the faults a change of shards seldom ends. So two of three seeds make one before they begin."""
+        return "reshard" not in self.without and self.seed % 3 != 2
+
     def loses_entries(self, kind: str) -> bool:
         """Whether Redis may lose entries that it has acknowledged during such a fault."""
         return kind in LOSSES or kind == "redis-failover" or self.has_two_primaries(kind)
@@ -112,7 +117,7 @@ def schedule(plan: Plan) -> list[Fault]:
 
 
 def operations(plan: Plan) -> list[Fault]:
-    """What the operator does, in order. Each step waits for the one before it, but not for the faults."""
+    """What the operator does, in order. A step waits for the last one of its kind, but not for the faults."""
     rng = random.Random(f"{plan.seed} operations")
     kinds = ("pause-consumer", "pause-room", f"pause-{DURABLE}", "reshard-room", "reshard-room", f"reshard-{DURABLE}")
     steps, at = [], rng.uniform(1.0, 4.0)

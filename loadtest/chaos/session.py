@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from typing import cast
 
 import redis
 from sqlalchemy.exc import SQLAlchemyError
@@ -16,12 +18,12 @@ from loadtest.chaos.evidence import collect, count_actions
 from loadtest.chaos.facts import Entry, Evidence, Finding, during
 from loadtest.chaos.operations import Operator
 from loadtest.chaos.plan import Plan, operations, schedule
-from loadtest.chaos.shared import CALM, ActionLog, streams
+from loadtest.chaos.shared import CALM, DURABLE, ActionLog, streams
 from loadtest.chaos.stack import Stack, stop_all
 from loadtest.chaos.verdict import judge
 from loadtest.chaos.views import watch_streams
 from loadtest.run.faults import FaultRunner, Occurrence, Targets
-from loadtest.run.plan import Fault
+from loadtest.run.plan import Fault, Kind
 from loadtest.run.stack import Program
 from zzol_relay import RelayError, Settings
 
@@ -85,7 +87,9 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
         operator = Operator(Settings.load(stack.environment), streams(plan.activities), log, plan.seed)
         began = time.time()
         with watch_streams(stack.redis_url) as views:
+            first = _reshard_first(plan, stack, operator, progress)
             happened, troubles = _break_things(plan, stack, operator, directory, progress)
+        happened = [*first, *happened]
         for one in happened:
             log.write(f"{one.fault} {' '.join(one.killed)} lasted from {one.began:.3f} to {one.over:.3f}")
             if one.went_wrong or not one.over:
@@ -130,20 +134,39 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
     )
 
 
+def _reshard_first(plan: Plan, stack: Stack, operator: Operator, progress: Callable[[str], None]) -> list[Occurrence]:
+    """Change the shards under load but without faults, so that the losses that follow meet moved entries."""
+    if not plan.reshards_first:
+        return []
+    progress("changing the number of shards")
+    steps = [Fault(cast(Kind, f"reshard-{name}"), 0.0) for name in ("room", DURABLE)]
+    commands = _Faults(stack, steps, operator.actions, time.time(), plan.seed)
+    operator.give_up_in(_LONGEST_WAIT * plan.patience)
+    commands.start()
+    commands.wait(_LONGEST_WAIT * plan.patience + 90.0)
+    operator.give_up_in(math.inf)
+    return commands.occurrences
+
+
 def _break_things(
     plan: Plan, stack: Stack, operator: Operator, directory: Path, progress: Callable[[str], None]
 ) -> tuple[list[Occurrence], list[str]]:
     """Returns when the time is over and the producers have stopped: what happened, and which of them failed."""
     began = time.time()
     faults = _Faults(stack, schedule(plan), stack.faults, began, plan.seed)
-    commands = _Faults(stack, operations(plan), operator.actions, began, plan.seed)
-    faults.start()
-    commands.start()
+    # Pauses do not wait for a change of shards, which may take until the faults are over.
+    commands = [
+        _Faults(stack, [step for step in operations(plan) if step.kind.startswith(kind)], operator.actions, began, 0)
+        for kind in ("pause", "reshard")
+    ]
+    for runner in (faults, *commands):
+        runner.start()
     while (left := began + plan.seconds - time.time()) > 0:
         progress(f"{plan.seconds - left:.0f} of {plan.seconds:g} s")
         time.sleep(min(0.5, left))
     progress("waiting until everything is published and handled")
-    commands.cancel()
+    for runner in commands:
+        runner.cancel()
     faults.finish()
     (directory / CALM).touch()
     if "deadlocks" not in plan.without:
@@ -151,8 +174,10 @@ def _break_things(
     troubles = stop_all(stack.producers)
     # On a busy machine, the consumer catches up only now. A change of shards waits for that.
     operator.give_up_in(_LONGEST_WAIT * plan.patience)
-    commands.wait(_LONGEST_WAIT * plan.patience + 90.0)
-    return sorted([*faults.occurrences, *commands.occurrences], key=lambda one: one.began), troubles
+    for runner in commands:
+        runner.wait(_LONGEST_WAIT * plan.patience + 90.0)
+    happened = (one for runner in (faults, *commands) for one in runner.occurrences)
+    return sorted(happened, key=lambda one: one.began), troubles
 
 
 def _gather(
