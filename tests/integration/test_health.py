@@ -24,7 +24,7 @@ from zzol_relay.probes import serve_probes
 
 LOOPS = {
     "heartbeat", "poller", "poller-lease", "scheduled", "scheduled-busy", "recovery", "retries", "pauses",
-    "overdue-cleanup", "dispatcher", "settler", "parking", "trim",
+    "overdue-cleanup", "dispatcher", "settler", "parking", "trim", "loss-check",
 }  # fmt: skip
 
 
