@@ -144,7 +144,7 @@ async def test_history_is_read_from_all_nodes(sqlite_engine, make_relay, cluster
     async with relay:
         for room in ROOMS:
             await relay.publish(tap(room, 1))
-        got = [await shard.read(room, "0-1") for shard in shards for room in ROOMS]
+        got = [await shard.read(room, "0-0") for shard in shards for room in ROOMS]
         for shard in shards:
             await shard.close()
     assert sum(len(each.items) for each in got) == len(ROOMS)
