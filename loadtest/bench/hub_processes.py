@@ -114,7 +114,7 @@ def hub_server(
 
         async with (
             relay.hub("room", tokens=None, publish=forward) as hub,
-            serve(hub.websocket_handler, "127.0.0.1", port, **hub.websocket_options) as server,
+            serve(hub.websocket_handler, "127.0.0.1", port, backlog=2048, **hub.websocket_options) as server,
         ):
             yield server
 

@@ -45,7 +45,8 @@ def test_loops_survive_an_outage_of_the_database(engine, make_relay, database_se
         assert f"loop={vars(failure)['loop']}" in failure.getMessage()
         assert "[SQL" not in failure.getMessage()
     ends = [vars(record) for record in caplog.records if "a background loop works again" in record.getMessage()]
-    assert [end["failures"] > 0 for end in ends if end["loop"] == "poller-lease"] == [True]
+    # A server that is starting may let a loop work, and fail it once more.
+    assert {end["failures"] > 0 for end in ends if end["loop"] == "poller-lease"} == {True}
 
 
 @pytest.mark.usefixtures("relay_tables")

@@ -209,7 +209,9 @@ async def test_a_primary_that_sentinel_has_replaced_is_left_though_it_accepts_wr
         redis.Redis.from_url(new.url) as client,
     ):
         url = f"sentinel://127.0.0.1:{sentinel.port}/main"
-        relay = make_relay(sqlite_engine, [Stream(name="room")], start=False, redis_url=url, redis_timeout=10)
+        # A process that is late in reading the numbers of shards asks Redis for them, over another connection.
+        slow = {"redis_timeout": 10, "heartbeat_interval": 300}
+        relay = make_relay(sqlite_engine, [Stream(name="room")], start=False, redis_url=url, **slow)
 
         def commit(event: Event) -> None:
             with relay.begin(sqlite_engine) as connection:
