@@ -103,16 +103,16 @@ def _hello(epoch: str, channel: bytes) -> bytes:
 def _recover(services: Services, count: int, channels: int) -> tuple[float, int]:
     """The seconds in which clients connect and get events that only the database has, and how many they lack."""
     engine = services.engine
-    with _empty_tables(services) as tables, Processes() as server, Processes() as players:
+    with _empty_tables(services) as tables, RedisServer() as empty, Processes() as server, Processes() as players:
         rows = Rows(channels * _MISSED, Status.PUBLISHED, 3600.0, channels, _MISSED, _STREAM.shards)
         replace_rows(engine, tables, rows)
-        Relay(engine, [_STREAM], redis_url=services.redis_url, worker=False).start().stop()
+        Relay(engine, [_STREAM], redis_url=empty.url, worker=False).start().stop()
         with engine.begin() as connection:
             # The clients count messages by their time.
             change = text(f"UPDATE {tables.outbox.name} SET stream_entry_id = CONCAT(id, '-0'), payload = :data")
             connection.execute(change, {"data": b'{"t":%d,"pad":"%s"}' % (time.time_ns(), b"x" * 60)})
             epoch = connection.execute(tables.layout.select()).one().durable_epoch
-        server.start(1, hub_server, services.database_url, services.redis_url, 0, _STREAM)
+        server.start(1, hub_server, services.database_url, empty.url, 0, _STREAM)
         (port,) = server.receive(_PATIENCE)
         began = time.perf_counter()
         players.start(1, clients, port, count, channels, 0, JSON._replace(hello=functools.partial(_hello, epoch)), 500)
