@@ -28,6 +28,7 @@ from loadtest.chaos.shared import (
     ACCOUNTS,
     BUSY_ROOMS,
     DURABLE,
+    GENTLE,
     ActionLog,
     application_engine,
     remember,
@@ -56,8 +57,9 @@ class Producer:
     """Each method with a ``stop`` event runs in a thread of its own, until the event is set."""
 
     def __init__(
-        self, relay: Relay, engine: Engine, log: ActionLog, rng: random.Random, activities: frozenset[str]
+        self, relay: Relay, engine: Engine, log: ActionLog, rng: random.Random, activities: frozenset[str], gentle: Path
     ) -> None:
+        self._gentle = gentle
         self._relay = relay
         self._engine = engine
         self._log = log
@@ -78,7 +80,7 @@ class Producer:
 
     def transact(self, stop: threading.Event) -> None:
         """Run one transaction after the other."""
-        while not stop.wait(self._rng.uniform(0.0, 0.05)):
+        while not stop.wait(self._rng.uniform(0.0, 3.0 if self._gentle.exists() else 0.05)):
             self._steps.clear()
             try:
                 with self._transaction() as target:
@@ -180,7 +182,7 @@ class Producer:
     def publish(self, stop: threading.Event) -> None:
         """Publish one event after the other. Log each before it is sent, and after its answer."""
         rng = random.Random(self._rng.random())
-        while not stop.wait(rng.uniform(0.0, 0.2)):
+        while not stop.wait(rng.uniform(0.0, 3.0 if self._gentle.exists() else 0.2)):
             event, once = _event("tapped", rng), rng.random() < 0.3
             self._log.write(f"direct sends: {event.event_id} {event.channel}")
             outcomes = [self._send(event, once)]
@@ -217,7 +219,8 @@ def _main(directory: str, name: str, seed: str, *activities: str) -> None:
     engine = application_engine()
     # Half of the backends run the fallback worker in their own process, which is the default.
     with Relay(engine, streams(activities), worker=name[-1] in "02468", name=name) as relay:
-        producer = Producer(relay, engine, log, random.Random(f"{seed} {name} {life}"), frozenset(activities))
+        rng = random.Random(f"{seed} {name} {life}")
+        producer = Producer(relay, engine, log, rng, frozenset(activities), Path(directory, GENTLE))
         print("ready", flush=True)
         with ThreadPoolExecutor() as pool:
             tasks = [pool.submit(producer.transact, stop)]

@@ -18,7 +18,7 @@ from loadtest.chaos.evidence import collect, count_actions
 from loadtest.chaos.facts import Entry, Evidence, Finding, during
 from loadtest.chaos.operations import Operator
 from loadtest.chaos.plan import Plan, operations, schedule
-from loadtest.chaos.shared import CALM, DURABLE, ActionLog, streams
+from loadtest.chaos.shared import CALM, DURABLE, GENTLE, ActionLog, streams
 from loadtest.chaos.stack import Stack, stop_all
 from loadtest.chaos.verdict import judge
 from loadtest.chaos.views import watch_streams
@@ -82,12 +82,15 @@ class _Faults(FaultRunner):
 def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda text: None) -> Outcome:
     """Run the plan. Logs go to ``directory``. Raises ``EmbeddedServiceError`` if a server cannot be started."""
     progress("starting")
+    if plan.reshards_first:
+        (directory / GENTLE).touch()
     with Stack(plan, directory) as stack:
         log = ActionLog(directory / "operator.log")
         operator = Operator(Settings.load(stack.environment), streams(plan.activities), log, plan.seed)
         began = time.time()
         with watch_streams(stack.redis_url) as views:
             first = _reshard_first(plan, stack, operator, progress)
+            (directory / GENTLE).unlink(missing_ok=True)
             happened, troubles = _break_things(plan, stack, operator, directory, progress)
         happened = [*first, *happened]
         for one in happened:
@@ -135,7 +138,7 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
 
 
 def _reshard_first(plan: Plan, stack: Stack, operator: Operator, progress: Callable[[str], None]) -> list[Occurrence]:
-    """Change the shards under load but without faults, so that the losses that follow meet moved entries."""
+    """Change the shards without faults, so that the losses that follow meet moved entries."""
     if not plan.reshards_first:
         return []
     progress("changing the number of shards")

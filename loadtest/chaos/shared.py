@@ -23,6 +23,7 @@ __all__ = [
     "CALM",
     "CONSUMED",
     "DURABLE",
+    "GENTLE",
     "HEARD",
     "MAX_SHARDS",
     "RECEIVED",
@@ -50,6 +51,8 @@ RECEIVED = "received"
 """The file with what the WebSocket clients got."""
 CALM = "calm"
 """This file exists when the faults are over."""
+GENTLE = "gentle"
+"""While this file exists, the producers send so little that the consumer keeps up."""
 ACCOUNTS = 4
 BUSY_ROOMS = 4
 
