@@ -215,8 +215,12 @@ async def test_direct_events_of_a_process_that_does_not_read_the_database(
     assert channels(redis_client, 4) == each_room(1)
 
 
-def test_running_processes_note_the_number_again_after_a_loss(make, no_database, redis_client):
-    make(4)
+@pytest.mark.parametrize("paused", [False, True])
+def test_running_processes_note_the_number_again_after_a_loss(paused, make, no_database, redis_client):
+    running = make(4)
+    if paused:
+        running.pauses.pause("stream", "room", reason="test", force=True)
+        wait_until(lambda: running._pauses.streams)
     script = make(1, on=no_database)
     wait_until(lambda: script.streams["room"].shards == 4)
     redis_client.flushall()

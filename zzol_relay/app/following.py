@@ -92,8 +92,8 @@ class Following:
 
     def write_notes(self) -> None:
         """Tell processes without a database the numbers of shards, unless Redis has them."""
-        # In this order. While a stream is paused, its number may be about to change.
-        epochs, paused = self.publisher.epochs(), self.pauses.streams
+        # In this order, so that no number is noted in an epoch that a change of shards has begun.
+        epochs, paused = self.publisher.epochs(), self.changing()
         if self._has_read:
             self._notes.write({name: n for name, n in self._layouts.shards().items() if name not in paused}, epochs)
 

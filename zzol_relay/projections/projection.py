@@ -155,7 +155,8 @@ class Projection(Mapping[str, S]):
         return self._shard(key).visible[key]
 
     def __iter__(self) -> Iterator[str]:
-        return iter([key for shard in self._shards.values() for key in shard.visible])
+        # A process that has yet to learn the number of shards may load states that it would look for elsewhere.
+        return iter([key for shard in self._shards.values() for key in shard.visible if self._shard(key) is shard])
 
     def __len__(self) -> int:
         return sum(len(shard.visible) for shard in self._shards.values())
