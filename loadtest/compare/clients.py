@@ -33,7 +33,7 @@ async def _listen(pipe: Connection, port: int) -> None:
 
     async def client(room: int) -> None:
         url, channel = f"ws://127.0.0.1:{port}/", f"room:r{room}"
-        commands = {
+        commands: dict[int, dict[str, Any]] = {
             _JOIN: {"subscribe": {"channel": channel}},
             _JOIN_AGAIN: {"subscribe": {"channel": channel}},
             _LOAD: {"history": {"channel": channel, "limit": 256, "reverse": True}},
