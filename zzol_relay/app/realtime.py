@@ -44,11 +44,10 @@ class RealTime:
         database: Database,
         declare: Callable[[], None],
     ) -> None:
-        def admit(event: Event) -> Event:
+        def admit(stream: str) -> None:
             # A direct event has no place to wait in.
-            if pauses.current and (pause := pauses.of("stream", event.stream)):
+            if pauses.current and (pause := pauses.of("stream", stream)):
                 raise PausedError(f"{pause}. The event was not published; '{pause.resume_command}' lifts the pause")
-            return complete(event)
 
         self._observe = observe
         self._streams = streams
@@ -56,8 +55,8 @@ class RealTime:
         self._database = database
         self._declare = declare
         self._projections: list[Projection[Any]] = []
-        self.direct = DirectPublisher(settings, streams, admit, observe)
-        self.direct_sync = SyncDirectPublisher(settings, streams, admit, observe)
+        self.direct = DirectPublisher(settings, streams, complete, observe, admit)
+        self.direct_sync = SyncDirectPublisher(settings, streams, complete, observe, admit)
         self.guards = Guards(settings, observe)
         self.requests = Requests(
             settings,
@@ -106,6 +105,7 @@ class RealTime:
         durable = [feed.stream for feed in feeds if self._streams[feed.stream].durable]
         hub = Hub(
             feeds, authenticator, callbacks, observe=self._observe,
+            forward=functools.partial(self.direct.forward, gather=True),
             noted_epoch=functools.partial(noted_epoch, self._database),
             # A hub may start before its relay.
             log=ChannelLog(self._database, self._settings, self._declare if durable else lambda: None),

@@ -21,6 +21,7 @@ from zzol_relay.core.events import Event, event_of
 from zzol_relay.core.inbound_event import InboundEvent
 from zzol_relay.database.positions import Position, read_position
 from zzol_relay.hub.callbacks import Callbacks, OnPublish, OnRpc, OnSend, OnSnapshot, OnSubscribe, OnUnsubscribe
+from zzol_relay.hub.forwarding import Forward
 from zzol_relay.hub.hub import Hub
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.publication import Render
@@ -221,7 +222,7 @@ class Relay(InspectedRelay):
         subscribe: OnSubscribe | None = None,
         snapshot: OnSnapshot | None = None,
         unsubscribe: OnUnsubscribe | None = None,
-        publish: OnPublish | None = None,
+        publish: OnPublish | Forward | None = None,
         rpc: OnRpc | None = None,
         send: OnSend | None = None,
         render: Render | None = None,
@@ -239,6 +240,7 @@ class Relay(InspectedRelay):
         - ``subscribe(member)`` returns whether it may enter. The default is ``member.granted``: a token allows it.
         - ``snapshot(member)`` returns the ``Snapshot`` of the room for a client that cannot recover.
         - ``publish(member, data)`` gets what a member publishes. Check it, and pass it to ``relay.publish()``.
+          With ``publish=Forward()``, the hub passes it on unchanged, which costs much less.
         - ``rpc(client, method, data)`` returns the answer to a call.
         - ``send(client, data)`` gets a message that wants no answer. It cannot be async.
         - ``unsubscribe(member)`` is called when a member that was allowed in has gone. It cannot be async.

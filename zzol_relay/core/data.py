@@ -20,7 +20,7 @@ import orjson
 
 from zzol_relay.core.errors import InvalidEventError, PayloadTooLargeError
 
-__all__ = ["JsonText", "decode_data", "encode_data", "format_data", "read_data"]
+__all__ = ["JsonText", "check_json", "decode_data", "encode_data", "format_data", "read_data"]
 
 _MAX_DEPTH = 254
 """orjson writes no more levels."""
@@ -39,7 +39,7 @@ class JsonText:
     text: bytes
 
     def __post_init__(self) -> None:
-        _check(self.text)
+        check_json(self.text)
 
 
 _decode = msgspec.json.Decoder().decode
@@ -61,13 +61,13 @@ def read_data(text: bytes) -> Any:
     try:
         value = decode_data(text)
     except ValueError as error:
-        _check(text)
+        check_json(text)
         raise InvalidEventError("data", f"not JSON: {error}") from None
     if len(text) > _SHORT:
         try:
             orjson.dumps(value)
         except orjson.JSONEncodeError:
-            _check(text)
+            check_json(text)
     return value
 
 
@@ -83,7 +83,8 @@ def format_data(text: bytes, indent: int = -1) -> str:
     return text.decode()
 
 
-def _check(text: bytes) -> None:
+def check_json(text: bytes) -> None:
+    """Raises ``InvalidEventError`` unless the text could be the data of an event."""
     try:
         value = orjson.loads(text)
         if len(text) > _SHORT:
@@ -109,7 +110,7 @@ def encode_data(data: object, limit: int) -> bytes:
         except orjson.JSONEncodeError as error:
             encoded = _encode_long_integers(data, error)
         if type(data) is orjson.Fragment:
-            _check(encoded)
+            check_json(encoded)
         # NaN was written as null. So only data with a null needs the slow search.
         elif b"null" in encoded and _has_non_finite(data):
             raise InvalidEventError("data", "NaN and infinities are not JSON")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
+import os
 import secrets
 import time
 import uuid
@@ -10,20 +12,40 @@ from datetime import UTC, datetime
 
 from zzol_relay.core.events import Event
 
-__all__ = ["RANDOM_BITS", "complete", "uuid7"]
+__all__ = ["RANDOM_BITS", "complete", "id_and_time", "uuid7"]
 
 RANDOM_BITS = 74
+_VARIANTS = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
+"""The first digit of a UUID's fourth group has only two random bits."""
 
 
 def complete(event: Event) -> Event:
     """Add an id and the time to an event that has none."""
     if event.event_id is not None and event.occurred_at is not None:
         return event
-    return dataclasses.replace(
-        event,
-        event_id=event.event_id or uuid7(time.time_ns() // 1_000_000, secrets.randbits(RANDOM_BITS)),
-        occurred_at=event.occurred_at or datetime.now(UTC),
-    )
+    event_id = event.event_id or uuid7(time.time_ns() // 1_000_000, secrets.randbits(RANDOM_BITS))
+    occurred_at = event.occurred_at or datetime.now(UTC)
+    if type(event) is not Event:
+        return dataclasses.replace(event, event_id=event_id, occurred_at=occurred_at)
+    # Twice as fast as replace().
+    return Event(
+        event.channel, event.type, event.data, sequence=event.sequence, schema_version=event.schema_version,
+        event_id=event_id, occurred_at=occurred_at, correlation_id=event.correlation_id,
+        causation_id=event.causation_id, traceparent=event.traceparent, latest=event.latest,
+    )  # fmt: skip
+
+
+def id_and_time() -> tuple[str, str]:
+    """The id and the time of a new event as its entry has them, for events that never become an ``Event``."""
+    micros, random = time.time_ns() // 1000, os.urandom(10).hex()
+    ms = f"{micros // 1000:012x}"
+    id_ = f"{ms[:8]}-{ms[8:]}-7{random[:3]}-{_VARIANTS[random[3]]}{random[4:7]}-{random[8:]}"
+    return id_, f"{_second(micros // 1_000_000)}.{micros % 1_000_000:06d}Z"
+
+
+@functools.lru_cache(1)
+def _second(unix_time: int) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(unix_time))
 
 
 def uuid7(unix_ms: int, random: int) -> uuid.UUID:

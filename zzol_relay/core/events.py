@@ -18,6 +18,7 @@ __all__ = [
     "MAX_SEQUENCE",
     "MAX_TYPE",
     "Event",
+    "attribute_fields",
     "encode_data",
     "entry_fields",
     "event_of",
@@ -192,6 +193,20 @@ def validate(event: Event) -> None:
         raise InvalidEventError("traceparent", f"{event.traceparent!r} is not a W3C traceparent")
 
 
+def attribute_fields(id: str, time: str, channel: str, type: str, source: str, version: str = "1") -> list[str | bytes]:
+    """The fields with which every stream entry begins."""
+    return [
+        "specversion", "1.0",
+        "id", id,
+        "type", type,
+        "source", source,
+        "subject", channel,
+        "time", time,
+        "datacontenttype", "application/json",
+        "schemaversion", version,
+    ]  # fmt: skip
+
+
 def entry_fields(event: Event, data: bytes, source: str) -> list[str | bytes]:
     """The fields of a stream entry, as a flat list: name, value, name, value, ...
 
@@ -201,16 +216,7 @@ def entry_fields(event: Event, data: bytes, source: str) -> list[str | bytes]:
         raise InvalidEventError("event_id", "missing; use the event that record() or publish() returned")
     # Replaces the offset: '2026-01-31T12:00:00.000000+00:00' ends with 'Z' instead.
     time = event.occurred_at.astimezone(UTC).isoformat("T", "microseconds")[:26] + "Z"
-    fields: list[str | bytes] = [
-        "specversion", "1.0",
-        "id", str(event.event_id),
-        "type", event.type,
-        "source", source,
-        "subject", event.channel,
-        "time", time,
-        "datacontenttype", "application/json",
-        "schemaversion", str(event.schema_version),
-    ]  # fmt: skip
+    fields = attribute_fields(str(event.event_id), time, event.channel, event.type, source, str(event.schema_version))
     if event.sequence is not None:
         # CloudEvents compares sequences as strings, so all have the same length.
         fields += ("sequence", f"{event.sequence:020d}")

@@ -9,6 +9,7 @@ from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.codes import CloseCode, RefusedError
 from zzol_relay.hub.connection import Connection, Frames
 from zzol_relay.hub.drain import DrainSignal
+from zzol_relay.hub.forwarding import Forward
 from zzol_relay.hub.hub import Hub
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.publication import NotRecoverableError
@@ -22,6 +23,7 @@ __all__ = [
     "CloseCode",
     "Connection",
     "DrainSignal",
+    "Forward",
     "Frames",
     "Grant",
     "Hub",

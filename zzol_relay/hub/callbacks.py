@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.hub.client import Client, Member
+from zzol_relay.hub.forwarding import Forward
 from zzol_relay.hub.publication import Render
 from zzol_relay.hub.recovery import Snapshot
 
@@ -29,7 +30,7 @@ class Callbacks:
     subscribe: OnSubscribe | None
     snapshot: OnSnapshot | None
     unsubscribe: OnUnsubscribe | None
-    publish: OnPublish | None
+    publish: OnPublish | Forward | None
     rpc: OnRpc | None
     render: Render | None
     send: OnSend | None = None

@@ -23,6 +23,8 @@ _log = get_logger("zzol_relay.hub")
 
 _BACKLOG_INTERVAL = 0.02
 _FIRST_WAIT = 0.001
+_MAX_JOINED = 64 * 1024
+"""Copying more bytes than this into one write costs more than it saves."""
 _NOBODY = Grant("")
 
 
@@ -47,8 +49,9 @@ class Client:
         self._limits = limits
         self._backlog: _Backlog | None = None
         self._turns = turns
-        self._queued: list[Frames] | None = None
+        self._queued: list[Frames] = []
         self._queued_bytes = 0
+        self._flush_is_due = False
         self._waiting: asyncio.Lock | None = None
         # A single message above this size, such as the presence of a full room, is allowed on top of max_buffered.
         self._large = limits.max_buffered // 2
@@ -81,11 +84,11 @@ class Client:
 
     def close(self, code: int, reason: str, *, abort: bool = False) -> None:
         if not abort:
-            self._write_queued()
+            self.flush()
         if not self.closed:
             self.closed_with = code
         self.dismissed = True
-        self._backlog = self._queued = None
+        self._backlog, self._queued, self._queued_bytes = None, [], 0
         try:
             # Without a reason, centrifuge-js ignores the code and always comes back.
             (self.connection.abort if abort else self.connection.close)(int(code), reason or "disconnected")
@@ -120,32 +123,45 @@ class Client:
             raise try_again("the client has not read the earlier messages yet") from None
 
     def _has_space(self) -> bool:
-        return self.unsent <= self._limits.max_buffered // 4
+        return self.unsent + self._queued_bytes <= self._limits.max_buffered // 4
+
+    def write(self, frames: Frames) -> None:
+        """Write at the end of this turn of the event loop, together with all else that the client gets in it."""
+        if self._queued_bytes > _MAX_JOINED:
+            self.flush()
+        self._queued.append(frames)
+        self._queued_bytes += len(frames.wire)
+        if not self._flush_is_due:
+            self._flush_is_due = True
+            self._turns.at_end(self.flush)
 
     def write_in_turn(self, channel: str, frames: Frames) -> None:
-        """Write when it is the channel's turn, or before anything else that is written, so that the order stays."""
+        """Write when it is the channel's turn, or with anything else that is written, so that the order stays."""
         if self._queued_bytes > self._large:
-            self._write_queued()
-        if self._queued is None:
-            self._queued = []
-            self._turns.call(channel, self._write_queued)
+            self.flush()
+        if not self._queued:
+            self._turns.call(channel, self.flush)
         self._queued.append(frames)
         self._queued_bytes += len(frames.wire)
 
-    def _write_queued(self) -> int:
+    def flush(self) -> int:
+        """Write what is queued now. Returns its size."""
         queued, size = self._queued, self._queued_bytes
-        self._queued, self._queued_bytes = None, 0
-        for frames in queued or ():
-            self.write(frames)
+        self._queued, self._queued_bytes, self._flush_is_due = [], 0, False
+        if len(queued) > 1 and size <= _MAX_JOINED:
+            queued = [Frames._join(queued)]
+        for frames in queued:
+            self._send(frames)
         return size
 
-    def write(self, frames: Frames) -> None:
+    def _send(self, frames: Frames) -> None:
         # This never waits. A client that cannot keep up is closed, and recovers: leaving messages out would be a loss.
-        if self._queued is not None:
-            self._write_queued()
         connection, limits = self.connection, self._limits
         try:
             buffered = connection.buffered
+            if not buffered and self._backlog is None and len(frames.wire) <= self._large:
+                connection.write(frames)
+                return
             if self._backlog is None and buffered <= self._large:
                 self._allowed = limits.max_buffered
             too_slow = buffered > self._allowed
@@ -176,7 +192,7 @@ class Client:
             asyncio.get_running_loop().call_later(_BACKLOG_INTERVAL, self._send_backlog)
         else:
             backlog, self._backlog = self._backlog, None
-            self.write(Frames(tuple(backlog.messages.values()), self.codec.binary))
+            self._send(Frames(tuple(backlog.messages.values()), self.codec.binary))
 
 
 class _Backlog:

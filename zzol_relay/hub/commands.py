@@ -14,6 +14,7 @@ from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.client_data import data_of
 from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, UnsubscribeCode
 from zzol_relay.hub.durable_room import DurableRoom
+from zzol_relay.hub.forwarding import Forwarded, Forwarder, OnEnd
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
 from zzol_relay.hub.presence import Presence
@@ -42,7 +43,11 @@ class Commands:
         presence: Presence,
         callbacks: Callbacks,
         limits: Limits,
+        forwarder: Forwarder | None,
     ) -> None:
+        self.forwards = forwarder is not None
+        """Whether ``forward`` takes the place of ``publish``."""
+        self._forwarder = forwarder
         self._authenticator = authenticator
         self._rooms = rooms
         self._membership = membership
@@ -90,11 +95,15 @@ class Commands:
         answer({})
 
     async def publish(self, client: Client, request: Request, answer: Answer) -> None:
-        if self._callbacks.publish is None:
+        if not callable(self._callbacks.publish):
             raise RefusedError("permission denied: clients may not publish here")
-        member, data = _member(client, request), data_of(request, self._limits.max_data, self._callbacks.publish)
+        member, data = _member(client, request), data_of(request, self._limits.max_data)
         await result_of(self._callbacks.publish(member, data))
         answer({})
+
+    def forward(self, client: Client, request: Request, id_: int, on_end: OnEnd) -> Forwarded:
+        assert self._forwarder is not None
+        return self._forwarder.forward(_member(client, request), request, id_, on_end)
 
     async def rpc(self, client: Client, request: Request, answer: Answer) -> None:
         if self._callbacks.rpc is None:

@@ -26,6 +26,7 @@ from zzol_relay.hub.connection import PROTOBUF_SUBPROTOCOL, Connection, select_s
 from zzol_relay.hub.drain import DrainSignal, close_all
 from zzol_relay.hub.durable_room import DurableRoom
 from zzol_relay.hub.durable_streams import CHECK_INTERVAL
+from zzol_relay.hub.forwarding import Forward, Forwarder, PublishJson
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.maintenance import Maintenance, repeat
 from zzol_relay.hub.membership import Membership
@@ -67,6 +68,7 @@ class Hub:
         limits: Limits,
         name: str,
         observe: Observer,
+        forward: PublishJson,
         noted_epoch: NotedEpoch,
         log: ChannelLog,
         durable: Collection[str],
@@ -84,7 +86,9 @@ class Hub:
         self._rooms = Rooms(feeds, Renderer(callbacks.render, observe), limits, observe, noted_epoch, log, durable)
         self._presence = Presence(self._registry, self._clients, self._rooms, statistics.report, observe)
         membership = Membership(self._rooms, self._presence, callbacks, limits, observe)
-        self._commands = Commands(authenticator, self._rooms, membership, self._presence, callbacks, limits)
+        forwarder = Forwarder(callbacks.publish, forward, limits) if isinstance(callbacks.publish, Forward) else None
+        self._commands = Commands(authenticator, self._rooms, membership, self._presence, callbacks, limits, forwarder)
+        self._forwarder = forwarder
         self._maintenance = Maintenance(self._clients, self._rooms, limits)
         self._running = False
         self._tasks: list[asyncio.Task[None]] = []
@@ -100,13 +104,16 @@ class Hub:
         self._running, self.draining = True, False
         await self._rooms.start()
         await _try_to("register the hub", self._presence.write)
-        for name, step, interval in (
+        loops: list[tuple[str, Callable[[], Awaitable[None]], float]] = [
             ("hub", self._maintenance.check, self._maintenance.interval),
             ("hub positions", self._maintenance.note_quiet_rooms, self.limits.position_interval),
             ("hub outbox", self._rooms.durable.check, CHECK_INTERVAL),
             ("hub presence", self._presence.wait_and_write, 0.0),
             ("hub announcements", self._presence.follow, 0.0),
-        ):
+        ]
+        if self._forwarder is not None:
+            loops.append(("hub inputs", self._forwarder.end_overdue, self.limits.command_timeout / 10))
+        for name, step, interval in loops:
             loop = repeat(name, step, interval, self._observe)
             self._tasks.append(asyncio.create_task(loop, name=f"zzol-relay-{name}"))
         return self

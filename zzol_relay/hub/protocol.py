@@ -65,10 +65,13 @@ class Command(Struct):
 
     def request(self) -> tuple[str, Request]:
         """The request and its name. The name is '' if the command has none that we know."""
-        for name in self.__struct_fields__[1:]:
+        for name in _REQUESTS:
             if (request := getattr(self, name)) is not None:
                 return name, request
         return "", Request()
+
+
+_REQUESTS = Command.__struct_fields__[1:]
 
 
 class UnreadableCommand(Command):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 
 import msgspec
 
@@ -60,8 +60,12 @@ class Publication(msgspec.Struct, gc=False):
 
 
 def pushes(codec: Codec, channel: str, publications: Sequence[Publication]) -> Frames:
-    messages = [codec.push(channel, each.data, each.offset, each.tags) for each in publications]
-    kinds = {index: (channel, each.latest) for index, each in enumerate(publications) if each.latest}
+    messages: list[bytes] = []
+    kinds: dict[int, Hashable] = {}
+    for each in publications:
+        if each.latest:
+            kinds[len(messages)] = channel, each.latest
+        messages.append(codec.push(channel, each.data, each.offset, each.tags))
     return Frames(messages, codec.binary, kinds)
 
 

@@ -71,8 +71,9 @@ class ReplayBuffer:
         if not added:
             return
         limits, kept, total = self._limits, self.publications, self._total
-        self.data_bytes += sum([len(each.data) for each in added])
-        total.bytes += sum([each.size for each in added])
+        for each in added:
+            self.data_bytes += len(each.data)
+            total.bytes += each.size
         total.buffers[self] = None
         total.buffers.move_to_end(self)
         while len(kept) > limits.replay_entries or (self.data_bytes > limits.replay_bytes and len(kept) > 1):

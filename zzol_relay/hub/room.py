@@ -1,7 +1,6 @@
 """A room is a channel with its members on this server.
 
-A publication is encoded once, and all that one read of the stream brings for a room is one write for each member,
-because the system call costs most.
+A publication is encoded once for all members.
 """
 
 from __future__ import annotations
@@ -119,21 +118,23 @@ class Room:
 
     def publish(self, publications: Sequence[Publication]) -> int:
         """Write to all members. Returns the number of deliveries."""
-        if any(each.former for each in publications):
-            return self._publish_repaired(publications)
-        lowest = min([each.sequence or MAX_SEQUENCE for each in publications])
+        lowest, size = MAX_SEQUENCE, 0
+        for each in publications:
+            if each.former:
+                return self._publish_repaired(publications)
+            if each.sequence and each.sequence < lowest:
+                lowest = each.sequence
+            size += each.size
         encoded: dict[Codec, Frames] = {}
-        write = self.writer(len(self.members), sum([each.size for each in publications]))
+        write = self.writer(len(self.members), size)
         for member in self.members:
             client = member.client
-            if member.snapshot_sequence >= lowest:
-                frames = pushes(client.codec, self.channel, after_sequence(publications, member.snapshot_sequence))
-            elif client.codec in encoded:
-                frames = encoded[client.codec]
-            else:
-                frames = encoded[client.codec] = pushes(client.codec, self.channel, publications)
-            if frames.messages:
+            if member.snapshot_sequence < lowest:
+                if (frames := encoded.get(client.codec)) is None:
+                    frames = encoded[client.codec] = pushes(client.codec, self.channel, publications)
                 write(client, frames)
+            elif later := after_sequence(publications, member.snapshot_sequence):
+                write(client, pushes(client.codec, self.channel, later))
         return len(self.members) * len(publications)
 
     def _publish_repaired(self, publications: Sequence[Publication]) -> int:
@@ -150,7 +151,7 @@ class Room:
     def writer(self, members: int, size: int) -> Callable[[Client, Frames], None]:
         """How to write about ``size`` bytes to each of so many members: at once, or in turns if that is much."""
         if not self.queued_bytes and members * size <= _AT_ONCE:
-            return _write
+            return Client.write
 
         def written() -> int:
             self.queued_bytes -= size
@@ -160,7 +161,3 @@ class Room:
         # By then the caller has queued the writes, and this comes behind them.
         asyncio.get_running_loop().call_soon(self.shard.turns.call, self.channel, written)
         return lambda client, frames: client.write_in_turn(self.channel, frames)
-
-
-def _write(client: Client, frames: Frames) -> None:
-    client.write(frames)

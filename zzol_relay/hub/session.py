@@ -1,7 +1,7 @@
 """Reads the messages of one client, limits them, runs its commands, and turns errors into answers.
 
 Commands run side by side, so that a slow one holds up neither the others nor the answer to a ping. Only the commands
-for one channel wait for each other.
+for one channel wait for each other. Forwarded publications need not: the connection to Redis keeps their order.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from zzol_relay.core.telemetry import HubRefused, Observer
 from zzol_relay.hub.client import Client
 from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, name_of, try_again
 from zzol_relay.hub.commands import Commands
+from zzol_relay.hub.forwarding import Forwarded
 from zzol_relay.hub.limits import CommandLimiter, Limits
 from zzol_relay.hub.protocol import Command, Request, UnreadableCommand
 from zzol_relay.hub.tokens import TokenError, TokenExpiredError
@@ -37,6 +38,10 @@ class Session:
         self._limiter = CommandLimiter(limits, time.monotonic())
         self._running: dict[asyncio.Task[None], tuple[str, str]] = {}
         """The name and the channel of each command that has no answer yet, the oldest first."""
+        self._forwarded: dict[Forwarded, str] = {}
+        """The channel of each publication that waits for Redis without a task, the oldest first."""
+        self._awaited: dict[Forwarded, asyncio.Future[None]] = {}
+        """Those of them for which another command waits."""
         self._logged: tuple[tuple[str, type], ...] = ()
 
     async def run(self) -> None:
@@ -85,9 +90,10 @@ class Session:
     def _on_command(self, command: Command) -> None:
         client = self._client
         name, request = command.request()
+        unanswered = len(self._running) + len(self._forwarded)
         if not command.id and not name and client.owes_pong_since is not None:
             client.owes_pong_since = None
-        elif not self._limiter.allows(name in _INPUTS, len(self._running), time.monotonic()):
+        elif not self._limiter.allows(name in _INPUTS, unanswered, time.monotonic()):
             if command.id:
                 self._refuse(command.id, RefusedError("too many requests", ErrorCode.TOO_MANY_REQUESTS, temporary=True))
             if not self._limiter.forgives(time.monotonic()):
@@ -108,6 +114,8 @@ class Session:
             self._refuse(command.id, try_again("connect first"))
         elif not name:
             self._refuse(command.id, RefusedError("this command is not supported", ErrorCode.METHOD_NOT_FOUND))
+        elif name == "publish" and self._commands.forwards and self._last_task(request.channel) is None:
+            self._forward(command.id, request)
         else:
             self._start(command.id, name, request)
 
@@ -119,6 +127,7 @@ class Session:
             return
         try:
             self._commands.connect(client, request, lambda result: client.reply({"id": id_, "connect": result}))
+            client.flush()
         except Exception as error:
             self._failed(id_, "connect", error, timed_out=False)
 
@@ -135,18 +144,61 @@ class Session:
             _log.exception("a command failed", extra={"command": "send"})
             self._observe(HubRefused("internal"))
 
+    def _forward(self, id_: int, request: Request) -> Forwarded | None:
+        try:
+            forwarded = self._commands.forward(self._client, request, id_, self._on_forwarded)
+        except Exception as error:
+            self._failed(id_, "publish", error, timed_out=False)
+            return None
+        self._forwarded[forwarded] = request.channel
+        return forwarded
+
+    async def _forward_and_wait(self, id_: int, request: Request, deadline: float) -> None:
+        """For a publication that has waited for another command, such as its subscription."""
+        if (forwarded := self._forward(id_, request)) is not None:
+            await asyncio.wait((self._end_of(forwarded),), timeout=deadline - asyncio.get_running_loop().time())
+            if not forwarded.done():
+                forwarded.set_exception(TimeoutError())
+
+    def _on_forwarded(self, forwarded: Forwarded, error: Exception | None) -> None:
+        del self._forwarded[forwarded]
+        if error is None:
+            self._client.reply({"id": forwarded.id, "publish": {}})
+        else:
+            self._failed(forwarded.id, "publish", error, timed_out=isinstance(error, TimeoutError))
+        if self._awaited and (ended := self._awaited.pop(forwarded, None)):
+            ended.set_result(None)
+
+    def _end_of(self, forwarded: Forwarded) -> asyncio.Future[None]:
+        return self._awaited.setdefault(forwarded, asyncio.get_running_loop().create_future())
+
+    def _last_task(self, channel: str) -> asyncio.Task[None] | None:
+        for task, (_, its_channel) in reversed(self._running.items()):
+            if its_channel == channel:
+                return task
+        return None
+
+    def _last_command(self, channel: str) -> asyncio.Future[None] | None:
+        """Ends when all earlier commands for the channel have their answers."""
+        if (task := self._last_task(channel)) is not None:
+            return task
+        forwarded = [each for each, its_channel in self._forwarded.items() if its_channel == channel]
+        return self._end_of(forwarded[-1]) if forwarded else None
+
     def _start(self, id_: int, name: str, request: Request) -> None:
-        same_channel = (task for task, (_, channel) in reversed(self._running.items()) if channel == request.channel)
-        before = next(same_channel, None) if request.channel else None
+        before = self._last_command(request.channel) if request.channel else None
         task = asyncio.create_task(self._execute(id_, name, request, before), name="zzol-relay-hub-command")
         self._running[task] = name, request.channel
         task.add_done_callback(self._running.pop)
 
-    async def _execute(self, id_: int, name: str, request: Request, before: asyncio.Task[None] | None) -> None:
+    async def _execute(self, id_: int, name: str, request: Request, before: asyncio.Future[None] | None) -> None:
         client = self._client
         timeout = asyncio.timeout(self._limits.command_timeout)
         if before is not None:
             await asyncio.wait((before,))
+        if name == "publish" and self._commands.forwards:
+            await self._forward_and_wait(id_, request, timeout.when() or 0.0)
+            return
         try:
             async with timeout:
                 execute = getattr(self._commands, name)

@@ -1,4 +1,5 @@
-"""Spreads the work for a crowd over several turns of the event loop, so that other rooms are served in between."""
+"""When the hub does its work: at the end of the event loop's turn, or for a crowd spread over several turns, so that
+other rooms are served in between."""
 
 from __future__ import annotations
 
@@ -27,6 +28,18 @@ class Turns:
         self._queues: OrderedDict[str, deque[Step]] = OrderedDict()
         self._spent = 0
         self._scheduled = False
+        self._at_end: list[Step] = []
+
+    def at_end(self, step: Step) -> None:
+        """Run ``step`` when the event loop has handled all that has arrived in this turn."""
+        if not self._at_end:
+            asyncio.get_running_loop().call_soon(self._end)
+        self._at_end.append(step)
+
+    def _end(self) -> None:
+        steps, self._at_end = self._at_end, []
+        for step in steps:
+            step()
 
     def call(self, channel: str, step: Step) -> None:
         """Run ``step`` in a later turn of the event loop."""

@@ -76,6 +76,10 @@ COUNTED: dict[type, dict[str, str]] = {
 event's fields too."""
 
 
+_EVERY_TURN = {telemetry.DirectPublished, telemetry.SubscriptionRead, telemetry.HubDelivered, telemetry.LoopSucceeded}
+"""A busy hub reports these in each turn of its loop. ``COUNTED`` has all their metrics."""
+
+
 class Histogram:
     """Counts values by ``BUCKETS``."""
 
@@ -103,7 +107,11 @@ class Samples:
     def __init__(self) -> None:
         # Counters start at 0 if their labels are known: a rate needs a zero to rise from.
         labels: dict[Labels, list[Labels]] = {(): [()], ("path",): [(path,) for path in _PATHS]}
-        self._metrics = {metric.name: metric for metric in METRICS}
+        by_name = {metric.name: metric for metric in METRICS}
+        self._counted = {
+            kind: [(name, by_name[name].kind, by_name[name].labels, field) for name, field in fields.items()]
+            for kind, fields in COUNTED.items()
+        }
         self.values: dict[tuple[str, Labels], float] = {
             (metric.name, known): 0.0
             for metric in METRICS
@@ -125,18 +133,25 @@ class Samples:
 
     def count(self, event: telemetry.TelemetryEvent) -> None:
         """Update all metrics of a telemetry event."""
-        for name, field in COUNTED.get(type(event), {}).items():
-            metric = self._metrics[name]
-            # Events of publish() have no path.
-            labels = tuple(getattr(event, label, "direct") for label in metric.labels)
+        values = self.values
+        for name, kind, label_names, field in self._counted.get(type(event), ()):
+            labels: Labels = ()
+            for label in label_names:
+                # Events of publish() have no path.
+                labels += (getattr(event, label, "direct"),)
+            key = name, labels
             value = 1 if field == _ONE else time.time() if field == _NOW else getattr(event, field)
-            if metric.kind == "counter":
-                self.add(name, len(value) if isinstance(value, tuple) else value, *labels)
-            elif metric.kind == "histogram":
+            if kind == "counter":
+                values[key] = values.get(key, 0.0) + (len(value) if isinstance(value, tuple) else value)
+            elif kind == "histogram":
                 for each in value if isinstance(value, tuple) else (value,):
-                    self.histograms[name, labels].add(each)
+                    self.histograms[key].add(each)
             elif value is not None:
-                self.values[name, labels] = float(value)
+                values[key] = float(value)
+        if type(event) not in _EVERY_TURN:
+            self._count_changes(event)
+
+    def _count_changes(self, event: telemetry.TelemetryEvent) -> None:
         match event:
             case telemetry.HubConnected():
                 self.add("zzol_hub_connections", 1)

@@ -9,8 +9,8 @@ import logging
 import os
 import resource
 import signal
+import sys
 import threading
-from typing import Any
 
 import uvloop
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
@@ -22,8 +22,7 @@ from starlette.routing import BaseRoute, Mount, Route
 from zzol_relay.app import Relay
 from zzol_relay.app.trimming import trimming
 from zzol_relay.core.log import get_logger
-from zzol_relay.hub import Hub, Member, RefusedError
-from zzol_relay.hub.client_data import Verbatim
+from zzol_relay.hub import Forward, Hub, Member
 from zzol_relay.metrics import Metrics
 from zzol_relay.probes import serve_probes
 from zzol_relay.server.api import Api
@@ -40,6 +39,9 @@ _log = get_logger("zzol_relay.server")
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _STOP_WITHIN = 25.0
 """Up to 10 s for the clients, 3 s for HTTP calls and 8 s for the poller."""
+_FULL_COLLECTION_AFTER = 100
+"""Collections of the middle generation; Python's own number is 10. This is about 800,000 new objects that stay."""
+_SWITCH_INTERVAL = 0.0005
 
 
 def run(settings: Settings, config: Config, *, dev: bool) -> None:
@@ -48,8 +50,7 @@ def run(settings: Settings, config: Config, *, dev: bool) -> None:
         # At INFO, they would log each connection.
         logging.getLogger(name).setLevel(logging.WARNING)
     _allow_open_files(config.limits.connections + 1024)
-    # The garbage collector need not look at the imported modules again and again.
-    gc.freeze()
+    _shorten_pauses()
     uvloop.run(_serve(settings, config, dev))
 
 
@@ -84,16 +85,13 @@ async def _serve(settings: Settings, config: Config, dev: bool) -> None:
 
 def _make_hub(relay: Relay, config: Config, dev: bool) -> Hub:
     def allows(rule: str, member: Member) -> bool:
-        return {"nobody": False, "token": member.granted, "user": bool(member.user), "anyone": True}[rule]
+        return rule == "anyone" or (rule == "user" and bool(member.user)) or (rule == "token" and member.granted)
 
     def subscribe(member: Member) -> bool:
         return allows(config.streams[member.channel.partition(":")[0]].subscribe, member)
 
-    async def publish(member: Member, data: Any) -> None:
-        if not allows(config.streams[member.channel.partition(":")[0]].publish, member):
-            raise RefusedError("permission denied")
-        # A fixed type, so that a client cannot pass its message off as an event of the backend.
-        await relay.publish(member.channel, "client", data)
+    def publish(member: Member) -> bool:
+        return allows(config.streams[member.channel.partition(":")[0]].publish, member)
 
     return relay.hub(
         *config.streams,
@@ -101,7 +99,8 @@ def _make_hub(relay: Relay, config: Config, dev: bool) -> Hub:
         anonymous=any(stream.subscribe == "anyone" for stream in config.streams.values()),
         origins=config.origins,
         subscribe=subscribe,
-        publish=Verbatim(publish),
+        # A fixed type, so that a client cannot pass its message off as an event of the backend.
+        publish=Forward("client", allow=publish),
         presence=config.presence,
         limits=config.limits,
     )
@@ -162,6 +161,18 @@ def _stop_on_signal() -> asyncio.Event:
     for number in _SIGNALS:
         asyncio.get_running_loop().add_signal_handler(number, on_signal)
     return stopping
+
+
+def _shorten_pauses() -> None:
+    """Keep the garbage collector and the relay's threads from holding up the event loop."""
+    # A full collection looks at every object of every connection, and so stops all clients. Python starts one whenever
+    # their number has grown by a quarter. It finds next to nothing, because connections are freed without it.
+    young, middle, _ = gc.get_threshold()
+    gc.set_threshold(young, middle, _FULL_COLLECTION_AFTER)
+    # The garbage collector need not look at the imported modules again and again.
+    gc.freeze()
+    # The loop gives the interpreter lock away with each system call. A busy thread would then keep it for 5 ms.
+    sys.setswitchinterval(_SWITCH_INTERVAL)
 
 
 def _allow_open_files(needed: int) -> None:

@@ -86,7 +86,10 @@ class Connector:
 
 
 class Connection(asyncio.Protocol):
-    """One connection to one server. One exchange runs at a time. ``Connector.open`` makes it."""
+    """One connection to one server. ``Connector.open`` makes it.
+
+    One exchange runs at a time. To send without waiting for earlier replies, use ``listen`` and ``write``.
+    """
 
     def __init__(self, watch: FailoverWatch) -> None:
         self.replaced: Callable[[], bool] = watch.replaced
@@ -96,6 +99,8 @@ class Connection(asyncio.Protocol):
         self._done: asyncio.Future[None] | None = None
         self._failure: BaseException | None = None
         self._expected = 0
+        self._on_replies: Callable[[list[Any]], None] = _unexpected
+        self._on_failure: Callable[[BaseException], None] | None = None
 
     @property
     def failed(self) -> bool:
@@ -191,8 +196,20 @@ class Connection(asyncio.Protocol):
         self._expected = len(commands)
         self._transport.write(pack(commands))
 
+    def listen(self, on_replies: Callable[[list[Any]], None], on_failure: Callable[[BaseException], None]) -> None:
+        """Pass on the replies that arrive outside of an exchange.
+
+        ``on_failure`` is called once if ``on_replies`` raises or the connection fails, but not after ``close``.
+        """
+        self._on_replies, self._on_failure = on_replies, on_failure
+
+    def write(self, packed: bytes) -> None:
+        """Send packed commands, whose replies go to ``on_replies`` of ``listen``."""
+        self._transport.write(packed)
+
     def close(self) -> None:
         """Close the connection at once."""
+        self._on_replies, self._on_failure = _unexpected, None
         self._failure = self._failure or RedisConnectionError("The connection was closed.")
         self._transport.abort()
 
@@ -203,9 +220,9 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """asyncio calls this."""
         self._reader.feed(data)
-        if self._done is None and self._failure is None:
-            # The next command would take it for its own reply.
-            self._failure = RedisConnectionError("Redis sent an unexpected reply.")
+        if self._done is None:
+            self._pass_on()
+            return
         try:
             while (on_reply := self._on_reply) is not None and (reply := self._reader.gets()) is not False:
                 on_reply(reply)
@@ -214,8 +231,23 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         """asyncio calls this."""
-        self._failure = self._failure or error or RedisConnectionError("Redis closed the connection.")
+        self._fail(error or RedisConnectionError("Redis closed the connection."))
+
+    def _pass_on(self) -> None:
+        replies = []
+        try:
+            while (reply := self._reader.gets()) is not False:
+                replies.append(reply)
+            self._on_replies(replies)
+        except Exception as error:
+            self._fail(error)
+
+    def _fail(self, error: BaseException) -> None:
+        self._failure = self._failure or error
         self._finish(self._failure)
+        on_failure, self._on_replies, self._on_failure = self._on_failure, _unexpected, None
+        if on_failure is not None:
+            on_failure(self._failure)
 
     async def _run(self, on_reply: Callable[[Any], None], packed: bytes) -> None:
         if self._failure is not None:
@@ -288,6 +320,11 @@ class AsyncClient:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.close()
+
+
+def _unexpected(replies: list[Any]) -> None:
+    # The next command would take it for its own reply.
+    raise RedisConnectionError("Redis sent an unexpected reply.")
 
 
 def _keep_alive(connected: Any, options: Mapping[int, int]) -> None:

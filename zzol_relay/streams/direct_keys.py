@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 
-from zzol_relay.core.events import Event
 from zzol_relay.core.log import get_logger
 from zzol_relay.streams.keys import shard_of, stream_keys
 
@@ -41,9 +40,9 @@ class DirectKeys:
     def is_stale(self) -> bool:
         return time.monotonic() > self._fresh_until
 
-    def of(self, event: Event) -> str:
-        keys = self.by_stream[event.stream]
-        return keys[shard_of(event.partition, len(keys))] if len(keys) > 1 else keys[0]
+    def of(self, stream: str, partition: str) -> str:
+        keys = self.by_stream[stream]
+        return keys[shard_of(partition, len(keys))] if len(keys) > 1 else keys[0]
 
     def check(self) -> None:
         """Take the numbers that Redis has. Raises ``RedisError`` if it does not answer."""

@@ -20,7 +20,7 @@ from zzol_relay.core.events import Event
 from zzol_relay.core.telemetry import DirectFailed, DirectPublished, Observer
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams.cluster import Servers, cluster_url
-from zzol_relay.streams.direct_commands import DirectCommands, Prepared, refusal
+from zzol_relay.streams.direct_commands import Answer, DirectCommands, Prepared, refusal
 from zzol_relay.streams.direct_pipeline import Backlog, DirectPipeline
 from zzol_relay.streams.failovers import is_from_replica
 from zzol_relay.streams.redis_client import MAX_CONNECTIONS, NotConnectedError, exchange
@@ -32,8 +32,8 @@ __all__ = ["DirectPublisher", "SyncDirectPublisher"]
 class DirectPublisher:
     """Publishes from asyncio, from one event loop at a time. Events of a channel keep the order of the calls.
 
-    ``direct_queue`` and ``direct_queue_bytes`` limit how much may wait; more is refused. ``complete`` adds the event's
-    id and time.
+    ``direct_queue`` and ``direct_queue_bytes`` limit how much may wait; more is refused. ``DirectCommands`` explains
+    ``complete`` and ``admit``.
     """
 
     def __init__(
@@ -42,10 +42,11 @@ class DirectPublisher:
         streams: Mapping[str, Stream],
         complete: Callable[[Event], Event],
         observe: Observer = lambda event: None,
+        admit: Callable[[str], None] = lambda stream: None,
     ) -> None:
         self._settings = settings
         self._observe = observe
-        self._commands = DirectCommands(settings, streams, complete)
+        self._commands = DirectCommands(settings, streams, complete, admit)
         self._backlog = Backlog(settings.direct_queue, settings.direct_queue_bytes)
         # The shards of a cluster are on several nodes, and may move to others.
         self._one_per_shard = cluster_url(settings.redis_url) is not None
@@ -59,17 +60,27 @@ class DirectPublisher:
 
     async def publish(self, event: Event, *, once: bool = False) -> str:
         """Publish one event and return its entry id. See ``Relay.publish``."""
-        answer = asyncio.get_running_loop().create_future()
-        prepared = self._commands.prepare(event, once)
-        self._pipeline(prepared).put(prepared, answer)
+        _, prepared = self._commands.prepare(event, once)
+        answer = prepared.answer = asyncio.get_running_loop().create_future()
+        self._pipeline(prepared).put(prepared)
         entry: str = await answer
         return entry
 
     def publish_soon(self, event: Event, *, once: bool = False) -> Event:
         """Queue one event and return it with its id and time. See ``Relay.publish_soon``."""
-        prepared = self._commands.prepare(event, once)
-        self._pipeline(prepared).put(prepared, None)
-        return prepared.event
+        event, prepared = self._commands.prepare(event, once)
+        self._pipeline(prepared).put(prepared)
+        return event
+
+    def forward(self, channel: str, type: str, data: bytes, answer: Answer, *, gather: bool = False) -> None:
+        """Queue an event whose parts the caller has checked: see ``DirectCommands.prepare_json``.
+
+        Raises ``EventError`` or ``BrokerUnavailableError`` if it is refused at once. Otherwise ``answer`` is told.
+        With ``gather``, the event may wait a few milliseconds to share its round trip.
+        """
+        prepared = self._commands.prepare_json(channel, type, data)
+        prepared.answer = answer
+        self._pipeline(prepared).put(prepared, gather=gather)
 
     async def close(self) -> None:
         """Send what is queued, for up to ``redis_timeout`` seconds, and refuse the rest. No caller is left waiting,
@@ -104,10 +115,11 @@ class SyncDirectPublisher:
         streams: Mapping[str, Stream],
         complete: Callable[[Event], Event],
         observe: Observer = lambda event: None,
+        admit: Callable[[str], None] = lambda stream: None,
     ) -> None:
         self._timeout = settings.redis_timeout
         self._observe = observe
-        self._commands = DirectCommands(settings, streams, complete)
+        self._commands = DirectCommands(settings, streams, complete, admit)
         self._servers = Servers(settings.redis_url, timeout=settings.redis_timeout)
         self._turns = threading.BoundedSemaphore(MAX_CONNECTIONS)
         self._connections = MAX_CONNECTIONS
@@ -115,7 +127,7 @@ class SyncDirectPublisher:
 
     def publish(self, event: Event, *, once: bool = False) -> str:
         """Publish one event and return its entry id. See ``Relay.publish_sync``."""
-        prepared = self._commands.prepare(event, once)
+        _, prepared = self._commands.prepare(event, once)
         if not self._turns.acquire(timeout=self._timeout):
             self._observe(DirectFailed("full", 1))
             raise BrokerUnavailableError("too many events wait for Redis already; nothing was written")
@@ -159,7 +171,7 @@ class SyncDirectPublisher:
         try:
             if self._commands.keys.is_stale():
                 self._commands.keys.check()
-            prepared.key = self._commands.keys.of(prepared.event)
+            self._commands.locate(prepared)
             if prepared.once:
                 command = self._commands.add_once(prepared, with_script=with_script)
             else:

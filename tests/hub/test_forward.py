@@ -1,0 +1,288 @@
+"""The way of an input. The tests count writes, tasks, timers and futures."""
+
+import asyncio
+import json
+import uuid
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from opentelemetry.sdk.trace import TracerProvider
+
+from tests.hub.test_crowds import connect  # noqa: F401
+from tests.support.hub import add, key
+from tests.support.waiting import until
+from zzol_relay import ConfigurationError
+from zzol_relay.core.inbound_event import decode_event
+from zzol_relay.core.pauses import Pause
+from zzol_relay.core.telemetry import DirectCircuitChanged, DirectFailed, DirectPublished
+from zzol_relay.hub import Forward, RefusedError
+from zzol_relay.streams.connection import Connection
+
+
+@pytest.fixture
+def players(connect):  # noqa: F811
+    async def players(server, count, *rooms):
+        """Clients without sockets in these rooms. The connection to Redis is open."""
+        wires = await connect(server, [f"user{number}" for number in range(count)])
+        for wire in wires:
+            for room in rooms:
+                wire.ask("subscribe", channel=f"room:{room}")
+        await until(lambda: all(len(wire.messages) == len(rooms) for wire in wires), 30)
+        await server.relay.publish("chat:A", "t")
+        for wire in wires:
+            wire.take()
+        connect.writes.clear()
+        return wires
+
+    return players
+
+
+def send(wire, *commands):
+    """Send them in one message. Their ids count from 1."""
+    lines = [json.dumps({"id": id_, name: request}) for id_, (name, request) in enumerate(commands, start=1)]
+    wire.on_message("\n".join(lines).encode())
+
+
+def tap(data, room="A"):
+    return "publish", {"channel": f"room:{room}", "data": data}
+
+
+def answers(wire):
+    return [each for each in map(json.loads, wire.messages) if "id" in each]
+
+
+def stored(client, room="A"):
+    return [json.loads(fields["data"]) for _, fields in client.xrange(key(room))]
+
+
+@pytest.fixture
+def pipelines(monkeypatch):
+    """The number of events in each write to Redis."""
+    counts, made = [], Connection.connection_made
+
+    class Counting:
+        def __init__(self, transport):
+            self.transport, self.abort = transport, transport.abort
+
+        def write(self, data):
+            if events := data.count(b"zzol:{room:") if b"specversion" in data else 0:
+                counts.append(events)
+            self.transport.write(data)
+
+    monkeypatch.setattr(Connection, "connection_made", lambda self, transport: made(self, Counting(transport)))
+    return counts
+
+
+@pytest.mark.parametrize("how", ["forward", "callback"])
+async def test_the_inputs_of_one_turn_are_one_write_to_redis(how, serve, players, pipelines):
+    async def callback(member, data):
+        await server.relay.publish(member.channel, "client", data)
+
+    server = await serve(publish=Forward() if how == "forward" else callback)
+    wires = await players(server, 20, "A", "B")
+    for wire in wires:
+        send(wire, tap(1, "A"), tap(2, "B"))
+    await until(lambda: all(len(wire.messages) == 42 for wire in wires))
+    assert pipelines == [40]
+    assert all(answers(wire) == [{"id": 1, "publish": {}}, {"id": 2, "publish": {}}] for wire in wires)
+
+
+async def test_all_that_a_client_gets_in_one_turn_is_one_write(serve, players, connect):  # noqa: F811
+    server = await serve()
+    (wire,) = await players(server, 1, "A", "B")
+    server.hub.send("room:A", 1)
+    send(wire, ("dance", {}))
+    server.hub.send("room:B", 2, latest="cursor")
+    server.hub.members("room:A")[0].send(3)
+    await until(lambda: wire.messages)
+    assert connect.writes == [wire]
+    assert [each.get("id") or [each["push"]["pub"]["data"]] for each in wire.take()] == [[1], 1, [2], [3]]
+
+
+async def test_a_client_that_lags_gets_the_newest_of_a_kind_also_of_one_turn(serve, players):
+    server = await serve()
+    (wire,) = await players(server, 1, "A")
+    wire.buffered = 100_000
+    for data, latest in (("said", None), (1, "cursor"), ("said", None), (2, "cursor")):
+        server.hub.send("room:A", data, latest=latest)
+    await until(lambda: server.hub.clients[0].unsent > wire.buffered)
+    wire.buffered = 0
+    await until(lambda: wire.messages)
+    assert [each["push"]["pub"]["data"] for each in wire.take()] == ["said", "said", 2]
+
+
+async def test_a_forwarded_input_needs_no_task_timer_or_future(serve, players, monkeypatch):
+    """One after the other, so that they can share nothing."""
+    monkeypatch.setattr("zzol_relay.streams.direct_pipeline._GATHER", 0)
+    server = await serve(publish=Forward(), messages_per_second=1000)
+    (wire,) = await players(server, 1, "A")
+    loop, made = asyncio.get_running_loop(), []
+    with monkeypatch.context() as patch:
+        for name in ("create_task", "create_future", "call_at"):
+            original = getattr(loop, name)
+            patch.setattr(loop, name, lambda *a, _made=original, **k: (made.append(_made), _made(*a, **k))[1])
+        arrived, write = asyncio.Queue(), wire.write
+        wire.write = lambda frames: (write(frames), len(wire.messages) % 2 or next_tap())
+        left = iter(range(300))
+
+        def next_tap():
+            if (number := next(left, None)) is None:
+                arrived.put_nowait(None)
+            else:
+                send(wire, tap(number))
+
+        next_tap()
+        await asyncio.wait_for(arrived.get(), 60)
+    assert [each["push"]["pub"]["data"] for each in wire.take() if "push" in each] == list(range(300))
+    # The loops of the hub go on meanwhile. A callback needs over 900.
+    assert len(made) < 300
+
+
+async def test_several_pipelines_are_under_way_and_keep_the_order(
+    serve, players, pipelines, redis_server, redis_client, monkeypatch
+):
+    monkeypatch.setattr("zzol_relay.streams.direct_pipeline._STALLED", 600)
+    monkeypatch.setattr("zzol_relay.streams.direct_pipeline._GATHER", 0)
+    server = await serve(publish=Forward())
+    (wire,) = await players(server, 1, "A")
+    redis_server.pause()
+    for number in range(7):
+        send(wire, tap(number))
+        await asyncio.sleep(0)
+    assert pipelines == [1, 1, 1, 1]
+    redis_server.resume()
+    await until(lambda: len(answers(wire)) == 7)
+    assert (pipelines, stored(redis_client)) == ([1, 1, 1, 1, 3], list(range(7)))
+
+
+async def test_a_busy_hub_gathers_inputs_and_holds_up_no_other_event(serve, players, pipelines, monkeypatch):
+    server = await serve(publish=Forward())
+    (wire,) = await players(server, 1, "A")
+    monkeypatch.setattr("zzol_relay.streams.direct_pipeline._GATHER", 600)
+    for number in range(5):
+        send(wire, tap(number))
+        await asyncio.sleep(0)
+    await server.relay.publish("room:A", "t", 5)
+    await until(lambda: len(wire.messages) == 11)
+    assert pipelines == [6]
+    assert [each["push"]["pub"]["data"] for each in wire.take() if "push" in each] == list(range(6))
+
+
+@pytest.mark.parametrize("tracing", [False, True])
+async def test_the_entry_is_that_of_publish_with_the_data_as_it_was_sent(tracing, serve, players, redis_client):
+    server = await serve(publish=Forward("tap"), settings={"tracing": tracing})
+    (wire,) = await players(server, 1, "A")
+    with TracerProvider(shutdown_on_exit=False).get_tracer("test").start_as_current_span("connection"):
+        wire.on_message(b'{"id":1,"publish":{"channel":"room:A","data":{"n": 1.10}}}')
+        await server.relay.publish("room:A", "tap")
+    (id_, fields), (_, usual) = redis_client.xrange(key("A"))
+    assert list(fields) == list(usual)
+    assert [name for name in fields if fields[name] != usual[name]] == ["id", "time", "data"]
+    assert (fields["data"], "traceparent" in fields) == ('{"n": 1.10}', tracing)
+    event = decode_event("room", id_, {name: value.encode() for name, value in fields.items()}, 1)
+    assert (str(event.event_id), event.event_id.version, event.event_id.variant) == (fields["id"], 7, uuid.RFC_4122)
+    assert abs((event.event_id.int >> 80) / 1000 - event.occurred_at.timestamp()) < 1
+    assert len(fields["time"]) == len(usual["time"])
+    assert timedelta(0) <= datetime.now(UTC) - event.occurred_at < timedelta(minutes=1)
+    assert sum(fact.count for fact in server.relay.facts.of(DirectPublished)) == 3
+
+
+async def test_what_must_not_be_published_is_refused(serve, redis_client, caplog):
+    def allow(member):
+        if member.key == "D":
+            raise RefusedError("not your turn", 409)
+        return {"A": 1, "B": None}[member.key]
+
+    server = await serve(publish=Forward(allow=allow), max_data=1000, settings={"max_payload_bytes": 700})
+    peer = await server.peer("A", "B", "C", "D")
+
+    async def code(room, data):
+        return (await peer.ask("publish", channel=f"room:{room}", data=data)).get("code")
+
+    assert [await code(room, 1) for room in "BCDE"] == [103, 100, 409, 103]
+    deep = json.loads("[" * 300 + "]" * 300)
+    wrong = ("x" * 1000, "x" * 800, float("nan"), 10**400, "\ud83d", deep)
+    assert [await code("A", data) for data in wrong] == [106, 106, 107, 107, 107, 107]
+    assert await code("A", "good") is None
+    await peer.has("good")
+    assert sum(map(redis_client.xlen, {key(room) for room in "ABCDE"})) == 1
+    assert len(server.refused()) == 10
+    assert "KeyError" in caplog.text
+
+
+def test_forward_checks_its_arguments():
+    async def allow(member):
+        return False
+
+    for wrong in ({"type": "no spaces"}, {"allow": allow}, {"allow": False}):
+        with pytest.raises(ConfigurationError):
+            Forward(**wrong)
+
+
+async def test_an_answer_of_allow_that_comes_later_allows_nothing(serve):
+    peer = await (await serve(publish=Forward(allow=lambda member: asyncio.Future()))).peer("A")
+    assert (await peer.ask("publish", channel="room:A", data=1))["code"] == 100
+
+
+async def test_the_rate_the_queue_and_pauses_hold(serve, players, redis_client):
+    server = await serve(publish=Forward(), messages_per_second=3, settings={"direct_queue": 2})
+    wire, other = await players(server, 2, "A")
+    send(wire, *map(tap, range(4)))
+    await until(lambda: len(answers(wire)) == 4)
+    errors = {each["id"]: (each["error"]["code"], each["error"]["temporary"]) for each in answers(wire)[:2]}
+    assert errors == {3: (100, True), 4: (111, True)}
+    server.relay._pauses.current = [Pause("stream", "room", "test", "ann", datetime.now(UTC))]
+    send(other, tap("paused"))
+    await until(lambda: answers(other))
+    assert answers(other)[0]["error"]["temporary"]
+    assert stored(redis_client) == [0, 1]
+
+
+async def test_commands_for_one_channel_keep_their_order(serve, players, redis_server, redis_client):
+    add(redis_client, "A", "old")
+    server = await serve(publish=Forward())
+    (wire,) = await players(server, 1, "B")
+    room = {"channel": "room:A"}
+    send(wire, ("subscribe", room), tap(1), tap(2))
+    await until(lambda: len(answers(wire)) == 3)
+    assert [each["id"] for each in answers(wire)] == [1, 2, 3]
+    wire.take()
+    redis_server.pause()
+    send(wire, tap(3), ("unsubscribe", room), tap(4), ("unsubscribe", {"channel": "room:B"}))
+    await until(lambda: answers(wire))
+    redis_server.resume()
+    await until(lambda: len(answers(wire)) == 4)
+    assert [(each["id"], "error" in each) for each in answers(wire)] == [(4, False), (1, False), (2, False), (3, True)]
+    assert stored(redis_client) == ["old", 1, 2, 3]
+
+
+async def test_an_input_outlives_its_client(serve, players, redis_client):
+    server = await serve(publish=Forward())
+    (wire,) = await players(server, 1, "A")
+    send(wire, tap("bye"))
+    wire.close(1000, "")
+    await until(lambda: stored(redis_client) == ["bye"] and server.closed())
+
+
+@pytest.mark.parametrize("first", ["redis_timeout", "command_timeout"])
+async def test_errors_say_whether_a_retry_is_safe(first, serve, players, redis_server, redis_client, monkeypatch):
+    """The first input is sent to a Redis that hangs, the second is not."""
+    monkeypatch.setattr("zzol_relay.streams.direct_pipeline._STALLED", 0.001)
+    monkeypatch.setattr("zzol_relay.streams.direct_pipeline._GATHER", 0)
+    server = await serve(publish=Forward(), command_timeout=2 if first == "command_timeout" else 60)
+    (wire,) = await players(server, 1, "A")
+    if first == "redis_timeout":
+        server.relay._realtime.direct._pipelines[""]._timeout = 0.5
+    redis_server.pause()
+    for number in (1, 2):
+        send(wire, tap(number))
+        await asyncio.sleep(0.01)
+    await until(lambda: len(answers(wire)) == 2, 30)
+    assert [each["error"]["temporary"] for each in answers(wire)] == [False, first == "redis_timeout"]
+    redis_server.resume()
+    if first == "redis_timeout":
+        assert server.relay.facts.of(DirectFailed) == [DirectFailed("uncertain", 1), DirectFailed("unavailable", 1)]
+        await until(lambda: not server.relay.facts.of(DirectCircuitChanged)[-1].open, 30)
+    await server.relay.publish("room:A", "t", 3)
+    assert [data for data in stored(redis_client) if data != 1] == [3]
+    assert len(answers(wire)) == 2

@@ -1,0 +1,101 @@
+"""Passes what clients publish on to their channels, without a task, a timer or a future for each."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import time
+from collections.abc import Callable
+
+from zzol_relay.core.errors import BrokerError, ConfigurationError, InvalidEventError
+from zzol_relay.core.events import MAX_TYPE, validate_name
+from zzol_relay.hub.client import Member
+from zzol_relay.hub.client_data import json_of
+from zzol_relay.hub.codes import RefusedError
+from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.protocol import Request
+from zzol_relay.streams.direct_commands import Answer
+
+__all__ = ["Forward", "Forwarded", "Forwarder", "PublishJson"]
+
+PublishJson = Callable[[str, str, bytes, Answer], None]
+"""``DirectPublisher.forward``."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Forward:
+    """Give this to ``Relay.hub()`` as ``publish``, to publish what members send to their channel, unchanged.
+
+    This costs much less than a callback. The events have this ``type``; use one that your backend does not use, so that
+    clients cannot imitate its events. ``allow(member)`` says whether a member may publish; by default all may.
+    """
+
+    type: str = "client"
+    _: dataclasses.KW_ONLY
+    allow: Callable[[Member], bool] | None = None
+
+    def __post_init__(self) -> None:
+        try:
+            validate_name("type", self.type, MAX_TYPE)
+        except InvalidEventError as error:
+            raise ConfigurationError(f"Forward needs the type of its events: {error}") from None
+        if inspect.iscoroutinefunction(self.allow) or not (self.allow is None or callable(self.allow)):
+            raise ConfigurationError("allow must be a plain def, not async def; to wait, write a callback for publish")
+
+
+class Forwarded:
+    """The command ``id`` of a client, while it waits for Redis. It is the ``Answer`` of its event.
+
+    ``on_end`` is called once: with None, a ``BrokerError``, or a ``TimeoutError``.
+    """
+
+    __slots__ = ("_on_end", "_waiting", "id")
+
+    def __init__(self, id: int, on_end: OnEnd, waiting: dict[Forwarded, float]) -> None:
+        self.id = id
+        self._on_end = on_end
+        self._waiting = waiting
+
+    def done(self) -> bool:
+        return self not in self._waiting
+
+    def set_result(self, entry_id: str) -> None:
+        del self._waiting[self]
+        self._on_end(self, None)
+
+    def set_exception(self, error: BrokerError | TimeoutError) -> None:
+        del self._waiting[self]
+        self._on_end(self, error)
+
+
+OnEnd = Callable[[Forwarded, Exception | None], None]
+
+
+class Forwarder:
+    """The forwarded inputs of a hub. The publisher's queue bounds how many wait."""
+
+    def __init__(self, rule: Forward, publish: PublishJson, limits: Limits) -> None:
+        self._rule = rule
+        self._publish = publish
+        self._limits = limits
+        self._waiting: dict[Forwarded, float] = {}
+        """With the time since when, the oldest first."""
+
+    def forward(self, member: Member, request: Request, id_: int, on_end: OnEnd) -> Forwarded:
+        """Raises ``RefusedError``, ``EventError``, ``BrokerUnavailableError``, and whatever ``allow`` raises."""
+        data, allow = json_of(request, self._limits.max_data), self._rule.allow
+        if allow is not None and (allowed := allow(member)) is not True:
+            if inspect.isawaitable(allowed):
+                raise ConfigurationError("allow must return its answer at once; to wait, write a callback for publish")
+            if not allowed:
+                raise RefusedError("permission denied")
+        forwarded = Forwarded(id_, on_end, self._waiting)
+        self._publish(member.channel, self._rule.type, data, forwarded)
+        self._waiting[forwarded] = time.monotonic()
+        return forwarded
+
+    async def end_overdue(self) -> None:
+        """End those that have waited for ``Limits.command_timeout``."""
+        began = time.monotonic() - self._limits.command_timeout
+        for forwarded in [each for each, since in self._waiting.items() if since <= began]:
+            forwarded.set_exception(TimeoutError())
