@@ -238,6 +238,13 @@ async def test_the_rate_the_queue_and_pauses_hold(serve, players, redis_client):
     assert stored(redis_client) == [0, 1]
 
 
+async def test_a_hub_that_was_made_before_a_fork_sees_the_pauses_of_the_child(serve):
+    server = await serve(publish=Forward())
+    server.relay.after_fork()
+    server.relay._pauses.current = [Pause("stream", "room", "test", "ann", datetime.now(UTC))]
+    assert (await (await server.peer("A")).ask("publish", channel="room:A", data=1)).get("temporary")
+
+
 async def test_commands_for_one_channel_keep_their_order(serve, players, redis_server, redis_client):
     add(redis_client, "A", "old")
     server = await serve(publish=Forward())

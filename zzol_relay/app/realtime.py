@@ -105,7 +105,6 @@ class RealTime:
         durable = [feed.stream for feed in feeds if self._streams[feed.stream].durable]
         hub = Hub(
             feeds, authenticator, callbacks, observe=self._observe,
-            forward=functools.partial(self.direct.forward, gather=True),
             noted_epoch=functools.partial(noted_epoch, self._database),
             # A hub may start before its relay.
             log=ChannelLog(self._database, self._settings, self._declare if durable else lambda: None),

@@ -250,6 +250,8 @@ class Relay(InspectedRelay):
             ClientAuthenticator(tokens, anonymous, streams),
             Callbacks(subscribe, snapshot, unsubscribe, publish, rpc, render, send),
             origins=origins, presence=presence, limits=limits or Limits(), name=self.name,
+            # Looked up each time: after a fork, the relay has another publisher.
+            forward=lambda *event: self._realtime.direct.forward(*event, gather=True),
         )  # fmt: skip
 
     async def snapshot(self, channel: str, read: Callable[[Session], Any], *, consumer: str | None = None) -> Snapshot:
