@@ -10,8 +10,7 @@ from collections.abc import Sequence
 import msgspec
 from prometheus_client import Counter
 from starlette.exceptions import HTTPException
-from starlette.requests import ClientDisconnect, Request
-from starlette.responses import Response
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from zzol_relay.core.log import get_logger
 from zzol_relay.server.calls import BAD_REQUEST, INTERNAL, REQUESTS, Calls, Reply, error_reply, reply_of
@@ -26,10 +25,11 @@ _CODES = {400: BAD_REQUEST, 401: 101, 404: 104, 413: 106, 429: 111}
 _EMPTY = frozenset((b"null", b"false", b"0", b'""', b"[]", b"{}"))
 _FIELDS = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _LOG_INTERVAL = 10.0
+_PATHS = {f"/api/{method}": method for method in REQUESTS}
 
 
 class Api:
-    """Answers ``POST /api/{method}``. At most ``api_calls`` calls run at once; further ones get 429."""
+    """The ASGI application of ``POST /api/{method}``. At most ``api_calls`` calls run at once; others get 429."""
 
     def __init__(self, calls: Calls, keys: Sequence[str], limits: ServerLimits) -> None:
         self._calls = calls
@@ -39,46 +39,56 @@ class Api:
         self._logged: dict[int, float] = {}
         self._answers = Counter("zzol_api_calls", "Calls of the HTTP API, by error code or 0.", ("method", "code"))
 
-    def authorize(self, request: Request) -> None:
-        given = request.headers.get("x-api-key", "").encode("latin-1")
+    def before(self, app: ASGIApp) -> ASGIApp:
+        """An application that answers the calls itself, to save the time of the router. ``app`` gets the rest."""
+
+        async def both(scope: Scope, receive: Receive, send: Send) -> None:
+            await (self if scope["path"] in _PATHS and scope["method"] == "POST" else app)(scope, receive, send)
+
+        return both
+
+    def authorize(self, scope: Scope) -> None:
+        given = next((value.strip() for name, value in scope["headers"] if name == b"x-api-key"), b"")
         if not any(hmac.compare_digest(given, key) for key in self._keys):
             raise HTTPException(401, "the header X-API-Key must have the value of the setting api_key")
 
-    async def answer(self, request: Request) -> Response:
-        method, status = request.path_params.get("method", ""), 200
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        method, status = _PATHS.get(scope["path"], "unknown"), 200
         try:
-            reply = await self._call(method, request)
+            self.authorize(scope)
+            reply = await self._call(method, receive)
         except HTTPException as error:
             status, reply = error.status_code, error_reply(_CODES[error.status_code], error.detail)
         except Exception:
             _log.exception("a call of the HTTP API failed", extra={"method": method})
             status, reply = 500, error_reply(INTERNAL, "internal error; the server's log has the details")
-        self._count(method if method in REQUESTS else "unknown", reply)
-        return Response(msgspec.json.encode(reply), status, media_type="application/json")
+        self._count(method, reply)
+        body = msgspec.json.encode(reply)
+        headers = [(b"content-length", b"%d" % len(body)), (b"content-type", b"application/json")]
+        await send({"type": "http.response.start", "status": status, "headers": headers})
+        await send({"type": "http.response.body", "body": body})
 
-    async def _call(self, method: str, request: Request) -> Reply:
-        self.authorize(request)
+    async def _call(self, method: str, receive: Receive) -> Reply:
         if method not in REQUESTS:
             raise HTTPException(404, f"the calls are {', '.join(f'/api/{name}' for name in REQUESTS)}")
         if self._running >= self._limits.api_calls:
             raise HTTPException(429, "too many calls at once (the limit api_calls); nothing was done, try again")
         self._running += 1
         try:
-            parameters = _decode(await self._body(request), REQUESTS[method])
+            parameters = _decode(await self._body(receive), REQUESTS[method])
             return await reply_of(getattr(self._calls, method)(parameters))
         finally:
             self._running -= 1
 
-    async def _body(self, request: Request) -> bytearray:
+    async def _body(self, receive: Receive) -> bytearray:
         body = bytearray()
-        try:
-            async for chunk in request.stream():
-                body += chunk
-                if len(body) > self._limits.api_body:
-                    raise HTTPException(413, f"the body is over the limit api_body, {self._limits.api_body} bytes")
-        except ClientDisconnect:
-            raise HTTPException(400, "the body is incomplete") from None
-        return body
+        while (message := await receive())["type"] == "http.request":
+            body += message["body"]
+            if len(body) > self._limits.api_body:
+                raise HTTPException(413, f"the body is over the limit api_body, {self._limits.api_body} bytes")
+            if not message["more_body"]:
+                return body
+        raise HTTPException(400, "the body is incomplete")
 
     def _count(self, method: str, reply: Reply) -> None:
         """A broadcast counts with the first error of its channels."""

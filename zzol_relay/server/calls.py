@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import uuid
 from collections.abc import Awaitable
 from typing import Annotated, Any
@@ -14,7 +13,7 @@ from msgspec import Meta
 from zzol_relay.app import Relay
 from zzol_relay.core.data import JsonText
 from zzol_relay.core.errors import BrokerError, InvalidEventError, UnknownStreamError
-from zzol_relay.core.events import Event, validate_channel
+from zzol_relay.core.events import MAX_TYPE, Event, validate_channel, validate_name
 from zzol_relay.core.log import get_logger
 from zzol_relay.hub import Hub, RefusedError
 from zzol_relay.server.config import Config
@@ -155,12 +154,12 @@ class Calls:
 
     async def _publish(self, channel: str, message: Message, data: JsonText) -> Reply:
         self._check(channel)
-        tags, key = message.tags or Tags(), message.idempotency_key
-        event_id = uuid.uuid5(_EVENT_IDS, f"{channel}\n{key}") if key else None
-        event = Event(channel, tags.type, data, event_id=event_id, latest=tags.latest)
-        async with self._large if len(message.data) > _SMALL else contextlib.nullcontext():
-            entry_id = await self._relay.publish(event, once=bool(key))
-        if self._streams[event.stream].durable:
+        if len(data.text) > _SMALL:
+            async with self._large:
+                entry_id = await self._send(channel, message, data)
+        else:
+            entry_id = await self._send(channel, message, data)
+        if self._streams[channel.partition(":")[0]].durable:
             # The event has no position there, and the call must not wait for the database.
             return {}
         try:
@@ -170,6 +169,18 @@ class Calls:
             _log.warning("an event was published, but its position is unknown", extra={"error": str(error)})
             return {}
         return {"offset": offset, "epoch": epoch}
+
+    def _send(self, channel: str, message: Message, data: JsonText) -> Awaitable[str]:
+        tags, key = message.tags or Tags(), message.idempotency_key
+        if key or tags.latest is not None:
+            event_id = uuid.uuid5(_EVENT_IDS, f"{channel}\n{key}") if key else None
+            event = Event(channel, tags.type, data, event_id=event_id, latest=tags.latest)
+            return self._relay.publish(event, once=bool(key))
+        # The way of the clients' inputs.
+        validate_name("type", tags.type, MAX_TYPE)
+        entry_id: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self._relay._realtime.direct.forward(channel, tags.type, data.text, entry_id)
+        return entry_id
 
     def _check(self, channel: str) -> None:
         validate_channel(channel)

@@ -12,14 +12,15 @@ import functools
 import re
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sized
 from http import HTTPStatus
 from typing import Any, cast
 
-import h11
+import httptools
 import uvicorn
 from starlette.types import ASGIApp
-from uvicorn.protocols.http.h11_impl import H11Protocol
+from uvicorn.protocols.http.flow_control import FlowControl
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from websockets.asyncio.server import ServerConnection
 from websockets.exceptions import ConnectionClosed
 from websockets.http11 import Request, Response
@@ -40,6 +41,7 @@ _LOCAL_ORIGIN = re.compile(r"https?://(localhost|127\.0\.0\.1|\[::1\])(:\d+)?")
 _LOG_INTERVAL = 10.0
 _KEEP_ALIVE = 75
 """Longer than the 60 s of most load balancers, so that they do not send a call into a closing connection."""
+_MAX_HEAD = 64 * 1024
 
 
 def listen(host: str, port: int) -> socket.socket:
@@ -68,34 +70,93 @@ class Listener(uvicorn.Server):
         yield
 
 
-class _Http(H11Protocol):
-    """Closes a connection that takes longer than ``timeout`` to send its request. uvicorn would wait for ever."""
+class _Http(HttpToolsProtocol):
+    """uvicorn's protocol with the parser in C, and what that lacks.
+
+    It closes a connection that takes longer than ``timeout`` to send its request, or whose headers do not end. It also
+    ignores an offer of HTTP/2, which Java's HttpClient makes with every call: the parser would drop the body.
+    """
 
     def __init__(self, timeout: float, **options: Any) -> None:
         super().__init__(**options)
         self._timeout = timeout
         self._deadline: asyncio.TimerHandle | None = None
+        self._incomplete = True
+        self._head = 0
+        """Bytes that have come since the last piece of a body, or the end of a request."""
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
+        self.flow = _Flow(transport, self.pipeline)
         self._watch(True)
 
     def data_received(self, data: bytes) -> None:
-        super().data_received(data)
-        self._watch(self.transport.get_protocol() is self and self.conn.their_state in (h11.IDLE, h11.SEND_BODY))
+        self._unset_keepalive_if_required()
+        self._incomplete = True
+        self._head += len(data)
+        try:
+            while data:
+                data = self._parse(data)
+        except httptools.HttpParserError:
+            self.send_400_response("Invalid HTTP request received.")
+            return
+        if self._head > _MAX_HEAD:
+            self.send_400_response(f"The headers have over {_MAX_HEAD} bytes.")
+        self._watch(self._incomplete)
+
+    def _parse(self, data: bytes) -> bytes:
+        """Returns what must be parsed again."""
+        try:
+            self.parser.feed_data(data)
+        except httptools.HttpParserUpgrade as upgrade:
+            if self._should_upgrade():
+                self._incomplete = False
+                self.handle_websocket_upgrade()
+                return b""
+            method, version = self.parser.get_method(), self.parser.get_http_version().encode()
+            if method == b"CONNECT":
+                raise httptools.HttpParserError from None
+            self.parser = httptools.HttpRequestParser(self)
+            headers = b"".join(b"%b: %b\r\n" % each for each in self.headers if each[0] != b"upgrade")
+            return b"%b %b HTTP/%b\r\n%b\r\n%b" % (method, self.url, version, headers, data[upgrade.args[0] :])
+        return b""
+
+    def on_message_begin(self) -> None:
+        self._incomplete = True
+        super().on_message_begin()
+
+    def on_headers_complete(self) -> None:
+        self._head = 0
+        if not self.parser.should_upgrade():
+            super().on_headers_complete()
+        else:
+            self.scope["method"] = self.parser.get_method().decode()
+
+    def on_body(self, body: bytes) -> None:
+        self._head = 0
+        super().on_body(body)
+
+    def on_message_complete(self) -> None:
+        if self.parser.should_upgrade():
+            return
+        self._incomplete, self._head = False, 0
+        self._watch(False)
+        if self.cycle.response_complete:
+            # It was refused before its body had come, and the rest of the body has stopped this timer.
+            self._unset_keepalive_if_required()
+            self.timeout_keep_alive_task = self.loop.call_later(_KEEP_ALIVE, self.timeout_keep_alive_handler)
+        super().on_message_complete()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._watch(False)
+        self._unset_keepalive_if_required()
         super().connection_lost(exc)
 
     def shutdown(self) -> None:
         super().shutdown()
         # An open dashboard has a response that never ends.
-        if self.conn.our_state is h11.SEND_BODY and self.scope["method"] == "GET":
+        if self.cycle is not None and self.cycle.response_started and self.cycle.scope["method"] == "GET":
             self.transport.close()
-
-    def _unsupported_upgrade_warning(self) -> None:
-        """Java's HttpClient offers HTTP/2 with every call. That is no reason for a warning."""
 
     def _watch(self, incomplete: bool) -> None:
         if incomplete and self._deadline is None:
@@ -103,6 +164,18 @@ class _Http(H11Protocol):
         elif not incomplete and self._deadline is not None:
             self._deadline.cancel()
             self._deadline = None
+
+
+class _Flow(FlowControl):
+    """Reads on only when no request of the connection waits. uvicorn would read on after each answer, without limit."""
+
+    def __init__(self, transport: asyncio.Transport, waiting: Sized) -> None:
+        super().__init__(transport)
+        self._waiting = waiting
+
+    def resume_reading(self) -> None:
+        if not self._waiting:
+            super().resume_reading()
 
 
 class _WebSockets:

@@ -59,7 +59,8 @@ async def _serve(settings: Settings, config: Config, dev: bool) -> None:
     relay = Relay(settings.database_url, config.streams.values(), settings=settings)
     metrics = Metrics().attach(relay)
     hub = _make_hub(relay, config, dev)
-    routes = _routes(relay, hub, config, dev)
+    api = Api(Calls(relay, hub, config), api_keys(settings, dev=dev), config.limits)
+    routes = _routes(relay, hub, api, dev)
     async with contextlib.AsyncExitStack() as stack:
         if config.probe_port is not None:
             stack.enter_context(serve_probes(relay, config.probe_port, config.host))
@@ -71,7 +72,8 @@ async def _serve(settings: Settings, config: Config, dev: bool) -> None:
         if dev:
             page = await DevPage(relay, hub, address).start()
             routes += page.routes()
-        listener = Listener(Starlette(routes=routes), hub, http_timeout=config.limits.http_timeout, local_pages=dev)
+        app = api.before(Starlette(routes=routes))
+        listener = Listener(app, hub, http_timeout=config.limits.http_timeout, local_pages=dev)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(listener.serve([socket]))
             _log.info("serving", extra={"address": address, "streams": ",".join(config.streams)})
@@ -106,10 +108,7 @@ def _make_hub(relay: Relay, config: Config, dev: bool) -> Hub:
     )
 
 
-def _routes(relay: Relay, hub: Hub, config: Config, dev: bool) -> list[BaseRoute]:
-    settings = relay.settings
-    api = Api(Calls(relay, hub, config), api_keys(settings, dev=dev), config.limits)
-
+def _routes(relay: Relay, hub: Hub, api: Api, dev: bool) -> list[BaseRoute]:
     async def live(request: Request) -> Response:
         health = relay.health()
         return _probe("live", health.live, health.reasons)
@@ -122,17 +121,17 @@ def _routes(relay: Relay, hub: Hub, config: Config, dev: bool) -> list[BaseRoute
 
     async def metrics(request: Request) -> Response:
         if not dev:
-            api.authorize(request)
+            api.authorize(request.scope)
         return Response(await asyncio.to_thread(generate_latest), media_type=CONTENT_TYPE_LATEST)
 
     routes: list[BaseRoute] = [
-        Route("/api/{method}", api.answer, methods=["POST"]),
-        Route("/api", api.answer, methods=["POST"]),
+        Route("/api/{method}", api, methods=["POST"]),
+        Route("/api", api, methods=["POST"]),
         Route("/live", live),
         Route("/ready", ready),
         Route("/metrics", metrics),
     ]
-    if not dev and has_dashboard(settings):
+    if not dev and has_dashboard(relay.settings):
         routes.append(Mount("/dashboard", relay.dashboard()))
     return routes
 

@@ -1,0 +1,85 @@
+"""What the server adds to uvicorn's protocol with the parser in C."""
+
+import asyncio
+import contextlib
+import json
+import socket
+
+import pytest
+
+from zzol_relay.server.listener import Listener
+
+
+class NoHub:
+    websocket_options = None
+
+
+@pytest.fixture
+async def talk():
+    """``await talk()`` connects to a listener that answers with the request's body."""
+
+    async def echo(scope, receive, send):
+        body = (message := await receive())["body"]
+        while message.get("more_body"):
+            body += (message := await receive()).get("body", b"")
+        await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"%d" % len(body))]})
+        await send({"type": "http.response.body", "body": body})
+
+    async def talk():
+        reader, writer = await asyncio.open_connection(*bound.getsockname())
+        stack.callback(writer.close)
+        return reader, writer
+
+    talk.listener = Listener(echo, NoHub(), http_timeout=600, local_pages=False)
+    with socket.create_server(("127.0.0.1", 0)) as bound:
+        serving = asyncio.create_task(talk.listener.serve([bound]))
+        with contextlib.ExitStack() as stack:
+            yield talk
+        talk.listener.should_exit = True
+        await serving
+
+
+def post(number):
+    body = json.dumps([number]).encode()
+    return b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+
+
+@pytest.mark.parametrize(
+    "body", [b"Content-Length: 3\r\n\r\n[1]", b"Transfer-Encoding: chunked\r\n\r\n3\r\n[1]\r\n0\r\n\r\n"]
+)
+async def test_an_offer_of_http2_loses_neither_the_body_nor_the_next_request(talk, body):
+    reader, writer = await talk()
+    writer.write(b"POST / HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n" + body + post(2))
+    assert (await reader.readuntil(b"]")).endswith(b"[1]")
+    assert (await reader.readuntil(b"]")).endswith(b"[2]")
+
+
+@pytest.mark.parametrize(
+    "start",
+    [b"GET /", b"GET / HTTP/1.1\r\nCookie: ", b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\nTrailer: "],
+)
+async def test_a_head_that_does_not_end_is_refused(talk, start):
+    reader, writer = await talk()
+    writer.write(start)
+    answer = asyncio.create_task(reader.read(12))
+    with contextlib.suppress(ConnectionError):
+        for _ in range(1000):
+            if not answer.done():
+                writer.write(b"x" * 1000)
+                await asyncio.sleep(0)
+        assert await answer == b"HTTP/1.1 400"
+
+
+async def test_requests_in_a_row_are_not_read_faster_than_they_are_answered(talk):
+    reader, writer = await talk()
+    writer.write(post(0))
+    await reader.readuntil(b"]")
+    (connection,) = talk.listener.server_state.connections
+    waiting_at_reads, read = [], connection._parse
+    connection._parse = lambda data: waiting_at_reads.append(len(connection.pipeline)) or read(data)
+    for number in range(200):
+        writer.write(post(3 * number) + post(3 * number + 1) + post(3 * number + 2))
+        await asyncio.sleep(0)
+    for number in range(600):
+        assert (await reader.readuntil(b"]")).endswith(b"[%d]" % number)
+    assert max(waiting_at_reads) == 0
