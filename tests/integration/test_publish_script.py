@@ -13,7 +13,7 @@ from tests.support.facts import Facts
 from tests.support.outbox import KEY
 from tests.support.redis_kinds import ON_EACH
 from tests.support.streams import entries, values
-from zzol_relay import Event, Settings, Stream
+from zzol_relay import Event, Settings, Stream, stream_keys
 from zzol_relay.core.ordering import Mode, OutgoingEvent
 from zzol_relay.core.telemetry import DataLossDetected
 from zzol_relay.streams.epochs import epoch_command
@@ -198,6 +198,70 @@ def test_a_failing_event_stops_only_the_later_ones_of_its_channel(send, redis_cl
     outcomes = send.publisher.publish(commands)
     assert kinds(outcomes) == ["EVENT", "DEFERRED", "PUBLISHED"]
     assert "WRONGTYPE" in outcomes[0].detail
+
+
+def script_calls(redis_client: Any) -> int:
+    stats = redis_client.info("commandstats")
+    return sum(stats.get(name, {}).get("calls", 0) for name in ("cmdstat_eval", "cmdstat_evalsha"))
+
+
+@pytest.mark.parametrize(
+    ("sizes", "calls"),
+    [([10] * 100, 1), ([10] * 201, 3), ([100_000] * 5, 3), ([10, 10, 300_000, 10, 10], 3)],
+    ids=["a full call", "many events", "much data", "a large event goes alone"],
+)
+def test_events_share_calls_of_a_limited_size(sizes, calls, send, redis_client):
+    send(1, Mode.NEXT)
+    commands = [send.command(n, Mode.NEXT) for n in range(2, len(sizes) + 2)]
+    for command, size in zip(commands, sizes, strict=True):
+        command.data = command.data.ljust(size)
+    before = script_calls(redis_client)
+    outcomes = send.publisher.publish(commands)
+    assert script_calls(redis_client) - before == calls
+    assert values(redis_client) == list(range(1, len(sizes) + 2))
+    assert [outcome.detail for outcome in outcomes] == [id_ for id_, _ in redis_client.xrange(KEY)][1:]
+
+
+def test_each_event_of_a_call_has_its_own_result(send, redis_client):
+    first = send(5, Mode.HEAD)
+    redis_client.set(f"{KEY}:last:room:broken", "no number")
+    outcomes = send.publisher.publish([
+        send.command(1, Mode.HEAD, channel="room:broken"),
+        send.command(5, Mode.HEAD),
+        send.command(4, Mode.HEAD),
+        send.command(7, Mode.NEXT),
+        send.command(6, Mode.NEXT, epoch="another"),
+        send.command(6, Mode.NEXT),
+        send.command(6, Mode.NEXT),
+        send.command(5, Mode.REPLAY, replays=1),
+        send.command(3, Mode.RESTORE),
+    ])  # fmt: skip
+    assert kinds(outcomes) == [
+        "EVENT", "DUPLICATE", "PAST", "DEFERRED", "EPOCH", "PUBLISHED", "DUPLICATE", "PUBLISHED", "PUBLISHED",
+    ]  # fmt: skip
+    assert (outcomes[1].detail, outcomes[6].detail) == (first.detail, outcomes[5].detail)
+    assert values(redis_client) == [5, 6, 5, 3]
+
+
+def test_an_entry_is_the_same_alone_and_among_others(send, redis_client):
+    commands = [send.command(n, Mode.NEXT, channel="room:방😀", former_entry_ids="1-0") for n in (1, 2)]
+    commands[0].data = '"방😀"'.encode()
+    for command in commands:
+        send.publisher.publish([command])
+    alone = [list(fields.items()) for _, fields in redis_client.xrange(KEY)]
+    redis_client.delete(KEY, *redis_client.keys(f"{KEY}:seen:*"), f"{KEY}:last:room:방😀")
+    assert kinds(send.publisher.publish(commands)) == ["PUBLISHED"] * 2
+    assert [list(fields.items()) for _, fields in redis_client.xrange(KEY)] == alone
+
+
+def test_results_keep_their_order_when_one_of_two_shards_is_broken(make_publisher, redis_client):
+    send = Sender(make_publisher(Stream(name="room", retention=0, shards=2)))
+    other = stream_keys("zzol", "room", 2)[1]
+    commands = [send.command(n, Mode.RESTORE) for n in (1, 2, 3, 4)]
+    commands[0].stream_key = commands[2].stream_key = other
+    redis_client.set(other, "not a stream")
+    assert kinds(send.publisher.publish(commands)) == ["SHARD", "PUBLISHED", "SHARD", "PUBLISHED"]
+    assert values(redis_client) == [2, 4]
 
 
 def epoch_after(redis_client: Any, known: str) -> str:

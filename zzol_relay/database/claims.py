@@ -39,6 +39,8 @@ __all__ = ["Claim", "ClaimStore", "Failure"]
 _POLLER_DIED = "its poller died or hung"
 _PREFIX = 8
 """This many bytes of a claim's token come from the process. The others are random."""
+_BY_ID = "FORCE INDEX (PRIMARY)"
+"""Otherwise MySQL may find the rows of an UPDATE by their status, and read those of other claims too."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -95,8 +97,9 @@ class ClaimStore:
 
         t = self._t = database.tables.outbox
         self._table_name = database.engine.dialect.identifier_preparer.format_table(t)
+        self._by_id = update(t).with_hint(_BY_ID, dialect_name="mysql").with_hint(_BY_ID, dialect_name="mariadb")
         ids: BindParameter[int] = bindparam("ids", expanding=True, literal_execute=True)
-        pending = update(t).where(t.c.id.in_(ids), t.c.status == Status.PENDING.value)
+        pending = self._by_id.where(t.c.id.in_(ids), t.c.status == Status.PENDING.value)
         self._mark_claimed = pending.values(
             status=Status.IN_PROGRESS.value, claim_token=bindparam("token"), due_at=from_now(settings.claim_lease)
         )
@@ -183,7 +186,8 @@ class ClaimStore:
             # finds the place of an id among the sorted ones, and ELT the entry at that place.
             numbers = ",".join(map(str, ids))
             text = (
-                f"UPDATE {self._table_name} SET status = %s, claim_token = %s, due_at = UTC_TIMESTAMP(6),"  # noqa: S608
+                f"UPDATE {self._table_name} {_BY_ID}"  # noqa: S608
+                " SET status = %s, claim_token = %s, due_at = UTC_TIMESTAMP(6),"
                 f" published_by = %s, stream_entry_id = ELT(INTERVAL(id, {numbers}), {','.join(['%s'] * len(ids))})"
                 f" WHERE id IN ({numbers}) AND status = %s AND claim_token = %s"
             )
@@ -288,7 +292,7 @@ class ClaimStore:
 
     def _owned(self, token: bytes, ids: Sequence[int], source: Status = Status.IN_PROGRESS) -> Any:
         t = self._t
-        return update(t).where(t.c.id.in_(ids), t.c.status == source.value, t.c.claim_token == token)
+        return self._by_id.where(t.c.id.in_(ids), t.c.status == source.value, t.c.claim_token == token)
 
     def _update(
         self, operation: str, token: bytes, ids: Sequence[int], source: Status, values: dict[str, Any]

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
+import msgspec
 import redis
 from redis.exceptions import RedisError, ResponseError
 
@@ -35,8 +36,10 @@ __all__ = ["OutboxPublisher"]
 _log = get_logger("zzol_relay.streams")
 
 _DECIDED = frozenset({OutcomeKind.PUBLISHED, OutcomeKind.DUPLICATE, OutcomeKind.UNAVAILABLE})
-_SOUGHT = 100
-"""Entries per call of ``look_for``. Redis serves nobody else while the script runs."""
+_AT_ONCE = 100
+"""Events in one call of a script. Redis serves nobody else while it runs."""
+_BYTES_AT_ONCE = 256 * 1024
+"""Data in one call. A larger event goes alone, also because Redis refuses a whole call if it is above a limit."""
 
 
 class OutboxPublisher:
@@ -135,7 +138,7 @@ class OutboxPublisher:
             raise BrokerUnavailableError(f"Redis does not accept events: {describe(error)}") from error
 
     def publish(self, events: Sequence[OutgoingEvent]) -> list[Outcome]:
-        """Send the events in order as one pipeline, and return one outcome for each. Never raises.
+        """Send the events as one pipeline, those of a shard in order, and return one outcome for each. Never raises.
 
         When an event fails, the ones after it are sent all the same. The script keeps the order (mode ``next``).
         """
@@ -163,8 +166,12 @@ class OutboxPublisher:
 
         What needs more than that gets the outcome LATER, and so does everything on a cluster.
         """
-        replies = None if self._open is None else self._open.exchange([*map(self._pack, events)], seconds)
-        outcomes = [Outcome(OutcomeKind.LATER)] * len(events) if replies is None else [*map(_outcome, replies)]
+        calls = _calls(events)
+        commands = [self._pack([events[i] for i in call]) for call in calls]
+        replies = None if self._open is None else self._open.exchange(commands, seconds)
+        if replies is None:
+            return [Outcome(OutcomeKind.LATER)] * len(events)
+        outcomes = map(_outcome, _by_event(calls, replies))
         return [outcome if outcome.kind in _DECIDED else Outcome(OutcomeKind.LATER) for outcome in outcomes]
 
     def open_connection(self) -> None:
@@ -184,11 +191,12 @@ class OutboxPublisher:
         memories: dict[str, list[str]] = {}
         for key, event_id in events:
             memories.setdefault(key, []).append(event_id)
+        calls = [(key, ids[i : i + _AT_ONCE]) for key, ids in memories.items() for i in range(0, len(ids), _AT_ONCE)]
         forget = [
             ("EVAL", scripts.FORGET, str(len(ids)), *map(ShardKeys(key).seen, ids), self._dedup_ms)
-            for key, ids in memories.items()
+            for key, ids in calls
         ]
-        self._exchange(list(memories), lambda index: forget[index])
+        self._exchange([key for key, _ in calls], lambda index: forget[index])
 
     def look_for(self, stream_key: str, entries: Sequence[tuple[str, str]]) -> list[Presence]:
         """Find out which entries are still in a shard. ``entries`` are (entry id, event id).
@@ -199,8 +207,8 @@ class OutboxPublisher:
         found: list[Presence] = []
         try:
             client = self.servers.of(stream_key)
-            for start in range(0, len(entries), _SOUGHT):
-                pairs = itertools.chain.from_iterable(entries[start : start + _SOUGHT])
+            for start in range(0, len(entries), _AT_ONCE):
+                pairs = itertools.chain.from_iterable(entries[start : start + _AT_ONCE])
                 reply: Any = client.eval(scripts.FIND_ENTRIES, 2, stream_key, shard, *pairs)
                 found += map(Presence, reply)
             return found
@@ -213,8 +221,12 @@ class OutboxPublisher:
         self.servers.close()
 
     def _send(self, events: Sequence[OutgoingEvent], *, with_script: bool = False) -> list[Any]:
-        keys = [row.stream_key for row in events]
-        return self._exchange(keys, lambda index: self._pack(events[index], with_script=with_script))
+        calls = _calls(events)
+        replies = self._exchange(
+            [events[call[0]].stream_key for call in calls],
+            lambda index: self._pack([events[i] for i in calls[index]], with_script=with_script),
+        )
+        return _by_event(calls, replies)
 
     def _exchange(self, keys: Sequence[str], command: Callable[[int], tuple[Any, ...]]) -> list[Any]:
         """Send ``command(index)`` for each key, in one pipeline per server. Returns a reply or an error for each."""
@@ -228,30 +240,40 @@ class OutboxPublisher:
             replies.update(zip(indexes, exchange(client, map(command, indexes)), strict=True))
         return [replies[index] for index in range(len(keys))]
 
-    def _pack(self, row: OutgoingEvent, *, with_script: bool = False) -> tuple[Any, ...]:
-        assert row.data is not None
-        event, keys = row.event, ShardKeys(row.stream_key)
-        fields = entry_fields(event, row.data, self._settings.source)
-        # These marks stand before "data", which comes last.
-        if row.prev_sequence is not None:
-            fields[-2:-2] = ("prevsequence", str(row.prev_sequence))
-        if row.mode is Mode.RESTORE:
-            fields[-2:-2] = ("restored", "true")
-        elif row.former_entry_ids:
-            fields[-2:-2] = ("formerids", row.former_entry_ids)
-        if row.replays and self._settings.on_dead_letter == "skip":
-            fields[-2:-2] = ("replay", str(row.replays))
-        # The row of a restored event is marked as published already.
-        remember = self._dedup_ms if row.mode is Mode.RESTORE else self._sequence_ms
-        seen = keys.seen(str(event.event_id))
-        replay_seen = keys.seen(str(event.event_id), row.replays) if row.mode is Mode.REPLAY else seen
-        before = row.follows if row.mode is Mode.HEAD else row.prev_sequence or 0
-        return (
-            *(("EVAL", scripts.PUBLISH) if with_script else ("EVALSHA", scripts.PUBLISH_SHA)),
-            "5", row.stream_key, keys.shard, seen, keys.last_sequence(event.channel),
-            replay_seen, row.mode.value, row.epoch, str(event.sequence or 0),
-            str(before), remember, self._sequence_ms, *fields,
-        )  # fmt: skip
+    def _pack(self, rows: Sequence[OutgoingEvent], *, with_script: bool = False) -> tuple[Any, ...]:
+        """One call of the script, for events of one shard."""
+        shard = ShardKeys(rows[0].stream_key)
+        keys = [shard.stream, shard.shard]
+        events: list[list[str | bytes]] = []
+        for row in rows:
+            assert row.data is not None
+            event, mode = row.event, row.mode
+            fields = entry_fields(event, row.data, self._settings.source)
+            # These marks stand before "data", which comes last.
+            if row.prev_sequence is not None:
+                fields[-2:-2] = ("prevsequence", str(row.prev_sequence))
+            if mode is Mode.RESTORE:
+                fields[-2:-2] = ("restored", "true")
+            elif row.former_entry_ids:
+                fields[-2:-2] = ("formerids", row.former_entry_ids)
+            if row.replays and self._settings.on_dead_letter == "skip":
+                fields[-2:-2] = ("replay", str(row.replays))
+            # The row of a restored event is marked as published already.
+            remember = self._dedup_ms if mode is Mode.RESTORE else self._sequence_ms
+            # Formatting the id once more would take longer than finding it.
+            event_id = str(fields[fields.index("id") + 1])
+            seen = shard.seen(event_id)
+            replay_seen = shard.seen(event_id, row.replays) if mode is Mode.REPLAY else seen
+            before = row.follows if mode is Mode.HEAD else row.prev_sequence or 0
+            keys += (seen, shard.last_sequence(event.channel), replay_seen)
+            order = (mode.value, row.epoch, str(event.sequence or 0), str(before))
+            events.append([*order, remember, self._sequence_ms, *fields])
+        script = ("EVAL", scripts.PUBLISH) if with_script else ("EVALSHA", scripts.PUBLISH_SHA)
+        if len(events) == 1:
+            return (*script, str(len(keys)), *keys, *events[0])
+        # The MessagePack of Redis has no type for bytes.
+        data = [each.pop() for each in events]
+        return (*script, str(len(keys)), *keys, msgspec.msgpack.encode(events), *data)
 
     def shard_problem(self, key: str) -> Outcome | None:
         """What keeps events out of this shard; None if it accepts them."""
@@ -279,9 +301,9 @@ class OutboxPublisher:
         """
         probe = ShardKeys(key).probe
         row = OutgoingEvent(0, complete(Event("probe", "probe")), b"1", probe, mode=Mode.RESTORE)
-        replies = exchange(client, [("SET", probe, "1", "PX", "1000"), self._pack(row)])
+        replies = exchange(client, [("SET", probe, "1", "PX", "1000"), self._pack([row])])
         if error_code(replies[-1]) == "NOSCRIPT":
-            replies = exchange(client, [("SET", probe, "1", "PX", "1000"), self._pack(row, with_script=True)])
+            replies = exchange(client, [("SET", probe, "1", "PX", "1000"), self._pack([row], with_script=True)])
         for reply in replies:
             if isinstance(reply, Exception) and error_code(reply) != "WRONGTYPE":
                 raise reply
@@ -306,6 +328,30 @@ class OutboxPublisher:
             # After a restart, the loss check finds out whether anything is missing.
             if before not in (None, epoch) and cause != "restart":
                 self.report_loss(key, epoch, cause)
+
+
+def _calls(events: Sequence[OutgoingEvent]) -> list[list[int]]:
+    """For each call of the script, the indexes of its events."""
+    calls: list[list[int]] = []
+    latest: dict[str, tuple[list[int], int]] = {}
+    for index, row in enumerate(events):
+        size = len(row.data or b"")
+        call, room = latest.get(row.stream_key) or ([], -1)
+        if size > room or len(call) == _AT_ONCE:
+            call, room = [], _BYTES_AT_ONCE
+            calls.append(call)
+        call.append(index)
+        latest[row.stream_key] = call, room - size
+    return calls
+
+
+def _by_event(calls: Sequence[Sequence[int]], replies: Sequence[Any]) -> list[Any]:
+    """The result of each event. The error of a whole call is that of all its events."""
+    results: list[Any] = [None] * sum(map(len, calls))
+    for call, reply in zip(calls, replies, strict=True):
+        for index, result in zip(call, reply if isinstance(reply, list) else [reply] * len(call), strict=True):
+            results[index] = result
+    return results
 
 
 def _outcome(reply: Any) -> Outcome:

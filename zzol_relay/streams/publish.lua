@@ -1,68 +1,93 @@
--- Publish one event: once within the deduplication window, and in sequence order within its channel.
+-- Publish events of one shard: each once within the deduplication window, and in sequence order within its channel.
 --
 -- KEYS  1 the stream
 --       2 hash of the shard (epoch, retention_ms)
---       3 memory of the event's id
---       4 last sequence of the channel (unused in the modes replay, restore and unordered)
---       5 memory of this replay (only used in the mode replay)
--- ARGV  1 mode: next, head, replay, restore or unordered (see Mode in core/ordering.py)
+--       and for each event:
+--       1 memory of the event's id
+--       2 last sequence of the channel (unused in the modes replay, restore and unordered)
+--       3 memory of this replay (only used in the mode replay)
+-- ARGV  of a single event:
+--       1 mode: next, head, replay, restore or unordered (see Mode in core/ordering.py)
 --       2 epoch in which the order was proven and the shard was chosen (unused in the mode restore)
 --       3 sequence of the event
 --       4 the channel's last sequence must be this (mode next), or at least this (mode head)
 --       5 milliseconds to remember the event's id
 --       6 milliseconds to remember the channel's last sequence
---       7 and more: the fields of the entry
+--       7 and more: the fields of the entry, with the data last
+--       of several events, because both sides spend time on each argument:
+--       1 a MessagePack list with these arguments of each event, except its data
+--       2 and more: the data of each event
 --
--- Replies with one string:
+-- The result of an event is an error, or one string:
 --   PUBLISHED <entry id>       the entry was added
 --   DUPLICATE <entry id>       it was there already
 --   PAST <last sequence>       the sequence is not above the channel's last one
 --   DEFERRED <last sequence>   the event before it is missing
 --   EPOCH <epoch>              Redis may have lost data since, or the stream's number of shards changes
+-- Replies with the result of a single event, or with a list of results. An error does not stop the events behind it.
 --
 -- Redis does not roll a script back. So this one reads first, then adds the entry, and then writes its other keys: if
 -- XADD fails (no memory, wrong type), the event must not be remembered as published.
-local mode = ARGV[1]
-local ordered = mode == 'next' or mode == 'head'
-local replay = mode == 'replay'
-
-local shard = redis.call('HMGET', KEYS[2], 'epoch', 'retention_ms')
-if mode ~= 'restore' and shard[1] ~= ARGV[2] then
-  return 'EPOCH ' .. (shard[1] or '')
-end
-
--- An operator replays an event on purpose, so its first publication does not count. But each replay happens only once.
-local seen = redis.call('GET', replay and KEYS[5] or KEYS[3])
-if seen then
-  return 'DUPLICATE ' .. seen
-end
-
-if ordered then
-  local sequence = tonumber(ARGV[3])
-  local last = tonumber(redis.call('GET', KEYS[4]) or '0')
-  if sequence <= last then
-    return string.format('PAST %.0f', last)
-  end
-  local before = tonumber(ARGV[4])
-  if last < before or (mode == 'next' and last > before) then
-    return string.format('DEFERRED %.0f', last)
-  end
-end
-
-local id
+local KEYS, call = KEYS, redis.call
+local shard = call('HMGET', KEYS[2], 'epoch', 'retention_ms')
 local retention = tonumber(shard[2] or '0')
-if retention > 0 then
-  local now = redis.call('TIME')
-  local horizon = string.format('%.0f', now[1] * 1000 + math.floor(now[2] / 1000) - retention)
-  id = redis.call('XADD', KEYS[1], 'MINID', '~', horizon, '*', unpack(ARGV, 7))
-else
-  id = redis.call('XADD', KEYS[1], '*', unpack(ARGV, 7))
+local must_trim = retention > 0
+
+-- The event's keys come behind KEYS[k].
+local function publish(k, event)
+  local mode = event[1]
+  local ordered = mode == 'next' or mode == 'head'
+  local replay = mode == 'replay'
+
+  if mode ~= 'restore' and shard[1] ~= event[2] then
+    return 'EPOCH ' .. (shard[1] or '')
+  end
+
+  -- An operator replays an event on purpose, so its first publication does not count. But each replay happens only once.
+  local seen = call('GET', KEYS[replay and k + 3 or k + 1])
+  if seen then
+    return 'DUPLICATE ' .. seen
+  end
+
+  if ordered then
+    local sequence = tonumber(event[3])
+    local last = tonumber(call('GET', KEYS[k + 2]) or '0')
+    if sequence <= last then
+      return string.format('PAST %.0f', last)
+    end
+    local before = tonumber(event[4])
+    if last < before or (mode == 'next' and last > before) then
+      return string.format('DEFERRED %.0f', last)
+    end
+  end
+
+  local id
+  if must_trim then
+    local now = call('TIME')
+    local horizon = string.format('%.0f', now[1] * 1000 + math.floor(now[2] / 1000) - retention)
+    id = call('XADD', KEYS[1], 'MINID', '~', horizon, '*', unpack(event, 7))
+    must_trim = false
+  else
+    id = call('XADD', KEYS[1], '*', unpack(event, 7))
+  end
+
+  call('SET', KEYS[k + 1], id, 'PX', event[5])
+  if replay then
+    call('SET', KEYS[k + 3], id, 'PX', event[5])
+  elseif ordered then
+    call('SET', KEYS[k + 2], event[3], 'PX', event[6])
+  end
+  return 'PUBLISHED ' .. id
 end
 
-redis.call('SET', KEYS[3], id, 'PX', ARGV[5])
-if replay then
-  redis.call('SET', KEYS[5], id, 'PX', ARGV[5])
-elseif ordered then
-  redis.call('SET', KEYS[4], ARGV[3], 'PX', ARGV[6])
+if #KEYS == 5 then
+  return publish(2, ARGV)
 end
-return 'PUBLISHED ' .. id
+
+local results = {}
+for n, event in ipairs(cmsgpack.unpack(ARGV[1])) do
+  event[#event + 1] = ARGV[n + 1]
+  local ok, result = pcall(publish, 3 * n - 1, event)
+  results[n] = (ok or type(result) == 'table') and result or {err = result}
+end
+return results
