@@ -166,12 +166,16 @@ class OutboxPublisher:
 
         What needs more than that gets the outcome LATER, and so does everything on a cluster.
         """
-        calls = _calls(events)
-        commands = [self._pack([events[i] for i in call]) for call in calls]
-        replies = None if self._open is None else self._open.exchange(commands, seconds)
-        if replies is None:
-            return [Outcome(OutcomeKind.LATER)] * len(events)
-        outcomes = map(_outcome, _by_event(calls, replies))
+        if self._open is None:
+            replies = None
+        elif len(events) == 1:
+            # Most commits have one event, and their caller waits.
+            replies = self._open.exchange([self._pack(events)], seconds)
+        else:
+            calls = _calls(events)
+            replies = self._open.exchange([self._pack([events[i] for i in call]) for call in calls], seconds)
+            replies = replies and _by_event(calls, replies)
+        outcomes = [Outcome(OutcomeKind.LATER)] * len(events) if replies is None else [*map(_outcome, replies)]
         return [outcome if outcome.kind in _DECIDED else Outcome(OutcomeKind.LATER) for outcome in outcomes]
 
     def open_connection(self) -> None:
