@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.support.hub import TOKENS, add
+from tests.support.hub import NEIGHBOUR, TOKENS, add
 from tests.support.waiting import until
 from zzol_relay.hub import Member, Snapshot, presence, recovery
 from zzol_relay.streams.history import HistoryReader
@@ -98,7 +98,7 @@ async def test_a_room_that_asks_who_is_there_is_looked_at_once(command, serve, c
     near, far = await connect(here, users(100)), await connect(there, users(150))
     await ask_all(near + far, "subscribe")
     await until(lambda: len(here.relay.clients.members("room:A")) == 250)
-    looks, owner = spy(monkeypatch, presence, "_info"), spy(monkeypatch, type(here.hub._registry), "owns")
+    looks, owner = spy(monkeypatch, presence, "_info"), spy(monkeypatch, type(here.hub._registry), "_counts")
     answers = await ask_all(near, command)
     if command == "presence":
         everybody = {wire.id: {"client": wire.id, "user": wire.user} for wire in near + far}
@@ -187,7 +187,7 @@ async def test_a_large_event_for_a_crowd_lets_other_rooms_pass_and_keeps_its_ord
 async def test_the_joins_of_a_crowd_let_those_of_another_room_pass(serve, connect):
     here, there = await serve(), await serve()
     crowd, (other,) = await connect(here, users()), await connect(here, ["other"])
-    for wires, channel in ((crowd, "room:A"), ([other], "room:B")):
+    for wires, channel in ((crowd, "room:A"), ([other], f"room:{NEIGHBOUR}")):
         for wire in wires:
             wire.ask("subscribe", channel=channel, join_leave=True)
     await until(lambda: all(wire.id.encode() in b"".join(wire.messages) for wire in [*crowd[-1:], other]))
@@ -195,8 +195,10 @@ async def test_the_joins_of_a_crowd_let_those_of_another_room_pass(serve, connec
     for wire in (*crowd, other):
         wire.messages.clear()
     connect.writes.clear()
-    places = [(f"far-{number}", "room:A") for number in range(150)] + [("far-b", "room:B")]
-    await there.hub._registry.write({place: ClientInfo(place[0], "far") for place in places}, None)
+    places = [(f"far-{number}", "room:A") for number in range(150)] + [("far-b", f"room:{NEIGHBOUR}")]
+    for place in places:
+        there.hub._registry.put(place, ClientInfo(place[0], "far"))
+    await there.hub._presence.write()
     await until(lambda: other.messages and all(len(wire.messages) == 150 for wire in crowd))
     assert connect.writes.index(other) < SIZE / 2
     assert [each["push"]["join"]["info"]["client"] for each in crowd[-1].take()] == [id_ for id_, _ in places[:-1]]
@@ -284,8 +286,8 @@ async def test_a_dead_hub_is_removed_although_the_clock_of_redis_was_set_back(se
 
 async def test_no_hub_is_removed_because_the_clock_of_redis_was_set_forward(serve, redis_client):
     registry = (await serve()).hub._registry
-    registry._healthy_since -= 60
+    registry._main._healthy_since -= 60
     redis_client.zadd("zzol:{hubs}", {"alive": 1000, registry._hub: 1000})
     for _ in range(2):
-        await registry.write({}, None)
+        await registry._write_to(None, None, ["zzol:{hubs}"])
     assert redis_client.zscore("zzol:{hubs}", "alive") == 1000

@@ -8,13 +8,11 @@ import pytest
 
 from tests.support.dashboard import PASSWORD, READONLY, Visitor, served
 from tests.support.facts import failure_of
-from tests.support.hub import TOKENS, Peer, add
+from tests.support.hub import ELSEWHERE, TOKENS, Peer, add, key
 from tests.support.waiting import until, wait_until
 from tests.support.web import answers
 from zzol_relay import PausedError
 from zzol_relay.embedded.process import free_port
-from zzol_relay.hub import presence
-from zzol_relay.streams.hub_registry import HubRegistry
 
 SERVER = """
     import asyncio, sys
@@ -73,7 +71,28 @@ async def test_the_members_of_a_killed_server_leave(serve, run_child, sqlite_url
     await until(lambda: any("leave" in push for push in ann.pushes), 30)
     assert list((await ann.ask("presence", channel="room:A"))["presence"]) == [ann.id]
     await server.hub.stop()
-    assert redis_client.keys("zzol:{hubs}*") == ["zzol:{hubs}:news"]
+    assert redis_client.keys("zzol:{hubs}*") == ["zzol:{hubs}:layouts"]
+    assert redis_client.keys("*:presence:*") == [news := f"{key('A')}:presence:2:news"]
+    assert redis_client.ttl(news) > 0
+
+
+async def test_a_killed_server_is_removed_from_a_shard_without_other_members(
+    serve, run_child, sqlite_url, redis_server, redis_client
+):
+    child = run_child(SERVER, str(port := free_port()), sqlite_url, redis_server.url)
+    server, heard = await serve(presence=True), []
+    server.hub.watch_presence(lambda channel, joined, info: heard.append((channel, joined)))
+    await asyncio.to_thread(answers, child, port)
+    doomed = await Peer.open(f"ws://127.0.0.1:{port}")
+    await doomed.ask("connect")
+    await doomed.subscribe_patiently(ELSEWHERE)
+    await until(lambda: heard)
+    child.kill()
+    await doomed.closed()
+    await until(lambda: len(heard) == 2, 30)
+    assert heard == [(f"room:{ELSEWHERE}", True), (f"room:{ELSEWHERE}", False)]
+    assert server.relay.clients.rooms() == (0, [])
+    assert redis_client.keys("*:presence:*") == [f"{key(ELSEWHERE)}:presence:2:news"]
 
 
 async def test_presence_is_right_again_after_redis_was_away_emptied_or_restored(
@@ -82,7 +101,8 @@ async def test_presence_is_right_again_after_redis_was_away_emptied_or_restored(
     server, watcher = await serve(settings={"redis_url": proxied_url}), await serve()
     ann = await server.peer("A")
     await sees(watcher, "ann")
-    copy = {name: redis_client.dump(name) for name in redis_client.keys("zzol:{hubs}*")}
+    names = redis_client.keys("zzol:{hubs}*") + redis_client.keys("*:presence:*")
+    copy = {name: redis_client.dump(name) for name in names}
     redis_proxy.refuse()
     redis_proxy.cut()
     await ann.leave()
@@ -92,7 +112,7 @@ async def test_presence_is_right_again_after_redis_was_away_emptied_or_restored(
     await sees(watcher, "bob")
     for restored in ({}, copy):
         with redis_client.pipeline() as pipeline:
-            pipeline.delete(*copy)
+            pipeline.delete(*copy, *redis_client.keys("*:presence:*"))
             for name, value in restored.items():
                 pipeline.restore(name, 0, value)
             pipeline.execute()
@@ -115,21 +135,6 @@ async def test_other_servers_see_the_info_of_a_new_token(serve):
     await until(lambda: [each.conn_info for each in members("room:A")] == [1])
     await peer.ask("sub_refresh", channel="room:A", token=TOKENS.issue("ann", channel="room:A", info=2))
     await until(lambda: [each.chan_info for each in members("room:A")] == [2])
-
-
-async def test_too_many_changes_during_a_write_are_not_forgotten(serve, monkeypatch):
-    server, write = await serve(), HubRegistry.write
-    await server.peer("A")
-    await sees(server, "ann")
-
-    async def leave_and_write(*arguments):
-        for member in server.hub.members("room:A"):
-            member.unsubscribe()
-        return await write(*arguments)
-
-    monkeypatch.setattr(presence, "_MAX_CHANGED", 0)
-    monkeypatch.setattr(HubRegistry, "write", leave_and_write)
-    await sees(server)
 
 
 async def test_a_crowd_that_leaves_costs_each_member_few_writes(serve, monkeypatch):

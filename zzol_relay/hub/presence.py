@@ -18,7 +18,9 @@ from zzol_relay.hub.protocol import Reply
 from zzol_relay.hub.rooms import Room, Rooms
 from zzol_relay.hub.roster import Roster, info_as_reply
 from zzol_relay.hub.shared_read import SharedRead
-from zzol_relay.streams.hub_registry import ClientInfo, Disconnect, HubRegistry, HubReport, Place, PresenceChange
+from zzol_relay.streams.announcements import Disconnect, PresenceChange
+from zzol_relay.streams.hub_registry import HubRegistry, HubReport
+from zzol_relay.streams.member_table import ClientInfo, Place
 from zzol_relay.streams.tasks import end_tasks
 
 __all__ = ["Presence", "PresenceListener"]
@@ -27,13 +29,11 @@ _log = get_logger("zzol_relay.hub")
 
 PresenceListener = Callable[[str, bool, ClientInfo], object]
 """Called with the channel, whether the client has joined (or else left), and who it is."""
+_Written = Mapping[tuple[str, str], bytes | None]
 
 _HEARTBEAT = 1.0
 _GATHER = 0.1
-"""The pause after a write. Changes meanwhile are written together, because each write wakes all hubs."""
-_BATCH = 200
-_MAX_CHANGED = 100_000
-"""If Redis is away for more changes than this, they are forgotten, and everything is compared when it is back."""
+"""The pause after a write. Changes meanwhile are written together, because each write wakes the hubs of its shard."""
 _KEEP_ROSTER = 30.0
 """Seconds after the last question. Until then a roster follows each change on this hub."""
 _MAX_QUEUED = 256 * 1024
@@ -46,7 +46,7 @@ class _Asked:
     def __init__(self, roster: Roster, refresh: SharedRead[None]) -> None:
         self.roster = roster
         self.refresh = refresh
-        self.others: Mapping[str, bytes | None] = {}
+        self.others: _Written = {}
         self.at = 0.0
 
 
@@ -71,25 +71,24 @@ class Presence:
         self._rooms = rooms
         self._report = report
         self._observe = observe
-        self._changed: dict[Place, None] = {}
-        self._compare_all = False
         self._reported_at = 0.0
         self._wake = asyncio.Event()
         self._asked: dict[str, _Asked] = {}
         self._reads: set[asyncio.Task[Any]] = set()
-        self._others = SharedRead(registry.others, self._reads)
+        self._others: dict[tuple[str, ...], SharedRead[_Written]] = {}
 
     async def stop(self) -> None:
         await end_tasks(tuple(self._reads))
+        await self._registry.stop()
         self._asked.clear()
+        self._reported_at = 0.0
 
     def changed(self, member: Member) -> None:
+        place = member.client.id, member.channel
+        info = self._info_at(place)
         if asked := self._asked.get(member.channel):
-            asked.roster.put(member.client.id, self._info_at((member.client.id, member.channel)))
-        if len(self._changed) < _MAX_CHANGED:
-            self._changed[member.client.id, member.channel] = None
-        else:
-            self._compare_all = True
+            asked.roster.put(member.client.id, info)
+        self._registry.put(place, info)
         self._wake.set()
 
     async def of(self, channel: str) -> Roster:
@@ -106,20 +105,25 @@ class Presence:
 
     async def _refresh(self, channel: str) -> None:
         """Read the members of the other hubs, unless none of these has written since the last time."""
-        asked, others = self._asked.get(channel), await self._others()
+        tables = self._registry.tables_of(channel)
+        if tables not in self._others:
+            self._others[tables] = SharedRead(functools.partial(self._registry.others, tables), self._reads)
+        asked, others = self._asked.get(channel), await self._others[tables]()
         if asked is not None and others != asked.others:
-            asked.roster.replace_remote(await self._registry.members(channel) if others else ())
+            asked.roster.replace_remote(await self._registry.members(tables, channel) if others else ())
             asked.others = others
 
     def _forget_rosters(self) -> None:
         old = time.monotonic() - _KEEP_ROSTER
         for channel in list(itertools.takewhile(lambda channel: self._asked[channel].at < old, self._asked)):
             del self._asked[channel]
+        if not self._asked:
+            self._others.clear()
 
     async def wait_and_write(self) -> None:
         """Write as soon as something changes, or when the heartbeat is due."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(_HEARTBEAT):
+            async with asyncio.timeout(self._reported_at + _HEARTBEAT - time.monotonic()):
                 await self._wake.wait()
         self._wake.clear()
         self._forget_rosters()
@@ -128,24 +132,13 @@ class Presence:
 
     async def write(self) -> None:
         """Write all changes, and a heartbeat. Raises ``BrokerError``; the next call then makes up for it."""
-        while True:
-            if self._compare_all:
-                self._changed |= dict.fromkeys(await self._registry.own_places())
-                self._changed |= {(id_, name): None for id_, client in self._clients.items() for name in client.members}
-            batch = {place: self._info_at(place) for place in itertools.islice(self._changed, _BATCH)}
-            for place in batch:
-                del self._changed[place]
-            self._compare_all = intact = False
-            try:
-                intact = await self._registry.write(batch, self._report_if_due())
-            finally:
-                self._compare_all |= not intact
-            if not self._changed and not self._compare_all:
-                return
+        await self._registry.write(self._rooms.shard_counts, self._report_if_due)
 
     async def follow(self) -> None:
         """Wait for announcements for a moment, and act on them."""
-        news = await self._registry.news()
+        news = await self._registry.news(everywhere=bool(self.listeners))
+        if self._registry.owes_copies:
+            self._wake.set()
         self._disconnect([each for each in news if isinstance(each, Disconnect)])
         changes = [each for each in news if self.public and isinstance(each, PresenceChange)]
         by_room: dict[Room, list[PresenceChange]] = {}
@@ -186,7 +179,7 @@ class Presence:
         return None if member is None else _info(member)
 
     def _report_if_due(self) -> HubReport | None:
-        if time.monotonic() - self._reported_at < _HEARTBEAT:
+        if time.monotonic() - self._reported_at < _HEARTBEAT - _GATHER:
             return None
         self._reported_at = time.monotonic()
         return self._report()

@@ -15,7 +15,8 @@ from zzol_relay.operations.pauses import Pauses
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams.cluster import Servers
 from zzol_relay.streams.direct_publisher import SyncDirectPublisher
-from zzol_relay.streams.hub_registry import ClientInfo, Disconnect, HubDirectory, HubReport
+from zzol_relay.streams.hub_directory import HubDirectory
+from zzol_relay.streams.hub_registry import ClientInfo, Disconnect, HubReport
 
 __all__ = ["Clients"]
 
