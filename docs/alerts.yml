@@ -172,3 +172,11 @@ groups:
         annotations:
           summary: WebSocket clients are dropped because they cannot follow.
           runbook: docs/operations.md#clientsdropped
+      - alert: HubOverloaded
+        # Clients that reconnect all at once count for only two minutes.
+        expr: sum(rate(zzol_hub_refused_total{reason="overload"}[2m])) > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: Servers refuse inputs and new connections because they are overloaded.
+          runbook: docs/operations.md#huboverloaded

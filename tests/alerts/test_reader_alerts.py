@@ -5,6 +5,7 @@ import time
 
 from tests.support.hub import add, serving
 from tests.support.outbox import KEY, column, let_time_pass, record
+from tests.support.overload import ROOMY, flooded
 from tests.support.streams import statuses
 from tests.support.waiting import until, wait_until
 from zzol_relay import Stream
@@ -170,3 +171,14 @@ async def test_ClientsDropped(start, prometheus, runbook, redis_client):
     prometheus.repeat(11)
     prometheus.expect("ClientsDropped")
     prometheus.expect(after=6)
+
+
+async def test_HubOverloaded(start, prometheus, runbook):
+    app = start()
+    prometheus.hold(1)
+    async with serving(app, send=lambda client, data: None, **ROOMY) as server, flooded(server):
+        await until(lambda: "overload" in [finding.name for finding in app.diagnose()], 60)
+    prometheus.repeat(8)
+    prometheus.expect("HubOverloaded")
+    assert "Overloaded processes" in runbook.run()
+    prometheus.expect(after=3)

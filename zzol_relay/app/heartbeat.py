@@ -49,6 +49,7 @@ def heartbeat(
         },
         "failing": consumers.failing(),
         "misfits": realtime.misfits(),
+        "overloaded": any(hub._overload.is_recent for hub in tuple(realtime._hubs)),
         "broken_shards": dict(list(broken_shards.items())[:32]),
         "respects_pauses": True,
         "repairs_losses": True,

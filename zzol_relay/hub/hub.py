@@ -31,6 +31,7 @@ from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.maintenance import Maintenance, repeat
 from zzol_relay.hub.membership import Membership
 from zzol_relay.hub.origins import checked_origins, origin_allowed
+from zzol_relay.hub.overload import Overload
 from zzol_relay.hub.positions import offset_of
 from zzol_relay.hub.presence import Presence, PresenceListener
 from zzol_relay.hub.protocol import JSON, Codec, as_json
@@ -90,6 +91,7 @@ class Hub:
         self._commands = Commands(authenticator, self._rooms, membership, self._presence, callbacks, limits, forwarder)
         self._forwarder = forwarder
         self._maintenance = Maintenance(self._clients, self._rooms, limits)
+        self._overload = Overload(limits.max_delay, self._rooms.reader_is_behind)
         self._running = False
         self._tasks: list[asyncio.Task[None]] = []
         self._signals: list[DrainSignal] = []
@@ -125,6 +127,7 @@ class Hub:
         self._running, self.draining = False, True
         while self._signals:
             self._signals.pop().restore()
+        self._overload.stop()
         tasks, self._tasks = self._tasks, []
         await end_tasks(tasks)
         await _try_to("note the quiet rooms", self._maintenance.note_quiet_rooms)
@@ -204,7 +207,7 @@ class Hub:
         self._clients[client.id] = client
         self._observe(HubConnected())
         try:
-            await Session(client, self._commands, self.limits, self._observe).run()
+            await Session(client, self._commands, self.limits, self._overload, self._observe).run()
         except Exception:
             _log.exception("a session failed")
             client.close(CloseCode.SERVER_ERROR, "the server failed")
@@ -222,6 +225,8 @@ class Hub:
             reason, status, text = "full", HTTPStatus.SERVICE_UNAVAILABLE, "the server is full; come back later"
         elif not origin_allowed(origin, host, self._origins):
             reason, status, text = "origin", HTTPStatus.FORBIDDEN, "this origin may not connect"
+        elif not self._overload.takes_connection():
+            reason, status, text = "overload", HTTPStatus.SERVICE_UNAVAILABLE, "the server is overloaded; come back"
         else:
             return None
         self._refused(reason)

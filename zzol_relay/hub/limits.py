@@ -43,6 +43,9 @@ class Limits:
     """Time for the opening handshake, and again for the command ``connect``."""
     command_timeout: float = 10.0
     """Time for a command, with your callback. After it, the callback is cancelled and the client gets error 100."""
+    max_delay: float = 0.25
+    """How long inputs may wait for the process. If more arrive than it can do within this time, some are refused with
+    a temporary error 100, and new connections with 503."""
     ping_interval: float = 25.0
     """Time between pings."""
     ping_timeout: float = 10.0

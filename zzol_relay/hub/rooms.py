@@ -110,6 +110,9 @@ class Rooms:
         room = self._rooms.get(channel)
         return () if room is None else tuple(room.members)
 
+    def reader_is_behind(self) -> bool:
+        return any(subscription._is_behind() for subscription in self._subscriptions.values())
+
     def shard_of(self, channel: str) -> Shard:
         """Raises ``RefusedError`` if the hub does not serve the channel."""
         try:

@@ -17,6 +17,7 @@ from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, name_of, tr
 from zzol_relay.hub.commands import Commands
 from zzol_relay.hub.forwarding import Forwarded
 from zzol_relay.hub.limits import CommandLimiter, Limits
+from zzol_relay.hub.overload import Overload
 from zzol_relay.hub.protocol import Command, Request, UnreadableCommand
 from zzol_relay.hub.tokens import TokenError, TokenExpiredError
 
@@ -27,13 +28,19 @@ _log = get_logger("zzol_relay.hub")
 _INPUTS = ("publish", "rpc", "send")
 """These have effects, so they run to their end even if the client has gone."""
 _UNREADABLE = "the command has invalid JSON or text, such as NaN or half an emoji, or is nested too deeply"
+# Made once, because refusing must cost little.
+_OVERLOAD = HubRefused("overload")
+_OVERLOADED = {"code": ErrorCode.INTERNAL.value, "message": "the server is overloaded; try again", "temporary": True}
 
 
 class Session:
-    def __init__(self, client: Client, commands: Commands, limits: Limits, observe: Observer) -> None:
+    def __init__(
+        self, client: Client, commands: Commands, limits: Limits, overload: Overload, observe: Observer
+    ) -> None:
         self._client = client
         self._commands = commands
         self._limits = limits
+        self._overload = overload
         self._observe = observe
         self._limiter = CommandLimiter(limits, time.monotonic())
         self._running: dict[asyncio.Task[None], tuple[str, str]] = {}
@@ -98,6 +105,10 @@ class Session:
                 self._refuse(command.id, RefusedError("too many requests", ErrorCode.TOO_MANY_REQUESTS, temporary=True))
             if not self._limiter.forgives(time.monotonic()):
                 client.close(CloseCode.FLOOD, "far too many messages")
+        elif name in _INPUTS and client.connected and not self._overload.takes_input(client.id):
+            self._observe(_OVERLOAD)
+            if command.id and name != "send":
+                client.reply({"id": command.id, "error": _OVERLOADED})
         elif name == "send" and client.connected:
             # The Java library gives it an id, and expects no answer either.
             self._send(command, request)

@@ -64,6 +64,7 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
         *_streams(sample),
         *_pauses(sample, settings),
         *_processes(sample, settings),
+        *_overload(sample, settings),
         *_layouts(sample, settings),
         *_events(sample),
         *_losses(sample, settings),
@@ -231,6 +232,20 @@ def _processes(sample: Sample, settings: Settings) -> Iterator[Finding]:
         yield Finding(
             "versions", "notice", f"Several releases of zzol-relay are running: {', '.join(releases)}.",
             "Finish the rollout. Neighbouring releases work together.", "#instances",
+        )  # fmt: skip
+
+
+def _overload(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    names = [
+        each.name for each in sample.instances if each.counters.get("overloaded") and not is_silent(each, settings)
+    ]
+    if names:
+        yield Finding(
+            "overload", "warning",
+            f"Overloaded processes have refused inputs or new connections in the last minute: {', '.join(names[:5])}.",
+            "If many clients have just reconnected, wait. Otherwise add servers, let clients send less, or make your"
+            " callbacks cheaper. Recorded events are still delivered.",
+            "#instances",
         )  # fmt: skip
 
 

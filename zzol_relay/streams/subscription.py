@@ -190,6 +190,10 @@ class Subscription:
         """The id at the end of one shard when it was last checked; '' if it is not open."""
         return self._open[key].last if key in self._open else ""
 
+    def _is_behind(self) -> bool:
+        """Whether the last read of a shard that can be read did not get to its end."""
+        return any(shard.behind and not shard.error for shard in self._open.values())
+
     async def open(self, key: str) -> None:
         """Deliver every entry of this shard behind ``position(key)``, from the moment this returns.
 

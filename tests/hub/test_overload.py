@@ -1,0 +1,64 @@
+"""What clients and operators see of an overload. tests/unit/test_overload.py has when it begins and ends."""
+
+import asyncio
+
+import pytest
+from websockets.exceptions import InvalidStatus
+
+from tests.support.hub import add
+from tests.support.overload import ROOMY, flooded
+from tests.support.waiting import until
+from zzol_relay.hub import Forward
+
+OVERLOADED = {"code": 100, "message": "the server is overloaded; try again", "temporary": True}
+
+
+async def test_refused_inputs_have_no_effect_and_all_else_goes_on(serve, redis_client):
+    server = await serve(publish=Forward(), send=lambda client, data: None, ping_interval=0.2, ping_timeout=60, **ROOMY)
+    reader = await server.peer("A")
+    assert not server.hub._overload.is_recent
+    async with flooded(server) as greedy:
+        await greedy.subscribe_patiently("A")
+        answers = await asyncio.gather(*(greedy.ask("publish", channel="room:A", data=number) for number in range(100)))
+        assert OVERLOADED in answers
+        accepted = [number for number, answer in enumerate(answers) if answer != OVERLOADED]
+        assert await reader.ask("publish", channel="room:A", data="modest") == {}
+        add(redis_client, "A", "of the backend")
+        await reader.has(*accepted, "modest", "of the backend")
+        pings = greedy.pings
+        await until(lambda: greedy.pings > pings + 1, 60)
+    assert server.hub._overload.is_recent
+    await until(lambda: server.hub._overload._timer is None, 60)
+    assert await asyncio.gather(*(greedy.ask("publish", channel="room:A", data=0) for _ in range(100))) == [{}] * 100
+    assert not server.closed()
+
+
+@pytest.mark.parametrize("adapter", ["websockets", "asgi"])
+async def test_connections_are_refused_while_many_clients_are(serve, adapter, monkeypatch):
+    monkeypatch.setattr("zzol_relay.hub.overload._PERIOD", 600)
+    server = await serve(adapter)
+    gate = server.hub._overload._gate
+    for _ in range(5):
+        for client in range(1000):
+            gate.takes_input(str(client))
+        gate.end_period(0.1, 0.1, False)
+    with pytest.raises(InvalidStatus) as refusal:
+        await server.open()
+    assert (refusal.value.response.status_code, refusal.value.response.headers["Retry-After"]) == (503, "1")
+    assert server.refused() == ["overload"]
+    gate.end_period(0.01, 0.0, False)
+    await server.peer("A")
+
+
+async def test_the_hub_knows_when_its_reader_is_behind(serve, redis_client):
+    behind = []
+
+    def render(entry):
+        behind.append(server.hub._rooms.reader_is_behind())
+        return entry.data
+
+    server = await serve(render=render)
+    peer = await server.peer("A")
+    add(redis_client, "A", *range(1200))
+    await peer.has(*range(1200))
+    assert (behind[0], behind[-1]) == (True, False)

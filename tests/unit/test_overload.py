@@ -1,0 +1,130 @@
+"""The gate against a model of an event loop: each turn does all that has arrived, and takes as long as that work."""
+
+import dataclasses
+import math
+import random
+from collections import Counter
+
+import pytest
+
+from zzol_relay.hub.overload import Gate
+
+
+@dataclasses.dataclass
+class Loop:
+    """``cost`` is the CPU time of an input. A refusal costs a quarter of it, a new client five times as much.
+
+    ``share`` is the part of a core that the process gets. A turn reads at most ``reads`` entries of the stream.
+    """
+
+    cost: float = 0.0002
+    share: float = 1.0
+    reads: float = math.inf
+    max_delay: float = 0.25
+
+    def __post_init__(self):
+        self.gate, self.chance = Gate(self.max_delay), random.Random(1)
+        self.now = self.owed = self.unread = 0.0
+        self.turn = 0.01
+
+    def run(self, seconds, load, *, greedy=0.0, connections=0, pause=0.0, paused_work=0.0):
+        """``load`` 1 is all that it can take, from 1,000 clients. One more client adds ``greedy``."""
+        self.counts, self.delays, self.last_refusal = Counter(), [], None
+        began = self.now
+        while self.now < began + seconds:
+            self.owed += (load + greedy) * self.share / self.cost * self.turn
+            count, self.owed = int(self.owed), self.owed % 1
+            # The greedy one is always read first.
+            first = round(count * greedy / (load + greedy)) if count else 0
+            work = paused_work
+            for number in range(count):
+                kind = "greedy" if number < first else "input"
+                taken = self.gate.takes_input(kind if number < first else str(self.chance.randrange(1000)))
+                self.unread += taken
+                work += self.note(kind, taken, began) * self.cost / (2 if taken else 1)
+            for _ in range(connections):
+                work += self.note("connection", self.gate.takes_connection(), began) * 5 * self.cost
+            read = min(self.unread, self.reads)
+            self.unread -= read
+            work += read * self.cost / 2
+            self.turn, pause, paused_work = max(0.01, work / self.share) + pause, 0.0, 0.0
+            self.now += self.turn
+            self.delays.append(self.turn * (4 + self.unread / self.reads))
+            self.gate.end_period(self.turn, work, self.unread > 0)
+        return self
+
+    def note(self, kind, taken, began):
+        self.counts[kind if taken else f"refused {kind}"] += 1
+        if not taken:
+            self.last_refusal = self.now - began
+        return 1 if taken else 0.25
+
+
+@pytest.mark.parametrize("loop", [{}, {"cost": 0.002}, {"reads": 100}], ids=["cheap", "dear", "behind in the stream"])
+def test_twice_the_capacity_is_refused_in_part_and_leaves_no_trace(loop):
+    loop = Loop(**loop).run(1, 0.5).run(3, 2).run(5, 2)
+    assert max(loop.delays) < 0.25
+    # Refusing takes time too, so two thirds of the capacity is the most.
+    assert loop.counts["input"] > 0.55 * 5 / loop.cost
+    assert (loop.run(2, 0.5).last_refusal or 0) < 0.5
+    assert not loop.gate.overloaded
+    assert not loop.gate._taken
+    assert not loop.gate.end_period(0.01, 0.0, False)
+
+
+@pytest.mark.parametrize("pause", [0.1, 0.3, 1.5])
+@pytest.mark.parametrize("loop", [{}, {"reads": 500}], ids=["", "behind in the stream"])
+def test_one_pause_is_no_overload(loop, pause):
+    loop = Loop(**loop).run(1, 0.6)
+    assert loop.run(6, 0.6, pause=pause).last_refusal is None, "the process was stopped"
+    assert loop.run(6, 0.6, paused_work=pause).last_refusal is None, "it collected garbage"
+
+
+def test_a_pause_does_not_excuse_an_overload_for_long():
+    assert Loop().run(1, 0.5).run(10, 2, pause=0.5).last_refusal is not None
+
+
+@pytest.mark.parametrize("loop", [{"share": 0.02}, {"cost": 0.03}], ids=["shared", "slow"])
+def test_a_weak_machine_that_keeps_up_refuses_nothing(loop):
+    assert Loop(**loop).run(60, 0.8).last_refusal is None
+
+
+def test_long_turns_with_few_inputs_are_no_overload():
+    gate = Gate(0.25)
+    for _ in range(100):
+        assert all(gate.takes_input(str(client)) for client in range(20))
+        assert gate.takes_connection()
+        gate.end_period(0.2, 0.2, True)
+
+
+def test_a_shared_machine_refuses_when_work_does_queue():
+    loop = Loop(share=0.1).run(20, 2).run(10, 2)
+    assert loop.counts["refused input"]
+    assert max(loop.delays) < 10 * 0.25
+
+
+def test_one_client_gets_only_what_the_others_leave():
+    loop = Loop().run(2, 0.2, greedy=2).run(5, 0.2, greedy=2, connections=1)
+    assert loop.counts["refused greedy"] > loop.counts["greedy"] > 0
+    assert loop.counts["refused input"] < 0.01 * loop.counts["input"]
+    assert loop.counts["refused connection"] < 0.1 * loop.counts["connection"]
+
+
+def test_new_connections_give_way_to_inputs():
+    loop = Loop().run(2, 2).run(5, 2, connections=1)
+    assert loop.counts["refused connection"] > 9 * loop.counts["connection"]
+
+
+def test_a_storm_of_connections_gets_in_step_by_step_and_costs_the_players_nothing():
+    loop = Loop().run(1, 0.2).run(3, 0.2, connections=100).run(5, 0.2, connections=100)
+    assert loop.counts["refused connection"] > loop.counts["connection"] > 1000
+    assert not loop.counts["refused input"]
+    assert max(loop.delays) < 0.25
+
+
+def test_a_thousand_clients_may_connect_in_one_go():
+    assert Loop().run(0.95, 0, connections=100).counts == {"connection": 1000}
+
+
+def test_it_can_be_turned_off():
+    assert Loop(max_delay=math.inf).run(2, 2).last_refusal is None
