@@ -17,6 +17,7 @@ from loadtest.bench import (
     repair,
     shards,
     slow,
+    taps,
     writers,
 )
 from loadtest.bench.benchmark import Benchmark
@@ -36,6 +37,7 @@ _MODULES = (
     publish,
     consume,
     fanout,
+    taps,
     shards,
     slow,
     dashboard,

@@ -24,7 +24,7 @@ def bench(
     quick: Annotated[bool, typer.Option(help="Only show that it runs. The figures mean nothing.")] = False,
     rounds: Annotated[int, typer.Option(min=0, help="The number of rounds. 0: the benchmark's default.")] = 0,
     seconds: Annotated[
-        float, typer.Option(min=0, help="How long fanout and slow measure. 0: the benchmark's default.")
+        float, typer.Option(min=0, help="How long fanout, taps and slow measure. 0: the benchmark's default.")
     ] = 0,
 ) -> None:
     """Run a benchmark, or all of them, on a private database and Redis.

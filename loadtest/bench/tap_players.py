@@ -1,0 +1,198 @@
+"""The process that makes the load of ``bench taps``: players who tap, and callers of the HTTP API.
+
+A latency begins when its tap was due. So if this process falls behind, that shows in the figures too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import gc
+import random
+import re
+import resource
+import time
+from collections.abc import Sequence
+from multiprocessing.connection import Connection
+from typing import Any
+
+import uvloop
+from picows import WSError, WSFrame, WSListener, WSMsgType, WSTransport, ws_connect
+
+__all__ = ["API_KEY", "CENTRIFUGE", "ROOM", "Dialect", "Taps", "players"]
+
+ROOM = 5
+API_KEY = "the-key-of-the-benchmark"
+
+_DUE = re.compile(rb'"(due|recorded)":([\d.]+)')
+_BODY = b'{"channel":"room:api","data":{"x":412,"y":377}}'
+_CALL = b"POST /api/publish HTTP/1.1\r\nHost: bench\r\nX-API-Key: %b\r\nContent-Length: %d\r\n\r\n%b" % (
+    API_KEY.encode(), len(_BODY), _BODY,
+)  # fmt: skip
+_CALLERS = 32
+_AT_ONCE = 100
+_TIMER_STEP = 0.002
+"""The loop's timers may be so late. That wait is not the server's."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Dialect:
+    """The messages of a protocol, with ``{channel}`` in the text. ``tap`` takes a number and the data too."""
+
+    path: str
+    hello: str
+    welcome: bytes
+    tap: str
+    ping: bytes
+    pong: bytes
+
+
+CENTRIFUGE = Dialect(
+    "/connection/websocket",
+    '{"id":1,"connect":{}}\n{"id":2,"subscribe":{"channel":"{channel}"}}',
+    b'"subscribe"',
+    '{"id":%d,"publish":{"channel":"{channel}","data":%b}}',
+    b"{}",
+    b"{}",
+)
+
+
+@dataclasses.dataclass(slots=True)
+class Taps:
+    """What happened, by ``time.monotonic()``. ``seen`` and ``recorded`` have when it was due and how long it took."""
+
+    sent: list[float] = dataclasses.field(default_factory=list)
+    refused: list[float] = dataclasses.field(default_factory=list)
+    seen: list[tuple[float, float]] = dataclasses.field(default_factory=list)
+    recorded: list[tuple[float, float]] = dataclasses.field(default_factory=list)
+
+    @property
+    def missing(self) -> int:
+        """Deliveries of accepted taps that have not come."""
+        return ROOM * (len(self.sent) - len(self.refused)) - len(self.seen)
+
+
+class _Player(WSListener):
+    def __init__(self, crowd: _Crowd, channel: str) -> None:
+        self._crowd, self._dialect = crowd, crowd.dialect
+        self._hello, self._tap = (
+            text.replace("{channel}", channel).encode() for text in (crowd.dialect.hello, crowd.dialect.tap)
+        )
+        self._commands = 2
+        self.joined: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+
+    def on_ws_connected(self, transport: WSTransport) -> None:
+        self.transport = transport
+        transport.send(WSMsgType.TEXT, self._hello)
+
+    def on_ws_disconnected(self, transport: WSTransport) -> None:
+        if not self.joined.done():
+            self.joined.set_result(False)
+
+    def on_ws_frame(self, transport: WSTransport, frame: WSFrame) -> None:
+        if frame.msg_type != WSMsgType.TEXT:
+            return
+        message, now, taps = frame.get_payload_as_bytes(), time.monotonic(), self._crowd.taps
+        if self._dialect.ping in message.split(b"\n"):
+            transport.send(WSMsgType.TEXT, self._dialect.pong)
+        if not self.joined.done():
+            if self._dialect.welcome in message or b'"error"' in message:
+                self.joined.set_result(b'"error"' not in message)
+            return
+        for kind, text in _DUE.findall(message):
+            if (due := float(text)) >= self._crowd.began:
+                (taps.seen if kind == b"due" else taps.recorded).append((due, now - due))
+        taps.refused += [now] * message.count(b'"error"')
+
+    def tap(self, due: float) -> None:
+        self._commands += 1
+        self.transport.send(WSMsgType.TEXT, self._tap % (self._commands, b'{"x":412,"y":377,"due":%.6f}' % due))
+
+
+class _Crowd:
+    """Each public method is a command of the parent."""
+
+    def __init__(self, port: int, dialect: Dialect, name: str) -> None:
+        self.dialect = dialect
+        self.taps, self.began = Taps(), 0.0
+        self._port, self._name = port, name
+        self._players: list[_Player] = []
+        self._chance = random.Random(1)
+        self._refusals = 0
+
+    async def join(self, count: int, at_once: int = _AT_ONCE) -> tuple[float, int]:
+        """Connect players until there are so many. Returns the seconds that it took, and the failed attempts."""
+        began, self._refusals = time.monotonic(), 0
+        for first in range(len(self._players), count, at_once):
+            self._players += await asyncio.gather(*map(self._connect, range(first, min(count, first + at_once))))
+        return time.monotonic() - began, self._refusals
+
+    async def _connect(self, number: int) -> _Player:
+        """Try again with a growing pause, as the SDKs do."""
+        channel, pause = f"room:{self._name}{number // ROOM}", 0.5
+        url = f"ws://127.0.0.1:{self._port}{self.dialect.path.replace('{channel}', channel)}"
+        while True:
+            player = _Player(self, channel)
+            with contextlib.suppress(WSError, OSError):
+                await ws_connect(lambda player=player: player, url, websocket_handshake_timeout=30)  # type: ignore[misc]
+                if await player.joined:
+                    return player
+                player.transport.disconnect()
+            self._refusals += 1
+            await asyncio.sleep(pause * (0.5 + self._chance.random()))
+            pause = min(2 * pause, 8.0)
+
+    async def tap(self, count: int, began: float, phases: Sequence[tuple[float, float]], patience: float) -> Taps:
+        """The first ``count`` players tap at random. ``phases`` are taps a second, each with its seconds."""
+        taps, players = Taps(), self._players[:count]
+        self.taps, self.began, end = taps, began, began
+        for rate, seconds in phases:
+            due, end = end, end + seconds
+            while (due := due + self._chance.expovariate(rate)) < end:
+                if (wait := due - time.monotonic()) > 0:
+                    await asyncio.sleep(max(wait, 0.001))
+                elif len(taps.sent) % 32 == 0:
+                    await asyncio.sleep(0)
+                now = time.monotonic()
+                taps.sent.append(now if now - due < _TIMER_STEP else due)
+                self._chance.choice(players).tap(taps.sent[-1])
+        deadline = time.monotonic() + patience
+        while taps.missing > 0 and time.monotonic() < deadline:
+            await asyncio.sleep(0.02)
+        self.taps = Taps()
+        return taps
+
+    async def call(self, seconds: float) -> tuple[int, float]:
+        """Call ``/api/publish`` as fast as it answers. Returns the number of calls, and the seconds that they took."""
+
+        async def one_after_another() -> int:
+            reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
+            calls = 0
+            with contextlib.closing(writer):
+                while not calls or time.monotonic() < began + seconds:
+                    writer.write(_CALL)
+                    if b'{"result":' not in (answer := await reader.readuntil(b"}}")):
+                        raise RuntimeError(f"a call failed: {answer!r}")
+                    calls += 1
+            return calls
+
+        began = time.monotonic()
+        return sum(await asyncio.gather(*(one_after_another() for _ in range(_CALLERS)))), time.monotonic() - began
+
+
+def players(pipe: Connection, number: int, port: int, dialect: Dialect, name: str) -> None:
+    """Runs the commands of ``_Crowd``, each given as its name and its arguments. ``name`` begins its rooms' keys."""
+    with contextlib.suppress(ValueError, OSError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    # A collection here would look like a delay of the server.
+    gc.disable()
+
+    async def obey() -> None:
+        crowd = _Crowd(port, dialect, name)
+        with contextlib.suppress(EOFError):
+            while True:
+                command: tuple[Any, ...] = await asyncio.to_thread(pipe.recv)
+                pipe.send(await getattr(crowd, command[0])(*command[1:]))
+
+    uvloop.run(obey())
