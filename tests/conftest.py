@@ -35,13 +35,14 @@ from tests.support.processes import Child
 from tests.support.redis_kinds import make_redis
 from tests.support.subscriptions import heard, subscription  # noqa: F401 - fixtures
 from zzol_relay import Relay, Settings, Stream
+from zzol_relay.background import jobs as scheduler
 from zzol_relay.core.errors import EmbeddedServiceError
-from zzol_relay.database.claims import ClaimStore
-from zzol_relay.database.connection import Database
+from zzol_relay.database.outbox.poller.claims import ClaimStore
+from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.tables import Tables
 from zzol_relay.embedded import DatabaseServer, RedisServer
 from zzol_relay.embedded import sqlite_url as make_sqlite_url
-from zzol_relay.outbox import poller, scheduler
+from zzol_relay.outbox import poller
 from zzol_relay.settings import ENV_PREFIX
 
 _MYSQL_ROOT = Path(os.environ.get("TEST_MYSQL_ROOT", DEFAULT_ROOT))

@@ -31,14 +31,14 @@ from zzol_relay.core.inbound_event import InboundEvent
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.pauses import Pause
 from zzol_relay.core.telemetry import Observer, TelemetryEvent
-from zzol_relay.database.audit import AuditEntry
-from zzol_relay.database.dead_letter_queue import ConsumerDeadLetter
-from zzol_relay.database.error_groups import ErrorGroup
-from zzol_relay.database.failure_list import DeadLetterFilter
-from zzol_relay.database.outbox import OutboxRecord
-from zzol_relay.database.positions import Position
-from zzol_relay.database.retries import Retry
-from zzol_relay.database.statistics import Backlog
+from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter
+from zzol_relay.database.operations.audit import AuditEntry
+from zzol_relay.database.operations.failures.error_groups import ErrorGroup
+from zzol_relay.database.operations.failures.failure_list import DeadLetterFilter
+from zzol_relay.database.operations.failures.retries import Retry
+from zzol_relay.database.operations.statistics import Backlog
+from zzol_relay.database.outbox.positions import Position
+from zzol_relay.database.outbox.writer import OutboxRecord
 from zzol_relay.migrations import migrate
 from zzol_relay.operations.diagnosis import Finding
 from zzol_relay.operations.event_history import DirectEvent, EventHistory
@@ -46,7 +46,7 @@ from zzol_relay.operations.process_health import Health, RelayStatus
 from zzol_relay.operations.republish import Republished
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams.keys import stream_keys
-from zzol_relay.streams.subscription import Entry, Listener, Subscription, SubscriptionState
+from zzol_relay.streams.live.subscription import Entry, Listener, Subscription, SubscriptionState
 from zzol_relay.version import __version__
 
 __all__ = [

@@ -14,7 +14,7 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from zzol_relay.database import migrate as internal
-from zzol_relay.database.url import backend_of
+from zzol_relay.database.servers.url import backend_of
 from zzol_relay.settings import Settings
 
 __all__ = ["IncludeName", "include_name", "migrate", "migration_sql", "pending_revisions", "upgrade"]

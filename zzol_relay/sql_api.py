@@ -17,11 +17,11 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from zzol_relay.core.errors import ConfigurationError, SchemaError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.server_requirements import Check
-from zzol_relay.database.connection import Database
-from zzol_relay.database.errors import is_missing_table, is_outage, is_retryable
-from zzol_relay.database.layouts import LayoutStore
+from zzol_relay.database.app.layouts import LayoutStore
 from zzol_relay.database.migrate import schema_lock
-from zzol_relay.database.procedures import Fault, Procedures, StreamRow
+from zzol_relay.database.schema.procedures import Fault, Procedures, StreamRow
+from zzol_relay.database.servers.connection import Database
+from zzol_relay.database.servers.errors import is_missing_table, is_outage, is_retryable
 from zzol_relay.settings import Settings, Stream, by_name
 from zzol_relay.streams.keys import stream_keys
 

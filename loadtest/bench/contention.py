@@ -26,7 +26,7 @@ from loadtest.processes import Processes
 from zzol_relay import Event, Relay, Stream, TelemetryEvent
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.telemetry import LoopFailed
-from zzol_relay.database.errors import error_code
+from zzol_relay.database.servers.errors import error_code
 from zzol_relay.streams.keys import stream_keys
 
 __all__ = ["BENCHMARK"]

@@ -14,8 +14,8 @@ from loadtest.bench.services import Services, create_tables
 from loadtest.measuring import interleave, median_ratio, percentile
 from zzol_relay import Settings
 from zzol_relay.core.lifecycle import Status
-from zzol_relay.database.claims import ClaimStore
-from zzol_relay.database.connection import Database
+from zzol_relay.database.outbox.poller.claims import ClaimStore
+from zzol_relay.database.servers.connection import Database
 
 __all__ = ["BENCHMARK"]
 

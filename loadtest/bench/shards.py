@@ -16,7 +16,7 @@ from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.services import Services
 from loadtest.measuring import interleave, median_ratio
 from zzol_relay import Entry, Settings, Stream, Subscription
-from zzol_relay.streams.subscription import Feed
+from zzol_relay.streams.live.subscription import Feed
 
 __all__ = ["BENCHMARK"]
 

@@ -17,7 +17,7 @@ from sqlalchemy import Connection, Engine, text
 from loadtest.chaos.facts import Client, Direct, Entry, Evidence, Handled, Row, Span
 from loadtest.chaos.projection import read_states
 from loadtest.chaos.shared import ALL_KEYS, DURABLE, HEARD, RECEIVED, TOLD
-from zzol_relay.streams.cluster import Servers
+from zzol_relay.streams.servers.cluster import Servers
 
 __all__ = ["collect", "count_actions", "find_in_logs", "read_entries", "read_outbox"]
 

@@ -37,7 +37,7 @@ from loadtest.chaos.shared import (
 )
 from zzol_relay import BrokerError, BrokerUnavailableError, Event, Relay, RelayError
 from zzol_relay.cli.logs import configure
-from zzol_relay.database.errors import error_code, is_read_only
+from zzol_relay.database.servers.errors import error_code, is_read_only
 
 __all__ = ["Producer"]
 

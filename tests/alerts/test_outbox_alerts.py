@@ -11,7 +11,7 @@ from tests.support.streams import entries, statuses
 from tests.support.waiting import until, wait_until
 from zzol_relay import Stream
 from zzol_relay.core.telemetry import Claimed, DeadLettered, LoopFailed, Recovered, ShardUnusable
-from zzol_relay.database.verification import VerificationStore
+from zzol_relay.database.outbox.losses.verification import VerificationStore
 
 CRASHING_WORKER = """
     import os

@@ -34,7 +34,7 @@ def main(point: str) -> None:
             reach(point)
 
     if point == "before_ack":
-        from zzol_relay.streams.consumer_group import Group
+        from zzol_relay.streams.consumers.group import Group
 
         async def ack(self: Group, ids: Any) -> None:
             if ids:

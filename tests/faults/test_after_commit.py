@@ -19,7 +19,7 @@ from tests.support.streams import entries, entries_in_order, outbox_rows, status
 from tests.support.waiting import until, wait_until
 from zzol_relay import Event, Relay
 from zzol_relay.core.telemetry import Deferred, LoopSucceeded, Published, Recorded
-from zzol_relay.database.claims import ClaimStore
+from zzol_relay.database.outbox.poller.claims import ClaimStore
 from zzol_relay.outbox import after_commit
 from zzol_relay.outbox.after_commit import AfterCommit
 

@@ -22,7 +22,7 @@ from tests.support.facts import Facts
 from tests.support.outbox import execute
 from tests.support.streams import check_order, entries, outbox_rows, statuses
 from zzol_relay import Event, Relay
-from zzol_relay.database.errors import error_code
+from zzol_relay.database.servers.errors import error_code
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

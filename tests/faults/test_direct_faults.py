@@ -86,7 +86,7 @@ async def test_a_cut_in_the_middle_of_the_replies(seed, publisher, redis_proxy, 
     chance = random.Random(seed)
     count, queued = 60, seed % 2
     if queued:
-        monkeypatch.setattr("zzol_relay.streams.direct_pipeline._MAX_PIPELINES", 1)
+        monkeypatch.setattr("zzol_relay.streams.direct.pipeline._MAX_PIPELINES", 1)
     sender = publisher(url=proxied_url, redis_timeout=2.0)
     await sender.publish(tap(0))
     redis_proxy.cut_after(server_bytes=chance.randrange(1, 20 * 40))

@@ -19,8 +19,8 @@ from tests.support.streams import entries_in_order, statuses
 from zzol_relay import BrokerUnavailableError, Settings
 from zzol_relay.core.telemetry import LoopFailed
 from zzol_relay.database import migrate
-from zzol_relay.database.connection import Database
-from zzol_relay.database.errors import is_outage
+from zzol_relay.database.servers.connection import Database
+from zzol_relay.database.servers.errors import is_outage
 
 
 @pytest.fixture

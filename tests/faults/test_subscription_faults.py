@@ -19,7 +19,7 @@ from tests.support.waiting import until, wait_until
 from zzol_relay import BrokerError, Event, Settings, Stream
 from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed, LoopFailed
 from zzol_relay.embedded import RedisServer
-from zzol_relay.streams.outbox_publisher import OutboxPublisher
+from zzol_relay.streams.outbox.publisher import OutboxPublisher
 
 
 @pytest.fixture
@@ -92,7 +92,7 @@ async def test_an_older_copy_from_before_the_start_delivers_nothing_old(older, s
 
 async def test_each_loss_is_reported_once(older, client, subscription, heard, facts, monkeypatch):
     """Either the subscription or a publisher notices it first."""
-    monkeypatch.setattr("zzol_relay.streams.live_reader._BLOCK", 0.1)
+    monkeypatch.setattr("zzol_relay.streams.live.reader._BLOCK", 0.1)
     publisher = await asyncio.to_thread(learn, older.server.url)
     async with subscription(older.server.url):
         add(client, 1)
@@ -199,8 +199,8 @@ async def test_a_primary_that_sentinel_has_replaced_is_left_though_it_accepts_wr
     way, monkeypatch, sqlite_engine, make_relay, heard
 ):
     """Whatever is still written there is lost. If no Sentinel answers, the open connections go on."""
-    monkeypatch.setattr("zzol_relay.streams.sentinel._ASK_INTERVAL", 0.05)
-    monkeypatch.setattr("zzol_relay.streams.live_reader._BLOCK", 0.1)
+    monkeypatch.setattr("zzol_relay.streams.servers.sentinel._ASK_INTERVAL", 0.05)
+    monkeypatch.setattr("zzol_relay.streams.live.reader._BLOCK", 0.1)
     with (
         RedisServer() as old,
         RedisServer() as new,
@@ -241,7 +241,7 @@ async def test_a_primary_that_sentinel_has_replaced_is_left_though_it_accepts_wr
 
 async def test_a_former_primary_is_left(redis_client, monkeypatch, subscription, heard, facts):
     """It still answers, but gets no new entries."""
-    monkeypatch.setattr("zzol_relay.streams.live_reader._BLOCK", 0.1)
+    monkeypatch.setattr("zzol_relay.streams.live.reader._BLOCK", 0.1)
     async with subscription():
         add(redis_client, 1)
         await heard.wait(1)
@@ -286,7 +286,7 @@ async def test_missed_entries_are_counted(
     redis_proxy, proxied_url, redis_client, monkeypatch, subscription, heard, facts
 ):
     """They were trimmed while the subscription was away."""
-    monkeypatch.setattr("zzol_relay.streams.live_reader._BLOCK", 0.1)
+    monkeypatch.setattr("zzol_relay.streams.live.reader._BLOCK", 0.1)
     async with subscription(proxied_url) as reading:
         add(redis_client, 1)
         await heard.wait(1)

@@ -15,7 +15,7 @@ from tests.support.hub import TOKENS, add
 from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError, Event, InvalidEventError, PublishUncertainError
 from zzol_relay.core.telemetry import HubRenderFailed
-from zzol_relay.hub import CloseCode, RefusedError, maintenance
+from zzol_relay.hub import CloseCode, RefusedError, keepalive
 from zzol_relay.hub.protobuf import PROTOBUF
 from zzol_relay.hub.protocol import JSON
 
@@ -73,7 +73,7 @@ async def test_tokens_that_are_not_refreshed_end_what_they_allowed(serve, monkey
     await busy.ask("sub_refresh", channel="room:A", token=TOKENS.issue("ann", channel="room:A"))
     await busy.subscribe("B", token=TOKENS.issue("ann", channel="room:B", lifetime=600))
     await lazy.ask("refresh", token=TOKENS.issue("ann", lifetime=600))
-    monkeypatch.setattr(maintenance, "time", SimpleNamespace(time=lambda: time.time() + 700, monotonic=time.monotonic))
+    monkeypatch.setattr(keepalive, "time", SimpleNamespace(time=lambda: time.time() + 700, monotonic=time.monotonic))
     assert await lazy.closed() == CloseCode.EXPIRED
     assert (await busy.push())["unsubscribe"]["code"] == 2501
     assert (len(server.hub.members("room:A")), len(server.hub.members("room:B"))) == (1, 0)
@@ -85,7 +85,7 @@ async def test_silent_clients_are_closed(serve, monkeypatch):
     silent.answers_pings, good.pings = False, 0
     # With each ping, half a minute passes for the hub.
     clock = SimpleNamespace(time=time.time, monotonic=lambda: time.monotonic() + 30 * good.pings)
-    monkeypatch.setattr(maintenance, "time", clock)
+    monkeypatch.setattr(keepalive, "time", clock)
     assert (await silent.closed(), await stale.closed()) == (CloseCode.NO_PONG, CloseCode.STALE)
     assert good.pings > 15
     assert "epoch" in await good.subscribe()

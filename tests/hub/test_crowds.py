@@ -10,8 +10,8 @@ import pytest
 from tests.support.hub import NEIGHBOUR, TOKENS, add
 from tests.support.waiting import until
 from zzol_relay.hub import Member, Snapshot, presence, recovery
-from zzol_relay.streams.history import HistoryReader
-from zzol_relay.streams.hub_registry import ClientInfo, Disconnect
+from zzol_relay.streams.hub.history import HistoryReader
+from zzol_relay.streams.hub.registry import ClientInfo, Disconnect
 
 SIZE = 300
 

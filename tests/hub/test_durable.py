@@ -17,7 +17,7 @@ from tests.support.hub import TOKENS, add, key
 from tests.support.outbox import column, execute
 from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError, Event, Stream
-from zzol_relay.database.channel_log import ChannelLog
+from zzol_relay.database.hub.channel_log import ChannelLog
 from zzol_relay.hub import NotRecoverableError, RefusedError, Snapshot, durable_streams, hub
 
 STREAMS = [Stream(name="room", shards=2, durable=True, retention=0), Stream(name="chat")]

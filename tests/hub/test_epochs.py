@@ -8,7 +8,7 @@ from tests.support.hub import add, key
 from tests.support.older import older_redis
 from tests.support.outbox import execute
 from zzol_relay import Settings, Stream
-from zzol_relay.streams.history import HistoryReader
+from zzol_relay.streams.hub.history import HistoryReader
 
 FROM_THE_START = {"recover": True, "flag": 2}
 """What ``getState`` sends for offset 0 and an empty epoch."""

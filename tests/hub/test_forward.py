@@ -16,7 +16,7 @@ from zzol_relay.core.inbound_event import decode_event
 from zzol_relay.core.pauses import Pause
 from zzol_relay.core.telemetry import DirectCircuitChanged, DirectFailed, DirectPublished
 from zzol_relay.hub import Forward, RefusedError
-from zzol_relay.streams.connection import Connection
+from zzol_relay.streams.servers.async_client import Connection
 
 
 @pytest.fixture
@@ -113,7 +113,7 @@ async def test_a_client_that_lags_gets_the_newest_of_a_kind_also_of_one_turn(ser
 
 async def test_a_forwarded_input_needs_no_task_timer_or_future(serve, players, monkeypatch):
     """One after the other, so that they can share nothing."""
-    monkeypatch.setattr("zzol_relay.streams.direct_pipeline._GATHER", 0)
+    monkeypatch.setattr("zzol_relay.streams.direct.pipeline._GATHER", 0)
     server = await serve(publish=Forward(), messages_per_second=1000)
     (wire,) = await players(server, 1, "A")
     loop, made = asyncio.get_running_loop(), []
@@ -141,8 +141,8 @@ async def test_a_forwarded_input_needs_no_task_timer_or_future(serve, players, m
 async def test_several_pipelines_are_under_way_and_keep_the_order(
     serve, players, pipelines, redis_server, redis_client, monkeypatch
 ):
-    monkeypatch.setattr("zzol_relay.streams.direct_pipeline._STALLED", 600)
-    monkeypatch.setattr("zzol_relay.streams.direct_pipeline._GATHER", 0)
+    monkeypatch.setattr("zzol_relay.streams.direct.pipeline._STALLED", 600)
+    monkeypatch.setattr("zzol_relay.streams.direct.pipeline._GATHER", 0)
     server = await serve(publish=Forward())
     (wire,) = await players(server, 1, "A")
     redis_server.pause()
@@ -158,7 +158,7 @@ async def test_several_pipelines_are_under_way_and_keep_the_order(
 async def test_a_busy_hub_gathers_inputs_and_holds_up_no_other_event(serve, players, pipelines, monkeypatch):
     server = await serve(publish=Forward())
     (wire,) = await players(server, 1, "A")
-    monkeypatch.setattr("zzol_relay.streams.direct_pipeline._GATHER", 600)
+    monkeypatch.setattr("zzol_relay.streams.direct.pipeline._GATHER", 600)
     for number in range(5):
         send(wire, tap(number))
         await asyncio.sleep(0)
@@ -274,8 +274,8 @@ async def test_an_input_outlives_its_client(serve, players, redis_client):
 @pytest.mark.parametrize("first", ["redis_timeout", "command_timeout"])
 async def test_errors_say_whether_a_retry_is_safe(first, serve, players, redis_server, redis_client, monkeypatch):
     """The first input is sent to a Redis that hangs, the second is not."""
-    monkeypatch.setattr("zzol_relay.streams.direct_pipeline._STALLED", 0.001)
-    monkeypatch.setattr("zzol_relay.streams.direct_pipeline._GATHER", 0)
+    monkeypatch.setattr("zzol_relay.streams.direct.pipeline._STALLED", 0.001)
+    monkeypatch.setattr("zzol_relay.streams.direct.pipeline._GATHER", 0)
     server = await serve(publish=Forward(), command_timeout=2 if first == "command_timeout" else 60)
     (wire,) = await players(server, 1, "A")
     if first == "redis_timeout":

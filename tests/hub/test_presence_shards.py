@@ -14,10 +14,11 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import serving
 from tests.support.waiting import until
 from zzol_relay import Stream
-from zzol_relay.streams import hub_registry, member_table
-from zzol_relay.streams.connection import AsyncClient
+from zzol_relay.streams.hub import member_table
+from zzol_relay.streams.hub import registry as hub_registry
+from zzol_relay.streams.hub.member_table import ClientInfo, Layout, MemberTable
 from zzol_relay.streams.keys import shard_of, stream_key
-from zzol_relay.streams.member_table import ClientInfo, Layout, MemberTable
+from zzol_relay.streams.servers.async_client import AsyncClient
 
 HUB = contextvars.ContextVar("hub", default=None)
 

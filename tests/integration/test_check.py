@@ -14,7 +14,7 @@ from tests.support.cli import Answer, run_cli
 from tests.support.databases import create_user
 from tests.support.outbox import column, execute
 from zzol_relay import migrate
-from zzol_relay.database.connection import Database
+from zzol_relay.database.servers.connection import Database
 from zzol_relay.embedded import DatabaseServer, RedisServer, free_port
 
 

@@ -15,9 +15,9 @@ from tests.support.databases import change_user, create_user
 from tests.support.redis_kinds import ON_VALKEY_TOO
 from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError
-from zzol_relay.database.errors import is_outage
+from zzol_relay.database.servers.errors import is_outage
 from zzol_relay.embedded import RedisServer
-from zzol_relay.streams.connection import AsyncClient, Connection, Connector
+from zzol_relay.streams.servers.async_client import AsyncClient, Connection, Connector
 
 KEY = "room"
 

@@ -16,7 +16,7 @@ from zzol_relay.consumers.lanes import Lanes
 from zzol_relay.consumers.shard_reader import ShardReader
 from zzol_relay.core.telemetry import ConsumerBehind
 from zzol_relay.embedded import RedisServer
-from zzol_relay.streams.consumer_group import Group, Received
+from zzol_relay.streams.consumers.group import Group, Received
 
 TURN = f"{KEY}:group:billing:turn"
 MEMBERS = f"{KEY}:group:billing:members"

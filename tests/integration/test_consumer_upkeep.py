@@ -22,9 +22,9 @@ from tests.support.waiting import wait_until
 from zzol_relay import Event, InboundEvent, Relay, Republished, Settings, Stream
 from zzol_relay.core.telemetry import CleanedUp, ConsumerBehind, ConsumerHandled
 from zzol_relay.embedded import RedisServer
-from zzol_relay.streams.consumer_group import Group, Trimmed
-from zzol_relay.streams.outbox_publisher import OutboxPublisher
-from zzol_relay.streams.outcome import Presence
+from zzol_relay.streams.consumers.group import Group, Trimmed
+from zzol_relay.streams.outbox.outcome import Presence
+from zzol_relay.streams.outbox.publisher import OutboxPublisher
 
 ORDERS = Stream(name="orders", groups=True, retention=60)
 SHARD = f"{KEY}:shard"

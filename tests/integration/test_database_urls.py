@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from tests.support.cli import run_cli
 from tests.support.tls import Authority
 from zzol_relay import ConfigurationError, Settings, Stream
-from zzol_relay.database.connection import Database
+from zzol_relay.database.servers.connection import Database
 from zzol_relay.embedded import DatabaseServer
 from zzol_relay.migrations import migration_sql
 

@@ -27,9 +27,9 @@ from zzol_relay import (
 )
 from zzol_relay.core.telemetry import DirectCircuitChanged, DirectFailed, DirectPublished
 from zzol_relay.embedded import RedisServer, free_port
-from zzol_relay.streams import direct_publisher
+from zzol_relay.streams.direct import publisher as direct_publisher
 from zzol_relay.streams.keys import stream_keys
-from zzol_relay.streams.redis_client import MAX_CONNECTIONS, exchange
+from zzol_relay.streams.servers.sync_client import MAX_CONNECTIONS, exchange
 
 
 def numbers(client: Any) -> list[int]:

@@ -14,7 +14,7 @@ from sqlalchemy.pool import NullPool
 from tests.support.consumers import group_is_done, order, record
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, Event, RecordingError, Relay, Settings, Stream
-from zzol_relay.database.connection import Database
+from zzol_relay.database.servers.connection import Database
 
 ROOM = [Stream(name="room")]
 EVENT = Event("room:A", "t")

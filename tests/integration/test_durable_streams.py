@@ -6,10 +6,10 @@ from tests.support.outbox import execute, record, when
 from tests.support.streams import statuses
 from zzol_relay import Settings, Stream
 from zzol_relay.core.telemetry import CleanedUp
-from zzol_relay.database.durable_streams import DurableStore
-from zzol_relay.database.instances import InstanceStore
-from zzol_relay.database.layouts import LayoutStore
-from zzol_relay.database.maintenance import MaintenanceStore
+from zzol_relay.database.app.durable_streams import DurableStore
+from zzol_relay.database.app.instances import InstanceStore
+from zzol_relay.database.app.layouts import LayoutStore
+from zzol_relay.database.outbox.cleanup import MaintenanceStore
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

@@ -28,9 +28,9 @@ from tests.support.waiting import until, wait_until
 from zzol_relay import DeadLetterFilter, Event, Relay, migrate
 from zzol_relay.core.privileges import NEEDS, Role
 from zzol_relay.core.telemetry import ConsumerDeadLettered, DataLossDetected, DeadLettered, Restored
-from zzol_relay.database.layouts import LayoutStore
+from zzol_relay.database.app.layouts import LayoutStore
 from zzol_relay.database.migrate import head_revision
-from zzol_relay.database.one_trip import in_one_trip
+from zzol_relay.database.servers.one_trip import in_one_trip
 
 SERVERS = pytest.mark.parametrize(
     ("_database_kind", "redis_kind"),

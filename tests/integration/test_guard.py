@@ -13,7 +13,7 @@ from tests.support.facts import Facts
 from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError, GuardBusyError, InvalidEventError, Settings
 from zzol_relay.core.telemetry import GuardFinished
-from zzol_relay.streams.guard import Guards
+from zzol_relay.streams.direct.guard import Guards
 
 ID = uuid.UUID(int=1)
 KEYS = f"zzol:{{guard:email:{ID}}}"
@@ -152,7 +152,7 @@ async def test_names_and_ids_are_checked(redis_server):
 CHILD = """
 import asyncio, sys, uuid
 from zzol_relay import Settings
-from zzol_relay.streams.guard import Guards
+from zzol_relay.streams.direct.guard import Guards
 
 async def main():
     guards = Guards(Settings.load(guard_lease=float(sys.argv[2])), lambda fact: None)

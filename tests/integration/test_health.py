@@ -16,10 +16,10 @@ from tests.support.waiting import wait_until
 from tests.support.web import request
 from zzol_relay import ConfigurationError, Health, Relay, migrate
 from zzol_relay.core.telemetry import CleanedUp, LoopFailed, Settled
-from zzol_relay.database.instances import InstanceStore
+from zzol_relay.database.app.instances import InstanceStore
 from zzol_relay.metrics import Metrics
 from zzol_relay.operations.process_health import LivenessTracker, SingleFlight, judge
-from zzol_relay.outbox.maintenance import Cleanup
+from zzol_relay.outbox.cleanup import Cleanup
 from zzol_relay.probes import serve_probes
 
 LOOPS = {

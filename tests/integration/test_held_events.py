@@ -11,8 +11,8 @@ from tests.support.streams import entries_in_order, statuses
 from tests.support.waiting import wait_until
 from zzol_relay import Stream
 from zzol_relay.core.telemetry import Claimed, Published, ShardUnusable
-from zzol_relay.database.claims import ClaimStore
 from zzol_relay.database.migrate import head_revision
+from zzol_relay.database.outbox.poller.claims import ClaimStore
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

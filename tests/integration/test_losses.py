@@ -16,9 +16,9 @@ from tests.support.older import older_redis
 from tests.support.outbox import execute, record
 from tests.support.waiting import wait_until
 from zzol_relay import Relay, Stream, migrate
-from zzol_relay.database.losses import DataLoss
+from zzol_relay.database.outbox.losses.reports import DataLoss
 from zzol_relay.embedded import RedisServer
-from zzol_relay.streams.outbox_publisher import OutboxPublisher
+from zzol_relay.streams.outbox.publisher import OutboxPublisher
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 

@@ -17,7 +17,7 @@ from tests.support.outbox import KEY, STREAMS, execute, record
 from tests.support.waiting import until, wait_until
 from zzol_relay import Event, InboundEvent, RejectedError, Relay, Stream
 from zzol_relay.core.telemetry import SubscriptionRead
-from zzol_relay.database.statistics import StatisticsStore
+from zzol_relay.database.operations.statistics import StatisticsStore
 from zzol_relay.metrics import METRICS, Metrics
 
 KINDS = {metric.name: metric.kind for metric in METRICS}
@@ -77,7 +77,7 @@ def test_the_backlog(engine, idle):
 
 def test_the_backlog_is_counted_up_to_a_limit(engine, idle, monkeypatch):
     """Reading it must not read the whole table."""
-    monkeypatch.setattr("zzol_relay.database.statistics.CAP", 20)
+    monkeypatch.setattr("zzol_relay.database.operations.statistics.CAP", 20)
     record(idle, engine, count=400)
     assert idle.run_once() == 400
     record(idle, engine, count=400)

@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 from tests.support.databases import TABLES
 from tests.support.outbox import KEY, column, execute, record
 from zzol_relay import DeadLetterFilter, Relay, Settings
-from zzol_relay.database.maintenance import MaintenanceStore
+from zzol_relay.database.outbox.cleanup import MaintenanceStore
 from zzol_relay.operations.operator import DashboardTools
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.timeout(180)]
@@ -226,7 +226,7 @@ def test_pages_of_the_dashboard(tools, monkeypatch):
             limits[f"{store} {order} {after}, no match"] = (SCAN_LIMIT * 3, partial(page, nothing))
     check(tools, limits)
     # A search without an index stops after its time, but reads one piece at least.
-    monkeypatch.setattr("zzol_relay.database.find_events.PIECE", 1000)
+    monkeypatch.setattr("zzol_relay.database.operations.find_events.PIECE", 1000)
     monkeypatch.setattr("zzol_relay.operations.find.PIECE", 1000)
     check(tools, {"slow search": (2100, lambda: tools.events.search("none", seconds=0.0))})
     check(tools, {"history": (4200, lambda: tools.events.history(letter.event_id, seconds=0.0))})

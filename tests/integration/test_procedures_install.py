@@ -17,7 +17,7 @@ from tests.support.procedures import call, commit_one, connect, run
 from tests.support.processes import ROOT
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, SchemaError, Settings, Stream, migrate, sql_api
-from zzol_relay.database import procedures
+from zzol_relay.database.schema import procedures
 
 
 @pytest.fixture

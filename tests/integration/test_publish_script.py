@@ -1,4 +1,4 @@
-"""``publish.lua`` and ``detect_data_loss.lua`` on a real Redis: modes, deduplication, order and epochs."""
+"""``publish.lua`` and ``epochs.lua`` on a real Redis: modes, deduplication, order and epochs."""
 
 import threading
 import uuid
@@ -17,8 +17,8 @@ from zzol_relay import Event, Settings, Stream, stream_keys
 from zzol_relay.core.ordering import Mode, OutgoingEvent
 from zzol_relay.core.telemetry import DataLossDetected
 from zzol_relay.streams.epochs import epoch_command
-from zzol_relay.streams.outbox_publisher import OutboxPublisher
-from zzol_relay.streams.outcome import Outcome, OutcomeKind
+from zzol_relay.streams.outbox.outcome import Outcome, OutcomeKind
+from zzol_relay.streams.outbox.publisher import OutboxPublisher
 
 pytestmark = ON_EACH
 

@@ -14,7 +14,8 @@ from tests.support.waiting import until
 from zzol_relay import Event, Stream, stream_keys
 from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed, LoopFailed
 from zzol_relay.projections import projection, shard
-from zzol_relay.streams import live_reader, seen_events
+from zzol_relay.streams.live import reader as live_reader
+from zzol_relay.streams.live import seen_events
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 

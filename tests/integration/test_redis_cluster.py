@@ -21,10 +21,10 @@ from zzol_relay import BrokerUnavailableError, Entry, Event, Stream
 from zzol_relay.cli.check import check_servers as check
 from zzol_relay.metrics import Metrics
 from zzol_relay.settings import Settings
-from zzol_relay.streams.diagnostics import Inspector
-from zzol_relay.streams.guard import Guards
-from zzol_relay.streams.history import HistoryReader
+from zzol_relay.streams.direct.guard import Guards
+from zzol_relay.streams.hub.history import HistoryReader
 from zzol_relay.streams.keys import stream_keys
+from zzol_relay.streams.operations.diagnostics import Inspector
 
 SHARDS = 6
 _prefixes = (f"t{n}" for n in itertools.count())

@@ -9,8 +9,8 @@ import redis
 from tests.support.sentinel import SentinelServer
 from zzol_relay import BrokerUnavailableError, ConfigurationError, Relay
 from zzol_relay.embedded import RedisServer, free_port
-from zzol_relay.streams.connection import AsyncClient
-from zzol_relay.streams.redis_client import connect
+from zzol_relay.streams.servers.async_client import AsyncClient
+from zzol_relay.streams.servers.sync_client import connect
 
 PASSWORD = "Sale50%Dec"
 

@@ -14,9 +14,9 @@ from tests.support.streams import entries, entries_in_order, statuses
 from tests.support.waiting import wait_until
 from zzol_relay import Relay, Stream
 from zzol_relay.core.telemetry import DataLossDetected, Published, Restored
-from zzol_relay.database.instances import InstanceStore
+from zzol_relay.database.app.instances import InstanceStore
 from zzol_relay.streams import scripts
-from zzol_relay.streams.verification import Verifier
+from zzol_relay.streams.outbox.verification import Verifier
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

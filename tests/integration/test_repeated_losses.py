@@ -8,8 +8,8 @@ from tests.integration.test_repair import deploy, start_an_earlier_release  # no
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import KEY, column, execute, record
 from zzol_relay import Stream
-from zzol_relay.database.verification import VerificationStore
-from zzol_relay.streams.verification import Verifier
+from zzol_relay.database.outbox.losses.verification import VerificationStore
+from zzol_relay.streams.outbox.verification import Verifier
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 

@@ -17,12 +17,12 @@ from tests.support.streams import statuses
 from tests.support.waiting import until
 from zzol_relay import ConfigurationError, Event, PausedError, ReshardError, Stream
 from zzol_relay.core.entry_ids import entry_order
-from zzol_relay.database.instances import InstanceStore
-from zzol_relay.database.resharding import ReshardStore
+from zzol_relay.database.app.instances import InstanceStore
+from zzol_relay.database.operations.resharding import ReshardStore
 from zzol_relay.operations.resharding import Resharding
-from zzol_relay.streams.entry_mover import EntryMover
 from zzol_relay.streams.keys import shard_of, stream_keys
-from zzol_relay.streams.resharding import ShardMover
+from zzol_relay.streams.operations.resharding.entry_mover import EntryMover
+from zzol_relay.streams.operations.resharding.shards import ShardMover
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 

@@ -8,7 +8,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute, record
 from tests.support.streams import entries, statuses
 from zzol_relay import DeadLetterFilter, Stream
-from zzol_relay.database.durable_streams import DurableStore
+from zzol_relay.database.app.durable_streams import DurableStore
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

@@ -111,7 +111,7 @@ def test_a_process_that_dies_half_way_records_nothing(relay, worker, engine):
 
 
 def test_open_transactions_delay_only_their_own_channels(relay_tables, make_relay, engine, redis_client, monkeypatch):
-    monkeypatch.setattr("zzol_relay.database.due_events.BATCH", 2)
+    monkeypatch.setattr("zzol_relay.database.outbox.due_events.BATCH", 2)
     relay = make_relay(engine, start=False)
     ids = [schedule(relay, engine, n, channel=f"room:open-{key}") for n, key in enumerate("aaaabbc")]
     with Session(engine) as session, ThreadPoolExecutor(1) as pool:
@@ -132,7 +132,7 @@ def test_open_transactions_delay_only_their_own_channels(relay_tables, make_rela
 
 @ON_ONE_DATABASE
 def test_the_probe_notices_the_time(engine, relay_tables, make_relay, redis_client, monkeypatch):
-    monkeypatch.setattr("zzol_relay.database.probe_query._RECENT", 600.0)
+    monkeypatch.setattr("zzol_relay.database.outbox.wake_query._RECENT", 600.0)
     relay = make_relay(engine, poll_interval=600)
     schedule(relay, engine, 1, timedelta(seconds=0.3))
     wait_until(lambda: values(redis_client) == [1])

@@ -16,7 +16,7 @@ from tests.support.streams import outbox_rows, values
 from tests.support.waiting import wait_until
 from zzol_relay import Event
 from zzol_relay.core.telemetry import LoopFailed
-from zzol_relay.database.scheduled import ScheduledStore
+from zzol_relay.database.outbox.scheduled import ScheduledStore
 
 pytestmark = ON_MARIADB_11_TOO
 

@@ -13,7 +13,7 @@ from tests.support.waiting import until
 from zzol_relay import Entry, Stream
 from zzol_relay.core.telemetry import ListenerFailed, LoopFailed, LoopSucceeded
 from zzol_relay.streams.keys import stream_key
-from zzol_relay.streams.live_reader import LiveReaders
+from zzol_relay.streams.live.reader import LiveReaders
 
 
 @ON_VALKEY_TOO
@@ -107,7 +107,7 @@ async def test_a_silent_connection_is_given_up(
     redis_proxy, proxied_url, redis_client, monkeypatch, subscription, heard, facts
 ):
     """The connection is open, but no data arrives and nothing fails."""
-    monkeypatch.setattr("zzol_relay.streams.live_reader._BLOCK", 0.2)
+    monkeypatch.setattr("zzol_relay.streams.live.reader._BLOCK", 0.2)
     async with subscription(proxied_url):
         add(redis_client, 1)
         await heard.wait(1)

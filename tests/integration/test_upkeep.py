@@ -12,9 +12,9 @@ from tests.support.outbox import execute, make_due, meanwhile, record, when
 from tests.support.streams import outbox_rows, statuses
 from zzol_relay import Status
 from zzol_relay.core.telemetry import CleanedUp, DeadlockRetried, Recovered
-from zzol_relay.database.audit import AuditStore
-from zzol_relay.database.instances import InstanceStore
-from zzol_relay.database.maintenance import MaintenanceStore
+from zzol_relay.database.app.instances import InstanceStore
+from zzol_relay.database.operations.audit import AuditStore
+from zzol_relay.database.outbox.cleanup import MaintenanceStore
 from zzol_relay.database.tables import UNCLAIMED
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
@@ -102,7 +102,7 @@ def test_cleanup_pauses_between_batches_and_can_be_stopped_meanwhile(producer, e
 
 def test_cleanup_stops_when_another_process_has_taken_over(producer, engine, monkeypatch, make_worker):
     """Paused for longer than its lease, a process must not clean beside the next one."""
-    monkeypatch.setattr("zzol_relay.outbox.maintenance._CLEANUP_LEASE", 0.0)
+    monkeypatch.setattr("zzol_relay.outbox.cleanup._CLEANUP_LEASE", 0.0)
     worker = make_worker(cleanup_batch=1)
     record(producer, engine, "A", 3)
     worker.run_once()

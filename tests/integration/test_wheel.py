@@ -59,9 +59,9 @@ def test_it_has_the_files_of_the_package_and_no_others(wheel):
         "zzol_relay/_migrations/script.py.mako",
         *(f"zzol_relay/dashboard/{path.relative_to(DASHBOARD)}" for path in DASHBOARD.glob("[st]*/*")),
         "zzol_relay/py.typed",
-        "zzol_relay/database/procedures.sql",
+        "zzol_relay/database/schema/procedures.sql",
         *(str(path.relative_to(ROOT)) for path in ROOT.glob("zzol_relay/server/static/*")),
-        *(str(path.relative_to(ROOT)) for path in ROOT.glob("zzol_relay/streams/*.lua")),
+        *(str(path.relative_to(ROOT)) for path in ROOT.glob("zzol_relay/streams/**/*.lua")),
     }
     in_checkout = {f"zzol_relay/_migrations/{path.relative_to(ROOT / 'migrations' / 'relay')}"
                    for path in (ROOT / "migrations" / "relay").rglob("*.py")}  # fmt: skip

@@ -13,7 +13,7 @@ from tests.support.outbox import STREAMS, before_sending, execute, make_due, rec
 from tests.support.streams import check_order, entries, entries_in_order, outbox_rows, statuses
 from zzol_relay import Event, Relay, Settings, Status
 from zzol_relay.core.telemetry import Claimed, ClaimLost, Deferred, Published, Settled
-from zzol_relay.database.claims import ClaimStore
+from zzol_relay.database.outbox.poller.claims import ClaimStore
 from zzol_relay.database.tables import UNCLAIMED
 from zzol_relay.outbox.after_commit import AfterCommit
 from zzol_relay.outbox.delivery import Delivery, DeliveryResult

@@ -23,7 +23,7 @@ from tests.support.processes import ROOT
 from tests.support.server import Server, program, token
 from tests.support.waiting import wait_until
 from zzol_relay import Stream
-from zzol_relay.database.procedures import VERSION
+from zzol_relay.database.schema.procedures import VERSION
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.timeout(300)]
 

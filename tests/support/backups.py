@@ -6,7 +6,7 @@ from sqlalchemy import Connection, Engine, select
 
 from tests.support.databases import TABLES
 from zzol_relay import Settings
-from zzol_relay.database.connection import Database
+from zzol_relay.database.servers.connection import Database
 
 
 def back_up(engine: Engine) -> Callable[[], None]:

@@ -8,7 +8,7 @@ import redis
 
 from tests.support.waiting import wait_until
 from zzol_relay.embedded import RedisServer, free_port
-from zzol_relay.streams.cluster import slot_of
+from zzol_relay.streams.servers.cluster import slot_of
 
 _SLOTS = 16384
 _PRIMARIES = 3

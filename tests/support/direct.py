@@ -11,7 +11,7 @@ from zzol_relay import Event, Settings, Stream
 from zzol_relay.core.event_defaults import complete
 from zzol_relay.core.telemetry import DirectCircuitChanged
 from zzol_relay.embedded import RedisServer
-from zzol_relay.streams.direct_publisher import DirectPublisher, SyncDirectPublisher
+from zzol_relay.streams.direct.publisher import DirectPublisher, SyncDirectPublisher
 
 
 def tap(number: int = 0, room: str | None = "A", **changes: Any) -> Event:

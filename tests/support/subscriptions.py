@@ -9,7 +9,7 @@ from tests.support.facts import Facts
 from tests.support.waiting import until
 from zzol_relay import Entry, Settings, Stream, Subscription
 from zzol_relay.embedded import RedisServer
-from zzol_relay.streams.subscription import Feed, Loss
+from zzol_relay.streams.live.subscription import Feed, Loss
 
 KEY = "zzol:{room:0}"
 

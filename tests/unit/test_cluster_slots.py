@@ -3,8 +3,8 @@
 import pytest
 
 from zzol_relay import ConfigurationError, Relay, Stream
-from zzol_relay.streams.cluster import SlotMap, cluster_url, slot_of, timeout_share
 from zzol_relay.streams.keys import ShardKeys, stream_key
+from zzol_relay.streams.servers.cluster import SlotMap, cluster_url, slot_of, timeout_share
 
 REPLY = [
     [0, 8191, [b"10.0.0.1", 7000, b"id1", []], [b"10.0.0.3", 7002, b"id3", []]],

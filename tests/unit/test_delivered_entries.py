@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.streams.entry import Entry
-from zzol_relay.streams.live_shard import DeliveredEntries
+from zzol_relay.streams.live.shard import DeliveredEntries
 
 
 def entry(number: int, event: str = "") -> Entry:

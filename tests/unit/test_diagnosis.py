@@ -9,13 +9,13 @@ import pytest
 from zzol_relay import Settings
 from zzol_relay.core.observers import AGE_BOUNDS, Counters
 from zzol_relay.core.telemetry import Published
-from zzol_relay.database.instances import Instance
-from zzol_relay.database.losses import DataLoss, Repaired
-from zzol_relay.database.statistics import Backlog, Overview
+from zzol_relay.database.app.instances import Instance
+from zzol_relay.database.operations.statistics import Backlog, Overview
+from zzol_relay.database.outbox.losses.reports import DataLoss, Repaired
 from zzol_relay.operations.deployment_state import Point, Sample
 from zzol_relay.operations.diagnosis import Finding, diagnose
 from zzol_relay.operations.trends import Trends, quantile
-from zzol_relay.streams.diagnostics import GroupLag, RedisState, StreamLength
+from zzol_relay.streams.operations.diagnostics import GroupLag, RedisState, StreamLength
 
 
 def instance(

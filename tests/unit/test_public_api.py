@@ -28,9 +28,11 @@ MODULES = sorted(
     if not any(part.startswith("_") for part in info.name.split("."))
 )
 PACKAGES_WITHOUT_NAMES = {
-    f"zzol_relay.{name}" for name in ("consumers", "core", "database", "operations", "outbox", "server", "streams")
+    ".".join(("zzol_relay", *path.parent.relative_to(ROOT).parts))
+    for name in ("background", "consumers", "core", "database", "operations", "outbox", "server", "streams")
+    for path in (ROOT / name).rglob("__init__.py")
 }
-"""Rooms: their names are those of their modules."""
+"""Their names are those of their modules."""
 
 
 def test_the_public_names_are_pinned_and_documented():

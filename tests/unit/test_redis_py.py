@@ -7,16 +7,16 @@ import redis
 import redis.asyncio
 from redis.exceptions import ResponseError
 
-from zzol_relay.streams.redis_errors import is_outage
+from zzol_relay.streams.servers.errors import is_outage
 
 
 @pytest.mark.parametrize(
     ("owner", "names"),
     [
-        # zzol_relay/streams/redis_client.py sends pipelines over connections of the pool.
+        # zzol_relay/streams/servers/sync_client.py sends pipelines over connections of the pool.
         (redis.ConnectionPool, ["get_connection", "release"]),
         (redis.Connection, ["on_connect", "send_command", "send_packed_command", "read_response", "disconnect"]),
-        # zzol_relay/streams/connection.py lets redis-py read the URL.
+        # zzol_relay/streams/servers/async_client.py lets redis-py read the URL.
         (redis.asyncio.ConnectionPool, ["from_url", "make_connection"]),
     ],
 )

@@ -8,8 +8,8 @@ from unittest import mock
 import pytest
 from apscheduler.triggers.cron import CronTrigger
 
+from zzol_relay.background.jobs import DailyJob, Job, Scheduler
 from zzol_relay.core.telemetry import LoopFailed, LoopSucceeded, TelemetryEvent
-from zzol_relay.outbox.scheduler import DailyJob, Job, Scheduler
 
 _PATIENCE = 20.0
 
@@ -102,7 +102,7 @@ def test_a_daily_job_runs_at_its_time(start, run, monkeypatch):
 def test_a_process_that_exits_without_a_stop_prints_no_traceback(run_child):
     child = run_child("""
         import atexit, logging, threading
-        from zzol_relay.outbox.scheduler import Job, Scheduler
+        from zzol_relay.background.jobs import Job, Scheduler
 
         logged, handler = threading.Event(), logging.Handler()
         handler.emit = lambda record: logged.set()

@@ -5,9 +5,9 @@ import random
 import msgspec
 import pytest
 
-from zzol_relay.streams import seen_events
 from zzol_relay.streams.entry import Entry
-from zzol_relay.streams.seen_events import SeenEvents
+from zzol_relay.streams.live import seen_events
+from zzol_relay.streams.live.seen_events import SeenEvents
 
 
 def entry(at, event, former=(), **more):

@@ -13,10 +13,10 @@ from tests.support.cli import run_cli
 from zzol_relay import ConfigurationError, Settings, Stream
 from zzol_relay.core.masking import mask_value
 from zzol_relay.dashboard import Access
-from zzol_relay.database.connection import Database
+from zzol_relay.database.servers.connection import Database
 from zzol_relay.operations.formatting import parse_time
 from zzol_relay.server.config import api_keys, load_config, load_settings, read_file, tokens_of
-from zzol_relay.streams.connection import Connector
+from zzol_relay.streams.servers.async_client import Connector
 
 KEY = "0123456789abcdef0123456789abcdef"
 PASTED = ["\ufeff{}", "{}\r", "{}\n", "{}\r\n", '"{}"', "'{}'", '\ufeff"{}"\r\n', " {} "]

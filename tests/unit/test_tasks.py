@@ -4,9 +4,9 @@ import asyncio
 
 from redis.exceptions import ConnectionError as RedisConnectionError
 
+from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.telemetry import TelemetryEvent
-from zzol_relay.streams.direct_circuit_breaker import DirectCircuitBreaker
-from zzol_relay.streams.tasks import end_tasks
+from zzol_relay.streams.direct.circuit_breaker import DirectCircuitBreaker
 
 
 async def test_a_probe_that_turns_its_cancellation_into_an_error_ends():

@@ -21,15 +21,15 @@ from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.telemetry import ConsumerBehind, Observer
-from zzol_relay.database.connection import Database, connector
-from zzol_relay.database.dead_letter_queue import DeadLetterQueue
-from zzol_relay.database.failed_attempts import FailedAttempts
-from zzol_relay.database.groups import GroupStore
-from zzol_relay.database.inbox import Inbox
-from zzol_relay.database.instances import Failing
+from zzol_relay.database.app.instances import Failing
+from zzol_relay.database.consumers.dead_letters import DeadLetterQueue
+from zzol_relay.database.consumers.groups import GroupStore
+from zzol_relay.database.consumers.inbox import Inbox
+from zzol_relay.database.operations.failures.failed_attempts import FailedAttempts
+from zzol_relay.database.servers.connection import Database, connector
 from zzol_relay.operations.process_health import LivenessTracker
 from zzol_relay.settings import Settings, Stream
-from zzol_relay.streams.consumer_group import Group
+from zzol_relay.streams.consumers.group import Group
 from zzol_relay.streams.keys import stream_keys
 
 __all__ = ["Consumers"]

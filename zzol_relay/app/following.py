@@ -18,19 +18,19 @@ from zzol_relay.core.errors import BrokerError, SchemaError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.pauses import KnownPauses, Pause
 from zzol_relay.core.telemetry import Observer
-from zzol_relay.database.connection import Database
-from zzol_relay.database.durable_streams import DurableStore
-from zzol_relay.database.errors import log_failure
-from zzol_relay.database.instances import Instance, InstanceStore
-from zzol_relay.database.layouts import LayoutStore
-from zzol_relay.database.pauses import PauseStore
+from zzol_relay.database.app.durable_streams import DurableStore
+from zzol_relay.database.app.instances import Instance, InstanceStore
+from zzol_relay.database.app.layouts import LayoutStore
+from zzol_relay.database.app.pauses import PauseStore
+from zzol_relay.database.servers.connection import Database
+from zzol_relay.database.servers.errors import log_failure
 from zzol_relay.settings import Settings
-from zzol_relay.streams.cluster import Servers
+from zzol_relay.streams.app.layout_notes import LayoutNotes
 from zzol_relay.streams.keys import stream_keys
-from zzol_relay.streams.layout_notes import LayoutNotes
 from zzol_relay.streams.layouts import KnownLayouts
-from zzol_relay.streams.outbox_publisher import OutboxPublisher
-from zzol_relay.streams.resharding import ShardMover
+from zzol_relay.streams.operations.resharding.shards import ShardMover
+from zzol_relay.streams.outbox.publisher import OutboxPublisher
+from zzol_relay.streams.servers.cluster import Servers
 
 __all__ = ["Following"]
 

@@ -10,13 +10,13 @@ from zzol_relay.app.process import RelayProcess
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.pauses import Pause
 from zzol_relay.core.telemetry import Observer
-from zzol_relay.database.instances import Failing
-from zzol_relay.database.statistics import Backlog, StatisticsStore
+from zzol_relay.database.app.instances import Failing
+from zzol_relay.database.operations.statistics import Backlog, StatisticsStore
 from zzol_relay.operations.deployment_state import Sampler
 from zzol_relay.operations.diagnosis import Finding, diagnose
 from zzol_relay.operations.process_health import RelayStatus
 from zzol_relay.settings import Stream
-from zzol_relay.streams.subscription import SubscriptionState
+from zzol_relay.streams.live.subscription import SubscriptionState
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp

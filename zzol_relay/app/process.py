@@ -21,51 +21,51 @@ from zzol_relay.app.following import Following
 from zzol_relay.app.forks import notice_fork, reset_after_fork, reset_if_patched
 from zzol_relay.app.heartbeat import heartbeat
 from zzol_relay.app.realtime import RealTime
+from zzol_relay.background.jobs import DailyJob, Job, Scheduler
 from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError, SchemaError
 from zzol_relay.core.event_defaults import complete
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.observers import Counters, Observers
 from zzol_relay.core.shard_state import PublishedEntry
 from zzol_relay.core.telemetry import LoopSucceeded, Observer
-from zzol_relay.database.claims import ClaimStore
-from zzol_relay.database.connection import Database
-from zzol_relay.database.dead_letter_queue import DeadLetterQueue
-from zzol_relay.database.errors import log_failure
-from zzol_relay.database.failed_attempts import FailedAttempts
-from zzol_relay.database.instances import InstanceStore
-from zzol_relay.database.layouts import LayoutStore
-from zzol_relay.database.losses import LossStore
-from zzol_relay.database.maintenance import MaintenanceStore
-from zzol_relay.database.outbox import OutboxWriter
-from zzol_relay.database.parking import ParkingStore
-from zzol_relay.database.repair import RepairStore
-from zzol_relay.database.restores import RestoreStore
-from zzol_relay.database.statistics import StatisticsStore
-from zzol_relay.database.verification import VerificationStore
+from zzol_relay.database.app.instances import InstanceStore
+from zzol_relay.database.app.layouts import LayoutStore
+from zzol_relay.database.consumers.dead_letters import DeadLetterQueue
+from zzol_relay.database.operations.failures.failed_attempts import FailedAttempts
+from zzol_relay.database.operations.statistics import StatisticsStore
+from zzol_relay.database.outbox.cleanup import MaintenanceStore
+from zzol_relay.database.outbox.losses.repair import RepairStore
+from zzol_relay.database.outbox.losses.reports import LossStore
+from zzol_relay.database.outbox.losses.restores import RestoreStore
+from zzol_relay.database.outbox.losses.verification import VerificationStore
+from zzol_relay.database.outbox.poller.claims import ClaimStore
+from zzol_relay.database.outbox.poller.parking import ParkingStore
+from zzol_relay.database.outbox.writer import OutboxWriter
+from zzol_relay.database.servers.connection import Database
+from zzol_relay.database.servers.errors import log_failure
 from zzol_relay.operations.neighbours import Neighbours
 from zzol_relay.operations.operator import DashboardTools, Operator, OperatorTools
 from zzol_relay.operations.process_health import Health, HealthMonitor
 from zzol_relay.outbox.after_commit import AfterCommit
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
+from zzol_relay.outbox.cleanup import Cleanup, recover_claims, rewind
 from zzol_relay.outbox.delivery import Delivery
 from zzol_relay.outbox.gaps import Gaps
 from zzol_relay.outbox.holds import Holds
 from zzol_relay.outbox.loss_check import LossCheck
-from zzol_relay.outbox.maintenance import Cleanup, recover_claims, rewind
 from zzol_relay.outbox.poller import Poller
 from zzol_relay.outbox.poller_lease import PollerLease
 from zzol_relay.outbox.recorder import Recorder
 from zzol_relay.outbox.repair import Repair
 from zzol_relay.outbox.restore_check import RestoreCheck
 from zzol_relay.outbox.scheduled_events import ScheduledEvents
-from zzol_relay.outbox.scheduler import DailyJob, Job, Scheduler
-from zzol_relay.outbox.watcher import Watcher
+from zzol_relay.outbox.waker import Watcher
 from zzol_relay.settings import Settings, Stream, by_name
-from zzol_relay.streams.cluster import Servers
-from zzol_relay.streams.database_marks import DatabaseMarks
+from zzol_relay.streams.app.trim_when_full import trim_when_full
 from zzol_relay.streams.layouts import KnownLayouts
-from zzol_relay.streams.trim_when_full import trim_when_full
-from zzol_relay.streams.verification import Verifier
+from zzol_relay.streams.outbox.database_marks import DatabaseMarks
+from zzol_relay.streams.outbox.verification import Verifier
+from zzol_relay.streams.servers.cluster import Servers
 from zzol_relay.tracing import traced
 from zzol_relay.version import __version__
 

@@ -12,21 +12,21 @@ from zzol_relay.core.errors import PausedError, UnknownStreamError
 from zzol_relay.core.events import Event
 from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.telemetry import Observer
-from zzol_relay.database.channel_log import ChannelLog
-from zzol_relay.database.connection import Database
-from zzol_relay.database.epochs import noted_epoch
+from zzol_relay.database.hub.channel_log import ChannelLog
+from zzol_relay.database.outbox.losses.epochs import noted_epoch
+from zzol_relay.database.servers.connection import Database
 from zzol_relay.hub.callbacks import Callbacks
 from zzol_relay.hub.hub import Hub
 from zzol_relay.hub.tokens import ClientAuthenticator
 from zzol_relay.projections import Projection
 from zzol_relay.projections.state_type import Misfits
 from zzol_relay.settings import Settings
-from zzol_relay.streams.direct_publisher import DirectPublisher, SyncDirectPublisher
-from zzol_relay.streams.guard import Guards
+from zzol_relay.streams.direct.guard import Guards
+from zzol_relay.streams.direct.publisher import DirectPublisher, SyncDirectPublisher
+from zzol_relay.streams.direct.requests import Requests
 from zzol_relay.streams.layouts import KnownLayouts
-from zzol_relay.streams.live_reader import LiveReaders
-from zzol_relay.streams.requests import Requests
-from zzol_relay.streams.subscription import Feed, Listener, Loss, Subscription, SubscriptionState
+from zzol_relay.streams.live.reader import LiveReaders
+from zzol_relay.streams.live.subscription import Feed, Listener, Loss, Subscription, SubscriptionState
 
 __all__ = ["RealTime"]
 

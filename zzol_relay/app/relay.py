@@ -19,7 +19,7 @@ from zzol_relay.consumers.sequence_check import GapPolicy, ReplayPolicy
 from zzol_relay.core.errors import UnknownStreamError
 from zzol_relay.core.events import Event, event_of
 from zzol_relay.core.inbound_event import InboundEvent
-from zzol_relay.database.positions import Position, read_position
+from zzol_relay.database.outbox.positions import Position, read_position
 from zzol_relay.hub.callbacks import Callbacks, OnPublish, OnRpc, OnSend, OnSnapshot, OnSubscribe, OnUnsubscribe
 from zzol_relay.hub.forwarding import Forward
 from zzol_relay.hub.hub import Hub
@@ -31,7 +31,7 @@ from zzol_relay.operations.dead_letters import process_user
 from zzol_relay.operations.resharding import Resharding
 from zzol_relay.outbox.recorder import Target
 from zzol_relay.projections import Change, Projection, Timer
-from zzol_relay.streams.subscription import Entry, Listener, Loss, Subscription
+from zzol_relay.streams.live.subscription import Entry, Listener, Loss, Subscription
 
 __all__ = ["Relay"]
 

@@ -7,16 +7,16 @@ import contextlib
 from collections.abc import AsyncIterator
 
 from zzol_relay.app.relay import Relay
+from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.shard_state import ShardState
 from zzol_relay.core.telemetry import LoopFailed, Observer
-from zzol_relay.database.connection import Database
-from zzol_relay.database.groups import GroupStore
+from zzol_relay.database.consumers.groups import GroupStore
+from zzol_relay.database.servers.connection import Database
 from zzol_relay.operations.formatting import format_error
 from zzol_relay.settings import Stream
-from zzol_relay.streams.consumer_group import Group
+from zzol_relay.streams.consumers.group import Group
 from zzol_relay.streams.keys import stream_keys
-from zzol_relay.streams.tasks import end_tasks
 
 __all__ = ["trimming"]
 

@@ -13,10 +13,10 @@ from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_json, print_table
 from zzol_relay.core.privileges import Role
 from zzol_relay.core.server_requirements import Check, judge_database, judge_redis
-from zzol_relay.database.server_facts import read_database
+from zzol_relay.database.schema.server_facts import read_database
 from zzol_relay.operations.checks import check_delivery
 from zzol_relay.settings import Settings, Stream
-from zzol_relay.streams.diagnostics import read_redis
+from zzol_relay.streams.operations.diagnostics import read_redis
 
 __all__ = ["check", "check_servers"]
 

@@ -6,8 +6,8 @@ import typer
 
 from zzol_relay.cli.context import make_relay, options_of
 from zzol_relay.cli.pause import Actor
-from zzol_relay.database.connection import Database
-from zzol_relay.database.restores import RestoreStore
+from zzol_relay.database.outbox.losses.restores import RestoreStore
+from zzol_relay.database.servers.connection import Database
 from zzol_relay.operations.dead_letters import process_user
 
 __all__ = ["database_restored"]

@@ -16,10 +16,10 @@ from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.filters import InGroup, NewerThan, OfChannel, OfConsumer, OfType, OlderThan, WithError
 from zzol_relay.cli.output import print_groups, print_json, print_pairs, print_table, progress, record_fields
-from zzol_relay.database.audit import AuditEntry
-from zzol_relay.database.dead_letter_queue import ConsumerDeadLetter
-from zzol_relay.database.failure_list import DeadLetterFilter
-from zzol_relay.database.outbox import OutboxRecord
+from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter
+from zzol_relay.database.operations.audit import AuditEntry
+from zzol_relay.database.operations.failures.failure_list import DeadLetterFilter
+from zzol_relay.database.outbox.writer import OutboxRecord
 from zzol_relay.operations.formatting import format_time
 
 __all__ = ["app"]

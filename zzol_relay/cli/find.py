@@ -14,7 +14,7 @@ from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_json, print_pairs, print_table, record_fields
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.lifecycle import Status
-from zzol_relay.database.outbox import OutboxRecord
+from zzol_relay.database.outbox.writer import OutboxRecord
 from zzol_relay.operations.event_history import DirectEvent, EventHistory
 from zzol_relay.operations.formatting import format_duration, format_time, parse_event_id
 

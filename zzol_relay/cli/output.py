@@ -14,8 +14,8 @@ from rich.table import Table
 from rich.text import Text
 
 from zzol_relay.core.data import format_data
-from zzol_relay.database.error_groups import ErrorGroup
-from zzol_relay.database.outbox import OutboxRecord
+from zzol_relay.database.operations.failures.error_groups import ErrorGroup
+from zzol_relay.database.outbox.writer import OutboxRecord
 from zzol_relay.operations.event_history import DirectEvent
 from zzol_relay.operations.formatting import format_relative
 

@@ -43,13 +43,13 @@ from zzol_relay.core.errors import (
 from zzol_relay.core.inbound_event import InboundEvent
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.retry_policy import backoff, is_last_attempt
-from zzol_relay.database.dead_letter_queue import ConsumerDeadLetter, DeadLetterQueue
-from zzol_relay.database.errors import is_missing_table, is_outage, is_read_only, is_retryable, log_failure
-from zzol_relay.database.failed_attempts import FailedAttempt, FailedAttempts
-from zzol_relay.database.inbox import Inbox
-from zzol_relay.database.pools import protect_pool
+from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter, DeadLetterQueue
+from zzol_relay.database.consumers.inbox import Inbox
+from zzol_relay.database.operations.failures.failed_attempts import FailedAttempt, FailedAttempts
+from zzol_relay.database.servers.errors import is_missing_table, is_outage, is_read_only, is_retryable, log_failure
+from zzol_relay.database.servers.pools import protect_pool
 from zzol_relay.settings import Settings
-from zzol_relay.streams.consumer_group import Received
+from zzol_relay.streams.consumers.group import Received
 
 __all__ = ["Execution", "OutageError"]
 

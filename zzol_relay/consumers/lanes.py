@@ -27,7 +27,7 @@ from collections.abc import Collection, Iterable
 
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.events import MAX_CHANNEL
-from zzol_relay.streams.consumer_group import Received
+from zzol_relay.streams.consumers.group import Received
 
 __all__ = ["Batch", "BatchResult", "Lanes", "channel_of", "lane_of"]
 

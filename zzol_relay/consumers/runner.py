@@ -15,6 +15,7 @@ import time
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
 
+from zzol_relay.background.tasks import end_tasks
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.execution import Execution
 from zzol_relay.consumers.lanes import Batch, BatchResult, Lanes
@@ -24,12 +25,11 @@ from zzol_relay.core.log import get_logger
 from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.retry_policy import backoff
 from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled, LoopFailed, Observer
-from zzol_relay.database.failed_attempts import FailedAttempts
-from zzol_relay.database.groups import GroupStore
-from zzol_relay.database.instances import Failing
+from zzol_relay.database.app.instances import Failing
+from zzol_relay.database.consumers.groups import GroupStore
+from zzol_relay.database.operations.failures.failed_attempts import FailedAttempts
 from zzol_relay.settings import Settings
-from zzol_relay.streams.consumer_group import Group, GroupGone, Received
-from zzol_relay.streams.tasks import end_tasks
+from zzol_relay.streams.consumers.group import Group, GroupGone, Received
 
 __all__ = ["ConsumerRunner"]
 

@@ -16,7 +16,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from zzol_relay.core.errors import RelayError
-from zzol_relay.database.errors import ConnectionLostError, RolledBackError, is_missing_savepoint
+from zzol_relay.database.servers.errors import ConnectionLostError, RolledBackError, is_missing_savepoint
 
 __all__ = ["Ending", "run_in_savepoint"]
 

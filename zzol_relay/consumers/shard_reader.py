@@ -22,9 +22,9 @@ from zzol_relay.consumers.lanes import Lanes, lane_of
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import ConsumerBehind, EntriesTakenOver, GroupRestored, LoopSucceeded, Observer
-from zzol_relay.database.groups import GroupStore
+from zzol_relay.database.consumers.groups import GroupStore
 from zzol_relay.settings import Settings
-from zzol_relay.streams.consumer_group import Group, GroupGone, Received
+from zzol_relay.streams.consumers.group import Group, GroupGone, Received
 
 __all__ = ["ShardReader"]
 

@@ -25,9 +25,9 @@ from zzol_relay.consumers.savepoint import run_in_savepoint
 from zzol_relay.consumers.sequence_check import Decision, decide, has_gap, is_done, next_checkpoint
 from zzol_relay.core.errors import ForbiddenTransitionError, InvalidEventError, RelayError
 from zzol_relay.core.inbound_event import InboundEvent, decode_event
-from zzol_relay.database.dead_letter_queue import ConsumerDeadLetter, DeadLetterQueue
-from zzol_relay.database.inbox import Inbox, Progress
-from zzol_relay.streams.consumer_group import Received
+from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter, DeadLetterQueue
+from zzol_relay.database.consumers.inbox import Inbox, Progress
+from zzol_relay.streams.consumers.group import Received
 from zzol_relay.streams.entry import Entry
 
 __all__ = [

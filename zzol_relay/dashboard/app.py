@@ -27,7 +27,7 @@ from zzol_relay.dashboard.overview import OverviewPages
 from zzol_relay.dashboard.pages import Site
 from zzol_relay.dashboard.pauses import PausePages
 from zzol_relay.dashboard.scheduled import ScheduledPages
-from zzol_relay.database.errors import is_outage
+from zzol_relay.database.servers.errors import is_outage
 from zzol_relay.operations.deployment_state import Sampler
 from zzol_relay.operations.operator import Operator
 

@@ -13,7 +13,7 @@ from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.formatting import parse_number, pretty
 from zzol_relay.dashboard.pages import Site, root
-from zzol_relay.database.outbox import OutboxRecord
+from zzol_relay.database.outbox.writer import OutboxRecord
 from zzol_relay.operations.find import Found
 from zzol_relay.operations.formatting import parse_event_id
 

@@ -27,11 +27,11 @@ from zzol_relay.dashboard.formatting import parse_number, pretty
 from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.jobs import Busy, first_entry
 from zzol_relay.dashboard.pages import Site, root
-from zzol_relay.database.audit import AuditEntry
-from zzol_relay.database.error_groups import ErrorGroup
-from zzol_relay.database.failed_attempts import RETRYING
-from zzol_relay.database.failure_list import Count, DeadLetterFilter, Order, Page, Position
-from zzol_relay.database.retries import Retry
+from zzol_relay.database.operations.audit import AuditEntry
+from zzol_relay.database.operations.failures.error_groups import ErrorGroup
+from zzol_relay.database.operations.failures.failed_attempts import RETRYING
+from zzol_relay.database.operations.failures.failure_list import Count, DeadLetterFilter, Order, Page, Position
+from zzol_relay.database.operations.failures.retries import Retry
 from zzol_relay.operations.diagnosis import is_silent
 from zzol_relay.operations.formatting import parse_duration, parse_time
 

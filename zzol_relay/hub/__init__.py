@@ -15,7 +15,7 @@ from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.publication import NotRecoverableError
 from zzol_relay.hub.recovery import Snapshot
 from zzol_relay.hub.tokens import Grant, TokenError, TokenExpiredError, Tokens
-from zzol_relay.streams.hub_registry import ClientInfo
+from zzol_relay.streams.hub.registry import ClientInfo
 
 __all__ = [
     "Client",

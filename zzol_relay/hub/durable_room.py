@@ -15,7 +15,7 @@ from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.events import MAX_SEQUENCE
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubDelivered, Observer
-from zzol_relay.database.channel_log import End
+from zzol_relay.database.hub.channel_log import End
 from zzol_relay.hub.client import Member
 from zzol_relay.hub.codes import RefusedError, UnsubscribeCode, try_again
 from zzol_relay.hub.limits import Limits

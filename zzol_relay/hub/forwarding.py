@@ -14,7 +14,7 @@ from zzol_relay.hub.client_data import json_of
 from zzol_relay.hub.codes import RefusedError
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.protocol import Request
-from zzol_relay.streams.direct_commands import Answer
+from zzol_relay.streams.direct.commands import Answer
 
 __all__ = ["Forward", "Forwarded", "Forwarder", "PublishJson"]
 

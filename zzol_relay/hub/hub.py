@@ -12,11 +12,12 @@ from typing import Any, Self
 
 from websockets.asyncio.server import ServerConnection
 
+from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.errors import BrokerError, BrokerUnavailableError, ConfigurationError
 from zzol_relay.core.events import MAX_SEQUENCE
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubClosed, HubConnected, HubDelivered, HubRefused, Observer
-from zzol_relay.database.channel_log import ChannelLog
+from zzol_relay.database.hub.channel_log import ChannelLog
 from zzol_relay.hub import asgi, durable_recovery, recovery
 from zzol_relay.hub.callbacks import Callbacks
 from zzol_relay.hub.client import Client, Member
@@ -27,8 +28,8 @@ from zzol_relay.hub.drain import DrainSignal, close_all
 from zzol_relay.hub.durable_room import DurableRoom
 from zzol_relay.hub.durable_streams import CHECK_INTERVAL
 from zzol_relay.hub.forwarding import Forward, Forwarder, PublishJson
+from zzol_relay.hub.keepalive import Maintenance, repeat
 from zzol_relay.hub.limits import Limits
-from zzol_relay.hub.maintenance import Maintenance, repeat
 from zzol_relay.hub.membership import Membership
 from zzol_relay.hub.origins import checked_origins, origin_allowed
 from zzol_relay.hub.overload import Overload
@@ -42,9 +43,8 @@ from zzol_relay.hub.shard import NotedEpoch
 from zzol_relay.hub.statistics import Statistics
 from zzol_relay.hub.tokens import ClientAuthenticator
 from zzol_relay.hub.websockets import WebSocketConnection, server_options
-from zzol_relay.streams.hub_registry import ClientInfo, Disconnect, HubRegistry
-from zzol_relay.streams.subscription import Feed
-from zzol_relay.streams.tasks import end_tasks
+from zzol_relay.streams.hub.registry import ClientInfo, Disconnect, HubRegistry
+from zzol_relay.streams.live.subscription import Feed
 
 __all__ = ["Hub"]
 

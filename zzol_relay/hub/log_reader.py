@@ -10,11 +10,11 @@ from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.log import get_logger
-from zzol_relay.database.channel_log import ChannelLog, End, Range, Rows
-from zzol_relay.database.errors import outage_text
-from zzol_relay.streams.tasks import end_tasks
+from zzol_relay.database.hub.channel_log import ChannelLog, End, Range, Rows
+from zzol_relay.database.servers.errors import outage_text
 
 __all__ = ["ENDS_AT_ONCE", "LogReader"]
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Any
 
+from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubRefused, Observer
 from zzol_relay.hub.client import Client, Member
@@ -18,10 +19,9 @@ from zzol_relay.hub.protocol import Reply
 from zzol_relay.hub.rooms import Room, Rooms
 from zzol_relay.hub.roster import Roster, info_as_reply
 from zzol_relay.hub.shared_read import SharedRead
-from zzol_relay.streams.announcements import Disconnect, PresenceChange
-from zzol_relay.streams.hub_registry import HubRegistry, HubReport
-from zzol_relay.streams.member_table import ClientInfo, Place
-from zzol_relay.streams.tasks import end_tasks
+from zzol_relay.streams.hub.announcements import Disconnect, PresenceChange
+from zzol_relay.streams.hub.member_table import ClientInfo, Place
+from zzol_relay.streams.hub.registry import HubRegistry, HubReport
 
 __all__ = ["Presence", "PresenceListener"]
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Literal, NamedTuple
 
 from zzol_relay.core.entry_ids import entry_order
-from zzol_relay.database.channel_log import End, LogRow, Range, Rows
+from zzol_relay.database.hub.channel_log import End, LogRow, Range, Rows
 from zzol_relay.hub.codes import try_again
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.log_reader import LogReader

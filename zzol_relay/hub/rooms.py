@@ -9,12 +9,13 @@ from collections.abc import AsyncIterator, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
+from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerError, InvalidEventError
 from zzol_relay.core.events import validate_channel
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubDelivered, Observer
-from zzol_relay.database.channel_log import ChannelLog
+from zzol_relay.database.hub.channel_log import ChannelLog
 from zzol_relay.hub.client import Member
 from zzol_relay.hub.codes import ErrorCode, RefusedError, try_again
 from zzol_relay.hub.durable_room import DurableRoom
@@ -28,8 +29,7 @@ from zzol_relay.hub.shard import NotedEpoch, Shard
 from zzol_relay.hub.turns import Turns
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.keys import shard_of
-from zzol_relay.streams.subscription import Feed, Loss, Subscription
-from zzol_relay.streams.tasks import end_tasks
+from zzol_relay.streams.live.subscription import Feed, Loss, Subscription
 
 __all__ = ["Room", "Rooms"]
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from msgspec import Raw
 
 from zzol_relay.hub.protocol import Codec, Reply, as_json
-from zzol_relay.streams.hub_registry import ClientInfo
+from zzol_relay.streams.hub.registry import ClientInfo
 
 __all__ = ["Roster", "info_as_reply"]
 

@@ -8,6 +8,7 @@ import operator
 from collections.abc import Callable
 from typing import Any
 
+from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.telemetry import EntriesMissed
@@ -18,9 +19,8 @@ from zzol_relay.hub.shared_read import SharedRead
 from zzol_relay.hub.turns import Turns
 from zzol_relay.settings import Settings
 from zzol_relay.streams.entry import Entry
-from zzol_relay.streams.history import History, HistoryReader
-from zzol_relay.streams.subscription import Loss, Subscription
-from zzol_relay.streams.tasks import end_tasks
+from zzol_relay.streams.hub.history import History, HistoryReader
+from zzol_relay.streams.live.subscription import Loss, Subscription
 
 __all__ = ["NotedEpoch", "Shard"]
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 
 from zzol_relay.core.telemetry import HubClosed, HubDelivered, Observer, TelemetryEvent
 from zzol_relay.hub.client import Client
-from zzol_relay.streams.hub_registry import HubReport, SlowClient
+from zzol_relay.streams.hub.registry import HubReport, SlowClient
 
 __all__ = ["Statistics"]
 

@@ -10,7 +10,7 @@ from zzol_relay.operations.deployment_state import Sampler
 from zzol_relay.operations.diagnosis import diagnose
 from zzol_relay.operations.operator import DashboardTools, Operator
 from zzol_relay.settings import Settings
-from zzol_relay.streams.outbox_publisher import OutboxPublisher
+from zzol_relay.streams.outbox.publisher import OutboxPublisher
 
 __all__ = ["check_delivery"]
 

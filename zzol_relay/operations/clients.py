@@ -8,15 +8,15 @@ from typing import Any
 from zzol_relay.core.errors import ConfigurationError, PausedError
 from zzol_relay.core.event_defaults import complete
 from zzol_relay.core.events import Event, validate_text
-from zzol_relay.database.audit import AuditStore
+from zzol_relay.database.operations.audit import AuditStore
 from zzol_relay.hub.codes import CloseCode
 from zzol_relay.operations.dead_letters import process_user
 from zzol_relay.operations.pauses import Pauses
 from zzol_relay.settings import Settings, Stream
-from zzol_relay.streams.cluster import Servers
-from zzol_relay.streams.direct_publisher import SyncDirectPublisher
-from zzol_relay.streams.hub_directory import HubDirectory
-from zzol_relay.streams.hub_registry import ClientInfo, Disconnect, HubReport
+from zzol_relay.streams.direct.publisher import SyncDirectPublisher
+from zzol_relay.streams.hub.registry import ClientInfo, Disconnect, HubReport
+from zzol_relay.streams.operations.hub_directory import HubDirectory
+from zzol_relay.streams.servers.cluster import Servers
 
 __all__ = ["Clients"]
 

@@ -9,9 +9,9 @@ from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
 from zzol_relay.core.errors import DeadLetterError
-from zzol_relay.database.audit import AuditEntry, AuditStore
-from zzol_relay.database.error_groups import ErrorGroup
-from zzol_relay.database.failure_list import Action, DeadLetterFilter, FailureList
+from zzol_relay.database.operations.audit import AuditEntry, AuditStore
+from zzol_relay.database.operations.failures.error_groups import ErrorGroup
+from zzol_relay.database.operations.failures.failure_list import Action, DeadLetterFilter, FailureList
 
 __all__ = ["DeadLetters", "FailedEvents", "Progress", "process_user"]
 

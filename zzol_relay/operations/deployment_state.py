@@ -12,14 +12,14 @@ from typing import TypeVar
 from zzol_relay.core.errors import SchemaError
 from zzol_relay.core.lifecycle import UNPUBLISHED
 from zzol_relay.core.pauses import Pause
-from zzol_relay.database.instances import Instance
-from zzol_relay.database.statistics import Overview
+from zzol_relay.database.app.instances import Instance
+from zzol_relay.database.operations.statistics import Overview
 from zzol_relay.operations.formatting import format_error
 from zzol_relay.operations.operator import Operator
 from zzol_relay.operations.process_health import SingleFlight
 from zzol_relay.operations.trends import Trends, quantile
-from zzol_relay.streams.deployments import Deployment
-from zzol_relay.streams.diagnostics import RedisState
+from zzol_relay.streams.operations.deployments import Deployment
+from zzol_relay.streams.operations.diagnostics import RedisState
 
 __all__ = ["Point", "Sample", "Sampler"]
 

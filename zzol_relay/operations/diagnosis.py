@@ -11,8 +11,8 @@ from datetime import UTC
 from typing import Literal
 
 from zzol_relay.core.lifecycle import Status
-from zzol_relay.database.instances import Failing, Instance
-from zzol_relay.database.statistics import MAX_RETRIES
+from zzol_relay.database.app.instances import Failing, Instance
+from zzol_relay.database.operations.statistics import MAX_RETRIES
 from zzol_relay.operations.deployment_state import Sample
 from zzol_relay.operations.formatting import format_count, format_duration
 from zzol_relay.settings import Settings

@@ -10,12 +10,12 @@ from typing import Literal
 
 from zzol_relay.core.entry_ids import added_at
 from zzol_relay.core.lifecycle import Status
-from zzol_relay.database.audit import AuditEntry
-from zzol_relay.database.failed_attempts import RETRYING
-from zzol_relay.database.find_events import Delivered
-from zzol_relay.database.outbox import OutboxRecord
-from zzol_relay.database.parking import PARKED_UNTIL
-from zzol_relay.database.retries import Retry
+from zzol_relay.database.operations.audit import AuditEntry
+from zzol_relay.database.operations.failures.failed_attempts import RETRYING
+from zzol_relay.database.operations.failures.retries import Retry
+from zzol_relay.database.operations.find_events import Delivered
+from zzol_relay.database.outbox.poller.parking import PARKED_UNTIL
+from zzol_relay.database.outbox.writer import OutboxRecord
 from zzol_relay.streams.entry import Entry
 
 __all__ = ["DirectEvent", "EventHistory", "Step", "direct_event"]

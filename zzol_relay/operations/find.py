@@ -16,14 +16,14 @@ from datetime import UTC
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.events import validate_channel
 from zzol_relay.core.lifecycle import SETTLED
-from zzol_relay.database.audit import AuditStore
-from zzol_relay.database.find_events import PIECE, EventFinder
-from zzol_relay.database.outbox import OutboxRecord
-from zzol_relay.database.retries import Retry, RetryStore
+from zzol_relay.database.operations.audit import AuditStore
+from zzol_relay.database.operations.failures.retries import Retry, RetryStore
+from zzol_relay.database.operations.find_events import PIECE, EventFinder
+from zzol_relay.database.outbox.writer import OutboxRecord
 from zzol_relay.operations.event_history import DirectEvent, EventHistory, direct_event
 from zzol_relay.streams.keys import logical_stream
-from zzol_relay.streams.outbox_publisher import OutboxPublisher
-from zzol_relay.streams.search_entries import search_entries
+from zzol_relay.streams.operations.search_entries import search_entries
+from zzol_relay.streams.outbox.publisher import OutboxPublisher
 
 __all__ = ["Events", "Found"]
 

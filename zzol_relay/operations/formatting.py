@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 from zzol_relay.core import values
 from zzol_relay.core.errors import ConfigurationError
-from zzol_relay.database.statistics import CAP
+from zzol_relay.database.operations.statistics import CAP
 
 __all__ = [
     "format_count",

@@ -11,12 +11,12 @@ from datetime import timedelta
 
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.shard_state import BEGINNING, Cursor, behind, later
-from zzol_relay.database.connection import Database
-from zzol_relay.database.layouts import LayoutStore
-from zzol_relay.database.resharding import ReshardStore
-from zzol_relay.database.verification import VerificationStore
+from zzol_relay.database.app.layouts import LayoutStore
+from zzol_relay.database.operations.resharding import ReshardStore
+from zzol_relay.database.outbox.losses.verification import VerificationStore
+from zzol_relay.database.servers.connection import Database
 from zzol_relay.streams.keys import logical_stream, shard_of
-from zzol_relay.streams.resharding import ShardMover
+from zzol_relay.streams.operations.resharding.shards import ShardMover
 
 __all__ = ["update_moved_rows"]
 

@@ -13,11 +13,11 @@ import msgspec
 
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.log import get_logger
-from zzol_relay.database.connection import Database
-from zzol_relay.database.identity import read_identity, read_processes
+from zzol_relay.database.schema.identity import read_identity, read_processes
+from zzol_relay.database.servers.connection import Database
 from zzol_relay.settings import Settings
-from zzol_relay.streams.cluster import Servers
-from zzol_relay.streams.deployments import Deployment, announce, read_deployments
+from zzol_relay.streams.operations.deployments import Deployment, announce, read_deployments
+from zzol_relay.streams.servers.cluster import Servers
 
 __all__ = ["Neighbours"]
 

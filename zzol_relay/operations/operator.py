@@ -12,20 +12,20 @@ from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from zzol_relay.core.telemetry import Observer
-from zzol_relay.database.audit import AuditStore
-from zzol_relay.database.connection import Database
-from zzol_relay.database.dead_letters import ConsumerDeadLetterStore, OutboxDeadLetterStore
-from zzol_relay.database.durable_streams import DurableStore
-from zzol_relay.database.find_events import EventFinder
-from zzol_relay.database.instances import InstanceStore
-from zzol_relay.database.layouts import LayoutStore
-from zzol_relay.database.losses import LossStore
-from zzol_relay.database.pauses import PauseStore
-from zzol_relay.database.republish import RepublishStore
-from zzol_relay.database.retries import RetryStore
-from zzol_relay.database.scheduled import ScheduledStore
-from zzol_relay.database.secret import read_secret
-from zzol_relay.database.statistics import StatisticsStore
+from zzol_relay.database.app.durable_streams import DurableStore
+from zzol_relay.database.app.instances import InstanceStore
+from zzol_relay.database.app.layouts import LayoutStore
+from zzol_relay.database.app.pauses import PauseStore
+from zzol_relay.database.operations.audit import AuditStore
+from zzol_relay.database.operations.failures.dead_letters import ConsumerDeadLetterStore, OutboxDeadLetterStore
+from zzol_relay.database.operations.failures.retries import RetryStore
+from zzol_relay.database.operations.find_events import EventFinder
+from zzol_relay.database.operations.republish import RepublishStore
+from zzol_relay.database.operations.secret import read_secret
+from zzol_relay.database.operations.statistics import StatisticsStore
+from zzol_relay.database.outbox.losses.reports import LossStore
+from zzol_relay.database.outbox.scheduled import ScheduledStore
+from zzol_relay.database.servers.connection import Database
 from zzol_relay.operations.clients import Clients
 from zzol_relay.operations.dead_letters import DeadLetters
 from zzol_relay.operations.find import Events
@@ -34,9 +34,9 @@ from zzol_relay.operations.pauses import Pauses
 from zzol_relay.operations.republish import Republisher
 from zzol_relay.operations.retries import Retries
 from zzol_relay.settings import Settings
-from zzol_relay.streams.diagnostics import Inspector
 from zzol_relay.streams.keys import stream_keys
-from zzol_relay.streams.outbox_publisher import OutboxPublisher
+from zzol_relay.streams.operations.diagnostics import Inspector
+from zzol_relay.streams.outbox.publisher import OutboxPublisher
 
 __all__ = ["DashboardTools", "Operator", "OperatorTools"]
 

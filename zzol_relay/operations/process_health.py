@@ -17,10 +17,10 @@ from typing import Any, Generic, Literal, TypeVar
 
 from zzol_relay.core import telemetry
 from zzol_relay.core.log import get_logger
-from zzol_relay.database.connection import Database
-from zzol_relay.database.instances import Instance
-from zzol_relay.database.maintenance import MaintenanceStore
-from zzol_relay.database.statistics import Backlog, StatisticsStore
+from zzol_relay.database.app.instances import Instance
+from zzol_relay.database.operations.statistics import Backlog, StatisticsStore
+from zzol_relay.database.outbox.cleanup import MaintenanceStore
+from zzol_relay.database.servers.connection import Database
 
 __all__ = ["Health", "HealthMonitor", "LivenessTracker", "RelayStatus", "SingleFlight", "judge"]
 

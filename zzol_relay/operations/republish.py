@@ -17,15 +17,15 @@ from zzol_relay.core.log import get_logger
 from zzol_relay.core.ordering import Mode, OutgoingEvent
 from zzol_relay.core.shard_state import later
 from zzol_relay.core.telemetry import Observer, Restored
-from zzol_relay.database.audit import AuditStore
-from zzol_relay.database.losses import DataLoss, LossStore
-from zzol_relay.database.republish import PublishedRow, RepublishStore
+from zzol_relay.database.operations.audit import AuditStore
+from zzol_relay.database.operations.republish import PublishedRow, RepublishStore
+from zzol_relay.database.outbox.losses.reports import DataLoss, LossStore
 from zzol_relay.operations.dead_letters import process_user
 from zzol_relay.settings import Settings
 from zzol_relay.streams.keys import shard_of, stream_keys
-from zzol_relay.streams.outbox_publisher import OutboxPublisher
-from zzol_relay.streams.outcome import OutcomeKind, Presence
-from zzol_relay.streams.verification import Verifier
+from zzol_relay.streams.outbox.outcome import OutcomeKind, Presence
+from zzol_relay.streams.outbox.publisher import OutboxPublisher
+from zzol_relay.streams.outbox.verification import Verifier
 
 __all__ = ["Republished", "Republisher", "slices"]
 

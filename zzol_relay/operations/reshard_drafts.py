@@ -16,16 +16,16 @@ from zzol_relay.core.errors import ReshardError
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.pauses import RESHARD_REASON, Pause
 from zzol_relay.core.shard_state import later
-from zzol_relay.database.connection import Database
-from zzol_relay.database.instances import Instance
-from zzol_relay.database.pauses import PauseStore
-from zzol_relay.database.resharding import ReshardStore, Unsent
-from zzol_relay.database.verification import VerificationStore
+from zzol_relay.database.app.instances import Instance
+from zzol_relay.database.app.pauses import PauseStore
+from zzol_relay.database.operations.resharding import ReshardStore, Unsent
+from zzol_relay.database.outbox.losses.verification import VerificationStore
+from zzol_relay.database.servers.connection import Database
 from zzol_relay.settings import Settings
-from zzol_relay.streams.cluster import Servers
-from zzol_relay.streams.entry_mover import EntryMover
 from zzol_relay.streams.keys import shard_of
-from zzol_relay.streams.resharding import Plan, ShardMover, ShardView, States
+from zzol_relay.streams.operations.resharding.entry_mover import EntryMover
+from zzol_relay.streams.operations.resharding.shards import Plan, ShardMover, ShardView, States
+from zzol_relay.streams.servers.cluster import Servers
 
 __all__ = ["LOOK_EVERY", "Change", "Drafts", "StartAgainError", "change_id"]
 

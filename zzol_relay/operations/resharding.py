@@ -16,17 +16,17 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from zzol_relay.core.errors import BrokerError, BrokerUnavailableError, ConfigurationError, ReshardError
 from zzol_relay.core.pauses import Pause, change_of
-from zzol_relay.database.connection import Database
-from zzol_relay.database.layouts import LayoutStore
-from zzol_relay.database.pauses import PauseStore
-from zzol_relay.database.resharding import ReshardStore
+from zzol_relay.database.app.layouts import LayoutStore
+from zzol_relay.database.app.pauses import PauseStore
+from zzol_relay.database.operations.resharding import ReshardStore
+from zzol_relay.database.servers.connection import Database
 from zzol_relay.operations.formatting import format_error
 from zzol_relay.operations.moved_rows import update_moved_rows
 from zzol_relay.operations.reshard_drafts import LOOK_EVERY, Change, Drafts, StartAgainError, change_id
 from zzol_relay.settings import Settings
-from zzol_relay.streams.cluster import Servers
 from zzol_relay.streams.keys import stream_keys
-from zzol_relay.streams.resharding import Plan, ShardMover, States
+from zzol_relay.streams.operations.resharding.shards import Plan, ShardMover, States
+from zzol_relay.streams.servers.cluster import Servers
 
 __all__ = ["Resharding"]
 

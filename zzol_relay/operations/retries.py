@@ -5,8 +5,8 @@ from __future__ import annotations
 from builtins import list as list_of
 from collections.abc import Sequence
 
-from zzol_relay.database.failure_list import DeadLetterFilter
-from zzol_relay.database.retries import Retry
+from zzol_relay.database.operations.failures.failure_list import DeadLetterFilter
+from zzol_relay.database.operations.failures.retries import Retry
 from zzol_relay.operations.dead_letters import FailedEvents, Progress
 
 __all__ = ["Retries"]

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from zzol_relay.core.observers import AGE_BOUNDS
-from zzol_relay.database.instances import Instance
+from zzol_relay.database.app.instances import Instance
 
 __all__ = ["COUNTS", "PATHS", "Trends", "quantile"]
 

@@ -28,13 +28,13 @@ from zzol_relay.core.ordering import Mode, OutgoingEvent, channel_order, predece
 from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.retry_policy import backoff
 from zzol_relay.core.telemetry import Deferred, LoopFailed, LoopSucceeded, Observer
-from zzol_relay.database.claims import ClaimStore
-from zzol_relay.database.errors import log_failure
+from zzol_relay.database.outbox.poller.claims import ClaimStore
+from zzol_relay.database.servers.errors import log_failure
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.delivery import Delivery, DeliveryResult, PublishedRow
 from zzol_relay.settings import Settings
 from zzol_relay.streams.layouts import KnownLayouts
-from zzol_relay.streams.outbox_publisher import OutboxPublisher
+from zzol_relay.streams.outbox.publisher import OutboxPublisher
 
 __all__ = ["AfterCommit"]
 

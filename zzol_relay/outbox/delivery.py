@@ -24,12 +24,12 @@ from zzol_relay.core.telemetry import (
     Settled,
     ShardUnusable,
 )
-from zzol_relay.database.claims import ClaimStore
-from zzol_relay.database.gap_query import Gap
+from zzol_relay.database.outbox.losses.gap_query import Gap
+from zzol_relay.database.outbox.poller.claims import ClaimStore
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.gaps import Gaps
-from zzol_relay.streams.outbox_publisher import OutboxPublisher
-from zzol_relay.streams.outcome import Outcome, OutcomeKind
+from zzol_relay.streams.outbox.outcome import Outcome, OutcomeKind
+from zzol_relay.streams.outbox.publisher import OutboxPublisher
 
 __all__ = ["Delivery", "DeliveryResult", "PublishedRow"]
 

@@ -13,11 +13,11 @@ from sqlalchemy.exc import SQLAlchemyError
 from zzol_relay.core.errors import SchemaError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.shard_state import PublishedEntry, ShardState
-from zzol_relay.database.connection import Database
-from zzol_relay.database.errors import log_failure
-from zzol_relay.database.gap_query import Gap, read_gaps
+from zzol_relay.database.outbox.losses.gap_query import Gap, read_gaps
+from zzol_relay.database.servers.connection import Database
+from zzol_relay.database.servers.errors import log_failure
 from zzol_relay.settings import Settings
-from zzol_relay.streams.verification import AT_ONCE, Verifier
+from zzol_relay.streams.outbox.verification import AT_ONCE, Verifier
 
 __all__ = ["Gaps"]
 

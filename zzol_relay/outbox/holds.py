@@ -9,11 +9,11 @@ from zzol_relay.core.log import get_logger
 from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.retry_policy import rest_after
 from zzol_relay.core.telemetry import LoopSucceeded, Observer, ShardUnusable
-from zzol_relay.database.claims import ClaimStore
-from zzol_relay.database.parking import Hold, ParkingStore
+from zzol_relay.database.outbox.poller.claims import ClaimStore
+from zzol_relay.database.outbox.poller.parking import Hold, ParkingStore
 from zzol_relay.settings import Settings
-from zzol_relay.streams.outbox_publisher import OutboxPublisher
-from zzol_relay.streams.outcome import OutcomeKind
+from zzol_relay.streams.outbox.outcome import OutcomeKind
+from zzol_relay.streams.outbox.publisher import OutboxPublisher
 
 __all__ = ["Holds"]
 

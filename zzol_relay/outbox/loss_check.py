@@ -24,12 +24,12 @@ from zzol_relay.core.shard_state import (
     behind,
     later,
 )
-from zzol_relay.database.layouts import Layout, LayoutStore
-from zzol_relay.database.losses import LossStore
-from zzol_relay.database.verification import SLOWEST_MARKING, VerificationStore
+from zzol_relay.database.app.layouts import Layout, LayoutStore
+from zzol_relay.database.outbox.losses.reports import LossStore
+from zzol_relay.database.outbox.losses.verification import SLOWEST_MARKING, VerificationStore
 from zzol_relay.outbox.repair import Repair
 from zzol_relay.streams.keys import logical_stream, stream_keys
-from zzol_relay.streams.verification import AT_ONCE, Verifier
+from zzol_relay.streams.outbox.verification import AT_ONCE, Verifier
 
 __all__ = ["LossCheck"]
 

@@ -19,12 +19,12 @@ from zzol_relay.core.ordering import Mode, OutgoingEvent
 from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.retry_policy import backoff, is_last_attempt
 from zzol_relay.core.telemetry import Claimed, ClaimLost, DeadLettered, Deferred, Observer, PublishFailed
-from zzol_relay.database.claims import Claim, ClaimStore, Failure
+from zzol_relay.database.outbox.poller.claims import Claim, ClaimStore, Failure
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.delivery import Delivery, DeliveryResult
 from zzol_relay.outbox.holds import Holds
 from zzol_relay.settings import Settings
-from zzol_relay.streams.outbox_publisher import OutboxPublisher
+from zzol_relay.streams.outbox.publisher import OutboxPublisher
 
 __all__ = ["Poller"]
 

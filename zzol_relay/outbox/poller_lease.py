@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.masking import mask_url
 from zzol_relay.core.telemetry import Observer
-from zzol_relay.database.claims import ClaimStore
-from zzol_relay.database.maintenance import MaintenanceStore
+from zzol_relay.database.outbox.cleanup import MaintenanceStore
+from zzol_relay.database.outbox.poller.claims import ClaimStore
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
-from zzol_relay.outbox.maintenance import recover_claims
+from zzol_relay.outbox.cleanup import recover_claims
 from zzol_relay.settings import Settings
 
 __all__ = ["PollerLease"]

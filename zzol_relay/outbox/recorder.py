@@ -20,11 +20,11 @@ from zzol_relay.core.log import get_logger
 from zzol_relay.core.masking import mask_url
 from zzol_relay.core.ordering import Mode, OutgoingEvent
 from zzol_relay.core.telemetry import Observer, Recorded
-from zzol_relay.database.connection import Database, database_identity, unsupported_driver
-from zzol_relay.database.errors import is_missing_table
-from zzol_relay.database.foreign_session import in_autocommit, qualified_tables
-from zzol_relay.database.outbox import OutboxWriter
-from zzol_relay.database.scheduled import ScheduledStore
+from zzol_relay.database.outbox.scheduled import ScheduledStore
+from zzol_relay.database.outbox.writer import OutboxWriter
+from zzol_relay.database.servers.connection import Database, database_identity, unsupported_driver
+from zzol_relay.database.servers.errors import is_missing_table
+from zzol_relay.database.servers.foreign_session import in_autocommit, qualified_tables
 from zzol_relay.outbox.after_commit import AfterCommit
 from zzol_relay.outbox.scheduled_events import occurring_at
 from zzol_relay.outbox.transactions import RecordedEvents, events_of

@@ -11,11 +11,11 @@ from datetime import datetime, timedelta
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.shard_state import PublishedEntry, Witness, later
-from zzol_relay.database.instances import InstanceStore
-from zzol_relay.database.repair import MissingEvent, RepairStore
+from zzol_relay.database.app.instances import InstanceStore
+from zzol_relay.database.outbox.losses.repair import MissingEvent, RepairStore
 from zzol_relay.settings import Settings
 from zzol_relay.streams.keys import logical_stream
-from zzol_relay.streams.verification import AT_ONCE, Memory, Verifier
+from zzol_relay.streams.outbox.verification import AT_ONCE, Memory, Verifier
 
 __all__ = ["Repair", "ShardLoss"]
 

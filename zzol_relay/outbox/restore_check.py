@@ -11,8 +11,8 @@ from datetime import timedelta
 
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.shard_state import BEGINNING
-from zzol_relay.database.restores import History, RestoreStore
-from zzol_relay.streams.database_marks import DatabaseMarks
+from zzol_relay.database.outbox.losses.restores import History, RestoreStore
+from zzol_relay.streams.outbox.database_marks import DatabaseMarks
 
 __all__ = ["RestoreCheck"]
 

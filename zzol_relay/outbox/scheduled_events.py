@@ -9,16 +9,16 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 
+from zzol_relay.background.jobs import Job
 from zzol_relay.core.busy_channels import BusyChannels
 from zzol_relay.core.errors import InvalidEventError
 from zzol_relay.core.events import Event, validate
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import LoopFailed, LoopSucceeded, Observer, ScheduledRecorded
-from zzol_relay.database.connection import Database
-from zzol_relay.database.due_events import BATCH, DueEvents, ScheduledEventError
+from zzol_relay.database.outbox.due_events import BATCH, DueEvents, ScheduledEventError
+from zzol_relay.database.servers.connection import Database
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.poller_lease import PollerLease
-from zzol_relay.outbox.scheduler import Job
 from zzol_relay.settings import Settings
 from zzol_relay.streams.layouts import KnownLayouts
 

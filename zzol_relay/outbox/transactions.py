@@ -9,7 +9,7 @@ from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 
 from zzol_relay.core.ordering import OutgoingEvent
-from zzol_relay.database.outbox import OutboxWriter, last_result
+from zzol_relay.database.outbox.writer import OutboxWriter, last_result
 
 __all__ = ["RecordedEvents", "events_of"]
 

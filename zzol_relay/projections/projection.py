@@ -9,14 +9,15 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence, ValuesView
 from typing import Any, Self, TypeVar
 
+from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError, InvalidEventError, PublishUncertainError
 from zzol_relay.core.event_defaults import complete
 from zzol_relay.core.events import Event, event_of
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import ListenerFailed
-from zzol_relay.database.connection import Database
-from zzol_relay.database.trimmed_rows import TrimmedRows
+from zzol_relay.database.projections.trimmed_rows import TrimmedRows
+from zzol_relay.database.servers.connection import Database
 from zzol_relay.projections.shard import Context, Shard
 from zzol_relay.projections.state_type import Misfits, StateType
 from zzol_relay.projections.states import Apply, Change
@@ -24,9 +25,8 @@ from zzol_relay.projections.timers import Timer, Timers
 from zzol_relay.settings import Stream
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.keys import shard_of
-from zzol_relay.streams.projection_store import ProjectionStore
-from zzol_relay.streams.subscription import Feed, Loss, Subscription
-from zzol_relay.streams.tasks import end_tasks
+from zzol_relay.streams.live.subscription import Feed, Loss, Subscription
+from zzol_relay.streams.projections.store import ProjectionStore
 
 __all__ = ["Projection"]
 

@@ -26,17 +26,17 @@ from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import EntriesMissed, ListenerFailed, LoopFailed, Observer
-from zzol_relay.database.trimmed_rows import TrimmedRows
+from zzol_relay.database.projections.trimmed_rows import TrimmedRows
 from zzol_relay.projections.basis import Basis, after_gap, after_loss, from_nothing, furthest
 from zzol_relay.projections.gaps import Gap
 from zzol_relay.projections.state_type import Misfit, StateType, is_other_type
 from zzol_relay.projections.states import Apply, Change, States
 from zzol_relay.projections.timers import Timer, Timers
 from zzol_relay.streams.entry import Entry
-from zzol_relay.streams.live_shard import LiveShard
-from zzol_relay.streams.projection_store import Header, Lease, Notes, Page, ProjectionStore
-from zzol_relay.streams.seen_events import SeenEvents
-from zzol_relay.streams.subscription import Feed, Loss, Subscription
+from zzol_relay.streams.live.seen_events import SeenEvents
+from zzol_relay.streams.live.shard import LiveShard
+from zzol_relay.streams.live.subscription import Feed, Loss, Subscription
+from zzol_relay.streams.projections.store import Header, Lease, Notes, Page, ProjectionStore
 
 __all__ = ["Context", "Shard"]
 

@@ -11,7 +11,7 @@ import msgspec
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.projections.state_type import Misfit
 from zzol_relay.streams.entry import Entry
-from zzol_relay.streams.seen_events import SeenEvents
+from zzol_relay.streams.live.seen_events import SeenEvents
 
 __all__ = ["Apply", "Change", "States"]
 

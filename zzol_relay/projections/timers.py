@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 import msgspec
 import orjson
 
+from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError, PausedError, PublishUncertainError
 from zzol_relay.core.events import Event
-from zzol_relay.streams.tasks import end_tasks
 
 __all__ = ["Clock", "Timer", "Timers"]
 

@@ -7,8 +7,8 @@ from sqlalchemy.exc import SQLAlchemyError
 from zzol_relay import sql_api
 from zzol_relay.core.errors import SchemaError
 from zzol_relay.core.log import get_logger
-from zzol_relay.database.errors import error_code, is_outage, log_failure
 from zzol_relay.database.migrate import pending_revisions, upgrade
+from zzol_relay.database.servers.errors import error_code, is_outage, log_failure
 from zzol_relay.server.config import Config
 from zzol_relay.settings import Settings
 

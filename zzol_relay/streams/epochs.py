@@ -16,7 +16,7 @@ LOSS_REASONS = {
     "restart": "Redis was restarted or replaced, and may lack its newest entries",
     "other": "another process noticed it",
 }
-"""What the causes in ``detect_data_loss.lua`` mean."""
+"""What the causes in ``epochs.lua`` mean."""
 
 
 def epoch_command(
@@ -30,7 +30,7 @@ def epoch_command(
     """The command that reads a shard's epoch, and begins a new one if Redis lost entries or may have.
 
     ``known`` is an entry that Redis has had, and ``seen_in`` the epoch it was seen in. The command sets the shard's
-    ``retention_ms``, or ``usual_retention_ms`` if it has none. ``detect_data_loss.lua`` describes the reply.
+    ``retention_ms``, or ``usual_retention_ms`` if it has none. ``epochs.lua`` describes the reply.
     """
     keys = (stream_key, ShardKeys(stream_key).shard)
     retentions = ("" if each is None else each for each in (retention_ms, usual_retention_ms))

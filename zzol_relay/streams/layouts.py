@@ -9,7 +9,7 @@ import msgspec
 from zzol_relay.core.events import Event
 from zzol_relay.core.log import get_logger
 from zzol_relay.settings import Stream
-from zzol_relay.streams.direct_keys import DirectKeys
+from zzol_relay.streams.direct.keys import DirectKeys
 from zzol_relay.streams.keys import shard_of, stream_keys
 
 __all__ = ["KnownLayouts"]

@@ -14,9 +14,9 @@ from zzol_relay.core.events import Event
 from zzol_relay.core.lifecycle import UNPUBLISHED
 from zzol_relay.core.telemetry import DeadLettered, Published, PublishFailed, TelemetryEvent
 from zzol_relay.outbox.recorder import RecordingListener
-from zzol_relay.streams.diagnostics import read_entries
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.keys import stream_keys
+from zzol_relay.streams.operations.diagnostics import read_entries
 from zzol_relay.testing.recorded import RecordedEvents, listening
 
 __all__ = ["publish_uncommitted_for_tests", "run_relay_once", "stream_entries"]

@@ -1,0 +1,1 @@
+"""Runs what goes on in the background: jobs on threads, and asyncio tasks."""

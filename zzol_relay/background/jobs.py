@@ -1,0 +1,168 @@
+"""Decides when the background jobs of a relay run. What a job does is elsewhere.
+
+Intervals follow the monotonic clock, so they go on when the host's clock is set. Only daily jobs follow the wall clock:
+APScheduler wakes them.
+"""
+
+from __future__ import annotations
+
+import atexit
+import dataclasses
+import logging
+import os
+import random
+import threading
+import time
+from collections.abc import Callable, Sequence
+from datetime import UTC
+
+from apscheduler.executors.debug import DebugExecutor
+from apscheduler.schedulers.blocking import BlockingScheduler
+from apscheduler.triggers.cron import CronTrigger
+
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.retry_policy import backoff
+from zzol_relay.core.telemetry import LoopFailed, LoopSucceeded, Observer
+from zzol_relay.database.servers.errors import outage_text
+
+__all__ = ["DailyJob", "Job", "Scheduler"]
+
+_log = get_logger("zzol_relay.scheduler")
+
+_RETRY_DELAY = 0.5
+_RETRY_DELAY_MAX = 30.0
+_EXIT_WAIT = 5.0
+_EXECUTOR = "zzol_relay"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Job:
+    """Calls ``run`` at the start, and again ``interval`` seconds after each run has ended."""
+
+    name: str
+    run: Callable[[], object]
+    interval: float
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class DailyJob:
+    """Calls ``run`` every day at ``at`` ("HH:MM") in ``timezone``."""
+
+    name: str
+    run: Callable[[], object]
+    at: str
+    timezone: str
+
+    def trigger(self) -> CronTrigger:
+        hour, minute = self.at.split(":")
+        return CronTrigger(hour=hour, minute=minute, timezone=self.timezone)
+
+
+class _Calendar(BlockingScheduler):  # type: ignore[misc]
+    """Not ``BackgroundScheduler``: if gevent patches after the import, its shutdown waits for its thread for ever."""
+
+    def _main_loop(self) -> None:
+        self.thread = threading.Thread(target=super()._main_loop, name="zzol-relay-calendar", daemon=True)
+        self.thread.start()
+
+
+class Scheduler:
+    """Runs each job on a thread of its own until ``stop()``. If a job raises, it runs again after a while."""
+
+    def __init__(self, jobs: Sequence[Job | DailyJob], observe: Observer) -> None:
+        self._jobs = jobs
+        self._observe = observe
+        self._failures: dict[str, int] = {}
+        self._random = random.Random()
+        self._woken = {job.name: threading.Event() for job in jobs}
+        self._threads: list[threading.Thread] = []
+        self._stopping = False
+        self._pid = os.getpid()
+        for name in ("apscheduler.scheduler.zzol_relay", "apscheduler.executors.zzol_relay"):
+            # APScheduler logs several lines a run at INFO. Ours say more.
+            if logging.getLogger(name).level == logging.NOTSET:
+                logging.getLogger(name).setLevel(logging.WARNING)
+        self._calendar = _Calendar(
+            logger=logging.getLogger("apscheduler.scheduler.zzol_relay"),
+            # It only wakes a job, which needs no further thread.
+            executors={_EXECUTOR: DebugExecutor()},
+            # By default a busy process skips a run that is a second late.
+            job_defaults={"misfire_grace_time": None, "coalesce": True},
+            timezone=UTC,
+        )
+
+    def start(self) -> None:
+        atexit.register(self._stop_at_exit)
+        for job in self._jobs:
+            thread = threading.Thread(target=self._run, args=(job,), name=f"zzol-relay-{job.name}", daemon=True)
+            thread.start()
+            self._threads.append(thread)
+            if isinstance(job, DailyJob):
+                self._calendar.add_job(self.wake, job.trigger(), args=(job.name,), executor=_EXECUTOR)
+        if self._calendar.get_jobs():
+            self._calendar.start()
+            self._threads.append(self._calendar.thread)
+
+    def wake(self, name: str) -> None:
+        """Run a job now. If it is running, run it once more right after."""
+        if name in self._woken:
+            self._woken[name].set()
+
+    def stop(self, timeout: float) -> None:
+        """Start no more runs. Waits up to ``timeout`` seconds for those in progress."""
+        deadline = time.monotonic() + timeout
+        atexit.unregister(self._stop_at_exit)
+        self._stopping = True
+        for woken in self._woken.values():
+            woken.set()
+        if self._calendar.running:
+            # APScheduler fails if it is shut down while it starts a job. Removing the jobs waits until it has done so.
+            self._calendar.pause()
+            self._calendar.remove_all_jobs()
+            self._calendar.shutdown(wait=False)
+        for thread in self._threads:
+            if thread is not threading.current_thread():
+                thread.join(max(0.0, deadline - time.monotonic()))
+
+    def _stop_at_exit(self) -> None:
+        # A forked child inherits this hook, but not the threads.
+        if os.getpid() == self._pid:
+            _log.warning("the loops end with the main thread; call relay.stop() before")
+            self.stop(_EXIT_WAIT)
+
+    def _run(self, job: Job | DailyJob) -> None:
+        woken = self._woken[job.name]
+        interval = job.interval if isinstance(job, Job) else None
+        pause = None if interval is None else 0.0
+        while not self._stopping:
+            woken.wait(pause)
+            woken.clear()
+            if self._stopping:
+                return
+            retry_in = self._run_once(job)
+            pause = interval if retry_in is None else retry_in
+            if retry_in is not None:
+                # A wake-up during a run that failed must not cancel the pause.
+                woken.clear()
+
+    def _run_once(self, job: Job | DailyJob) -> float | None:
+        """Run the job. If it raised, return the seconds until it should be tried again."""
+        started = time.monotonic()
+        try:
+            job.run()
+        except BaseException as error:  # also SystemExit, which would end the thread
+            failures = self._failures[job.name] = self._failures.get(job.name, 0) + 1
+            retry_in = backoff(failures, self._random.random(), base=_RETRY_DELAY, cap=_RETRY_DELAY_MAX)
+            outage = outage_text(error)
+            _log.log(
+                logging.ERROR if outage is None else logging.WARNING,
+                "a background loop failed; trying again",
+                extra={"loop": job.name, "retry_in": round(retry_in, 3), "error": outage or repr(error)},
+                exc_info=outage is None,
+            )
+            self._observe(LoopFailed(job.name, repr(error), retry_in))
+            return retry_in
+        if failures := self._failures.pop(job.name, 0):
+            _log.info("a background loop works again", extra={"loop": job.name, "failures": failures})
+        self._observe(LoopSucceeded(job.name, time.monotonic() - started))
+        return None

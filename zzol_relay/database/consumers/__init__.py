@@ -1,0 +1,1 @@
+"""The SQL of consumers: the inbox, their dead letters and their groups."""

@@ -1,0 +1,1 @@
+"""The SQL of operators: the command line and the dashboard."""

@@ -1,0 +1,1 @@
+"""Failed events as operators see them: attempts, retries and dead letters."""

@@ -1,0 +1,1 @@
+"""The SQL of the outbox: it records, schedules and deletes events."""

@@ -1,0 +1,1 @@
+"""The SQL that notices what Redis has lost, and has it sent again."""

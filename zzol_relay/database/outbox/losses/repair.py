@@ -1,0 +1,90 @@
+"""Makes published rows pending again after Redis has lost their entries. The poller then sends them like any other."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Collection, Sequence
+from typing import Any, NamedTuple
+
+import orjson
+from sqlalchemy import Connection, Select, case, func, select, update
+
+from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.shard_state import PublishedEntry
+from zzol_relay.database.app.durable_streams import DurableStore
+from zzol_relay.database.dialect import from_now, utc_now
+from zzol_relay.database.outbox.poller.parking import update_by_id
+from zzol_relay.database.servers.connection import Database
+
+__all__ = ["MissingEvent", "RepairStore"]
+
+_SAME_REPAIR = 60.0
+"""Repairs of a shard that follow each other within so many seconds are reported as one."""
+
+
+class MissingEvent(NamedTuple):
+    """More about a row whose entry is missing. ``size`` is that of its data, in bytes.
+
+    ``former`` are the entries that it had before earlier repairs.
+    """
+
+    row: PublishedEntry
+    event_id: str
+    channel: str
+    sequence: int | None
+    replays: int
+    size: int
+    former: Sequence[str]
+
+
+class RepairStore:
+    """Each method is one short transaction."""
+
+    def __init__(self, database: Database) -> None:
+        self._db = database
+        self._t = database.tables.outbox
+
+    def describe(self, rows: Sequence[PublishedEntry]) -> list[MissingEvent]:
+        """Leaves out rows that have been deleted."""
+        c = self._t.c
+        by_id = {row.id: row for row in rows}
+        about = (c.channel, c.sequence, c.replays, func.length(c.payload))
+        fields = func.json_array(c.id, func.hex(c.event_id), c.former_entry_ids, *about)
+        found = self._db.read("repair", self._db.tables.by_id(select(fields).where(c.id.in_(by_id))))
+        # Each whole id ends with a space.
+        return [
+            MissingEvent(by_id[id_], str(uuid.UUID(event_id)), channel, sequence, replays, size, former)
+            for id_, event_id, ids, channel, sequence, replays, size in (orjson.loads(text) for (text,) in found)
+            for former in [(ids or "").split(" ")[:-1]]
+        ]
+
+    def keep(self, stream: str) -> float:
+        """The stream's ``keep`` in seconds; 0 if it has none."""
+        return DurableStore(self._db).keeps().get(stream, 0.0)
+
+    def send_again(self, stream_key: str, rows: Collection[PublishedEntry]) -> int:
+        """Put rows of a shard at the front of the queue, unless they have got another entry. Returns how many."""
+        c, shard = self._t.c, self._db.tables.shard
+        entries = {row.id: row.entry_id for row in rows}
+        # Readers recognise an event by any entry that it has had. If they do not all fit, the oldest go.
+        former = c.stream_entry_id + " " + func.coalesce(c.former_entry_ids, "")
+        values = {
+            "status": Status.PENDING.value,
+            "due_at": case((c.created_at < utc_now(), c.created_at), else_=utc_now()),
+            "former_entry_ids": func.substr(former, 1, c.former_entry_ids.type.length),  # type: ignore[attr-defined]
+            "retry_count": 0,
+        }
+        published = c.status == Status.PUBLISHED.value
+        locked: Select[Any] = self._db.tables.by_id(select(c.id, c.stream_entry_id).where(c.id.in_(entries), published))
+
+        def work(connection: Connection) -> int:
+            ids = [id_ for id_, entry in connection.execute(locked.with_for_update()) if entry == entries[id_]]
+            if ids:
+                connection.execute(update_by_id(self._t).where(c.id.in_(ids), published).values(values))
+                before = case((shard.c.repaired_at > from_now(-_SAME_REPAIR), shard.c.repaired), else_=0)
+                # In this order: MySQL gives a later assignment the new value of an earlier one.
+                counted = update(shard).where(shard.c.stream_key == stream_key)
+                connection.execute(counted.ordered_values(("repaired", before + len(ids)), ("repaired_at", utc_now())))
+            return len(ids)
+
+        return self._db.run("repair", work)

@@ -1,0 +1,156 @@
+"""Reads published rows in the order in which they were marked, and keeps how far they were found in Redis."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from datetime import datetime, timedelta
+from typing import Any
+
+import orjson
+from sqlalchemy import Connection, Row, Table, bindparam, func, select, update
+from sqlalchemy.exc import IntegrityError
+
+from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.shard_state import UNVERIFIED, Cursor, PublishedEntry, ShardState, Witness
+from zzol_relay.database.dialect import utc_now
+from zzol_relay.database.servers.connection import Database
+
+__all__ = ["PAGE", "SLOWEST_MARKING", "Progress", "VerificationStore", "mark_of", "read_progress"]
+
+PAGE = 1000
+"""Rows per query."""
+SLOWEST_MARKING = timedelta(minutes=3)
+"""A row gets the time of the statement that marks it. The server ends the transaction within this time, even if its
+process is frozen: ``connection`` limits how long a session may wait for locks, and how long it may be idle."""
+
+_ROW = 1
+"""The id of the only row of ``relay_check``."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Progress:
+    """How far the check has come, at the database's time ``now``.
+
+    All rows up to ``checked`` were looked up in Redis. Those up to ``rechecked`` were looked up once more, when no
+    marking could still commit among them. ``version`` counts the changes, and is 0 before the first.
+    """
+
+    now: datetime
+    version: int
+    checked: Cursor
+    rechecked: Cursor
+    shards: Mapping[str, ShardState]
+
+
+def read_progress(connection: Connection, database: Database, keys: Collection[str] | None = None) -> Progress:
+    """With the states of all shards, or of these."""
+    check, shard = database.tables.check, database.tables.shard
+    now: datetime = connection.execute(select(utc_now())).scalar_one()
+    row = connection.execute(select(check)).first()
+    chosen = select(shard) if keys is None else select(shard).where(shard.c.stream_key.in_(sorted(keys)))
+    shards = {each.stream_key: _state(each) for each in connection.execute(chosen)}
+    start = Cursor(now - SLOWEST_MARKING)
+    if row is None:
+        return Progress(now, 0, start, start, shards)
+    checked, rechecked = Cursor(row.checked_at, row.checked_id), Cursor(row.rechecked_at, row.rechecked_id)
+    if checked.at > now:
+        # The clock was set back. Rows that were marked since then stand before the cursor.
+        checked = rechecked = min(start, rechecked)
+    return Progress(now, row.version, checked, rechecked, shards)
+
+
+def mark_of(outbox: Table) -> Any:
+    """The end of the event's id, as in ``Witness``."""
+    return func.lower(func.substr(func.hex(outbox.c.event_id), 21))
+
+
+class VerificationStore:
+    """Reads and writes ``relay_check`` and the states in ``relay_shard``."""
+
+    def __init__(self, database: Database) -> None:
+        self._db = database
+        t = database.tables.outbox
+        # PyMySQL decodes each column in Python. One column of JSON is much faster.
+        fields = func.json_array(t.c.id, t.c.stream_key, t.c.stream_entry_id, mark_of(t), t.c.due_at)
+        # The index can only use the first half of the second condition.
+        self._page = database.tables.by_due(
+            select(fields).where(
+                t.c.status == Status.PUBLISHED.value,
+                t.c.due_at >= bindparam("at"),
+                (t.c.due_at > bindparam("at")) | (t.c.id > bindparam("row_id")),
+                t.c.due_at <= bindparam("until"),
+            )
+        ).limit(PAGE)
+
+    def read(self) -> Progress:
+        return self._db.run("loss_check", lambda connection: read_progress(connection, self._db))
+
+    def published(self, after: Cursor, until: datetime) -> Iterator[list[PublishedEntry]]:
+        """The rows that were marked behind ``after`` and up to ``until``, in pages that are not empty."""
+        while after.at <= until:
+            rows = self._db.read("loss_check", self._page.params(at=after.at, row_id=after.id, until=until))
+            page = [PublishedEntry(*fields) for fields in orjson.loads(f"[{','.join(row[0] for row in rows)}]")]
+            if page:
+                yield page
+            if len(page) < PAGE:
+                return
+            after = page[-1].cursor
+
+    def save(self, old: Progress, new: Progress) -> bool:
+        """Write what has changed. Returns False if another process has written since ``old`` was read.
+
+        Cursors and witnesses belong together: a witness only stands for the rows that were looked up with it.
+        """
+        check, shard = self._db.tables.check, self._db.tables.shard
+        changed = {key: state for key, state in new.shards.items() if state != old.shards.get(key)}
+        if old.version and not changed and (old.checked, old.rechecked) == (new.checked, new.rechecked):
+            return True
+        values = {
+            "version": old.version + 1,
+            "checked_at": new.checked.at,
+            "checked_id": new.checked.id,
+            "rechecked_at": new.rechecked.at,
+            "rechecked_id": new.rechecked.id,
+        }
+        unchanged = update(check).where(check.c.id == _ROW, check.c.version == old.version)
+
+        def work(connection: Connection) -> bool:
+            if not old.version:
+                connection.execute(check.insert().values(id=_ROW, **values))
+            elif not connection.execute(unchanged.values(values)).rowcount:
+                return False
+            for key in sorted(changed.keys() - old.shards.keys()):
+                # A process of an earlier release may insert it too.
+                with suppress(IntegrityError), connection.begin_nested():
+                    connection.execute(shard.insert().values(stream_key=key, epoch=""))
+            if changed:
+                rows = [{"key": key, **_columns(changed[key])} for key in sorted(changed)]
+                connection.execute(update(shard).where(shard.c.stream_key == bindparam("key")), rows)
+            return True
+
+        try:
+            return self._db.run("loss_check", work)
+        except IntegrityError:
+            return False
+
+
+def _state(row: Row[Any]) -> ShardState:
+    witness = UNVERIFIED if row.witness is None else Witness(*row.witness.split())
+    groups = frozenset(orjson.loads(row.group_names or b"[]"))
+    left_out = tuple(map(tuple, orjson.loads(row.left_out or b"[]")))
+    bounds = row.kept_from or "", row.given_up_until or ""
+    return ShardState(row.epoch, witness, *bounds, groups, row.doubted_at, left_out)
+
+
+def _columns(state: ShardState) -> dict[str, Any]:
+    return {
+        "epoch": state.epoch,
+        "witness": " ".join(state.witness),
+        "kept_from": state.kept_from,
+        "given_up_until": state.given_up_until,
+        "left_out": orjson.dumps(state.left_out),
+        "group_names": orjson.dumps(sorted(state.groups)),
+        "doubted_at": state.doubted_at,
+    }

@@ -1,0 +1,1 @@
+"""The SQL of the poller: it claims rows, and changes those that it has claimed."""

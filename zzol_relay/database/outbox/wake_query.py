@@ -1,0 +1,74 @@
+"""Asks whether an event has just become due. This runs forty times a second, so it has to be cheap."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from sqlalchemy import func, select
+from sqlalchemy.exc import OperationalError
+
+from zzol_relay.core.lifecycle import Status
+from zzol_relay.database.dialect import from_now, utc_now
+from zzol_relay.database.outbox.writer import in_stream
+from zzol_relay.database.servers.connection import Database
+from zzol_relay.database.servers.errors import is_missing_table
+
+__all__ = ["ProbeQuery"]
+
+_RECENT = 2.0
+"""Seconds to look back. Older rows are left to the regular poll. During a long transaction, such as a dump, the server
+keeps the index entries of all finished rows, and a search without this limit would read them all."""
+_RECONNECT = 60.0
+"""Seconds. After a failover, a connection that only reads would stay with the old primary."""
+
+
+class ProbeQuery:
+    """One read of two indexes, without a lock. For one thread.
+
+    It is a prepared statement on a connection of its own. Through the pool it would take twice the CPU.
+    """
+
+    def __init__(self, database: Database, key_prefix: str) -> None:
+        self._db = database
+        self._key_prefix = key_prefix
+        self._connection: Any = None
+        self._paused: tuple[str, ...] = ()
+        self._until = 0.0
+
+    def due(self, paused: tuple[str, ...]) -> tuple[bool, bool]:
+        """Whether an outbox row outside the ``paused`` streams is due, and whether a scheduled event is."""
+        try:
+            if paused != self._paused or time.monotonic() >= self._until:
+                self._open(paused)
+            self._cursor.execute("EXECUTE zzol_probe")
+            (none,) = self._cursor.fetchone()
+        except self._db.engine.dialect.loaded_dbapi.Error as error:
+            self.close()
+            wrapped = OperationalError(None, None, error)
+            raise (self._db.not_migrated() if is_missing_table(wrapped) else wrapped) from error
+        return not none & 1, not none & 2
+
+    def close(self) -> None:
+        """The next ``due`` connects again."""
+        self._db.close_dedicated(self._connection)
+        self._connection, self._until = None, 0.0
+
+    def _open(self, paused: tuple[str, ...]) -> None:
+        self.close()
+        self._connection = self._db.open_dedicated()
+        self._connection.autocommit(True)
+        self._cursor = self._connection.cursor()
+        self._cursor.execute("PREPARE zzol_probe FROM %s", (self._compile(paused),))
+        self._paused, self._until = paused, time.monotonic() + _RECONNECT
+
+    def _compile(self, paused: tuple[str, ...]) -> str:
+        tables = self._db.tables
+        outbox, recent = tables.outbox.c, (from_now(-_RECENT), utc_now())
+        # The server answers MIN from the index, without making a plan.
+        rows: Any = select(func.min(outbox.due_at)).where(outbox.status == Status.PENDING.value)
+        rows = rows.where(*(~in_stream(outbox.stream_key, self._key_prefix, stream) for stream in paused))
+        rows = tables.by_due(rows.where(outbox.due_at.between(*recent))).order_by(None)
+        scheduled = select(func.min(tables.scheduled.c.due_at)).where(tables.scheduled.c.due_at.between(*recent))
+        none = func.isnull(rows.scalar_subquery()) + 2 * func.isnull(scheduled.scalar_subquery())
+        return str(select(none.label("n")).compile(self._db.engine, compile_kwargs={"literal_binds": True}))

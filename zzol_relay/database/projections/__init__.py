@@ -1,0 +1,1 @@
+"""What projections read from the database."""

@@ -1,0 +1,1 @@
+"""The connections to the database, and what its errors mean."""

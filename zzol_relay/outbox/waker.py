@@ -1,0 +1,151 @@
+"""Wakes the poller for events that no process publishes after their commit, such as those of ``CALL zzol_record``.
+
+It only saves time. If it fails, the regular poll finds the same rows.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.pauses import KnownPauses
+from zzol_relay.core.retry_policy import backoff, rest_after
+from zzol_relay.core.telemetry import BinlogChanged, LoopFailed, LoopSucceeded, Observer
+from zzol_relay.database.outbox.binlog import BinlogReader
+from zzol_relay.database.outbox.wake_query import ProbeQuery
+from zzol_relay.database.servers.connection import Database
+from zzol_relay.database.servers.errors import log_failure
+from zzol_relay.outbox.poller_lease import PollerLease
+from zzol_relay.settings import Settings
+
+__all__ = ["Watcher"]
+
+_log = get_logger("zzol_relay.worker")
+
+_STANDBY = 0.1
+"""Seconds between two looks at whether this process has become the one that polls."""
+_SHARE = 0.2
+"""The share of the time that probes may take."""
+_LONGEST_REST = 1.0
+_LOOKS = (0.004, 0.004, 0.008)
+"""Pauses before the probes after a sign in the binary log. A commit is in the log before others can see it."""
+
+
+class Watcher:
+    """While this process polls, it probes the database, and calls ``wake`` with the name of the job that has work.
+
+    It has a thread of its own, because a run of the scheduler would cost more than the probe itself. With
+    ``wake="binlog"``, a second thread reads the binary log.
+    """
+
+    def __init__(
+        self,
+        database: Database,
+        pauses: KnownPauses,
+        settings: Settings,
+        observe: Observer,
+        lease: PollerLease,
+        wake: Callable[[str], None],
+    ) -> None:
+        self._query = ProbeQuery(database, settings.key_prefix)
+        self._pauses = pauses
+        self._settings = settings
+        self._observe = observe
+        self._lease = lease
+        self._wake = wake
+        self._stopping = threading.Event()
+        self._look_soon = threading.Event()
+        self._looks: Iterator[float] = iter(())
+        self._connected: bool | None = None
+        self._durations = deque([0.0], maxlen=5)
+        self._threads: list[threading.Thread] = []
+        self.loops: dict[str, Callable[[], None]] = {}
+        # On SQLite, each probe would lock out all writers.
+        if settings.mode == "hybrid" and settings.wake != "off" and not database.is_sqlite:
+            self.loops["probe"] = self._probe
+            if settings.wake == "binlog":
+                self._binlog = BinlogReader(database)
+                self.loops["binlog"] = self._read_binlog
+
+    def start(self) -> None:
+        for loop in self.loops:
+            thread = threading.Thread(target=self._run, args=(loop,), name=f"zzol-relay-{loop}", daemon=True)
+            thread.start()
+            self._threads.append(thread)
+
+    def stop(self, timeout: float) -> None:
+        """End the threads. Waits up to ``timeout`` seconds for them."""
+        deadline = time.monotonic() + timeout
+        self._stopping.set()
+        self._look_soon.set()
+        for thread in self._threads:
+            thread.join(max(0.0, deadline - time.monotonic()))
+
+    def _run(self, loop: str) -> None:
+        failures, reported = 0, 0.0
+        while not self._stopping.is_set():
+            started = time.monotonic()
+            try:
+                self.loops[loop]()
+            except Exception as error:
+                failures += 1
+                pause = backoff(failures, random.random(), base=0.5, cap=10.0)
+                log_failure(_log, "a background loop failed; trying again", error, loop=loop, retry_in=round(pause, 3))
+                self._observe(LoopFailed(loop, repr(error), pause))
+                self._stopping.wait(pause)
+                continue
+            if failures:
+                _log.info("a background loop works again", extra={"loop": loop, "failures": failures})
+            if failures or started - reported >= self._settings.heartbeat_interval:
+                failures, reported = 0, started
+                self._observe(LoopSucceeded(loop, time.monotonic() - started))
+        if loop == "binlog":
+            self._set_connected(False)
+        else:
+            self._query.close()
+
+    def _probe(self) -> None:
+        if not self._lease.held:
+            self._query.close()
+            self._stopping.wait(_STANDBY)
+            return
+        started = time.monotonic()
+        rows, scheduled = self._query.due(tuple(self._pauses.streams))
+        if rows and not self._pauses.of("all"):
+            self._wake("poller")
+        if scheduled:
+            self._wake("scheduled")
+        # During a dump, probes can get slow. One slow answer alone means nothing.
+        self._durations.append(time.monotonic() - started)
+        rest = rest_after(min(self._durations), _SHARE, longest=_LONGEST_REST)
+        if self._look_soon.wait(max(rest, next(self._looks, self._settings.wake_interval))):
+            self._stopping.wait(max(_LOOKS[0], started + rest - time.monotonic()))
+            self._look_soon.clear()
+            self._looks = iter(_LOOKS[1:])
+
+    def _read_binlog(self) -> None:
+        if not self._lease.held:
+            self._set_connected(False)
+            self._stopping.wait(_STANDBY)
+            return
+        try:
+            is_event = self._binlog.read()
+        except Exception:
+            self._set_connected(False)
+            raise
+        if is_event == "yes" and not self._pauses.current:
+            self._wake("poller")
+        if is_event != "no":
+            self._look_soon.set()
+        self._set_connected(True)
+
+    def _set_connected(self, connected: bool) -> None:
+        if not connected:
+            self._binlog.close()
+        if connected != self._connected:
+            self._connected = connected
+            self._observe(BinlogChanged(connected))

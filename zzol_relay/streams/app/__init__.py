@@ -1,0 +1,1 @@
+"""What every process does in Redis in the background."""

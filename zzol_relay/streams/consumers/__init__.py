@@ -1,0 +1,1 @@
+"""What consumers do in Redis: their groups and their leases."""

@@ -1,0 +1,282 @@
+"""One consumer group on one shard: reading, acknowledging, and taking over entries from members that died.
+
+asyncio. This module only talks to Redis. ``zzol_relay.consumers`` decides what happens with an entry.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Collection, Sequence
+from typing import Any
+
+from redis.exceptions import ResponseError
+
+from zzol_relay.core.shard_state import ShardState
+from zzol_relay.settings import Settings
+from zzol_relay.streams import scripts
+from zzol_relay.streams.entry import Entry
+from zzol_relay.streams.epochs import epoch_command
+from zzol_relay.streams.keys import ShardKeys
+from zzol_relay.streams.operations.diagnostics import GroupLag, group_lag
+from zzol_relay.streams.servers.async_client import AsyncClient, Command
+
+__all__ = ["Group", "GroupGone", "Received", "Trimmed", "Turn"]
+
+_BLOCK = 1.0
+_ACKS_AT_ONCE = 1000
+
+
+class GroupGone(Exception):  # noqa: N818 - a state, not a mistake
+    """The group is not the one that this member has read: somebody deleted it, or Redis may have lost data."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Received:
+    """An entry that this member holds. ``entry`` is None if it was trimmed. ``deliveries`` includes this one.
+
+    Its id only has a meaning in its ``life``; see ``Group``.
+    """
+
+    key: str
+    id: str
+    entry: Entry | None
+    deliveries: int = 1
+    life: str = ""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Trimmed:
+    """How many entries were dropped. ``by_time``: after how many seconds another process trims this shard, whether
+    groups have read it or not; 0 if none does."""
+
+    dropped: int
+    by_time: float
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Turn:
+    """``ours``: this member may read the shard now. ``due``: it is the one that should read this shard."""
+
+    ours: bool
+    due: bool
+
+
+class Group:
+    """The group ``name`` on the shard ``key``. ``member`` is the name under which this process reads.
+
+    ``life`` is that of the shard when the last turn was asked for. It changes when Redis is emptied, restarted or
+    replaced. From then until the next turn, nothing is read or acknowledged.
+
+    Raises ``BrokerUnavailableError`` if Redis does not answer or refuses every command, and ``GroupGone``.
+    """
+
+    def __init__(self, settings: Settings, key: str, name: str) -> None:
+        self.key = key
+        self.name = name
+        self.member = ""
+        self.life = ""
+        self._lease = round(settings.consumer_lease * 1000)
+        # Waiting for entries has a connection of its own, because nothing else can use it meanwhile.
+        self._waiting = AsyncClient(settings.redis_url, timeout=settings.redis_timeout, key=key)
+        self._client = AsyncClient(settings.redis_url, timeout=settings.redis_timeout, key=key)
+
+    async def ensure(self, start: str = "0") -> str | None:
+        """Create the group behind ``start`` (an id, or $ for the last). Returns that id; None if the group exists."""
+        created = await self._turns("create", "", 0, self.name, start)
+        return None if created is None else str(created.decode())
+
+    async def exists(self) -> bool:
+        return self.name in await self._positions()
+
+    async def lost_groups(self, known: ShardState) -> frozenset[str]:
+        """The groups of the shard that the database knows and Redis has lost.
+
+        A group that is missing in the epoch that the database knows was destroyed on purpose.
+        """
+        missing = known.groups.difference(await self._positions())
+        if missing and (await self._execute(*epoch_command(self.key, "")))[0].decode() == known.epoch:
+            return frozenset()
+        return missing
+
+    async def take_turn(self, token: str, turn: int, number: int) -> Turn:
+        """Ask for a new turn to read the shard. Only one member has it at a time.
+
+        ``turn`` numbers the turns of this member, and ``number`` is the shard's. This call also renews the membership.
+        """
+        ours, due, life = await self._turns("take", token, turn, self._lease, number)
+        self.life = life.decode()
+        return Turn(bool(ours), bool(due))
+
+    async def keep_turn(self, token: str, turn: int, number: int) -> Turn:
+        """Extend a turn that has not ended."""
+        ours, due, _ = await self._turns("keep", token, turn, self._lease, number, self.life)
+        return Turn(bool(ours), bool(due))
+
+    async def give_turn(self, token: str, turn: int) -> None:
+        """End the turn, so that another member can read."""
+        await self._turns("give", token, turn)
+
+    async def leave(self, token: str, turn: int) -> None:
+        """End the turn and the membership."""
+        await self._turns("leave", token, turn)
+
+    async def read(self, token: str, turn: int, count: int) -> list[Received] | None:
+        """Up to ``count`` entries that no member has read, or None if the turn has ended."""
+        reply = await self._turns("read", token, turn, self.name, self.member, count, self.life)
+        return [self._received(id_, fields) for id_, fields in reply[1]] if reply[0] else None
+
+    async def wait(self, after: str) -> bool:
+        """Wait for an entry behind ``after``, for up to a second. Returns whether there is one."""
+        (found,) = await self._waiting.execute(
+            ("XREAD", "COUNT", 1, "BLOCK", round(_BLOCK * 1000), "STREAMS", self.key, after), wait=_BLOCK
+        )
+        return bool(found)
+
+    async def last_read(self) -> str:
+        """The id of the last entry that the group has read; '0-0' if none."""
+        return (await self._positions()).get(self.name, "0-0")
+
+    async def claim(
+        self, cursor: str, idle: float, count: int, is_ours: Callable[[str], bool] = lambda id_: False
+    ) -> tuple[str, list[Received]]:
+        """Take over pending entries that any member has left alone for ``idle`` seconds.
+
+        Returns the next cursor ('0-0' at the end) and up to ``count`` entries from ``cursor`` on, in order. They count
+        one more delivery, which ``note`` must store when it takes place. Entries for which ``is_ours`` is true are
+        left out.
+        """
+        (reply,) = await self._in_this_life(
+            ("XAUTOCLAIM", self.key, self.name, self.member, round(idle * 1000), cursor, "COUNT", count, "JUSTID")
+        )
+        found = await self.fetch([id_ for id_ in map(bytes.decode, reply[1]) if not is_ours(id_)])
+        again = [dataclasses.replace(one, deliveries=one.deliveries + 1) for one in found]
+        # Redis removes ids whose entries are gone, and names them only this once.
+        return reply[0].decode(), [self._received(id_, None) for id_ in reply[2]] + again
+
+    async def ack(self, received: Sequence[Received]) -> None:
+        """Acknowledge entries. Those that are not pending, or are of another life, are ignored."""
+        life = self.life
+        ids = [one.id for one in received if one.life == life]
+        for start in range(0, len(ids), _ACKS_AT_ONCE):
+            await self._turns("ack", "", 0, self.name, life, *ids[start : start + _ACKS_AT_ONCE])
+
+    async def note(self, received: Collection[Received]) -> None:
+        """Store in Redis how often these entries were delivered, for a member that takes them over."""
+        if received := [one for one in received if one.life == self.life]:
+            await self._ask(*(
+                ("XCLAIM", self.key, self.name, self.member, 0, one.id, "RETRYCOUNT", one.deliveries, "JUSTID")
+                for one in received
+            ))  # fmt: skip
+
+    async def fetch(self, ids: Sequence[str]) -> list[Received]:
+        """Read pending entries by id."""
+        if not ids:
+            return []
+        replies = await self._in_this_life(
+            *(("XRANGE", self.key, id_, id_) for id_ in ids),
+            *(("XPENDING", self.key, self.name, id_, id_, 1) for id_ in ids),
+        )
+        entries, pending = replies[: len(ids)], replies[len(ids) :]
+        return [
+            self._received(id_, found[0][1] if found else None, max(1, int(held[0][3])) if held else 1)
+            for id_, found, held in zip(ids, entries, pending, strict=True)
+        ]
+
+    async def pending(self, first: str, last: str, count: int) -> list[Received]:
+        """Up to ``count`` pending entries from the id ``first`` to ``last``, in order."""
+        life = self.life
+        held = await self._execute("XPENDING", self.key, self.name, first, last, count)
+        entries = await self._in_this_life(*(("XRANGE", self.key, one[0], one[0]) for one in held), life=life)
+        return [
+            self._received(one[0], found[0][1] if found else None, max(1, int(one[3])))
+            for one, found in zip(held, entries, strict=True)
+        ]
+
+    async def state(self) -> GroupLag:
+        """How far the group is behind."""
+        stream = await self._execute("EVAL", scripts.STREAM_STATE, 1, self.key)
+        for name, *figures in stream[2] if stream else ():
+            if name.decode() == self.name:
+                return group_lag(self.name, *figures)
+        return GroupLag(self.name, 0, 0, None, 0.0)
+
+    async def trim(self, retention: float, known: ShardState | None = None) -> Trimmed:
+        """Drop entries that are older than ``retention`` seconds and that every group of the stream has handled.
+
+        Drops nothing while a group that is ``known`` to the database is lost.
+        """
+        if known is not None and await self.lost_groups(known):
+            return Trimmed(0, 0.0)
+        dropped = 0
+        while True:
+            count, by_time = await self._execute(
+                "EVAL", scripts.TRIM, 2, self.key, ShardKeys(self.key).shard, round(retention * 1000)
+            )
+            dropped += count
+            if not count:
+                return Trimmed(dropped, by_time / 1000)
+
+    async def take_name(self, name: str, token: str) -> bool:
+        """Lease a member name. Returns False if another process has it."""
+        return bool(await self._names(name, "take", token, self._lease))
+
+    async def keep_name(self, token: str) -> bool:
+        """Extend the lease. Returns False if another process has the name now."""
+        return bool(await self._names(self.member, "keep", token, self._lease))
+
+    async def release_name(self, token: str) -> None:
+        """End the lease."""
+        await self._names(self.member, "release", token, 0)
+
+    async def forget_names(self, idle: float) -> None:
+        """Delete member names that nobody leases, that have nothing pending, and were idle for ``idle`` seconds."""
+        for raw in await self._execute("XINFO", "CONSUMERS", self.key, self.name) or ():
+            info = dict(zip(raw[::2], raw[1::2], strict=True))
+            name = info[b"name"].decode()
+            if name != self.member and not info[b"pending"] and info[b"idle"] >= idle * 1000:
+                await self._names(name, "forget", self.name, name)
+
+    async def close(self) -> None:
+        """Close the connections."""
+        self._waiting.close()
+        self._client.close()
+
+    def _received(self, id_: bytes | str, fields: Any, deliveries: int = 1) -> Received:
+        text = id_ if isinstance(id_, str) else id_.decode()
+        return Received(self.key, text, None if fields is None else Entry(text, fields), deliveries, self.life)
+
+    async def _positions(self) -> dict[str, str]:
+        """By group, the last entry that it has read."""
+        groups = await self._execute("XINFO", "GROUPS", self.key) or ()
+        infos = (dict(zip(raw[::2], raw[1::2], strict=True)) for raw in groups)
+        return {info[b"name"].decode(errors="replace"): info[b"last-delivered-id"].decode() for info in infos}
+
+    async def _in_this_life(self, *commands: Command, life: str | None = None) -> list[Any]:
+        expected = self.life if life is None else life
+        *replies, found = await self._ask(*commands, self._lease_command("life", "", 0))
+        if not expected == found.decode() == self.life:
+            raise GroupGone("Redis was emptied, restarted or replaced")
+        return replies
+
+    async def _turns(self, action: str, token: str, turn: int, *arguments: str | int) -> Any:
+        return (await self._ask(self._lease_command(action, token, turn, *arguments)))[0]
+
+    def _lease_command(self, *arguments: str | int) -> Command:
+        group = f"{self.key}:group:{self.name}"
+        keys = (self.key, f"{group}:turn", f"{group}:members", ShardKeys(self.key).shard)
+        return ("EVAL", scripts.SHARD_LEASE, len(keys), *keys, *arguments)
+
+    async def _names(self, name: str, *arguments: str | int) -> Any:
+        lease = f"{self.key}:member:{self.name}:{name}"
+        return await self._execute("EVAL", scripts.MEMBER_LEASE, 2, self.key, lease, *arguments)
+
+    async def _execute(self, *command: str | bytes | int) -> Any:
+        return (await self._ask(command))[0]
+
+    async def _ask(self, *commands: Command) -> list[Any]:
+        try:
+            return await self._client.execute(*commands)
+        except ResponseError as error:
+            if "NOGROUP" in str(error):
+                raise GroupGone(str(error)) from error
+            raise

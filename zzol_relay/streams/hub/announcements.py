@@ -1,0 +1,157 @@
+"""What hubs tell each other: joins and leaves in their shard's table, and orders to disconnect in the main table."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import operator
+import time
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from zzol_relay.core.errors import BrokerError
+from zzol_relay.settings import Settings
+from zzol_relay.streams.hub.member_table import ClientInfo, is_earlier_release, main_table
+from zzol_relay.streams.servers.async_client import Command
+from zzol_relay.streams.servers.errors import error_code
+from zzol_relay.streams.servers.node_clients import NodeClients, NodeTasks
+from zzol_relay.streams.servers.url import Address
+
+__all__ = ["Disconnect", "NewsReader", "PresenceChange", "announcement"]
+
+_POLL = 0.1
+"""XREAD cannot wait for several slots of a cluster. Then they are asked after so many seconds."""
+_PAUSE_PER_TABLE = 0.0001
+"""A read costs more with each table, also if it brings little."""
+_ENTRIES = 2000
+"""About so many come with one read, however many tables it has."""
+
+
+class PresenceChange(Struct, frozen=True):
+    channel: str
+    joined: bool
+    info: ClientInfo
+
+
+class Disconnect(Struct, frozen=True):
+    """Asks all hubs to close the connections of a user, or one connection."""
+
+    user: str | None
+    client: str | None
+    code: int
+    reason: str
+
+    def __post_init__(self) -> None:
+        if not self.user and not self.client:
+            raise ValueError("name the user or the client to disconnect")
+
+    def concerns(self, client: str, users: Collection[str]) -> bool:
+        return (not self.client or self.client == client) and (not self.user or self.user in users)
+
+
+def announcement(prefix: str, disconnect: Disconnect) -> Command:
+    news = f"{main_table(prefix)}:news"
+    return ("XADD", news, "MAXLEN", "~", 20_000, "*", "disconnect", msgspec.json.encode(disconnect))
+
+
+@dataclasses.dataclass(slots=True)
+class _Cursor:
+    table: str
+    since: float
+    position: bytes = b""
+
+
+_Read = list[tuple[_Cursor, list[Any]]]
+
+
+class NewsReader:
+    """Reads the announcements of some tables. It begins to read a further table within ``block`` seconds."""
+
+    def __init__(self, settings: Settings, block: float) -> None:
+        self._main = main_table(settings.key_prefix)
+        self._block = block
+        self._clients = NodeClients(settings)
+        self._one_slot_at_a_time = self._clients.cluster
+        self._tasks: NodeTasks[_Read] = NodeTasks("zzol-relay-hub-news")
+        self._cursors: dict[str, _Cursor] = {}
+        self._pauses: dict[Address | None, float] = {}
+        self._error: BaseException | None = None
+
+    async def read(self, tables: Mapping[str, float]) -> list[PresenceChange | Disconnect]:
+        """The next announcements. Waits for some for a moment. Raises ``BrokerError``.
+
+        ``tables`` says for each since when (``time.monotonic``) its announcements are wanted.
+        """
+        error, self._error = self._error, None
+        if error is not None:
+            raise error
+        self._cursors = {key: self._cursors.get(key) or _Cursor(key, since) for key, since in tables.items()}
+        self._tasks.start(await self._clients.split(tables), self._read)
+        await self._tasks.wait_for_any(self._block)
+        reads, error = self._tasks.collect()
+        if error is not None and not reads:
+            raise error
+        self._error = error
+        found = [
+            (int(entry_id.partition(b"-")[0]), news)
+            for read in reads
+            for cursor, entries in read
+            if self._cursors.get(cursor.table) is cursor
+            for entry_id, fields in entries
+            if (news := self._decode(cursor.table, *fields)) is not None
+        ]
+        return [news for _, news in sorted(found, key=operator.itemgetter(0))]
+
+    async def stop(self) -> None:
+        await self._tasks.stop()
+        self._cursors, self._error = {}, None
+        self._clients.close()
+
+    async def _read(self, node: Address | None, tables: list[str]) -> _Read:
+        cursors = {f"{table}:news": self._cursors[table] for table in tables}
+        await asyncio.sleep(self._pauses.pop(node, 0.0))
+        if new := {news: cursor for news, cursor in cursors.items() if not cursor.position}:
+            await self._find_positions(node, new)
+        count = max(10, min(200, _ENTRIES // len(cursors)))
+        polls = self._one_slot_at_a_time and len(cursors) > 1
+        read = ("XREAD", "COUNT", count, *(() if polls else ("BLOCK", round(self._block * 1000))), "STREAMS")
+        groups = [[news] for news in cursors] if polls else [list(cursors)]
+        commands = [(*read, *group, *[cursors[news].position for news in group]) for group in groups]
+        try:
+            replies = await self._clients.run(node, *commands, wait=self._block)
+        except BrokerError as error:
+            if error_code(error.__cause__) != "CROSSSLOT":
+                raise
+            # Some clusters hide behind one redis:// address.
+            self._one_slot_at_a_time = True
+            return []
+        found = [(cursors[news.decode()], entries) for reply in replies for news, entries in reply or ()]
+        for cursor, entries in found:
+            cursor.position = entries[-1][0]
+        if all(len(entries) < count for _, entries in found):
+            self._pauses[node] = _POLL if polls else _PAUSE_PER_TABLE * (len(cursors) - 1)
+        return found
+
+    async def _find_positions(self, node: Address | None, cursors: Mapping[str, _Cursor]) -> None:
+        """Go back by the time that has passed: a client may have asked who is there, and must hear what came after."""
+        ends = [("XREVRANGE", news, "+", "-", "COUNT", 1) for news in cursors]
+        *lasts, (seconds, micros) = await self._clients.run(node, *ends, ("TIME",))
+        now = int(seconds) * 1000 + int(micros) // 1000
+        for cursor, last in zip(cursors.values(), lasts, strict=True):
+            end = last[0][0] if last else b"0-0"
+            start = now - int((time.monotonic() - cursor.since) * 1000) - 2
+            # If the end is in the future, the clock was set back, and ids say nothing about the time.
+            cursor.position = b"%d-0" % start if 0 < start <= int(end.partition(b"-")[0]) <= now else end
+
+    def _decode(self, table: str, kind: bytes, value: bytes, *rest: bytes) -> PresenceChange | Disconnect | None:
+        if kind == b"disconnect":
+            return msgspec.json.decode(value, type=Disconnect)
+        if kind in (b"join", b"leave"):
+            info = msgspec.json.decode(value, type=ClientInfo)
+            # In the main table, the others are copies.
+            if table != self._main or is_earlier_release(info.hub):
+                return PresenceChange(rest[1].decode(), kind == b"join", info)
+        return None

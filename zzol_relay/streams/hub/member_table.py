@@ -1,0 +1,238 @@
+"""Who is in which channel. Each shard has a table for its channels, in its own slot of a cluster.
+
+A table also knows which of its hubs are alive, and has the announcements of its joins and leaves. So it needs no other
+slot. ``registry.lua`` lists its keys.
+
+The main table lists all hubs. Hubs of earlier releases know only this one, and keep all their members in it.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import secrets
+import time
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec import Struct
+
+from zzol_relay.streams import scripts
+from zzol_relay.streams.keys import shard_of, stream_key
+from zzol_relay.streams.servers.async_client import Command
+
+__all__ = [
+    "LIFETIME",
+    "ClientInfo",
+    "Layout",
+    "MemberTable",
+    "Place",
+    "alive_hubs",
+    "is_earlier_release",
+    "listed_layouts",
+    "main_table",
+    "new_hub_id",
+    "pairs",
+    "present",
+    "read_hubs",
+    "read_layouts",
+    "removal",
+]
+
+Place = tuple[str, str]
+"""A client's id, and a channel that it is in."""
+
+LIFETIME = 6.0
+"""A hub without a heartbeat for so many seconds is dead."""
+_PATIENCE = 3.0
+"""After an outage of Redis all hubs look dead. They have so many seconds to come back."""
+_LAYOUT_LIFETIME = 15.0
+"""A layout is in use for so many seconds after a hub has last named it."""
+_MARK = "s"
+"""The id of a hub begins with it. Those of earlier releases have only hexadecimal digits."""
+
+_versions = itertools.count(1)
+
+
+class ClientInfo(Struct, frozen=True):
+    """A client in a channel. ``conn_info`` and ``chan_info`` are the ``info`` of its two tokens."""
+
+    client: str
+    user: str
+    conn_info: Any = None
+    chan_info: Any = None
+
+    @property
+    def hub(self) -> str:
+        """The id of the hub that it is connected to."""
+        return self.client.partition("-")[0]
+
+
+class Layout(NamedTuple):
+    """A stream with a number of shards. Each has its own tables, so two can be in use while the number changes."""
+
+    stream: str
+    shards: int
+
+    def __str__(self) -> str:
+        return f"{self.stream}:{self.shards}"
+
+    def table(self, prefix: str, channel: str) -> str:
+        return self._table(prefix, shard_of(channel, self.shards))
+
+    def tables(self, prefix: str) -> list[str]:
+        return [self._table(prefix, shard) for shard in range(self.shards)]
+
+    def _table(self, prefix: str, shard: int) -> str:
+        return f"{stream_key(prefix, self.stream, shard)}:presence:{self.shards}"
+
+
+class MemberTable:
+    """One hub's part of a table: what Redis should have, and what is still to be written. It does no I/O.
+
+    While Redis is away, at most the present members wait, and those that Redis had before.
+    """
+
+    def __init__(self, key: str, hub: str, layout: Layout | None, *, announces: bool) -> None:
+        self.key = key
+        self.layout = layout
+        """None for the main table."""
+        self.announces = announces
+        """Whether the members leave with an announcement if this hub stops or dies."""
+        self.members: dict[Place, ClientInfo] = {}
+        self.occupied_since = 0.0
+        self.doubtful = False
+        """Redis may have something else than we think. ``compare`` ends that."""
+        self._hub = hub
+        self._changed: dict[Place, bool] = {}
+        """With whether to announce the change."""
+        self._sent: set[Place] = set()
+        self._version = self._next_version = 0
+        self._written_at = self._healthy_since = -math.inf
+
+    @property
+    def pending(self) -> bool:
+        return bool(self._changed) or self.doubtful
+
+    @property
+    def unused(self) -> bool:
+        """Neither this hub nor Redis has anything in it."""
+        return not (self.members or self.pending or self._version)
+
+    def put(self, place: Place, info: ClientInfo | None, *, announce: bool) -> None:
+        """Note who a client is, or that it has left (None)."""
+        if info is not None:
+            if not self.members:
+                self.occupied_since = time.monotonic()
+            self.members[place] = info
+        elif self.members.pop(place, None) is None:
+            return
+        elif place not in self._sent:
+            self._changed.pop(place, None)
+            return
+        self._changed[place] = announce or self._changed.get(place, False)
+
+    def set_announces(self, announces: bool) -> None:
+        if announces != self.announces:
+            self.announces = announces
+            self._changed = dict.fromkeys(self.members, False) | self._changed
+
+    def own_members(self) -> Command:
+        """Its reply is for ``compare``."""
+        return ("HGETALL", f"{self.key}:hub:{self._hub}")
+
+    def compare(self, stored: Sequence[bytes]) -> None:
+        """Write all members again, and remove the others that Redis has for this hub."""
+        found = {field.partition(" ")[::2]: announce == b"1" for field, announce in pairs(stored)}
+        self._changed = found | dict.fromkeys(self.members, self.announces) | self._changed
+        self._sent = set(found)
+        self.doubtful = False
+
+    def write(self, limit: int, report: bytes = b"", layouts: Iterable[Layout] = ()) -> tuple[Command, bool]:
+        """A heartbeat with up to ``limit`` changes, and whether more wait. Give its reply to ``written``.
+
+        With its last member, the hub leaves the table of a shard.
+        """
+        changes: list[str | bytes | int] = []
+        for place in list(itertools.islice(self._changed, limit)):
+            if (info := self.members.get(place)) is None:
+                self._sent.discard(place)
+            else:
+                self._sent.add(place)
+            changes += " ".join(place), msgspec.json.encode(info) if info else b"", int(self._changed.pop(place))
+        stays = bool(self.layout is None or self.members or self._changed)
+        now, self._next_version, self.doubtful = time.monotonic(), next(_versions) if stays else 0, True
+        removes = now - self._written_at < _PATIENCE < now - self._healthy_since
+        own = (self._hub, round(LIFETIME * 1000) * stays, self._next_version, report, int(self.announces), int(removes))
+        return _script(self.key, *own, " ".join(map(str, layouts)), *changes), bool(self._changed)
+
+    def written(self, reply: Sequence[Any]) -> bool:
+        """Returns whether to write again at once: Redis has lost earlier writes, or has more members to remove."""
+        before, more, expired = reply
+        now = time.monotonic()
+        if expired or now - self._written_at >= _PATIENCE:
+            self._healthy_since = now
+        self.doubtful = int(before) != self._version if self._next_version else bool(more)
+        self._version, self._written_at = self._next_version, now
+        return self.doubtful or bool(more)
+
+    def sign_off(self) -> Command:
+        """Removes this hub and its members. Repeat it while the second part of the reply is 1."""
+        return _script(self.key, self._hub, 0, 0, "", 0, 0, "")
+
+
+def removal(table: str) -> Command:
+    """Removes some members of a dead hub. The second part of the reply is 1 if there are more."""
+    return _script(table, "", round(LIFETIME * 1000), 0, "", 0, 1, "")
+
+
+def main_table(prefix: str) -> str:
+    return f"{prefix}:{{hubs}}"
+
+
+def new_hub_id() -> str:
+    return _MARK + secrets.token_hex(6)
+
+
+def is_earlier_release(hub: str) -> bool:
+    return not hub.startswith(_MARK)
+
+
+def read_hubs(table: str) -> tuple[Command, Command]:
+    """Their replies are for ``alive_hubs``. If all hubs have died, nobody has removed what they wrote."""
+    return ("TIME",), ("ZRANGE", table, 0, -1, "WITHSCORES")
+
+
+def alive_hubs(now: Sequence[Any], hubs: Sequence[Any]) -> set[str]:
+    return {hub for hub, until in pairs(hubs) if float(until) > int(now[0]) * 1000}
+
+
+def present(now: Sequence[Any], hubs: Sequence[Any], members: Sequence[Any]) -> list[ClientInfo]:
+    """The members whose hub is alive, from the replies to ``read_hubs`` and the hash of a channel."""
+    alive = alive_hubs(now, hubs)
+    found = (msgspec.json.decode(info, type=ClientInfo) for info in members[1::2])
+    return [each for each in found if each.hub in alive]
+
+
+def read_layouts(prefix: str) -> Command:
+    """Its reply is for ``listed_layouts``."""
+    return ("ZRANGE", f"{main_table(prefix)}:layouts", 0, -1, "WITHSCORES")
+
+
+def listed_layouts(now: Sequence[Any], listed: Sequence[Any]) -> dict[Layout, bool]:
+    """The layouts that may have members, with whether they are in use. The one that was named last comes last."""
+    found = {}
+    for name, named_at in pairs(listed):
+        stream, _, shards = name.rpartition(":")
+        found[Layout(stream, int(shards))] = float(named_at) / 1000 > int(now[0]) - _LAYOUT_LIFETIME
+    return found
+
+
+def pairs(flat: Sequence[Any]) -> list[tuple[str, Any]]:
+    names = (name if isinstance(name, str) else name.decode() for name in flat[::2])
+    return list(zip(names, flat[1::2], strict=True))
+
+
+def _script(table: str, *arguments: str | bytes | int) -> Command:
+    return ("EVAL", scripts.HUB_REGISTRY, 1, table, *arguments)

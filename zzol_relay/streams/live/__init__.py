@@ -1,0 +1,1 @@
+"""Reads new entries for subscriptions, hubs, projections and requests."""

@@ -1,0 +1,428 @@
+"""Our place in one shard. It delivers each new entry once and in order, whatever happens to Redis.
+
+We know our position, so we go on there after a reconnect. If Redis comes back empty or older than it was, that position
+means nothing. Then we read the shard again from its beginning and leave out what we have delivered before.
+
+Each such loss begins a new epoch of the shard (``epochs.lua``), even if another process notices it first.
+``live_reader`` asks for the epoch after every read. So we report a loss before we deliver anything that came after it.
+The same holds for entries that were trimmed before we read them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import math
+import time
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.telemetry import (
+    DataLossDetected,
+    EntriesMissed,
+    LoopFailed,
+    LoopSucceeded,
+    Observer,
+    SubscriptionRead,
+)
+from zzol_relay.streams.entry import Entry
+from zzol_relay.streams.epochs import LOSS_REASONS, epoch_command
+from zzol_relay.streams.keys import ShardKeys
+from zzol_relay.streams.live.seen_events import SeenEvents
+from zzol_relay.streams.servers.async_client import Command
+
+__all__ = ["DeliveredEntries", "LiveShard", "SubscriptionState", "stream_info"]
+
+_log = get_logger("zzol_relay.subscription")
+
+Ask = Callable[[Command], Awaitable[list[Any]]]
+
+_FIELDS = ("birth", "lost_to", "retention_ms", "shards", "moved", "moved_count", "ended")
+_REMEMBERED = 4096
+"""Entries remembered per shard, some 150 bytes each."""
+_PATIENCE = 5.0
+"""After a pause of so many seconds, or of half the retention, we make sure that nothing unread was trimmed."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class SubscriptionState:
+    """How the reader of one shard is doing.
+
+    ``position``: the id of the last entry read, '' if Redis was never reached. ``lag_entries`` and ``lag_ms``: how far
+    the end of the stream was ahead at the last check, at most 5 s ago (``lag_entries`` is None if unknown).
+    ``silent_for``: seconds since Redis last answered. ``deaf``: this is more than ``subscription_timeout``.
+    """
+
+    stream_key: str
+    position: str
+    lag_entries: int | None
+    lag_ms: int
+    silent_for: float
+    deaf: bool
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Check:
+    """A check of a shard. ``verdict`` is that of ``epochs.lua``. ``birth`` is the shard's first epoch.
+
+    ``last`` is the id at the end of the stream. ``added`` counts all entries that the stream ever had (None if
+    unknown), ``length`` those it has now, from ``first`` on. The rest are fields of the shard's hash; ``reshard.lua``
+    describes those of a change of shards.
+    """
+
+    epoch: bytes = b""
+    verdict: str = "new"
+    birth: bytes = b""
+    last: str = "0-0"
+    added: int | None = 0
+    length: int = 0
+    first: str = ""
+    lost_to: str = ""
+    retention_ms: int = 0
+    shards: int = 0
+    moved: str = ""
+    moved_count: int | None = None
+    ended: str = ""
+
+    @property
+    def layout(self) -> tuple[object, ...]:
+        """Changes when ``reshard`` fills the shard, also if it does so again after a loss."""
+        return self.shards, self.moved, self.moved_count
+
+    @property
+    def trimmed(self) -> int:
+        return 0 if self.added is None else self.added - self.length
+
+
+class DeliveredEntries:
+    """Remembers which entries were delivered, for when a shard must be read again. No I/O.
+
+    Every entry up to ``floor`` was delivered or was there before the start. Above it, the entries remembered here were
+    delivered. They are remembered by id and event, because a Redis that lost its newest entries may give an id again.
+    """
+
+    def __init__(self, limit: int = _REMEMBERED) -> None:
+        self.floor = ""
+        self._limit = limit
+        self._marks: OrderedDict[str, object] = OrderedDict()
+        self._read_again_until = ""
+        self._skip_until = ""
+
+    def start(self, position: str) -> None:
+        """Begin behind ``position``; nothing was delivered yet."""
+        self.floor, self._read_again_until, self._skip_until = position, "", ""
+        self._marks.clear()
+
+    def read_again(self, position: str, *, restored: bool, older_than: str = "") -> None:
+        """The shard is now read again from its beginning. The reader had come to ``position``.
+
+        ``restored``: the stream is an older copy of itself, so everything up to the floor is known. Otherwise it began
+        empty, and whatever is not remembered is new. Entries up to ``older_than`` are no news in any case.
+        """
+        self._read_again_until = max(position, self._read_again_until, older_than, key=entry_order)
+        self._skip_until = max(self.floor, older_than, key=entry_order) if restored else ""
+
+    def new(self, entries: Sequence[Entry]) -> Sequence[Entry]:
+        """The entries that were not delivered yet, in order. From now on they count as delivered."""
+        if self._read_again_until:
+            until = entry_order(self._read_again_until)
+            if entry_order(entries[0].id) > until:
+                self._read_again_until = ""
+            else:
+                entries = [entry for entry in entries if not self._was_delivered(entry, until)]
+        marks = self._marks
+        for entry in entries:
+            marks[entry.id] = entry.mark
+        if len(marks) > self._limit + self._limit // 32:
+            # Many at once, because most reads have only a few entries.
+            oldest = [marks.popitem(last=False)[0] for _ in range(len(marks) - self._limit)]
+            self.floor = max(self.floor, *oldest, key=entry_order)
+        return entries
+
+    def _was_delivered(self, entry: Entry, until: tuple[int, int]) -> bool:
+        order = entry_order(entry.id)
+        if order > until:
+            return False
+        if self._marks.get(entry.id) == entry.mark:
+            return True
+        return bool(self._skip_until) and order <= entry_order(self._skip_until)
+
+
+class LiveShard:
+    """Passes the new entries of each read to ``deliver``, and each loss to ``lost``. Neither may raise. A
+    ``LiveReader`` talks to Redis.
+
+    It begins at the end of the shard, or with what was added ``since`` this ``time.monotonic()``.
+    """
+
+    def __init__(
+        self,
+        key: str,
+        deliver: Callable[[str, Sequence[Entry]], None],
+        lost: Callable[[DataLossDetected | EntriesMissed], None],
+        observe: Observer,
+        *,
+        retention: float,
+        since: float | None = None,
+    ) -> None:
+        self.key = key
+        self.check = _Check()
+        self.counted: int | None = None
+        """Of all entries ever added, how many were read or were there before the start. None if unknown."""
+        self.behind = False
+        """Unread entries may have grown older than the retention."""
+        self.has_repeats = False
+        """Whether some of the entries that are being delivered are repeats."""
+        self._lost = lost
+        self._retention = retention
+        self._begins_in_the_past = since is not None
+        self.position = ""
+        self.error = ""
+        """Why the last attempt to read the shard failed; '' once a check has succeeded."""
+        self.ask_epoch: Command = ("HGET", ShardKeys(key).shard, "epoch")
+        self._deliver = deliver
+        self._observe = observe
+        self._loop_name = f"subscription {key}"
+        self._answered = time.monotonic()
+        self._wanted_since = self._answered if since is None else since
+        self._attempt = asyncio.Event()
+        # The last entry that Redis is known to have had.
+        self._acknowledged = ""
+        # The epoch and birth of the shard whose entries are delivered now.
+        self._epoch = self._birth = b""
+        self._delivered = DeliveredEntries()
+        self._seen = SeenEvents.up_to("0-0")
+        # Entries up to this id are older than our start.
+        self._began = ""
+
+    @property
+    def epoch(self) -> str:
+        """The epoch of the entries delivered last; '' if Redis was never reached."""
+        return self._epoch.decode()
+
+    @property
+    def last(self) -> str:
+        """The id at the end of the stream at the last check. After a loss, some entries before it may be left out."""
+        return self.check.last
+
+    @property
+    def patience(self) -> float:
+        """For so many seconds after a read that reached the end, no unread entry can be trimmed."""
+        return min(_PATIENCE, (self._retention or math.inf) / 2, (self.check.retention_ms or math.inf) / 2000)
+
+    def state(self, read_at: float, deaf_after: float) -> SubscriptionState:
+        """How we are doing. ``read_at`` is when Redis last answered a read of this shard. Any thread may ask."""
+        shard, position, silent = self.check, self.position, time.monotonic() - max(read_at, self._answered)
+        lag = None if shard.added is None or self.counted is None else max(0, shard.added - self.counted)
+        behind = max(0, entry_order(shard.last)[0] - entry_order(position)[0]) if entry_order(position)[0] else 0
+        return SubscriptionState(self.key, position, lag, behind, silent, silent > deaf_after)
+
+    def next_attempt(self) -> Awaitable[object]:
+        """Ends when the next check of the shard has succeeded or failed."""
+        return self._attempt.wait()
+
+    def check_commands(self) -> tuple[Command, ...]:
+        """The commands whose replies ``checked`` takes."""
+        # The script writes. So it fails on a former primary, which still answers but gets no new entries.
+        return (
+            epoch_command(self.key, self._acknowledged, seen_in=self.epoch),
+            ("HMGET", ShardKeys(self.key).shard, *_FIELDS),
+            ("XINFO", "STREAM", self.key),
+        )
+
+    async def checked(self, replies: Sequence[Any], ask: Ask) -> None:
+        """Find our position, or find out whether it is still valid. ``ask`` sends a command to the same server."""
+        (epoch, _, verdict), fields, info = replies
+        lost_to, retention_ms, shards, moved, moved_count, ended = ((each or b"").decode() for each in fields[1:])
+        before = self.check
+        shard = self.check = _Check(
+            epoch, verdict.decode(), fields[0], *stream_info(info), lost_to, int(retention_ms or 0), int(shards or 0),
+            moved, int(moved_count) if moved_count else None, ended,
+        )  # fmt: skip
+        self._answered = time.monotonic()
+        if not self.position:
+            await self._begin(shard, ask)
+        elif shard.epoch != self._epoch:
+            await self._enter_epoch(shard, before, ask)
+        self._report_missed(shard)
+        if not shard.length:
+            # All entries were trimmed, so no read would bring us to the end.
+            self.position = max(self.position, shard.last, key=entry_order)
+        self._end_attempt("")
+
+    def failed(self, error: str, retry_in: float) -> None:
+        """An attempt to check or read the shard has failed."""
+        self.behind = True
+        self._observe(LoopFailed(self._loop_name, error, retry_in))
+        self._end_attempt(error)
+
+    def succeeded(self, seconds: float = 0.0) -> None:
+        """A read has worked, with or without entries."""
+        self._observe(LoopSucceeded(self._loop_name, seconds))
+
+    def is_in(self, epoch: bytes | None) -> bool:
+        """Whether this reply to ``ask_epoch`` is our epoch. If not, check the shard before you deliver more of it."""
+        return epoch == self._epoch
+
+    def may_have_gap(self, rows: int, full: int) -> bool:
+        """Whether a read of so many ``rows`` must pass ``after_gap``. A read has ``full`` rows at most."""
+        # Trimming by length overtakes a quick reader only if a full read is left, or the stream is shorter than that.
+        length = self.check.length if self.check.trimmed or self.counted is None else self.counted
+        return self.behind or rows == full or length < full
+
+    def after_gap(self, rows: Sequence[Any], info: Any) -> Sequence[Any]:
+        """Report entries that were trimmed unread. Returns the rows behind them. ``info`` is XINFO after the read."""
+        last, added, length, first = stream_info(info)
+        self.behind = False
+        if added is None:
+            return rows
+        if self.counted is None:
+            self.behind = rows[-1][0].decode() != last
+            self.counted = None if self.behind else added - len(rows)
+            return rows
+        if added - length <= self.counted:
+            return rows
+        kept = [row for row in rows if length and entry_order(row[0].decode()) >= entry_order(first)]
+        if added - length <= self.counted + len(rows) - len(kept):
+            return rows
+        # Rows that have been trimmed since the read count as missed, because the gap may be on either side of them.
+        self._missed(added - length - self.counted)
+        self.counted = added - length
+        if not kept:
+            self.position, self.behind = rows[-1][0].decode(), True
+        return kept
+
+    def deliver(self, rows: Sequence[Any]) -> None:
+        """Move behind the rows of a read, and deliver those that are new."""
+        started = time.monotonic()
+        self.position = self._acknowledged = rows[-1][0].decode()
+        if self.counted is not None:
+            self.counted += len(rows)
+        new = self._delivered.new([Entry(id_.decode(), raw or ()) for id_, raw in rows])
+        self.has_repeats = False
+        for entry in new:
+            if self._seen.is_repeat(entry):
+                entry._repeat = self.has_repeats = True
+        if new:
+            self._deliver(self.key, new)
+        self._observe(SubscriptionRead(self.key, len(new), self.position))
+        self.succeeded(time.monotonic() - started)
+
+    def _end_attempt(self, error: str) -> None:
+        self.error = error
+        self._attempt.set()
+        self._attempt = asyncio.Event()
+
+    def _report_missed(self, shard: _Check) -> None:
+        if shard.added is None or self.counted is None:
+            missed = 0
+        elif self.position == shard.last:
+            missed = shard.added - self.counted
+        else:
+            # The oldest entries are trimmed first. Those that we had not read yet are missed.
+            missed = shard.added - shard.length - self.counted
+        if missed > 0:
+            self._missed(missed)
+        if self.position == shard.last:
+            self.counted, self.behind = shard.added, False
+        elif missed > 0 and self.counted is not None:
+            self.counted += missed
+
+    def _missed(self, count: int) -> None:
+        _log.error("entries were trimmed before they were read", extra={"key": self.key, "entries": count})
+        self._report(EntriesMissed(self.key, count))
+
+    def _report(self, loss: DataLossDetected | EntriesMissed) -> None:
+        self._observe(loss)
+        self._lost(loss)
+
+    async def _begin(self, shard: _Check, ask: Ask) -> None:
+        if self._begins_in_the_past or self.error:
+            # The shard was not in use when the subscription started, or Redis was away. Begin at that moment, by
+            # Redis's clock.
+            ((seconds, microseconds),) = await ask(("TIME",))
+            waited = time.monotonic() - self._wanted_since
+            began = f"{max(0, int(seconds) * 1000 + int(microseconds) // 1000 - round(waited * 1000))}-0"
+            position = min(shard.last, max(began, shard.moved, key=entry_order), key=entry_order)
+            counted = {shard.moved: shard.moved_count, shard.last: shard.added}.get(position)
+            self._begin_at(shard, position, counted, began)
+        else:
+            # Redis may have lost events just before, which are still to come again.
+            self._begin_at(shard, shard.last, shard.added, f"{entry_order(shard.lost_to)[0]}-0")
+
+    def _begin_at(self, shard: _Check, position: str, counted: int | None, began: str = "") -> None:
+        self.position, self.counted = position, counted
+        # No entry has another id.
+        self._acknowledged = position if position == shard.last else ""
+        self.behind = position != shard.last
+        self._epoch, self._birth = shard.epoch, shard.birth
+        self._delivered.start(position)
+        self._began = max(position, began, key=entry_order)
+        self._seen = SeenEvents.up_to(self._began)
+
+    async def _enter_epoch(self, shard: _Check, before: _Check, ask: Ask) -> None:
+        doubt = DataLossDetected(self.key, LOSS_REASONS["restart"])
+        moved = shard.moved and shard.layout != before.layout
+        if moved and shard.birth == self._birth and entry_order(shard.moved) >= entry_order(self.position):
+            # The stream has another number of shards now. All that was moved here is history.
+            unread = entry_order(self.position) < entry_order(shard.ended)
+            self._begin_at(shard, shard.moved, shard.moved_count)
+            self._lost(doubt)
+            if unread:
+                self._missed(1)
+        elif shard.verdict == "restart" and shard.birth == self._birth and self._acknowledged:
+            # Redis still has all that we have read. It may lack later entries, but nothing proves that.
+            self._epoch, self.behind = shard.epoch, True
+            self._seen.lost(shard.lost_to)
+            self._lost(doubt)
+        else:
+            await self._read_again(shard, ask)
+
+    async def _read_again(self, shard: _Check, ask: Ask) -> None:
+        # Is the stream an older copy of itself, or did it begin empty? In an older copy, everything up to the floor is
+        # known. In a new stream, nothing is. A copy may also be from before Redis was last emptied.
+        same = shard.birth == self._birth
+        restored = same or shard.birth != shard.epoch
+        floor = self._delivered.floor
+        if not restored and floor not in ("", "0-0"):
+            (found,) = await ask(("XRANGE", self.key, floor, floor))
+            restored = bool(found)
+        unread = self._trimmed_unread(shard) if restored else shard.trimmed
+        history = max(shard.moved, "" if same else self._began, key=entry_order)
+        self._delivered.read_again(self.position, restored=restored, older_than=history)
+        self._seen.lost(shard.lost_to)
+        self.position, self._acknowledged, self.behind = "0-0", "", True
+        self._epoch, self._birth = shard.epoch, shard.birth
+        self.counted = None if shard.added is None else shard.trimmed
+        loss = DataLossDetected(self.key, LOSS_REASONS[shard.verdict])
+        if shard.verdict == "restart":
+            self._lost(loss)
+        else:
+            _log.error("Redis lost entries; reading the shard again", extra={"key": self.key, "reason": loss.reason})
+            self._report(loss)
+        if unread > 0:
+            self._missed(unread)
+
+    def _trimmed_unread(self, shard: _Check) -> int:
+        """At least so many unread entries were trimmed since the shard came back as an older copy."""
+        first, lost_to = entry_order(shard.first or shard.last)[0], entry_order(shard.lost_to)[0]
+        retention_ms = shard.retention_ms or self._retention * 1000
+        late = shard.trimmed and lost_to < first and 0 < retention_ms < entry_order(shard.last)[0] - lost_to
+        comparable = shard.birth == self._birth and self.counted is not None
+        return max(shard.trimmed - (self.counted or 0) if comparable else 0, 1 if late else 0)
+
+
+def stream_info(info: Any) -> tuple[str, int | None, int, str]:
+    """The last id of a stream, how many entries it ever had (unknown before Redis 7.0), how many it has, and the id of
+    the first ('' if there is none)."""
+    stream = {} if info is None else dict(zip(info[::2], info[1::2], strict=True))
+    first = stream.get(b"first-entry")
+    return (
+        stream.get(b"last-generated-id", b"0-0").decode(),
+        stream.get(b"entries-added", 0 if info is None else None),
+        stream.get(b"length", 0),
+        first[0].decode() if first else "",
+    )

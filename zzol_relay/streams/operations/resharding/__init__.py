@@ -1,0 +1,1 @@
+"""Moves a stream's entries, groups and projections to new shards."""

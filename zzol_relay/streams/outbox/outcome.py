@@ -1,0 +1,51 @@
+"""What Redis answers when the outbox publishes an event or looks for it."""
+
+from __future__ import annotations
+
+import dataclasses
+from enum import StrEnum
+
+__all__ = ["Outcome", "OutcomeKind", "Presence"]
+
+
+class OutcomeKind(StrEnum):
+    """What happened to an event. ``Outcome.detail`` says more."""
+
+    PUBLISHED = "PUBLISHED"
+    """The entry was added. ``detail`` is its id."""
+    DUPLICATE = "DUPLICATE"
+    """The event was in the stream already. ``detail`` is its entry id."""
+    PAST = "PAST"
+    """The sequence is not above the channel's last one, and nothing proves that this event was ever sent."""
+    DEFERRED = "DEFERRED"
+    """The event before it in the channel is not in the stream yet."""
+    GAP = "GAP"
+    """The database says that the events before it are done, but Redis lacks one of them."""
+    EPOCH = "EPOCH"
+    """Redis lost data after the order was proven, so it must be proven again."""
+    UNAVAILABLE = "UNAVAILABLE"
+    """Redis did not answer, or refuses every command. The entry may be in the stream or not."""
+    SHARD = "SHARD"
+    """Redis is up, but this shard does not accept entries."""
+    EVENT = "EVENT"
+    """Redis refused only this event. ``detail`` is the error."""
+    LATER = "LATER"
+    """``publish_within`` cannot tell in one round trip. ``publish`` can."""
+
+
+class Presence(StrEnum):
+    """Whether an entry is in its stream. The values are the letters of ``entries_present.lua``."""
+
+    PRESENT = "P"
+    ABSENT = "A"
+    """The entry is gone, and trimming does not explain it."""
+    TRIMMED = "T"
+    """The entry is gone, and is older than the retention or was trimmed behind the consumer groups."""
+
+
+@dataclasses.dataclass(slots=True)
+class Outcome:
+    """What happened to one event. ``OutcomeKind`` describes ``detail``."""
+
+    kind: OutcomeKind
+    detail: str = ""

@@ -1,0 +1,366 @@
+"""Publishes the outbox's events, through the script ``publish.lua``. Direct events have ``direct_publisher``.
+
+This module is synchronous. It reports what Redis did with each event, finds out whether an error
+concerns one event, its shard or all of Redis, and watches the epoch of each shard.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import threading
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any
+
+import msgspec
+import redis
+from redis.exceptions import RedisError, ResponseError
+
+from zzol_relay.core.errors import BrokerUnavailableError
+from zzol_relay.core.event_defaults import complete
+from zzol_relay.core.events import Event, entry_fields
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.ordering import Mode, OutgoingEvent
+from zzol_relay.core.telemetry import DataLossDetected, Observer
+from zzol_relay.settings import Settings, Stream
+from zzol_relay.streams import scripts
+from zzol_relay.streams.epochs import LOSS_REASONS, epoch_command
+from zzol_relay.streams.keys import ShardKeys, stream_keys
+from zzol_relay.streams.outbox.outcome import Outcome, OutcomeKind, Presence
+from zzol_relay.streams.servers.cluster import Servers
+from zzol_relay.streams.servers.errors import describe, error_code, is_outage
+from zzol_relay.streams.servers.sync_client import OpenConnections, exchange
+
+__all__ = ["OutboxPublisher"]
+
+_log = get_logger("zzol_relay.streams")
+
+_DECIDED = frozenset({OutcomeKind.PUBLISHED, OutcomeKind.DUPLICATE, OutcomeKind.UNAVAILABLE})
+_AT_ONCE = 100
+"""Events in one call of a script. Redis serves nobody else while it runs."""
+_BYTES_AT_ONCE = 256 * 1024
+"""Data in one call. A larger event goes alone, also because Redis refuses a whole call if it is above a limit."""
+
+
+class OutboxPublisher:
+    """Sends events to Redis in pipelines. Any thread may use it.
+
+    On a cluster it sends one pipeline to each node, and Redis counts as unavailable while one of them is away.
+
+    It writes the retention of ``streams`` to Redis. The retention of other streams stays as it is. ``streams`` may be
+    a view that changes.
+
+    With ``catch_up``, it calls that function when it has read new epochs, and uses them only after a call of ``use``.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        streams: Collection[Stream] = (),
+        observe: Observer = lambda event: None,
+        catch_up: Callable[[], object] | None = None,
+    ) -> None:
+        self.servers = Servers(settings.redis_url, timeout=settings.redis_timeout, on_connect=self._check_epochs)
+        """Its connections, also for the searches of operators."""
+        self._open = None if self.servers.single is None else OpenConnections(self.servers.single)
+        self._dedup_ms = str(round(settings.dedup_window * 1000))
+        self._sequence_ms = str(round(settings.sequence_ttl * 1000))
+        self._streams = streams
+        self._catch_up = catch_up or (lambda: self.use(self.latest_epochs()))
+        self._settings = settings
+        self._observe = observe
+        self._lock = threading.Lock()
+        self._retentions: dict[str, int] = {}
+        self._epochs: dict[str, str | None] = {}
+        self._usable: Mapping[str, str] = {}
+        self._reported: dict[str, str] = {}
+
+    def epoch(self, stream_key: str) -> str | None:
+        """The epoch in which to send events to a shard; None before the first ``learn``."""
+        return self._usable.get(stream_key)
+
+    def epochs(self) -> Mapping[str, str]:
+        """The epoch in which to send events, by shard. The result does not change."""
+        return self._usable
+
+    def latest_epochs(self) -> dict[str, str]:
+        """The epoch that was last read, by shard."""
+        return {key: epoch for key, epoch in list(self._epochs.items()) if epoch is not None}
+
+    def use(self, epochs: Mapping[str, str]) -> None:
+        """Send events in these epochs from now on, if they are still the latest."""
+        with self._lock:
+            self._usable = {**self._usable, **{key: e for key, e in epochs.items() if self._epochs[key] == e}}
+
+    def learn(self, stream_keys: Iterable[str] = (), *, catch_up: bool = True) -> None:
+        """Read the epochs of these shards and of all known ones. Raises ``BrokerUnavailableError``."""
+        keys = self._known_keys(stream_keys)
+        try:
+            for client, indexes in self.servers.split(keys):
+                connection = client.connection_pool.get_connection()
+                try:
+                    self._read_epochs(connection, [keys[index] for index in indexes])
+                finally:
+                    client.connection_pool.release(connection)
+        except RedisError as error:
+            self.servers.refresh()
+            raise BrokerUnavailableError(f"cannot read the epochs from Redis: {describe(error)}") from error
+        if catch_up and self.latest_epochs() != self._usable:
+            self._catch_up()
+
+    def report_loss(self, stream_key: str, epoch: str, cause: str) -> None:
+        """Tell the observers that this epoch began with a loss, unless they know."""
+        with self._lock:
+            before, self._reported[stream_key] = self._reported.get(stream_key), epoch
+        if before != epoch:
+            _log.warning("Redis lost data", extra={"stream_key": stream_key, "reason": LOSS_REASONS[cause]})
+            self._observe(DataLossDetected(stream_key, LOSS_REASONS[cause]))
+
+    def _known_keys(self, more: Iterable[str] = ()) -> list[str]:
+        prefix = self._settings.key_prefix
+        self._retentions = {key: s.trim_ms for s in self._streams for key in stream_keys(prefix, s.name, s.shards)}
+        for key in (*self._retentions, *more):
+            self._epochs.setdefault(key, None)
+        return list(self._epochs)
+
+    def probe(self) -> None:
+        """Check whether Redis accepts events. Raises ``BrokerUnavailableError`` if it does not."""
+        try:
+            keys = self._known_keys()
+            if not keys:
+                for client in self.servers.all():
+                    client.ping()
+                return
+            for client, indexes in self.servers.split(keys):
+                self._try_to_publish(client, keys[indexes[0]])
+        except (RedisError, OSError) as error:
+            self.servers.refresh()
+            raise BrokerUnavailableError(f"Redis does not accept events: {describe(error)}") from error
+
+    def publish(self, events: Sequence[OutgoingEvent]) -> list[Outcome]:
+        """Send the events as one pipeline, those of a shard in order, and return one outcome for each. Never raises.
+
+        When an event fails, the ones after it are sent all the same. The script keeps the order (mode ``next``).
+        """
+        replies = self._send(events)
+        unsent = [i for i, reply in enumerate(replies) if error_code(reply) in ("NOSCRIPT", "MOVED", "ASK")]
+        if unsent:
+            # Nothing was written: Redis has forgotten the script, or a cluster has moved the slot. Send these again in
+            # the same order, this time with the script itself.
+            self.servers.refresh()
+            again = self._send([events[i] for i in unsent], with_script=True)
+            for i, reply in zip(unsent, again, strict=True):
+                replies[i] = reply
+        outcomes = [_outcome(reply) for reply in replies]
+        if any(outcome.kind is OutcomeKind.UNAVAILABLE for outcome in outcomes):
+            self.servers.refresh()
+        # An error is the event's own fault only if its shard accepts other writes right afterwards.
+        shard_problem = functools.cache(self.shard_problem)
+        for i, outcome in enumerate(outcomes):
+            if outcome.kind is OutcomeKind.EVENT:
+                outcomes[i] = shard_problem(events[i].stream_key) or outcome
+        return outcomes
+
+    def publish_within(self, events: Sequence[OutgoingEvent], seconds: float) -> list[Outcome]:
+        """Like ``publish``, but for at most ``seconds``, in one round trip over a connection that is open already.
+
+        What needs more than that gets the outcome LATER, and so does everything on a cluster.
+        """
+        if self._open is None:
+            replies = None
+        elif len(events) == 1:
+            # Most commits have one event, and their caller waits.
+            replies = self._open.exchange([self._pack(events)], seconds)
+        else:
+            calls = _calls(events)
+            replies = self._open.exchange([self._pack([events[i] for i in call]) for call in calls], seconds)
+            replies = replies and _by_event(calls, replies)
+        outcomes = [Outcome(OutcomeKind.LATER)] * len(events) if replies is None else [*map(_outcome, replies)]
+        return [outcome if outcome.kind in _DECIDED else Outcome(OutcomeKind.LATER) for outcome in outcomes]
+
+    def open_connection(self) -> None:
+        """Open another connection for ``publish_within``. Raises ``BrokerUnavailableError``."""
+        try:
+            if self._open is not None:
+                self._open.open()
+        except (RedisError, OSError) as error:
+            raise BrokerUnavailableError(f"cannot connect to Redis: {describe(error)}") from error
+
+    def marked(self, events: Iterable[tuple[str, str]]) -> None:
+        """Let Redis forget these events after the deduplication window, because their rows are marked as published.
+
+        Before that, Redis remembers an event for ``sequence_ttl``. So it recognises an event that is sent again long
+        after the process that sent it first has died. ``events`` are (stream key, event id). Never raises.
+        """
+        memories: dict[str, list[str]] = {}
+        for key, event_id in events:
+            memories.setdefault(key, []).append(event_id)
+        calls = [(key, ids[i : i + _AT_ONCE]) for key, ids in memories.items() for i in range(0, len(ids), _AT_ONCE)]
+        forget = [
+            ("EVAL", scripts.FORGET, str(len(ids)), *map(ShardKeys(key).seen, ids), self._dedup_ms)
+            for key, ids in calls
+        ]
+        self._exchange([key for key, _ in calls], lambda index: forget[index])
+
+    def look_for(self, stream_key: str, entries: Sequence[tuple[str, str]]) -> list[Presence]:
+        """Find out which entries are still in a shard. ``entries`` are (entry id, event id).
+
+        An entry counts as present only if it holds that event. Raises ``BrokerUnavailableError``.
+        """
+        shard = ShardKeys(stream_key).shard
+        found: list[Presence] = []
+        try:
+            client = self.servers.of(stream_key)
+            for start in range(0, len(entries), _AT_ONCE):
+                pairs = itertools.chain.from_iterable(entries[start : start + _AT_ONCE])
+                reply: Any = client.eval(scripts.FIND_ENTRIES, 2, stream_key, shard, *pairs)
+                found += map(Presence, reply)
+            return found
+        except RedisError as error:
+            self.servers.refresh()
+            raise BrokerUnavailableError(f"cannot look for entries of {stream_key}: {describe(error)}") from error
+
+    def close(self) -> None:
+        """Close every connection."""
+        self.servers.close()
+
+    def _send(self, events: Sequence[OutgoingEvent], *, with_script: bool = False) -> list[Any]:
+        calls = _calls(events)
+        replies = self._exchange(
+            [events[call[0]].stream_key for call in calls],
+            lambda index: self._pack([events[i] for i in calls[index]], with_script=with_script),
+        )
+        return _by_event(calls, replies)
+
+    def _exchange(self, keys: Sequence[str], command: Callable[[int], tuple[Any, ...]]) -> list[Any]:
+        """Send ``command(index)`` for each key, in one pipeline per server. Returns a reply or an error for each."""
+        try:
+            parts = self.servers.split(keys)
+        except RedisError as error:
+            return [error] * len(keys)
+        replies: dict[int, Any] = {}
+        for client, indexes in parts:
+            # Redis works on the first ones while the next are made.
+            replies.update(zip(indexes, exchange(client, map(command, indexes)), strict=True))
+        return [replies[index] for index in range(len(keys))]
+
+    def _pack(self, rows: Sequence[OutgoingEvent], *, with_script: bool = False) -> tuple[Any, ...]:
+        """One call of the script, for events of one shard."""
+        shard = ShardKeys(rows[0].stream_key)
+        keys = [shard.stream, shard.shard]
+        events: list[list[str | bytes]] = []
+        for row in rows:
+            assert row.data is not None
+            event, mode = row.event, row.mode
+            fields = entry_fields(event, row.data, self._settings.source)
+            # These marks stand before "data", which comes last.
+            if row.prev_sequence is not None:
+                fields[-2:-2] = ("prevsequence", str(row.prev_sequence))
+            if mode is Mode.RESTORE:
+                fields[-2:-2] = ("restored", "true")
+            elif row.former_entry_ids:
+                fields[-2:-2] = ("formerids", row.former_entry_ids)
+            if row.replays and self._settings.on_dead_letter == "skip":
+                fields[-2:-2] = ("replay", str(row.replays))
+            # The row of a restored event is marked as published already.
+            remember = self._dedup_ms if mode is Mode.RESTORE else self._sequence_ms
+            # Formatting the id once more would take longer than finding it.
+            event_id = str(fields[fields.index("id") + 1])
+            seen = shard.seen(event_id)
+            replay_seen = shard.seen(event_id, row.replays) if mode is Mode.REPLAY else seen
+            before = row.follows if mode is Mode.HEAD else row.prev_sequence or 0
+            keys += (seen, shard.last_sequence(event.channel), replay_seen)
+            order = (mode.value, row.epoch, str(event.sequence or 0), str(before))
+            events.append([*order, remember, self._sequence_ms, *fields])
+        script = ("EVAL", scripts.PUBLISH) if with_script else ("EVALSHA", scripts.PUBLISH_SHA)
+        if len(events) == 1:
+            return (*script, str(len(keys)), *keys, *events[0])
+        # The MessagePack of Redis has no type for bytes.
+        data = [each.pop() for each in events]
+        return (*script, str(len(keys)), *keys, msgspec.msgpack.encode(events), *data)
+
+    def shard_problem(self, key: str) -> Outcome | None:
+        """What keeps events out of this shard; None if it accepts them."""
+        try:
+            client = self.servers.of(key)
+            self._try_to_publish(client, key)
+        except (RedisError, OSError) as error:
+            return Outcome(OutcomeKind.UNAVAILABLE, describe(error))
+        replies = exchange(client, [
+            # Trims nothing, but fails if the key is not a stream.
+            ("XTRIM", key, "MINID", "~", "0"),
+            ("HGET", ShardKeys(key).shard, "epoch"),
+        ])  # fmt: skip
+        for reply in replies:
+            if isinstance(reply, ResponseError) and not is_outage(reply):
+                return Outcome(OutcomeKind.SHARD, describe(reply))
+            if isinstance(reply, Exception):
+                return Outcome(OutcomeKind.UNAVAILABLE, describe(reply))
+        return None
+
+    def _try_to_publish(self, client: redis.Redis, key: str) -> None:
+        """Run the publish script on the shard's server. Raises its refusal if it does not accept events.
+
+        The script gets a key that is not a stream. So it fails when it adds the entry, and nothing is written.
+        """
+        probe = ShardKeys(key).probe
+        row = OutgoingEvent(0, complete(Event("probe", "probe")), b"1", probe, mode=Mode.RESTORE)
+        replies = exchange(client, [("SET", probe, "1", "PX", "1000"), self._pack([row])])
+        if error_code(replies[-1]) == "NOSCRIPT":
+            replies = exchange(client, [("SET", probe, "1", "PX", "1000"), self._pack([row], with_script=True)])
+        for reply in replies:
+            if isinstance(reply, Exception) and error_code(reply) != "WRONGTYPE":
+                raise reply
+
+    def _check_epochs(self, connection: Any) -> None:
+        # A new connection may lead to a Redis that came back empty or older. It must get a new epoch before a command
+        # that was proven under the old one can reach it.
+        self._read_epochs(connection, [key for key in self.latest_epochs() if self.servers.holds(connection, key)])
+
+    def _read_epochs(self, connection: Any, keys: Sequence[str]) -> None:
+        for key in keys:
+            connection.send_command(*epoch_command(key, "", retention_ms=self._retentions.get(key)))
+            try:
+                epoch, _, cause = connection.read_response()
+            except ResponseError as error:
+                # Another program has overwritten the shard's hash. Only the events of this shard have to wait.
+                if error_code(error) == "WRONGTYPE":
+                    continue
+                raise
+            with self._lock:
+                before, self._epochs[key] = self._epochs[key], epoch
+            # After a restart, the loss check finds out whether anything is missing.
+            if before not in (None, epoch) and cause != "restart":
+                self.report_loss(key, epoch, cause)
+
+
+def _calls(events: Sequence[OutgoingEvent]) -> list[list[int]]:
+    """For each call of the script, the indexes of its events."""
+    calls: list[list[int]] = []
+    latest: dict[str, tuple[list[int], int]] = {}
+    for index, row in enumerate(events):
+        size = len(row.data or b"")
+        call, room = latest.get(row.stream_key) or ([], -1)
+        if size > room or len(call) == _AT_ONCE:
+            call, room = [], _BYTES_AT_ONCE
+            calls.append(call)
+        call.append(index)
+        latest[row.stream_key] = call, room - size
+    return calls
+
+
+def _by_event(calls: Sequence[Sequence[int]], replies: Sequence[Any]) -> list[Any]:
+    """The result of each event. The error of a whole call is that of all its events."""
+    results: list[Any] = [None] * sum(map(len, calls))
+    for call, reply in zip(calls, replies, strict=True):
+        for index, result in zip(call, reply if isinstance(reply, list) else [reply] * len(call), strict=True):
+            results[index] = result
+    return results
+
+
+def _outcome(reply: Any) -> Outcome:
+    if isinstance(reply, str):
+        word, _, detail = reply.partition(" ")
+        return Outcome(OutcomeKind(word), detail)
+    unavailable = not error_code(reply) or is_outage(reply)
+    return Outcome(OutcomeKind.UNAVAILABLE if unavailable else OutcomeKind.EVENT, describe(reply))

@@ -1,0 +1,134 @@
+"""Asks Redis whether it still has what the outbox has published. Synchronous; any thread may use it."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from redis.exceptions import RedisError
+
+from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.errors import BrokerUnavailableError
+from zzol_relay.core.shard_state import Holdings, PublishedEntry, ShardState, Witness
+from zzol_relay.streams import scripts
+from zzol_relay.streams.epochs import epoch_command
+from zzol_relay.streams.keys import ShardKeys
+from zzol_relay.streams.servers.cluster import Servers
+from zzol_relay.streams.servers.errors import describe, error_code
+from zzol_relay.streams.servers.sync_client import exchange
+
+__all__ = ["AT_ONCE", "Lookup", "Memory", "Verifier"]
+
+AT_ONCE = 250
+"""Entries in one call of a script. Redis serves nobody else while it runs."""
+# XRANGE alone would send the entry, which need not be text.
+_HAS_ANY = "return #redis.call('XRANGE', KEYS[1], ARGV[1], ARGV[2], 'COUNT', 1)"
+
+
+class Lookup(NamedTuple):
+    """``letters`` has one of the letters of ``verify_entries.lua`` for each entry. ``newest`` is the shard's."""
+
+    letters: str
+    newest: Witness
+    holdings: Holdings | None
+
+
+class Memory(NamedTuple):
+    """The entry id that Redis remembers for an event ('' if none), and the last sequence of its channel (0 if none)."""
+
+    entry_id: str
+    last_sequence: int
+
+
+class Verifier:
+    """Methods for several shards leave out each one that Redis refuses, or whose server does not answer."""
+
+    def __init__(self, servers: Servers) -> None:
+        self._servers = servers
+
+    def epochs(self, shards: Mapping[str, ShardState], retentions: Mapping[str, int]) -> dict[str, tuple[str, str]]:
+        """The epoch of each shard, and its cause. A new one begins if the witness is gone.
+
+        A shard that has forgotten its retention gets the one in ``retentions``.
+        """
+        commands = {
+            key: epoch_command(key, state.witness.entry_id, seen_in=state.epoch, usual_retention_ms=retentions.get(key))
+            for key, state in shards.items()
+        }
+        return {key: (epoch, cause) for key, (epoch, _, cause) in self._ask(commands).items()}
+
+    def announce_loss(self, stream_key: str, entry_id: str) -> tuple[str, str] | None:
+        """Begin a new epoch, so that readers learn of the loss, unless one has begun since this entry was added.
+
+        Returns the epoch and its cause.
+        """
+        reply = self._ask({stream_key: epoch_command(stream_key, entry_id)}).get(stream_key)
+        return None if reply is None else (reply[0], reply[2])
+
+    def look_up(
+        self, wanted: Mapping[str, tuple[str, Iterable[Witness | PublishedEntry]]], *, describe: bool = False
+    ) -> dict[str, Lookup]:
+        """Look for up to ``AT_ONCE`` entries in each shard. ``wanted`` has its epoch ('': any), and the entries.
+
+        A shard that is in another epoch is left out. With ``describe``, the answers have ``holdings``.
+        """
+        commands = {}
+        for key, (epoch, entries) in wanted.items():
+            pairs = itertools.chain.from_iterable((each.entry_id, each.mark) for each in entries)
+            script = ("EVAL", scripts.VERIFY_ENTRIES, "2", key, ShardKeys(key).shard)
+            commands[key] = (*script, epoch, "1" if describe else "", *pairs)
+        return {key: _lookup(reply) for key, reply in self._ask(commands).items() if reply is not None}
+
+    def has_any(self, stream_key: str, first: str, last: str) -> bool:
+        """Whether the shard has an entry from one id to another. False if Redis does not answer."""
+        return bool(self._ask({stream_key: ("EVAL", _HAS_ANY, "1", stream_key, first, last)}).get(stream_key))
+
+    def remembered(self, stream_key: str, events: Sequence[tuple[str, str]]) -> list[Memory]:
+        """What Redis remembers of events, given as (event id, channel). Raises ``BrokerUnavailableError``."""
+        keys = ShardKeys(stream_key)
+        found: list[Memory] = []
+        for start in range(0, len(events), AT_ONCE):
+            names = [
+                name
+                for event_id, channel in events[start : start + AT_ONCE]
+                for name in (keys.seen(event_id), keys.last_sequence(channel))
+            ]
+            values = self._ask({stream_key: ("EVAL", scripts.REMEMBERED, str(len(names)), *names)}).get(stream_key)
+            if values is None:
+                raise BrokerUnavailableError(f"Redis does not say what it remembers of {stream_key}")
+            found += (Memory(seen, int(last or 0)) for seen, last in zip(values[::2], values[1::2], strict=True))
+        return found
+
+    def create_group(self, stream_key: str, name: str) -> str:
+        """Create a consumer group at the beginning of a shard, unless it exists. Returns why that failed, or ''."""
+        try:
+            (reply,) = exchange(self._servers.of(stream_key), [("XGROUP", "CREATE", stream_key, name, "0", "MKSTREAM")])
+        except RedisError as error:
+            reply = error
+        return describe(reply) if isinstance(reply, Exception) and error_code(reply) != "BUSYGROUP" else ""
+
+    def _ask(self, commands: Mapping[str, tuple[Any, ...]]) -> dict[str, Any]:
+        keys = list(commands)
+        replies: dict[str, Any] = {}
+        try:
+            parts = self._servers.split(keys)
+        except RedisError:
+            parts = []
+        for client, indexes in parts:
+            asked = [keys[index] for index in indexes]
+            answers = zip(asked, exchange(client, map(commands.__getitem__, asked)), strict=True)
+            replies |= {key: reply for key, reply in answers if not isinstance(reply, Exception)}
+        if len(replies) < len(keys):
+            self._servers.refresh()
+        return replies
+
+
+def _lookup(reply: Sequence[Any]) -> Lookup:
+    letters, newest = reply[0], Witness(reply[1], reply[2])
+    if len(reply) == 3:
+        return Lookup(letters, newest, None)
+    now, first, last_id, trim_ms, groups = reply[3:]
+    names = None if groups is None else frozenset(groups[::2])
+    needed = min((groups or ())[1::2], key=entry_order, default="")
+    return Lookup(letters, newest, Holdings(int(now), first, last_id, names, needed, int(trim_ms)))

@@ -1,0 +1,1 @@
+"""What projections keep in Redis: snapshots and leases."""
