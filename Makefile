@@ -42,12 +42,12 @@ help: ## List the targets
 
 .PHONY: demo
 demo: $(DEMO_READY) ## Play the game through an outage of Redis; DB=mysql or sqlite chooses, DEMO_ARGS=… is passed on
-	@tests/support/prepare.sh demo $(DB)
+	@loadtest/harness/prepare.sh demo $(DB)
 	@DB='$(DB)' $(PY) -m game_server.demo $(DEMO_ARGS)
 
 .PHONY: serve
 serve: $(SERVE_READY) ## Run the server for any language, with a private database and Redis; SERVE_ARGS=… is passed on
-	@tests/support/prepare.sh demo mysql || tests/support/prepare.sh demo
+	@loadtest/harness/prepare.sh demo mysql || loadtest/harness/prepare.sh demo
 	@exec $(BIN)/zzol-relay serve --dev $(SERVE_ARGS)
 
 .PHONY: quick
@@ -58,13 +58,13 @@ quick: $(DEV_READY) ## Lint, and run the tests that matter most, in about a minu
 
 .PHONY: test
 test: $(DEV_READY) ## Prepare the services, check, and run all tests; PYTEST_ARGS=… is passed on
-	@tests/support/prepare.sh
+	@loadtest/harness/prepare.sh
 	@$(MAKE) --no-print-directory check
 	$(PY) $(PYTEST) --durations=25 $(PYTEST_ARGS)
 
 .PHONY: coverage
 coverage: $(DEV_READY) ## Run all tests and print which lines they do not reach; takes half as long again
-	@tests/support/prepare.sh
+	@loadtest/harness/prepare.sh
 	$(PY) $(PYTEST) --cov --cov-branch --cov-report=term $(PYTEST_ARGS)
 
 .PHONY: test-oldest
@@ -72,7 +72,7 @@ test-oldest: ## Run all tests with the oldest dependencies that pyproject.toml a
 	@mkdir -p .venv-oldest
 	@$(PYTHON) tests/support/oldest.py >.venv-oldest/constraints.txt
 	@$(MAKE) --no-print-directory VENV=.venv-oldest CONSTRAINTS=.venv-oldest/constraints.txt .venv-oldest/.ready-dev
-	@VENV=.venv-oldest tests/support/prepare.sh
+	@VENV=.venv-oldest loadtest/harness/prepare.sh
 	@# Old versions of one package may warn of new versions of another.
 	.venv-oldest/bin/python $(PYTEST) -W ignore::DeprecationWarning $(PYTEST_ARGS)
 
@@ -100,7 +100,7 @@ docs: $(DOCS_READY) ## Build the documentation into build/docs; warnings are err
 
 .PHONY: bench
 bench: $(DEV_READY) ## Run all benchmarks briefly and print one table; BENCH_ARGS= measures in full, which takes an hour
-	@tests/support/prepare.sh
+	@loadtest/harness/prepare.sh
 	@$(PY) -m loadtest bench $(BENCH_ARGS)
 
 .PHONY: dist

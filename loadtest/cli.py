@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import typer
 
-from loadtest.commands import bench, capacity, chaos, compare, rivals, rooms, run
+from loadtest.bench.command import bench
+from loadtest.chaos.command import chaos
+from loadtest.dual_writes.command import compare
+from loadtest.game.capacity_command import capacity
+from loadtest.game.command import run
+from loadtest.hub.command import rooms
+from loadtest.rivals.command import rivals
 
 __all__ = ["app"]
 
 app = typer.Typer(
     add_completion=False, no_args_is_help=True, rich_markup_mode=None, help="Load tests and benchmarks of zzol_relay."
 )
-app.command()(run.run)
-app.command()(rooms.rooms)
-app.command()(compare.compare)
-app.command()(rivals.rivals)
-app.command()(capacity.capacity)
-app.command()(chaos.chaos)
-app.command()(bench.bench)
+app.command()(run)
+app.command()(rooms)
+app.command()(compare)
+app.command()(rivals)
+app.command()(capacity)
+app.command()(chaos)
+app.command()(bench)

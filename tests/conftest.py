@@ -24,12 +24,12 @@ _ROOT = str(Path(__file__).resolve().parents[1])
 if _ROOT not in sys.path:
     sys.path.insert(0, _ROOT)
 
-from loadtest.proxy import TcpProxy
+from loadtest.harness.mysql9 import DEFAULT_ROOT
+from loadtest.harness.proxy import TcpProxy
 from tests.support.consumers import effects, start_consumer  # noqa: F401 - fixtures
 from tests.support.databases import FILES_ON_MARIADB_11, TABLES, Databases
 from tests.support.direct import publisher  # noqa: F401 - a fixture
 from tests.support.facts import Facts
-from tests.support.mysql9 import DEFAULT_ROOT
 from tests.support.outbox import STREAMS
 from tests.support.processes import Child
 from tests.support.redis_kinds import make_redis
@@ -152,7 +152,7 @@ def engine_driver(request: pytest.FixtureRequest) -> str:
     """``pymysql``; with ``ON_MYSQLDB_TOO`` from tests.support.databases also ``mysqldb``."""
     driver: str = getattr(request, "param", "pymysql")
     if driver == "mysqldb":
-        pytest.importorskip("MySQLdb", reason="mysqlclient is not installed; tests/support/prepare.sh builds it")
+        pytest.importorskip("MySQLdb", reason="mysqlclient is not installed; loadtest/harness/prepare.sh builds it")
     return driver
 
 

@@ -8,7 +8,7 @@ from typing import Any, Literal, TypeVar
 
 from rich.table import Table
 
-from loadtest.bench.services import Services
+from loadtest.harness.servers import Services
 
 __all__ = ["Aim", "Benchmark", "Findings", "Options", "Report", "overview"]
 

@@ -20,8 +20,8 @@ from sqlalchemy.types import String
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.game_events import EVENTS_PER_ROOM, GameEvents
-from loadtest.bench.services import Services, create_tables
-from loadtest.measuring import interleave, median_ratio, percentile
+from loadtest.harness.measuring import interleave, median_ratio, percentile
+from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Event, Relay, Stream, TelemetryEvent
 from zzol_relay.core.telemetry import Settled
 from zzol_relay.database.dialect import utc_after, utc_now

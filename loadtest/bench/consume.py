@@ -15,8 +15,8 @@ from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
-from loadtest.bench.services import Services, create_tables
-from loadtest.measuring import interleave, median_ratio, rates_of
+from loadtest.harness.measuring import interleave, median_ratio, rates_of
+from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Event, InboundEvent, Relay, Settings, Stream, TelemetryEvent
 from zzol_relay.core.events import entry_fields
 from zzol_relay.core.telemetry import ConsumerHandled

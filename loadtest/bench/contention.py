@@ -18,11 +18,11 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.outbox_rows import Rows, replace_rows
-from loadtest.bench.services import Services, create_tables
 from loadtest.chaos.evidence import read_entries, read_outbox
 from loadtest.chaos.verdict import KINDS, Evidence, judge
-from loadtest.measuring import interleave
-from loadtest.processes import Processes
+from loadtest.harness.measuring import interleave
+from loadtest.harness.processes import Processes
+from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Event, Relay, Stream, TelemetryEvent
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.telemetry import LoopFailed

@@ -23,9 +23,9 @@ from sqlalchemy import Engine, text
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.game_events import GameEvents
 from loadtest.bench.outbox_rows import Rows, add_rows
-from loadtest.bench.services import Services, create_tables
-from loadtest.measuring import interleave, median_ratio, percentile
-from tests.support.mysql9 import DEFAULT_ROOT
+from loadtest.harness.measuring import interleave, median_ratio, percentile
+from loadtest.harness.mysql9 import DEFAULT_ROOT
+from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, Stream
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.database.tables import Tables

@@ -13,8 +13,8 @@ from sqlalchemy import Engine, create_engine, text
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.outbox_rows import Rows, replace_rows
-from loadtest.bench.services import Services, create_tables
-from loadtest.measuring import interleave, median_ratio, rates_of
+from loadtest.harness.measuring import interleave, median_ratio, rates_of
+from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, Settings, Stream
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.streams.keys import stream_keys

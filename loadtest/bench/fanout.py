@@ -9,7 +9,7 @@ from collections.abc import Callable
 import redis
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
-from loadtest.bench.hub_processes import (
+from loadtest.harness.hub_processes import (
     JSON,
     PLAIN,
     PROTOBUF,
@@ -22,9 +22,9 @@ from loadtest.bench.hub_processes import (
     receive_all,
     server_usage,
 )
-from loadtest.bench.services import Services
-from loadtest.measuring import median_ratio
-from loadtest.processes import Processes
+from loadtest.harness.measuring import median_ratio
+from loadtest.harness.processes import Processes
+from loadtest.harness.servers import Services
 
 __all__ = ["BENCHMARK", "measure"]
 

@@ -10,8 +10,8 @@ from sqlalchemy import Engine
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.outbox_rows import Rows, add_rows
-from loadtest.bench.services import Services, create_tables
-from loadtest.measuring import interleave, median_ratio, percentile
+from loadtest.harness.measuring import interleave, median_ratio, percentile
+from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Settings
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.database.outbox.poller.claims import ClaimStore

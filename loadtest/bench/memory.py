@@ -12,8 +12,8 @@ import redis
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.outbox_rows import Rows, replace_rows
-from loadtest.bench.services import Services, create_tables
-from loadtest.processes import Processes
+from loadtest.harness.processes import Processes
+from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, TelemetryEvent
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.telemetry import Settled

@@ -15,8 +15,8 @@ from sqlalchemy import Engine
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.game_events import GameEvents
 from loadtest.bench.outbox_rows import Rows, replace_rows
-from loadtest.bench.services import Services, create_tables
-from loadtest.measuring import interleave, median_ratio
+from loadtest.harness.measuring import interleave, median_ratio
+from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, Stream, TelemetryEvent
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.telemetry import Observer

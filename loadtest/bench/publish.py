@@ -14,8 +14,8 @@ import orjson
 import redis.asyncio
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
-from loadtest.bench.services import Services
-from loadtest.measuring import interleave, median_ratio, percentile
+from loadtest.harness.measuring import interleave, median_ratio, percentile
+from loadtest.harness.servers import Services
 from zzol_relay import Event, Relay, Settings, Stream
 
 __all__ = ["BENCHMARK"]

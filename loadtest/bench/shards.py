@@ -13,8 +13,8 @@ from typing import Any
 import redis
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
-from loadtest.bench.services import Services
-from loadtest.measuring import interleave, median_ratio
+from loadtest.harness.measuring import interleave, median_ratio
+from loadtest.harness.servers import Services
 from zzol_relay import Entry, Settings, Stream, Subscription
 from zzol_relay.streams.live.subscription import Feed
 

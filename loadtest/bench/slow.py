@@ -8,9 +8,9 @@ import time
 import redis
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
-from loadtest.bench.hub_processes import clients, hub_server, publish, receive_all, server_usage
-from loadtest.bench.services import Services
-from loadtest.processes import Processes
+from loadtest.harness.hub_processes import clients, hub_server, publish, receive_all, server_usage
+from loadtest.harness.processes import Processes
+from loadtest.harness.servers import Services
 
 __all__ = ["BENCHMARK"]
 

@@ -18,10 +18,10 @@ from typing import Self
 import psutil
 import redis
 
-from loadtest.bench.services import Services
 from loadtest.bench.tap_players import API_KEY, CENTRIFUGE, ROOM, Dialect, Taps, players
-from loadtest.measuring import percentile
-from loadtest.processes import Processes
+from loadtest.harness.measuring import percentile
+from loadtest.harness.processes import Processes
+from loadtest.harness.servers import Services
 from zzol_relay.embedded import free_port
 from zzol_relay.embedded.process import ChildProcess, tail
 

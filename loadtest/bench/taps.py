@@ -13,9 +13,9 @@ from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
-from loadtest.bench.services import Services
 from loadtest.bench.tap_table import ASGI, FLOOR, FULL, QUICK, SERVE, Plan, Program, Table, ms_at
-from loadtest.measuring import interleave
+from loadtest.harness.measuring import interleave
+from loadtest.harness.servers import Services
 from zzol_relay import Relay, Stream
 
 __all__ = ["BENCHMARK", "medians", "ratio", "speed"]

@@ -17,9 +17,9 @@ import redis
 from sqlalchemy import Engine, create_engine
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
-from loadtest.bench.services import Services, create_tables, start_database
-from loadtest.measuring import percentile
-from loadtest.processes import Processes
+from loadtest.harness.measuring import percentile
+from loadtest.harness.processes import Processes
+from loadtest.harness.servers import Services, create_tables, start_database
 from zzol_relay import Relay, Stream, sql_api, stream_keys
 
 __all__ = ["BENCHMARK"]

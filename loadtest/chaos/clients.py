@@ -20,7 +20,7 @@ from sqlalchemy import Engine, text
 from sqlalchemy.exc import OperationalError
 
 from loadtest.chaos.shared import BUSY_ROOMS, CALM, DURABLE, RECEIVED, ActionLog, application_engine, stop_event
-from loadtest.proxy import HOST
+from loadtest.harness.proxy import HOST
 from zzol_relay.cli.logs import configure
 
 __all__: list[str] = []

@@ -9,8 +9,8 @@ from typing import Any
 from sqlalchemy import create_engine, make_url
 from sqlalchemy.pool import NullPool
 
-from loadtest.proxy import HOST, TcpProxy
-from tests.support.waiting import wait_until
+from loadtest.harness.proxy import HOST, TcpProxy
+from loadtest.harness.waiting import wait_until
 from zzol_relay.embedded import DatabaseServer
 
 __all__ = ["DatabasePair", "replication_options"]

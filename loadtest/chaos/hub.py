@@ -18,7 +18,7 @@ from websockets.asyncio.server import serve
 
 from loadtest.chaos.projection import project, report_states, write_states
 from loadtest.chaos.shared import stop_event, streams
-from loadtest.proxy import HOST
+from loadtest.harness.proxy import HOST
 from zzol_relay import Relay, Settings
 from zzol_relay.cli.logs import configure
 from zzol_relay.hub import Member, Snapshot

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Literal, cast
 
 from loadtest.chaos.shared import DURABLE
-from loadtest.run.plan import Fault, Kind, PlanError
+from loadtest.game.plan import Fault, Kind, PlanError
 
 __all__ = ["ACTIVITIES", "PARTS", "Plan", "operations", "schedule"]
 

@@ -11,10 +11,10 @@ from typing import Any
 import redis
 
 from loadtest.chaos.shared import CONSUMED
-from loadtest.proxy import HOST
-from tests.support.cluster import start_cluster
-from tests.support.sentinel import QUICK, SentinelServer
-from tests.support.waiting import wait_until
+from loadtest.harness.cluster import start_cluster
+from loadtest.harness.proxy import HOST
+from loadtest.harness.sentinel import QUICK, SentinelServer
+from loadtest.harness.waiting import wait_until
 from zzol_relay.embedded import RedisServer
 
 __all__ = ["ClusterRedis", "ReplicatedRedis", "SentinelRedis"]

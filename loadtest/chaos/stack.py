@@ -14,15 +14,15 @@ from typing import Self
 from sqlalchemy import Engine, create_engine, text
 from sqlalchemy.pool import NullPool
 
-from loadtest.bench.services import start_database
 from loadtest.chaos.databases import DatabasePair, replication_options
 from loadtest.chaos.losses import RedisLosses
 from loadtest.chaos.plan import Plan
 from loadtest.chaos.redises import ClusterRedis, SentinelRedis
 from loadtest.chaos.shared import TABLES, streams
-from loadtest.proxy import TcpProxy
-from loadtest.run.stack import DURABLE, Program, through
-from tests.support.waiting import wait_until
+from loadtest.game.stack import DURABLE, Program, through
+from loadtest.harness.proxy import TcpProxy
+from loadtest.harness.servers import start_database
+from loadtest.harness.waiting import wait_until
 from zzol_relay import Settings, migrate, sql_api
 from zzol_relay.embedded import RedisServer, free_port
 from zzol_relay.embedded.process import HOST

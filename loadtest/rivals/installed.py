@@ -6,7 +6,7 @@ import os
 import shutil
 from pathlib import Path
 
-from loadtest.run.plan import PlanError
+from loadtest.game.plan import PlanError
 
 __all__ = ["HOME", "INSTALL", "PROGRAMS", "environment", "require"]
 

@@ -17,7 +17,7 @@ from sqlalchemy import Engine, text
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
-from loadtest.bench.hub_processes import KEY
+from loadtest.harness.hub_processes import KEY
 from loadtest.rivals.installed import HOME, PROGRAMS
 from zzol_relay import Relay, Stream, migrate, sql_api
 

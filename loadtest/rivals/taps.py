@@ -5,11 +5,11 @@ from __future__ import annotations
 import functools
 from collections.abc import Collection
 
-from loadtest.bench.services import Services
 from loadtest.bench.tap_players import Dialect
 from loadtest.bench.tap_table import FULL, SERVE, Plan, Program
 from loadtest.bench.taps import medians, ratio, speed
-from loadtest.measuring import interleave
+from loadtest.harness.measuring import interleave
+from loadtest.harness.servers import Services
 from loadtest.rivals.installed import PROGRAMS, environment
 
 __all__ = ["compare_taps"]

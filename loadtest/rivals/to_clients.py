@@ -17,12 +17,12 @@ import psutil
 import redis
 
 from loadtest.bench.fanout import measure
-from loadtest.bench.hub_processes import JSON, KEY, Dialect, hub_server, publish
-from loadtest.bench.services import Services
-from loadtest.processes import Processes
-from loadtest.proxy import TcpProxy
+from loadtest.harness.hub_processes import JSON, KEY, Dialect, hub_server, publish
+from loadtest.harness.processes import Processes
+from loadtest.harness.proxy import TcpProxy
+from loadtest.harness.servers import Services
+from loadtest.harness.tally import tally
 from loadtest.rivals.installed import PROGRAMS, environment
-from loadtest.tally import tally
 from zzol_relay.embedded import RedisServer, free_port, sqlite_url
 from zzol_relay.embedded.process import ChildProcess
 

@@ -16,14 +16,14 @@ import psutil
 import redis
 from sqlalchemy import create_engine
 
-from loadtest.bench.hub_processes import KEY
-from loadtest.bench.services import start_database
-from loadtest.measuring import percentile
-from loadtest.processes import Processes
-from loadtest.proxy import TcpProxy
+from loadtest.harness.hub_processes import KEY
+from loadtest.harness.measuring import percentile
+from loadtest.harness.processes import Processes
+from loadtest.harness.proxy import TcpProxy
+from loadtest.harness.servers import start_database
+from loadtest.harness.tally import tally
 from loadtest.rivals.installed import environment
 from loadtest.rivals.outboxes import OUTBOXES, Outbox, Site
-from loadtest.tally import tally
 from zzol_relay.embedded import RedisServer
 from zzol_relay.embedded.process import ChildProcess, tail
 

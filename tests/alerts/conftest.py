@@ -29,7 +29,7 @@ def _database_kind() -> str:
 @pytest.fixture
 def prometheus(tmp_path):
     if shutil.which("promtool") is None:
-        reason = "no promtool on PATH; tests/support/prepare.sh installs it"
+        reason = "no promtool on PATH; loadtest/harness/prepare.sh installs it"
         if os.environ.get("CI") == "true":
             pytest.fail(reason, pytrace=False)
         pytest.skip(reason)

@@ -64,7 +64,7 @@ def balancer(name: str, directory: Path, ports: Sequence[int]) -> Iterator[tuple
     program = find_program(name)
     if program is None:
         assert os.environ.get("CI") != "true", f"{name} is missing"
-        pytest.skip(f"{name} is missing (tests/support/prepare.sh)")
+        pytest.skip(f"{name} is missing (loadtest/harness/prepare.sh)")
     authority, port, pem, file = Authority(directory), free_port(), directory / "game.pem", directory / "config"
     certificate = authority.issue()
     pem.write_text(certificate.cert.read_text() + certificate.key.read_text())

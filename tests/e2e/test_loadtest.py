@@ -11,8 +11,8 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from loadtest.cli import app
-from loadtest.run.plan import Plan, PlanError
-from loadtest.run.stack import Stack
+from loadtest.game.plan import Plan, PlanError
+from loadtest.game.stack import Stack
 from zzol_relay.embedded import free_port
 
 # With these rules an evening takes two or three seconds.
@@ -46,7 +46,7 @@ def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 @pytest.mark.timeout(240)
 def test_a_short_run_and_its_reports(tmp_path, monkeypatch):
     # As if the host kept a quarter of a CPU.
-    monkeypatch.setattr("loadtest.run.session.stolen_seconds", lambda: time.time() / 4)
+    monkeypatch.setattr("loadtest.game.session.stolen_seconds", lambda: time.time() / 4)
     report, page = tmp_path / "r.json", tmp_path / "r.html"
     ran = loadtest(
         *("run", "--rooms", "4", "--players", "3", "--seconds", "6", "--creations", "3", "--instances", "2", *PACE),

@@ -6,7 +6,7 @@ import json
 from typer.testing import CliRunner
 
 from loadtest.cli import app
-from loadtest.tally import tally
+from loadtest.harness.tally import tally
 from tests.support.hub import serving
 
 

@@ -5,8 +5,8 @@ from functools import partial
 import pytest
 from sqlalchemy import create_engine
 
-from loadtest.bench.services import create_tables, start_database
-from loadtest.proxy import TcpProxy
+from loadtest.harness.proxy import TcpProxy
+from loadtest.harness.servers import create_tables, start_database
 from tests.support.databases import ON_ONE_DATABASE, create_user
 from tests.support.facts import failure_of
 from tests.support.outbox import STREAMS, column, execute

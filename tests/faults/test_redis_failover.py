@@ -9,7 +9,7 @@ import pytest
 import redis
 from sqlalchemy.orm import Session
 
-from loadtest.proxy import TcpProxy
+from loadtest.harness.proxy import TcpProxy
 from tests.support.consumers import order
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import serving

@@ -11,7 +11,7 @@ from sqlalchemy import create_engine, event, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from loadtest.proxy import HOST, TcpProxy
+from loadtest.harness.proxy import HOST, TcpProxy
 from tests.support.cli import WORKER, run_cli
 from tests.support.facts import failure_of
 from tests.support.outbox import record

@@ -10,10 +10,10 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from loadtest.proxy import TcpProxy
+from loadtest.harness.proxy import TcpProxy
+from loadtest.harness.sentinel import QUICK, SentinelServer
 from tests.support.direct import tap
 from tests.support.older import Older, older_redis
-from tests.support.sentinel import QUICK, SentinelServer
 from tests.support.subscriptions import KEY, add
 from tests.support.waiting import until, wait_until
 from zzol_relay import BrokerError, Event, Settings, Stream

@@ -12,7 +12,7 @@ from sqlalchemy import event
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
-from loadtest.proxy import TcpProxy
+from loadtest.harness.proxy import TcpProxy
 from tests.support.hub import TOKENS, add, key
 from tests.support.outbox import column, execute
 from tests.support.waiting import until

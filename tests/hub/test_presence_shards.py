@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 import redis
 
-from tests.support.cluster import start_cluster
+from loadtest.harness.cluster import start_cluster
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import serving
 from tests.support.waiting import until

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import redis
 
+from loadtest.harness.cluster import start_cluster
 from tests.faults.test_subscription_faults import replicated  # noqa: F401
-from tests.support.cluster import start_cluster
 from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError, ConfigurationError, InvalidEventError, Stream, stream_keys
 from zzol_relay.core.telemetry import ListenerFailed, LoopFailed

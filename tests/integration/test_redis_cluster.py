@@ -11,7 +11,7 @@ import pytest
 import redis
 from prometheus_client import CollectorRegistry
 
-from tests.support.cluster import Cluster, start_cluster
+from loadtest.harness.cluster import Cluster, start_cluster
 from tests.support.consumers import record, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.direct import has_closed

@@ -6,7 +6,7 @@ from urllib.parse import quote
 import pytest
 import redis
 
-from tests.support.sentinel import SentinelServer
+from loadtest.harness.sentinel import SentinelServer
 from zzol_relay import BrokerUnavailableError, ConfigurationError, Relay
 from zzol_relay.embedded import RedisServer, free_port
 from zzol_relay.streams.servers.async_client import AsyncClient

@@ -7,12 +7,12 @@ import pytest
 import redis
 from sqlalchemy.orm import Session
 
+from loadtest.harness.cluster import start_cluster
+from loadtest.harness.sentinel import QUICK, SentinelServer
 from tests.integration.test_reshard_live import by_room, remember
-from tests.support.cluster import start_cluster
 from tests.support.consumers import write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import serving
-from tests.support.sentinel import QUICK, SentinelServer
 from tests.support.waiting import until, wait_until
 from zzol_relay import Event, Stream
 from zzol_relay.core.telemetry import Restored

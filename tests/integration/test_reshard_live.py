@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 from sqlalchemy.orm import Session
 
-from tests.support.cluster import start_cluster
+from loadtest.harness.cluster import start_cluster
 from tests.support.consumers import write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import serving

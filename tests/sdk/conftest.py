@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.server import serve
 
-from loadtest.proxy import TcpProxy
+from loadtest.harness.proxy import TcpProxy
 from tests.sdk.clients import PATIENCE, Client, Clients
 from tests.sdk.server import STREAMS
 from tests.support.browser import launch_options

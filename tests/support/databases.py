@@ -12,7 +12,7 @@ from sqlalchemy import URL, Connection, Engine, create_engine, text
 from sqlalchemy.exc import OperationalError, SQLAlchemyError
 from sqlalchemy.pool import NullPool
 
-from tests.support.mysql9 import MARIADB_ROOT, ChrootMariaDB, ChrootMySQL, why_not
+from loadtest.harness.mysql9 import MARIADB_ROOT, ChrootMariaDB, ChrootMySQL, why_not
 from zzol_relay.core.errors import EmbeddedServiceError
 from zzol_relay.database.tables import Tables
 from zzol_relay.embedded import DatabaseServer

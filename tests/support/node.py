@@ -1,4 +1,4 @@
-"""Finds Node and the client libraries that ``tests/support/prepare.sh clients`` installs."""
+"""Finds Node and the client libraries that ``loadtest/harness/prepare.sh clients`` installs."""
 
 import os
 import shutil
@@ -13,7 +13,7 @@ def installed(name: str) -> Path:
     root = Path(sys.prefix) / "clients"
     if shutil.which("node") and (root / "installed").exists():
         return root / name
-    reason = "Node or the client libraries are missing (tests/support/prepare.sh clients)"
+    reason = "Node or the client libraries are missing (loadtest/harness/prepare.sh clients)"
     if os.environ.get("CI") == "true":
         pytest.fail(reason, pytrace=False)
     pytest.skip(reason)

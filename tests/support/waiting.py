@@ -1,16 +1,11 @@
 """Waits until a condition is true."""
 
 import asyncio
-import time
 from collections.abc import Callable
 
+from loadtest.harness.waiting import wait_until
 
-def wait_until(condition: Callable[[], object], timeout: float = 15.0) -> None:
-    """Return when ``condition()`` is true; fails the test after ``timeout`` seconds."""
-    deadline = time.monotonic() + timeout
-    while not condition():
-        assert time.monotonic() < deadline, f"not true after {timeout:g} s"
-        time.sleep(0.01)
+__all__ = ["until", "wait_until"]
 
 
 async def until(condition: Callable[[], object], timeout: float = 15.0) -> None:

@@ -15,16 +15,16 @@ from game_server.demo.bots import Request
 from game_server.demo.evidence import Row, Rows
 from game_server.demo.verdict import PathVerdict, Verdict
 from loadtest.cli import app
-from loadtest.compare.backend import Requests
-from loadtest.compare.session import Schedule, outcome_of
-from loadtest.run.capacity import find_capacity
-from loadtest.run.faults import Occurrence, recovered_after
-from loadtest.run.machine import stolen_seconds
-from loadtest.run.plan import FAULTS, Fault, Pace, Plan, PlanError, Thresholds, parse_fault
-from loadtest.run.player import PlayerLog
-from loadtest.run.player_process import ProcessLog
-from loadtest.run.result import Judgement, Result, add_commit_samples, check_thresholds, judgement_of, recoveries
-from loadtest.run.samples import COMMIT, INPUT, MOVE, Samples
+from loadtest.dual_writes.backend import Requests
+from loadtest.dual_writes.session import Schedule, outcome_of
+from loadtest.game.capacity import find_capacity
+from loadtest.game.plan import FAULTS, Fault, Pace, Plan, PlanError, Thresholds, parse_fault
+from loadtest.game.player import PlayerLog
+from loadtest.game.player_process import ProcessLog
+from loadtest.game.result import Judgement, Result, add_commit_samples, check_thresholds, judgement_of, recoveries
+from loadtest.game.samples import COMMIT, INPUT, MOVE, Samples
+from loadtest.harness.faults import Occurrence, recovered_after
+from loadtest.harness.machine import stolen_seconds
 from tests.support.processes import ROOT
 
 FAULT = Fault("redis-down", 10.0, 5.0)

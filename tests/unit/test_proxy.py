@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from loadtest.proxy import TcpProxy
+from loadtest.harness.proxy import TcpProxy
 from tests.support.waiting import wait_until
 
 

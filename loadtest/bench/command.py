@@ -1,0 +1,59 @@
+"""``python -m loadtest bench``."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import orjson
+import typer
+from rich.console import Console
+
+from loadtest.bench import BENCHMARKS
+from loadtest.bench.benchmark import Options, Report, overview
+from loadtest.harness.commands import Database
+from loadtest.harness.servers import Services
+
+__all__ = ["bench"]
+
+
+def bench(
+    name: Annotated[str, typer.Argument(help="The benchmark to run; see --list. Without a name, all run.")] = "",
+    listing: Annotated[bool, typer.Option("--list", help="List the benchmarks.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print only the JSON object.")] = False,
+    db: Annotated[Database, typer.Option(help="The database server to start.")] = Database.MARIADB,
+    quick: Annotated[bool, typer.Option(help="Only show that it runs. The figures mean nothing.")] = False,
+    rounds: Annotated[int, typer.Option(min=0, help="The number of rounds. 0: the benchmark's default.")] = 0,
+    seconds: Annotated[
+        float, typer.Option(min=0, help="How long fanout, taps and slow measure. 0: the benchmark's default.")
+    ] = 0,
+) -> None:
+    """Run a benchmark, or all of them, on a private database and Redis.
+
+    The last line of a benchmark's output is one JSON object. If all run, a table of their aims comes at the end.
+    """
+    if listing:
+        for benchmark in BENCHMARKS.values():
+            typer.echo(f"{benchmark.name:10} {benchmark.summary}")
+        return
+    if name and name not in BENCHMARKS:
+        raise typer.BadParameter(f"{name!r} is none of: {', '.join(BENCHMARKS)}", param_hint="NAME")
+    options = Options(quick, rounds, seconds)
+
+    def measure(name: str) -> Report:
+        with Services(db.value) as services:
+            return BENCHMARKS[name].measure(services, options)
+
+    if name:
+        report = measure(name)
+        if not as_json:
+            Console().print(report.as_table())
+        typer.echo(orjson.dumps(report.as_json()).decode())
+        return
+    console, reports = Console(stderr=as_json), []
+    for number, benchmark in enumerate(BENCHMARKS.values(), 1):
+        console.print(f"{number} of {len(BENCHMARKS)}: {benchmark.name}, {benchmark.summary}", highlight=False)
+        reports.append(measure(benchmark.name))
+        if as_json:
+            typer.echo(orjson.dumps(reports[-1].as_json()).decode())
+    if not as_json:
+        console.print(overview(reports))

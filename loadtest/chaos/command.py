@@ -1,0 +1,140 @@
+"""``python -m loadtest chaos``."""
+
+from __future__ import annotations
+
+import dataclasses
+import shutil
+import tempfile
+from collections import Counter
+from collections.abc import Sequence
+from enum import StrEnum
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+from rich.console import Console
+from rich.table import Table
+
+from loadtest.chaos.evidence import find_in_logs
+from loadtest.chaos.facts import Finding
+from loadtest.chaos.plan import PARTS, Plan, operations, schedule
+from loadtest.chaos.session import Outcome, run
+from loadtest.chaos.verdict import KINDS, PATHS
+from loadtest.harness.commands import Database, console_for, exit_on_errors, write_json
+
+__all__ = ["chaos"]
+
+_EXAMPLES = 2
+
+
+class _Redis(StrEnum):
+    SINGLE = "single"
+    SENTINEL = "sentinel"
+    CLUSTER = "cluster"
+
+
+def chaos(
+    seconds: Annotated[float, typer.Option(min=8, help="How long things fail.")] = 60.0,
+    seed: Annotated[int, typer.Option(help="The seed of the faults and of what the producers do.")] = 1,
+    without: Annotated[
+        list[str] | None, typer.Option(help=f"Leave out a part; repeatable. Parts: {', '.join(PARTS)}.")
+    ] = None,
+    patience: Annotated[
+        float, typer.Option(min=10, help="What has not moved for so many seconds afterwards is stuck.")
+    ] = 20.0,
+    db: Annotated[Database, typer.Option(help="The database server to start.")] = Database.MARIADB,
+    db_replica: Annotated[
+        bool, typer.Option("--db-replica", help="Give the database a replica, with switchovers and a failover.")
+    ] = False,
+    redis: Annotated[_Redis, typer.Option(help="One Redis, or several with failovers.")] = _Redis.SINGLE,
+    json: Annotated[Path | None, typer.Option(help="Write the result to this file; - for standard output.")] = None,
+) -> None:
+    """Let everything fail at once, and check that every event still arrives once and in order.
+
+    The exit code is 0 if nothing was lost, invented, duplicated, out of order, dead or stuck, and 1 if something was.
+    It is 2 if the options are wrong or a server cannot be started.
+    """
+    console = console_for(json)
+    with exit_on_errors():
+        plan = Plan(
+            seconds=seconds,
+            seed=seed,
+            patience=patience,
+            db=db.value,
+            db_replica=db_replica,
+            redis=redis.value,
+            without=frozenset(without or ()),
+        )
+        console.print(f"seed {seed}, faults: {' '.join(map(str, schedule(plan)))}", soft_wrap=True)
+        console.print(f"operator: {' '.join(map(str, operations(plan)))}", soft_wrap=True)
+        console.print(f"with: {' '.join(plan.activities)}", soft_wrap=True)
+        directory = Path(tempfile.mkdtemp(prefix="zzol-chaos-"))
+        with console.status("…") as status:
+            outcome = run(plan, directory, progress=status.update)
+    _show(console, outcome, directory)
+    write_json(json, _as_json(plan, outcome, directory))
+    if outcome.findings:
+        console.print(f"logs: {directory}")
+        raise typer.Exit(1)
+    shutil.rmtree(directory)
+
+
+def _show(console: Console, outcome: Outcome, directory: Path) -> None:
+    for one in outcome.faults:
+        what = " ".join((one.fault.kind, *one.killed))
+        console.print(f"{one.began - outcome.began:6.1f} s  {what}, {one.over - one.began:.1f} s")
+    settled = "something is stuck" if outcome.settled is None else f"settled after {outcome.settled:.1f} s"
+    console.print(
+        f"{outcome.committed} events committed, {outcome.entries} entries, {outcome.handled} handled; {settled}"
+    )
+    if outcome.restored or outcome.gone:
+        console.print(f"Redis lost {outcome.restored} recorded events (sent again) and {outcome.gone} direct ones")
+    console.print(", ".join(f"{count} {what}" for what, count in outcome.did.most_common()), soft_wrap=True)
+    counts = Counter((finding.path, finding.kind) for finding in outcome.findings)
+    table = Table(box=None, pad_edge=False)
+    table.add_column("")
+    for kind in KINDS:
+        table.add_column(kind.replace("_", " "), justify="right")
+    for path in PATHS:
+        table.add_row(
+            path.replace("_", " "), *(f"[bold red]{n}[/]" if (n := counts[path, kind]) else "0" for kind in KINDS)
+        )
+    console.print(table)
+    for finding, lines in _examples(outcome.findings, directory):
+        console.print(f"{finding.path}, {finding.kind}: {finding.event_id} {finding.about}", style="red", markup=False)
+        for line in lines:
+            console.print(f"    {line}", markup=False, soft_wrap=True)
+
+
+def _examples(findings: Sequence[Finding], directory: Path) -> list[tuple[Finding, list[str]]]:
+    """The first few findings of each kind, with the lines about them in all logs."""
+    seen: Counter[tuple[str, str]] = Counter()
+    examples = []
+    for finding in findings:
+        seen[finding.path, finding.kind] += 1
+        if seen[finding.path, finding.kind] <= _EXAMPLES:
+            examples.append((finding, find_in_logs(directory, finding.event_id) if finding.event_id else []))
+    return examples
+
+
+def _as_json(plan: Plan, outcome: Outcome, directory: Path) -> dict[str, Any]:
+    counts = Counter((finding.path, finding.kind) for finding in outcome.findings)
+    return {
+        "ok": not outcome.findings,
+        "verdict": {path: {kind: counts[path, kind] for kind in KINDS} for path in PATHS},
+        "examples": [
+            {**dataclasses.asdict(finding), "trace": lines} for finding, lines in _examples(outcome.findings, directory)
+        ],
+        "faults": [str(one.fault) for one in outcome.faults],
+        "committed": outcome.committed,
+        "entries": outcome.entries,
+        "handled": outcome.handled,
+        "restored": outcome.restored,
+        "gone": outcome.gone,
+        "did": dict(outcome.did),
+        "settled": outcome.settled,
+        "seed": plan.seed,
+        "seconds": plan.seconds,
+        "activities": plan.activities,
+        "without": sorted(plan.without),
+    }

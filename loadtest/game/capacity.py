@@ -1,0 +1,87 @@
+"""Finds out how many players the servers can take: raises the load until a threshold breaks, and says what was full."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections.abc import Callable, Iterator
+
+from loadtest.game.plan import Plan
+from loadtest.game.result import Result, means
+from loadtest.game.samples import INPUT
+
+__all__ = ["Step", "find_capacity", "limit_of"]
+
+_FULL = 0.85
+"""A part is full if it uses this share of its CPUs."""
+_GROWTH = 1.5
+_REFINEMENTS = 2
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Step:
+    """One load. ``p99`` is from input to client in ms. If it was too much, ``why`` and ``limit`` say more."""
+
+    rooms: int
+    players: int
+    p99: float | None
+    held: bool
+    why: tuple[str, ...]
+    limit: str
+
+
+def find_capacity(plan: Plan, play: Callable[[Plan], Result], *, most: int = 4096) -> Iterator[Step]:
+    """Raise the number of rooms by half until a threshold breaks, or to ``most``. Then try twice in between."""
+    rooms, held, broken = plan.rooms, 0, 0
+    while rooms <= most:
+        step = _try(plan, rooms, play)
+        yield step
+        if not step.held:
+            broken = rooms
+            break
+        held = rooms
+        rooms = max(rooms + 1, int(rooms * _GROWTH))
+    for _ in range(_REFINEMENTS):
+        middle = (held + broken) // 2
+        if not broken or middle in (held, broken):
+            return
+        step = _try(plan, middle, play)
+        yield step
+        if step.held:
+            held = middle
+        else:
+            broken = middle
+
+
+def limit_of(cpu: dict[str, float], cpus: int, instances: int, processes: int) -> str:
+    """What was full, judging by the CPUs that each part used on average."""
+    total = sum(cpu.values())
+    if cpu.get("clients", 0.0) >= _FULL * processes:
+        return f"the load generator: its {processes} process(es) are full; use more, or another machine"
+    if total >= _FULL * cpus:
+        shares = ", ".join(f"{part} {share:.2f}" for part, share in sorted(cpu.items(), key=lambda pair: -pair[1]))
+        return f"the machine: {total:.2f} of {cpus} CPUs in use ({shares})"
+    if sum(used for part, used in cpu.items() if part.startswith("game-")) >= _FULL * instances:
+        return f"the game servers: each uses one core, and it is full; use more than {instances}"
+    busiest = max(cpu, key=lambda part: cpu[part], default="nobody")
+    return (
+        f"no CPU on average: {total:.2f} of {cpus} in use, most by {busiest}; look for short bursts, and at the disk"
+        " and the network"
+    )
+
+
+def _try(plan: Plan, rooms: int, play: Callable[[Plan], Result]) -> Step:
+    plan = dataclasses.replace(plan, rooms=rooms)
+    result = play(plan)
+    summary = result.ways.get(INPUT)
+    why = (*result.broken, *(() if result.judgement.ok else ("the verdict is not 0",)))
+    cpu = means([reading.cpu for reading in result.readings])
+    limit = limit_of(cpu, os.cpu_count() or 1, plan.instances, plan.client_processes)
+    return Step(
+        rooms,
+        rooms * plan.players,
+        None if summary is None else summary.p99,
+        not why,
+        why,
+        f"{limit}. {result.warning}".rstrip() if why else "",
+    )

@@ -1,0 +1,128 @@
+"""``python -m loadtest run``."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from rich.console import Console
+from rich.progress import BarColumn, Progress, TextColumn
+
+from loadtest.game.monitor import Reading
+from loadtest.game.page import render
+from loadtest.game.plan import FAULTS, RULES, Pace, Plan, Thresholds, parse_fault
+from loadtest.game.player_process import Counts
+from loadtest.game.result import Result
+from loadtest.game.session import run as run_plan
+from loadtest.game.table import conclusion, progress_line
+from loadtest.harness.commands import console_for, exit_on_errors, write_json
+
+__all__ = ["GameDatabase", "Mode", "run", "run_with_progress"]
+
+_FAULT_HELP = (
+    "KIND@SECOND or KIND@SECOND:SECONDS; repeatable. Not together with --target. Kinds: " + ", ".join(FAULTS) + "."
+)
+
+
+class GameDatabase(StrEnum):
+    """The databases that the game can use."""
+
+    MARIADB = "mariadb"
+    MYSQL = "mysql"
+    SQLITE = "sqlite"
+
+
+class Mode(StrEnum):
+    """The relay's modes."""
+
+    HYBRID = "hybrid"
+    POLLING = "polling"
+
+
+def run(
+    rooms: Annotated[int, typer.Option(min=1, help="The number of rooms that are played in at a time.")] = 20,
+    players: Annotated[int, typer.Option(min=2, max=9, help="Players in each room.")] = 5,
+    seconds: Annotated[float, typer.Option(min=1, help="How long to play, after the ramp.")] = 30.0,
+    ramp: Annotated[float, typer.Option(min=0, help="Seconds in which the first rooms open.")] = 5.0,
+    target: Annotated[
+        list[str] | None,
+        typer.Option(help="ws://… of your own deployment; repeatable. Without it, servers are started."),
+    ] = None,
+    db: Annotated[
+        GameDatabase, typer.Option(help="The database to start. sqlite: for first steps.")
+    ] = GameDatabase.MARIADB,
+    instances: Annotated[int, typer.Option(min=1, max=8, help="The number of game servers to start.")] = 1,
+    routed: Annotated[bool, typer.Option(help="Send the players of a room to the server of its shard.")] = False,
+    own_cores: Annotated[bool, typer.Option(help="Give each game server a core to itself. Needs Linux.")] = False,
+    count_work: Annotated[bool, typer.Option(help="Count what each game server reads and delivers.")] = False,
+    mode: Annotated[Mode, typer.Option(help="The relay's mode.")] = Mode.HYBRID,
+    creations: Annotated[float, typer.Option(min=0, help="Further rooms that are created a second.")] = 0.0,
+    fault: Annotated[list[str] | None, typer.Option(help=_FAULT_HELP)] = None,
+    processes: Annotated[int, typer.Option(min=0, help="Processes with players. 0: one less than CPUs.")] = 0,
+    think: Annotated[tuple[float, float], typer.Option(help="Seconds until a player reacts, from and to.")] = (
+        0.4,
+        2.5,
+    ),
+    taps: Annotated[float, typer.Option(min=0.1, max=5, help="Tap messages a second in a race.")] = 4.0,
+    drops: Annotated[float, typer.Option(min=0, max=1, help="Share of players who lose their connection.")] = 0.05,
+    slow: Annotated[float, typer.Option(min=0, max=1, help="Share of players who stop reading at times.")] = 0.02,
+    drain: Annotated[float, typer.Option(min=0, help="Seconds that rooms have to end when the time is over.")] = 45.0,
+    rules: Annotated[str, typer.Option(help="Durations of the rooms as JSON.", show_default=False)] = RULES,
+    seed: Annotated[int, typer.Option(help="The seed of everything random.")] = 1,
+    max_input_p99: Annotated[float | None, typer.Option(help="Threshold in ms.")] = None,
+    max_commit_p99: Annotated[float | None, typer.Option(help="Threshold in ms.")] = None,
+    max_errors: Annotated[int | None, typer.Option(help="Threshold.")] = None,
+    json: Annotated[Path | None, typer.Option(help="Write the result to this file; - for standard output.")] = None,
+    html: Annotated[Path | None, typer.Option(help="Write a report to this file.")] = None,
+) -> None:
+    """Let simulated players play, break things, and check that nothing was lost.
+
+    The exit code is 0 if every promise and threshold was kept, 1 if not, and 2 if the options are wrong or a server
+    cannot be started.
+    """
+    console = console_for(json)
+    with exit_on_errors():
+        plan = Plan(
+            rooms=rooms,
+            players=players,
+            seconds=seconds,
+            ramp=ramp,
+            processes=processes,
+            creations=creations,
+            drain=drain,
+            seed=seed,
+            targets=tuple(target or ()),
+            db=db.value,
+            instances=instances,
+            routed=routed,
+            own_cores=own_cores,
+            count_work=count_work,
+            mode=mode.value,
+            rules=rules,
+            faults=tuple(parse_fault(text) for text in fault or ()),
+            pace=Pace(think, taps, 0.05, drops, slow),
+            thresholds=Thresholds(max_input_p99, max_commit_p99, max_errors),
+        )
+        result = run_with_progress(plan, console)
+    for part in conclusion(result):
+        console.print(part)
+    if html is not None:
+        html.write_text(render(result), encoding="utf-8")
+        console.print(f"report: {html}")
+    write_json(json, result.as_json())
+    raise typer.Exit(0 if result.ok else 1)
+
+
+def run_with_progress(plan: Plan, console: Console) -> Result:
+    """Run the plan, with a progress bar. Raises ``EmbeddedServiceError``."""
+    seconds = plan.ramp + plan.seconds
+    with Progress(TextColumn("{task.description}"), BarColumn(20), console=console, transient=True) as bar:
+        task = bar.add_task("starting", total=seconds)
+
+        def show(at: float, counts: Counts, reading: Reading | None) -> None:
+            description = progress_line(at, seconds, counts, reading)
+            bar.update(task, completed=min(at, seconds), description=description)
+
+        return run_plan(plan, show)

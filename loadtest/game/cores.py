@@ -1,0 +1,29 @@
+"""Keeps the simulated players, Redis and the database off the cores of the game servers, as in a deployment."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator
+
+from loadtest.game.plan import PlanError
+
+__all__ = ["reserve_cores"]
+
+
+@contextlib.contextmanager
+def reserve_cores(count: int) -> Iterator[list[int]]:
+    """Yields ``count`` cores. This thread does not use them, nor does anything that it starts. Raises ``PlanError``."""
+    if not count:
+        yield []
+        return
+    if not hasattr(os, "sched_setaffinity"):
+        raise PlanError("--own-cores works on Linux only")
+    cores = sorted(os.sched_getaffinity(0))
+    if len(cores) <= count:
+        raise PlanError(f"--own-cores needs {count + 1} cores, one more than --instances; there are {len(cores)}")
+    os.sched_setaffinity(0, cores[count:])
+    try:
+        yield cores[:count]
+    finally:
+        os.sched_setaffinity(0, cores)

@@ -1,0 +1,241 @@
+"""The result of a load test, from which the table, the JSON and the HTML report are made."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from game_server.demo.evidence import Rows
+from game_server.demo.verdict import Verdict
+from loadtest.game.monitor import Reading
+from loadtest.game.plan import Plan, Thresholds
+from loadtest.game.player import PlayerLog
+from loadtest.game.player_process import ProcessLog
+from loadtest.game.samples import COMMIT, CREATE, INPUT, MOVE, Samples, Summary
+from loadtest.harness.faults import Occurrence, recovered_after
+
+__all__ = [
+    "Judgement",
+    "Recovery",
+    "Result",
+    "add_commit_samples",
+    "check_thresholds",
+    "judgement_of",
+    "means",
+    "peaks",
+    "recoveries",
+]
+
+_SETTLING = 1.0
+"""Seconds after a fault that still belong to it."""
+_DISTURBING = 0.02
+"""Stolen CPUs that are enough to show in a p99."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Judgement:
+    """What the evidence says. The first five counts must be 0.
+
+    - ``stuck``: rooms that did not end, and players who came back and were not let in.
+    - ``acknowledged_and_lost``: direct inputs that Redis had acknowledged and lost with its memory. They are no fault
+      of the relay.
+    - ``clients_only``: only the clients' logs were compared, because the database and the stream are not ours to read.
+    """
+
+    clients_only: bool = False
+    lost: int = 0
+    duplicated: int = 0
+    out_of_order: int = 0
+    wrong_results: int = 0
+    stuck: int = 0
+    acknowledged_and_lost: int = 0
+    detail: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    problems: Sequence[str] = ()
+
+    @property
+    def ok(self) -> bool:
+        """Whether every promise was kept."""
+        return not (self.lost or self.duplicated or self.out_of_order or self.wrong_results or self.stuck)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Recovery:
+    """How a fault went. ``inputs`` and ``outbox`` are the seconds from its end until inputs worked again, and until the
+    outbox was empty. None means not within 30 s. ``refused`` counts the inputs that failed."""
+
+    fault: str
+    at: float
+    lasted: float
+    inputs: float | None
+    outbox: float | None
+    refused: int
+    went_wrong: str = ""
+
+
+@dataclasses.dataclass(slots=True)
+class Result:
+    """``began`` is in Unix seconds. ``ways`` leaves out the time of faults; ``everything`` includes it.
+
+    ``stage`` describes versions and machine, ``broken`` the thresholds that were not kept. ``work`` is by server.
+    ``stolen_cpus`` is how many CPUs of this virtual machine waited for their host, on average.
+    """
+
+    plan: Plan
+    began: float
+    seconds: float
+    stage: Mapping[str, Any]
+    samples: Samples
+    readings: Sequence[Reading]
+    ways: Mapping[str, Summary]
+    everything: Mapping[str, Summary]
+    recoveries: Sequence[Recovery]
+    judgement: Judgement
+    rooms_begun: int
+    rooms_done: int
+    players: int
+    closes: Mapping[int, int]
+    clock: str
+    broken: Sequence[str] = ()
+    stolen_cpus: float = 0.0
+    work: Mapping[str, Mapping[str, int]] = dataclasses.field(default_factory=dict)
+
+    @property
+    def ok(self) -> bool:
+        """Whether all promises and thresholds were kept."""
+        return self.judgement.ok and not self.broken
+
+    @property
+    def warning(self) -> str:
+        """Why the latencies say little about the servers, or ''."""
+        if self.stolen_cpus < _DISTURBING:
+            return ""
+        return (
+            f"This virtual machine had to wait for its host: {self.stolen_cpus:.2f} CPUs on average (steal time)."
+            " That adds to the latencies. Measure again, or on dedicated cores."
+        )
+
+    def as_json(self) -> dict[str, Any]:
+        """For ``--json``."""
+        return {
+            "ok": self.ok,
+            "verdict": dataclasses.asdict(self.judgement) | {"ok": self.judgement.ok},
+            "broken": list(self.broken),
+            "ways": {way: dataclasses.asdict(summary) for way, summary in self.ways.items()},
+            "ways_with_faults": {way: dataclasses.asdict(summary) for way, summary in self.everything.items()},
+            "errors": dict(self.samples.errors.most_common()),
+            "recoveries": [dataclasses.asdict(one) for one in self.recoveries],
+            "rooms": {"begun": self.rooms_begun, "done": self.rooms_done},
+            "players": self.players,
+            "frames": self.samples.frames,
+            "frames_per_s": round(self.samples.frames / self.seconds, 1),
+            "closes": {str(code): count for code, count in sorted(self.closes.items())},
+            "cpu": means([reading.cpu for reading in self.readings]),
+            "stolen_cpus": self.stolen_cpus,
+            "work": self.work,
+            "rss_mib": peaks([reading.rss_mib for reading in self.readings]),
+            "redis_per_s": _mean([reading.redis_per_s for reading in self.readings]),
+            "sql_per_s": _mean([reading.sql_per_s for reading in self.readings]),
+            "clock": self.clock,
+            "plan": {
+                **dataclasses.asdict(self.plan), "faults": [str(fault) for fault in self.plan.faults],
+            },
+            "stage": dict(self.stage),
+        }  # fmt: skip
+
+
+def judgement_of(verdict: Verdict, log: ProcessLog, *, erased: bool = False, clients_only: bool = False) -> Judgement:
+    """The game's verdict, and the rooms that got stuck. ``erased``: a fault has erased Redis's memory."""
+    outbox, direct = verdict.outbox, verdict.direct
+    problems = [*verdict.problems, *(f"room {code} did not come to its end" for code in log.stuck)]
+    detail = dataclasses.asdict(verdict)
+    del detail["problems"]
+    return Judgement(
+        clients_only=clients_only,
+        lost=outbox.lost + (0 if erased else direct.lost),
+        duplicated=outbox.duplicated + direct.duplicated,
+        out_of_order=outbox.out_of_order + direct.out_of_order,
+        wrong_results=verdict.differing + verdict.torn + verdict.ghosts + verdict.unsettled,
+        stuck=len(log.stuck) + (0 if erased else verdict.turned_away),
+        acknowledged_and_lost=direct.lost if erased else 0,
+        detail=detail,
+        problems=problems[:20],
+    )
+
+
+def add_commit_samples(
+    rows: Rows, event_ids: Mapping[str, str], players: Sequence[PlayerLog], samples: Samples
+) -> None:
+    """Add the latency from commit to client, for each outbox event and each client that got it.
+
+    ``event_ids`` are by entry id. The latency begins with the row's ``created_at``, a little before the commit, and
+    ends by the client's clock, which is the same machine's. Clients that read slowly on purpose, or were away, do not
+    count.
+    """
+    created = {row.event_id: row.created for row in rows.outbox}
+    room_created = {row.room: row.created for row in rows.outbox if row.sequence == 1}
+    for player in players:
+        if player.host and player.welcomes and player.code in room_created:
+            at = room_created[player.code]
+            samples.add(COMMIT, at / 1000, player.welcome_times[0] - at)
+        if player.slow:
+            continue
+        reconnected = player.welcome_times[1:]
+        for (entry_id, type_), arrived in zip(player.events, player.event_times, strict=True):
+            if type_ not in ("minigame.recorded", "roulette.recorded"):
+                continue
+            at = created.get(event_ids.get(entry_id, ""), 0.0)
+            if at and not any(at - 1000 <= back <= arrived for back in reconnected):
+                samples.add(COMMIT, at / 1000, arrived - at)
+
+
+def recoveries(
+    occurrences: Sequence[Occurrence], samples: Samples, began: float
+) -> tuple[list[Recovery], list[tuple[float, float]]]:
+    """How each fault went, and the times (Unix seconds) that it disturbed."""
+    done = sorted([*samples.at.get(MOVE, ()), *samples.at.get(INPUT, ())])
+    failed = sorted(samples.error_times)
+    found, spans = [], []
+    for one in sorted(occurrences, key=lambda each: each.began):
+        inputs = recovered_after(one, done, failed)
+        until = one.over + (30.0 if inputs is None else inputs)
+        found.append(
+            Recovery(
+                str(one.fault), one.began - began, one.over - one.began, inputs, one.settled_in,
+                sum(one.began <= at <= until for at in failed), one.went_wrong,
+            )
+        )  # fmt: skip
+        spans.append((one.began - 0.2, max(until, one.over + (one.settled_in or 0.0)) + _SETTLING))
+    return found, spans
+
+
+def check_thresholds(thresholds: Thresholds, ways: Mapping[str, Summary], samples: Samples) -> list[str]:
+    """The thresholds that were not kept."""
+    broken = []
+    for way, bound in ((INPUT, thresholds.input_p99), (COMMIT, thresholds.commit_p99)):
+        summary = ways.get(way) or (ways.get(CREATE) if way == COMMIT else None)
+        if bound is not None and (summary is None or summary.p99 > bound):
+            found = "nothing measured" if summary is None else f"{summary.p99:.1f} ms"
+            broken.append(f"{way} p99: {found}, at most {bound:g} ms")
+    errors = sum(samples.errors.values())
+    if thresholds.errors is not None and errors > thresholds.errors:
+        broken.append(f"errors: {errors}, at most {thresholds.errors}")
+    return broken
+
+
+def _mean(values: Sequence[float | None]) -> float | None:
+    known = [value for value in values if value is not None]
+    return round(sum(known) / len(known), 1) if known else None
+
+
+def means(each: Sequence[Mapping[str, float]]) -> dict[str, float]:
+    """The mean of each part. The first reading does not count, because CPU time is measured since the one before."""
+    parts = {part for reading in each for part in reading}
+    rest = each[1:] or each
+    return {part: round(sum(reading.get(part, 0.0) for reading in rest) / len(rest), 3) for part in sorted(parts)}
+
+
+def peaks(each: Sequence[Mapping[str, float]]) -> dict[str, float]:
+    """The highest value of each part."""
+    parts = {part for reading in each for part in reading}
+    return {part: round(max(reading.get(part, 0.0) for reading in each), 1) for part in sorted(parts)}

@@ -1,0 +1,101 @@
+"""What the players measured: each latency with its time, and errors by kind."""
+
+from __future__ import annotations
+
+import dataclasses
+from array import array
+from collections import Counter
+from collections.abc import Collection, Mapping
+
+from loadtest.harness.measuring import percentile
+
+__all__ = ["COMMIT", "CREATE", "INPUT", "JOIN", "MOVE", "VIEW", "WAYS", "Samples", "Summary"]
+
+CREATE = "create"
+JOIN = "join"
+INPUT = "input"
+MOVE = "move"
+VIEW = "view"
+COMMIT = "commit"
+WAYS = {
+    COMMIT: "commit → client: from the outbox row to each client of the room",
+    INPUT: "input → every client of the room: ready, card picks, emotes",
+    CREATE: "create → welcome: round trip of a player who creates a room",
+    JOIN: "join → welcome: round trip of a player who joins one",
+    MOVE: "tap → done: round trip, acknowledged by Redis",
+    VIEW: "racing positions, 10 a second: their age when they arrive",
+}
+"""The ways that are measured."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Summary:
+    """Milliseconds of ``count`` samples."""
+
+    count: int
+    per_s: float
+    p50: float
+    p95: float
+    p99: float
+    max: float
+
+
+@dataclasses.dataclass(slots=True)
+class Samples:
+    """For each way, ``at`` has the times of sending (Unix seconds) and ``took`` the milliseconds, in the same order."""
+
+    at: dict[str, array[float]] = dataclasses.field(default_factory=dict)
+    took: dict[str, array[float]] = dataclasses.field(default_factory=dict)
+    errors: Counter[str] = dataclasses.field(default_factory=Counter)
+    error_times: list[float] = dataclasses.field(default_factory=list)
+    frames: int = 0
+
+    def add(self, way: str, at: float, took: float) -> None:
+        """Add a latency."""
+        if way not in self.at:
+            self.at[way], self.took[way] = array("d"), array("d")
+        self.at[way].append(at)
+        self.took[way].append(took)
+
+    def fail(self, kind: str, at: float) -> None:
+        """Add an error."""
+        self.errors[kind] += 1
+        self.error_times.append(at)
+
+    def remove(self, way: str) -> None:
+        """Forget the latencies of this way."""
+        self.at.pop(way, None)
+        self.took.pop(way, None)
+
+    def merge(self, other: Samples) -> None:
+        """Add everything from other samples."""
+        for way in other.at:
+            self.at.setdefault(way, array("d")).extend(other.at[way])
+            self.took.setdefault(way, array("d")).extend(other.took[way])
+        self.errors += other.errors
+        self.error_times += other.error_times
+        self.frames += other.frames
+
+    def by_second(self, way: str, began: float, seconds: int) -> list[list[float]]:
+        """The latencies of each second after ``began`` (Unix seconds)."""
+        found: list[list[float]] = [[] for _ in range(seconds)]
+        for at, took in zip(self.at.get(way, ()), self.took.get(way, ()), strict=True):
+            if 0 <= at - began < seconds:
+                found[int(at - began)].append(took)
+        return found
+
+    def errors_by_second(self, began: float, seconds: int) -> list[int]:
+        """The number of errors in each second after ``began`` (Unix seconds)."""
+        counts = Counter(int(at - began) for at in self.error_times if at >= began)
+        return [counts[second] for second in range(seconds)]
+
+    def summarize(self, seconds: float, without: Collection[tuple[float, float]] = ()) -> Mapping[str, Summary]:
+        """A summary of each way that has samples. Samples between two times in ``without`` do not count."""
+        found = {}
+        for way in WAYS:
+            pairs = zip(self.at.get(way, ()), self.took.get(way, ()), strict=True)
+            took = sorted(took for at, took in pairs if not any(begin <= at <= end for begin, end in without))
+            if took:
+                p50, p95, p99 = (percentile(took, share) for share in (0.5, 0.95, 0.99))
+                found[way] = Summary(len(took), len(took) / seconds, p50, p95, p99, took[-1])
+        return found

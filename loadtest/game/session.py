@@ -1,0 +1,172 @@
+"""Runs a load test: starts the servers and the players, breaks things, and judges what happened."""
+
+from __future__ import annotations
+
+import dataclasses
+import platform
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+from sqlalchemy import Engine, text
+
+from game_server.demo.evidence import read_rows
+from game_server.demo.verdict import judge, judge_clients
+from loadtest.game.monitor import Monitor, Reading, count_unpublished
+from loadtest.game.plan import Plan
+from loadtest.game.player_process import Counts, ProcessLog, play
+from loadtest.game.result import Judgement, Result, add_commit_samples, check_thresholds, judgement_of, recoveries
+from loadtest.game.samples import VIEW
+from loadtest.game.stack import Stack
+from loadtest.game.work import read_work
+from loadtest.harness.faults import FaultRunner, Occurrence, Targets
+from loadtest.harness.machine import describe_machine, stolen_seconds
+from loadtest.harness.processes import Processes
+from zzol_relay import __version__
+
+__all__ = ["Progress", "run"]
+
+Progress = Callable[[float, Counts, Reading | None], None]
+"""Called about twice a second with the seconds since the start, the players' counts, and the newest reading."""
+
+_START_TIMEOUT = 120.0
+_END_TIMEOUT = 60.0
+
+
+def run(plan: Plan, progress: Progress = lambda at, counts, reading: None) -> Result:
+    """Run the plan. Raises ``EmbeddedServiceError`` if a server cannot be started."""
+    if plan.targets:
+        return _run(plan, None, None, plan.targets, progress)
+    with tempfile.TemporaryDirectory(prefix="zzol-loadtest-") as directory, Stack(plan, Path(directory)) as stack:
+        engine = stack.engine()
+        try:
+            return _run(plan, stack, engine, stack.urls, progress)
+        finally:
+            engine.dispose()
+
+
+def _run(plan: Plan, stack: Stack | None, engine: Engine | None, urls: Sequence[str], progress: Progress) -> Result:
+    """``stack`` and ``engine`` are None if the servers are not ours."""
+    processes = plan.client_processes
+    occurrences: Sequence[Occurrence] = ()
+    with Processes() as players:
+        players.start(processes, play, plan, urls, processes)
+        players.receive(_START_TIMEOUT)
+        monitor = Monitor(stack, engine, players.pids)
+        monitor.start()
+        began, stolen_before = time.time(), stolen_seconds()
+        faults = None
+        if stack is not None and engine is not None:
+            targets = Targets(stack.redis, stack.database, stack.proxy, stack.servers, stack.workers, stack.flush)
+            faults = FaultRunner(targets, plan.faults, began + plan.ramp, plan.seed, lambda: count_unpublished(engine))
+            occurrences = faults.occurrences
+        players.send("go")
+        if faults is not None:
+            faults.start()
+        try:
+            _watch(players, began, plan.ramp + plan.seconds, monitor, progress)
+        finally:
+            if faults is not None:
+                faults.finish()
+        ended, stolen = time.time(), stolen_seconds() - stolen_before
+        players.send("finish")
+        log = _collect_logs(players, processes, plan.drain + _END_TIMEOUT)
+        judgement = _judge(plan, stack, engine, log)
+        monitor.stop()
+    seconds = ended - began
+    if stack is None:
+        # The age of a race's positions needs the server's clock, which is not ours.
+        log.samples.remove(VIEW)
+    found, spans = recoveries(occurrences, log.samples, began)
+    ways = log.samples.summarize(seconds, spans)
+    broken = check_thresholds(plan.thresholds, ways, log.samples)
+    if not log.begun:
+        broken.append("rooms: nobody came into one")
+    return Result(
+        plan=plan,
+        began=began,
+        seconds=seconds,
+        stage=_describe(stack, engine),
+        samples=log.samples,
+        readings=[reading for reading in monitor.readings if reading.at <= ended + 1],
+        ways=ways,
+        everything=log.samples.summarize(seconds),
+        recoveries=found,
+        judgement=judgement,
+        rooms_begun=log.begun,
+        rooms_done=log.done,
+        players=len(log.players),
+        closes=Counter(code for player in log.players for code in player.closes),
+        clock=(
+            "round trips, and input → client by the clock of the process that holds all clients of a room"
+            if stack is None
+            else "one machine: round trips and input → client by its monotonic clock, commit → client and views by its"
+            " wall clock"
+        ),
+        broken=broken,
+        stolen_cpus=round(stolen / seconds, 3),
+        work={name: read_work(port) for name, port in stack.probe_ports.items()} if stack else {},
+    )
+
+
+def _watch(players: Processes, began: float, seconds: float, monitor: Monitor, progress: Progress) -> None:
+    """Report the progress until the time is over."""
+    latest: dict[int, Counts] = {}
+    while (left := began + seconds - time.time()) > 0:
+        time.sleep(min(0.5, left))
+        latest.update(players.received())
+        if latest:
+            progress(time.time() - began, _sum(latest.values()), monitor.readings[-1] if monitor.readings else None)
+
+
+def _sum(each: Iterable[Counts]) -> Counts:
+    counts = list(each)
+    names = [field.name for field in dataclasses.fields(Counts)]
+    return Counts(**{name: sum(getattr(one, name) for one in counts) for name in names})
+
+
+def _collect_logs(players: Processes, processes: int, timeout: float) -> ProcessLog:
+    """Wait for the logs of all processes, and merge them."""
+    logs: list[ProcessLog] = []
+    deadline = time.monotonic() + timeout
+    while len(logs) < processes:
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"players did not end within {timeout:g} s")
+        logs += [message for _, message in players.received() if isinstance(message, ProcessLog)]
+        time.sleep(0.05)
+    merged = ProcessLog()
+    for log in logs:
+        merged.samples.merge(log.samples)
+        merged.players += log.players
+        merged.begun += log.begun
+        merged.done += log.done
+        merged.stuck += log.stuck
+    return merged
+
+
+def _judge(plan: Plan, stack: Stack | None, engine: Engine | None, log: ProcessLog) -> Judgement:
+    if stack is None or engine is None:
+        return judgement_of(judge_clients(log.players), log, clients_only=True)
+    deadline = time.monotonic() + _END_TIMEOUT
+    while count_unpublished(engine) != 0 and time.monotonic() < deadline:
+        time.sleep(0.05)
+    rows = read_rows(engine)
+    entries = stack.read_stream()
+    add_commit_samples(rows, {entry.id: entry.event_id for entry in entries}, log.players, log.samples)
+    return judgement_of(judge(rows, entries, log.players), log, erased=plan.erases_memory)
+
+
+def _describe(stack: Stack | None, engine: Engine | None) -> dict[str, Any]:
+    """The versions and the machine."""
+    found: dict[str, Any] = {"zzol_relay": __version__, "python": platform.python_version(), **describe_machine()}
+    if stack is not None and engine is not None:
+        found["database"] = "SQLite"
+        if engine.dialect.name != "sqlite":
+            with engine.connect() as connection:
+                found["database"] = str(connection.execute(text("SELECT VERSION()")).scalar_one())
+        found["redis"] = stack.redis.version
+        found["restarts"] = sum(program.starts - 1 for program in stack.servers)
+    return found

@@ -1,0 +1,240 @@
+"""Starts what is tested: a database, Redis, game servers, and workers. Each is a process that can be killed."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import selectors
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+from typing import IO, Self
+
+from sqlalchemy import Engine, make_url
+
+from game_server.demo.evidence import StreamEntry, read_stream
+from game_server.tables import create_engine, migrate_game
+from game_server.workers import new_key
+from loadtest.game.cores import reserve_cores
+from loadtest.game.plan import Plan
+from loadtest.harness.proxy import TcpProxy
+from loadtest.harness.servers import start_database
+from zzol_relay import Settings, migrate
+from zzol_relay.embedded import DatabaseServer, RedisServer, free_port, sqlite_url
+from zzol_relay.embedded.process import HOST, ChildProcess
+
+__all__ = ["DURABLE", "Program", "Stack", "through"]
+
+DURABLE = {"appendonly": "yes", "appendfsync": "no", "auto-aof-rewrite-percentage": "0"}
+"""With these settings Redis loses no acknowledged write when it is killed, because it hands each write to the kernel
+before it replies. With ``everysec`` a write may wait in the process for two seconds."""
+_ROOT = Path(__file__).resolve().parents[2]
+_START_TIMEOUT = 60.0
+
+
+class Program:
+    """A process that can be killed and started again. It ends with this process, even if this one is killed.
+
+    It is ready when its first line contains ``says``.
+    """
+
+    def __init__(self, name: str, argv: list[str], environment: dict[str, str], says: str, log: Path) -> None:
+        self.name = name
+        self._argv = argv
+        self._environment = environment
+        self._says = says
+        self._log = log
+        self._child: ChildProcess | None = None
+        self.busy = threading.Lock()
+        """Held while a fault kills it and starts it again."""
+        self.starts = 0
+
+    @property
+    def pid(self) -> int | None:
+        """Its process id, or None if it does not run."""
+        return self._child.pid if self._child is not None and self._child.running else None
+
+    def start(self) -> str:
+        """Start it and wait until it is ready. Returns its first line. Raises ``RuntimeError`` with its log."""
+        log: IO[bytes]
+        with self._log.open("ab") as log:
+            self._child = ChildProcess(
+                self._argv, cwd=_ROOT, env=self._environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+                stderr=log,
+            )  # fmt: skip
+        self.starts += 1
+        if not self._says:
+            return ""
+        line = _first_line(self._child.process, _START_TIMEOUT)
+        if self._says not in line:
+            raise RuntimeError(f"{self.name} did not start: {line!r} {self._log.read_text()[-2000:]}")
+        return line
+
+    def kill(self) -> None:
+        """SIGKILL."""
+        self._end(0.0)
+
+    def stop(self, timeout: float = 15.0) -> int:
+        """SIGTERM, and SIGKILL if it does not end in time. Returns the exit code, which is -9 after SIGKILL."""
+        return self._end(timeout)
+
+    def _end(self, timeout: float) -> int:
+        if self._child is None:
+            return 0
+        self._child.end(timeout)
+        process, self._child = self._child.process, None
+        if process.stdout is not None:
+            process.stdout.close()
+        return int(process.returncode)
+
+
+class Stack:
+    """Everything that a load test needs. The ``with`` block starts it and removes it."""
+
+    def __init__(self, plan: Plan, directory: Path) -> None:
+        self._plan = plan
+        self._directory = directory
+        self._exits = contextlib.ExitStack()
+        self.database: DatabaseServer | None = None
+        self.proxy: TcpProxy | None = None
+        self.redis = RedisServer(config=DURABLE)
+        self.database_url = ""
+        self.urls: tuple[str, ...] = ()
+        self.servers: list[Program] = []
+        self.probe_ports: dict[str, int] = {}
+        self.workers: list[Program] = []
+        self.erased: list[StreamEntry] = []
+
+    def __enter__(self) -> Self:
+        with self._exits:
+            cores = self._exits.enter_context(reserve_cores(self._plan.instances if self._plan.own_cores else 0))
+            self._exits.enter_context(self.redis)
+            if self._plan.db == "sqlite":
+                self.database_url = sqlite_url(self._directory)
+            else:
+                self.database = self._exits.enter_context(start_database(self._plan.db))
+                self.database_url = self.database.url
+                if any(fault.kind == "silence-mysql" for fault in self._plan.faults):
+                    self.proxy = self._exits.enter_context(TcpProxy(HOST, self.database.port))
+                    self.database_url = through(self.proxy, self.database_url)
+            engine = create_engine(self.database_url)
+            migrate(engine, settings=Settings.load({}))
+            migrate_game(engine)
+            engine.dispose()
+            self._start_programs(cores)
+            self._exits = self._exits.pop_all()
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self._exits.close()
+
+    @property
+    def redis_url(self) -> str:
+        """The URL of Redis."""
+        return self.redis.url
+
+    def engine(self) -> Engine:
+        """A new engine for the database."""
+        return create_engine(self.database_url)
+
+    def pids(self) -> dict[str, list[int]]:
+        """The process ids of each part."""
+        found = {server.name: [server.pid] if server.pid is not None else [] for server in self.servers}
+        found["Redis"] = [self.redis.pid] if self.redis.running else []
+        if self.database is not None:
+            found["database"] = [self.database.pid] if self.database.running else []
+        return found | {worker.name: [worker.pid] for worker in self.workers if worker.pid is not None}
+
+    def flush(self) -> None:
+        """Erase Redis. The erased entries are kept for the verdict."""
+        self.erased += read_stream(self.redis_url, self._plan.shards, erase=True)
+
+    def read_stream(self) -> list[StreamEntry]:
+        """All entries, with the erased ones. If an event was sent again, only its first entry counts."""
+        erased = {entry.event_id for entry in self.erased}
+        return self.erased + [
+            entry for entry in read_stream(self.redis_url, self._plan.shards) if entry.event_id not in erased
+        ]
+
+    def _environment(self) -> dict[str, str]:
+        # Everybody on the machine can read command lines, so passwords go into the environment.
+        return {
+            **os.environ,
+            "ZZOL_DATABASE_URL": self.database_url,
+            "ZZOL_REDIS_URL": self.redis_url,
+            "ZZOL_WAKE": "off",
+            "ZZOL_MODE": self._plan.mode,
+        }
+
+    def _start_programs(self, cores: list[int]) -> None:
+        environment = self._environment() | {"GAME_TOKEN_KEY": new_key()}
+        arguments = [
+            "--log-level",
+            "ERROR",
+            "--shards",
+            str(self._plan.shards),
+            "--retention",
+            "0",
+            "--rules",
+            self._plan.rules,
+        ]
+        if self._plan.routed:
+            arguments.append("--routed")
+        if self.database is not None:
+            # Writing results in the same process would hold up the players.
+            arguments += ["--only", "play"]
+        for number in range(self._plan.instances):
+            name, port, probes = f"game-{number + 1}", free_port(), []
+            if self._plan.count_work:
+                self.probe_ports[name] = free_port()
+                probes = ["--probe-port", str(self.probe_ports[name])]
+            on_core = ["taskset", "--cpu-list", str(cores[number])] if cores else []
+            server = Program(
+                name,
+                [*on_core, sys.executable, "-m", "game_server", "--port", str(port), "--name", name,
+                 *probes, *arguments],
+                environment, "game_server: ", self._directory / f"{name}.log",
+            )  # fmt: skip
+            self._exits.callback(server.stop)
+            server.start()
+            self.servers.append(server)
+            self.urls += (f"ws://127.0.0.1:{port}/ws",)
+        if self.database is not None:
+            self.workers = [
+                Program(
+                    "results", [sys.executable, "-m", "game_server", "--name", "results", *arguments, "--only",
+                    "results"], environment, "game_server: ", self._directory / "results.log",
+                ),
+                Program(
+                    "worker", [sys.executable, "-m", "zzol_relay.cli", "worker"], environment, "",
+                    self._directory / "worker.log",
+                ),
+            ]  # fmt: skip
+            for program in self.workers:
+                self._exits.callback(program.stop)
+                program.start()
+
+
+def through(proxy: TcpProxy, url: str) -> str:
+    """The URL of the same database by way of the proxy."""
+    return make_url(url).set(port=proxy.port).render_as_string(hide_password=False)
+
+
+def _first_line(process: subprocess.Popen[bytes], timeout: float) -> str:
+    """The first line that the process prints, or what it has printed by then."""
+    assert process.stdout is not None
+    with selectors.DefaultSelector() as selector:
+        selector.register(process.stdout, selectors.EVENT_READ)
+        found = b""
+        deadline = time.monotonic() + timeout
+        while not found.endswith(b"\n"):
+            left = deadline - time.monotonic()
+            if left <= 0 or not selector.select(left):
+                break
+            part = os.read(process.stdout.fileno(), 4096)
+            if not part:
+                break
+            found += part
+    return found.decode(errors="replace")

@@ -1,0 +1,51 @@
+"""What several commands share."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from enum import StrEnum
+from pathlib import Path
+from typing import Any
+
+import orjson
+import typer
+from rich.console import Console
+
+from loadtest.game.plan import PlanError
+from zzol_relay import EmbeddedServiceError
+
+__all__ = ["Database", "console_for", "exit_on_errors", "write_json"]
+
+
+class Database(StrEnum):
+    """The database servers that can be started."""
+
+    MARIADB = "mariadb"
+    MYSQL = "mysql"
+
+
+def console_for(json: Path | None) -> Console:
+    """Where to print for people. If the JSON goes to standard output, this is standard error."""
+    return Console(stderr=str(json) == "-", highlight=False)
+
+
+def write_json(path: Path | None, value: Any) -> None:
+    """Write to a file, or to standard output if the path is ``-``."""
+    if path is None:
+        return
+    text = orjson.dumps(value, option=orjson.OPT_INDENT_2).decode()
+    if str(path) == "-":
+        typer.echo(text)
+    else:
+        path.write_text(text + "\n", encoding="utf-8")
+
+
+@contextlib.contextmanager
+def exit_on_errors() -> Iterator[None]:
+    """End with exit code 2 if the options are wrong, or if a server cannot be started."""
+    try:
+        yield
+    except (PlanError, EmbeddedServiceError) as error:
+        typer.echo(str(error), err=True)
+        raise typer.Exit(2) from None

@@ -1,0 +1,160 @@
+"""Breaks things at the planned times, and measures how long the recovery takes."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import random
+import threading
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+import redis
+
+from loadtest.game.plan import Fault
+from loadtest.game.stack import Program
+from loadtest.harness.proxy import TcpProxy
+from zzol_relay.embedded import DatabaseServer, RedisServer
+
+__all__ = ["FaultRunner", "Occurrence", "Targets", "recovered_after"]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Targets:
+    """What can be broken. ``proxy`` leads to the database. ``servers`` are killed one at a time, ``workers`` together.
+
+    ``flush`` erases Redis.
+    """
+
+    redis: RedisServer
+    database: DatabaseServer | None
+    proxy: TcpProxy | None
+    servers: Sequence[Program]
+    workers: Sequence[Program]
+    flush: Callable[[], None] = lambda: None
+
+
+@dataclasses.dataclass(slots=True)
+class Occurrence:
+    """A fault as it happened, in Unix seconds. ``over`` is when everything was started again, or 0 before that.
+
+    ``settled_in`` are the seconds from then until the outbox was empty. ``killed`` are the names of our processes.
+    """
+
+    fault: Fault
+    began: float
+    killed: Sequence[str] = ()
+    over: float = 0.0
+    settled_in: float | None = None
+    went_wrong: str = ""
+
+
+class FaultRunner:
+    """Runs each fault in a thread of its own, because faults may overlap. Two faults of the same server never do: the
+    second one waits.
+
+    ``count_unpublished`` counts the rows that wait in the outbox, or returns None if the database does not answer.
+    """
+
+    def __init__(
+        self,
+        targets: Targets,
+        faults: Sequence[Fault],
+        began: float,
+        seed: int,
+        count_unpublished: Callable[[], int | None] = lambda: 0,
+    ) -> None:
+        self.occurrences: list[Occurrence] = []
+        self._targets = targets
+        self._count_unpublished = count_unpublished
+        self._stopping = threading.Event()
+        self._busy = {"redis": threading.Lock(), "mysql": threading.Lock()}
+        rng = random.Random(seed)
+        self._threads = []
+        for fault in sorted(faults, key=lambda fault: fault.at):
+            killed = {"kill-instance": [rng.choice(targets.servers)], "kill-worker": targets.workers}.get(
+                fault.kind, ()
+            )
+            self._threads.append(
+                threading.Thread(target=self._run, args=(fault, killed, began + fault.at), name=str(fault), daemon=True)
+            )
+
+    def start(self) -> None:
+        """Start the threads. They wait for their time."""
+        for thread in self._threads:
+            thread.start()
+
+    def finish(self) -> None:
+        """Cancel the faults that have not begun, and wait until the others are over."""
+        self._stopping.set()
+        for thread in self._threads:
+            thread.join(90.0)
+
+    def _run(self, fault: Fault, killed: Sequence[Program], at: float) -> None:
+        if self._stopping.wait(max(0.0, at - time.time())):
+            return
+        with contextlib.ExitStack() as held:
+            for lock in [program.busy for program in killed] or [
+                self._busy["redis" if "redis" in fault.kind else "mysql"]
+            ]:
+                held.enter_context(lock)
+            if self._stopping.is_set():
+                return
+            occurrence = Occurrence(fault, time.time(), killed=[program.name for program in killed])
+            self.occurrences.append(occurrence)
+            try:
+                self._do(fault, killed)
+            except Exception as error:
+                occurrence.went_wrong = f"{type(error).__name__}: {error}"
+            occurrence.over = time.time()
+        while (waiting := self._count_unpublished()) != 0 and time.time() - occurrence.over < 30.0:
+            time.sleep(0.02)
+        if waiting == 0:
+            occurrence.settled_in = time.time() - occurrence.over
+
+    def _do(self, fault: Fault, killed: Sequence[Program]) -> None:
+        targets = self._targets
+        match fault.kind:
+            case "redis-restart" | "redis-down":
+                targets.redis.kill()
+                time.sleep(fault.seconds)
+                targets.redis.start()
+            case "stall-redis":
+                targets.redis.pause()
+                time.sleep(fault.seconds)
+                targets.redis.resume()
+            case "cut-redis":
+                with redis.Redis.from_url(targets.redis.url) as client:
+                    client.execute_command("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
+            case "flush-redis":
+                targets.flush()
+            case "mysql-restart":
+                assert targets.database is not None
+                targets.database.kill()
+                targets.database.start()
+            case "silence-mysql":
+                assert targets.proxy is not None
+                # Connections that were opened meanwhile stay silent afterwards. This happens behind a load balancer
+                # that has lost a server.
+                targets.proxy.drop_replies(close=False)
+                time.sleep(fault.seconds)
+                targets.proxy.heal()
+            case "kill-instance" | "kill-worker":
+                for program in killed:
+                    program.kill()
+                time.sleep(fault.seconds)
+                with ThreadPoolExecutor(len(killed)) as pool:
+                    list(pool.map(Program.start, killed))
+
+
+def recovered_after(occurrence: Occurrence, done: Sequence[float], failed: Sequence[float]) -> float | None:
+    """Seconds from the end of a fault until inputs worked again, and none failed for half a second. None means never.
+
+    ``done`` and ``failed`` are the times of inputs in Unix seconds.
+    """
+    bad = sorted(at for at in failed if at >= occurrence.over)
+    for at in sorted(at for at in done if at >= occurrence.over):
+        if not any(at <= one <= at + 0.5 for one in bad):
+            return at - occurrence.over
+    return None

@@ -1,0 +1,383 @@
+"""Server and client processes for the benchmarks of the hub.
+
+The clients are as cheap as Python allows, so that two cores are enough for them and the server. Each message contains
+the nanosecond at which it was sent. The server's CPU time is measured in its own process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import gc
+import re
+import socket
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from multiprocessing.connection import Connection
+from typing import Any, NamedTuple
+
+import psutil
+import redis.asyncio
+from websockets.asyncio.server import Server, ServerConnection, broadcast, serve
+
+from game_server.runtime import event_loop_factory
+from loadtest.harness.measuring import percentile
+from loadtest.harness.processes import Processes
+from zzol_relay import Relay, Stream, TelemetryEvent
+from zzol_relay.core.telemetry import HubClosed
+from zzol_relay.hub import Member
+
+__all__ = [
+    "JSON",
+    "KEY",
+    "PLAIN",
+    "PROTOBUF",
+    "Dialect",
+    "Received",
+    "ServerUsage",
+    "broadcast_server",
+    "clients",
+    "hub_server",
+    "loop_name",
+    "publish",
+    "receive_all",
+    "server_usage",
+]
+
+KEY = "zzol:{room:0}"
+_STREAM = Stream(name="room", retention=0)
+
+_SENT = re.compile(rb'"t":(\d{19})')
+
+
+class ServerUsage(NamedTuple):
+    """CPU seconds and memory in KiB of a server process, and how many clients it has dropped."""
+
+    cpu: float
+    resident_kib: int
+    dropped: int
+
+
+@dataclasses.dataclass(slots=True)
+class Received:
+    """How many messages clients have received, the milliseconds that each took, and when all were there."""
+
+    count: int
+    latencies: list[float]
+    finished: float = 0.0
+
+    def percentile(self, share: float) -> float:
+        """0 if nothing was received."""
+        return percentile(self.latencies, share) if self.latencies else 0.0
+
+
+def loop_name() -> str:
+    """The event loop of the servers: uvloop if it is installed, as most people use it."""
+    return "asyncio" if event_loop_factory() is None else "uvloop"
+
+
+def server_usage(server: Processes) -> ServerUsage:
+    """Ask a server process what it has used."""
+    return ServerUsage(*server.ask("usage")[0])
+
+
+def receive_all(clients: Processes, wanted: int, timeout: float) -> Received:
+    """Wait until the clients have received ``wanted`` messages, and return all of them."""
+    deadline = time.perf_counter() + timeout
+    while sum(clients.ask("count")) < wanted and time.perf_counter() < deadline:
+        time.sleep(0.01)
+    finished = time.perf_counter()
+    each: list[Received] = clients.ask("take", 60.0)
+    return Received(sum(one.count for one in each), [latency for one in each for latency in one.latencies], finished)
+
+
+# Servers
+
+
+def hub_server(
+    pipe: Connection, number: int, database_url: str, redis_url: str, port: int = 0, stream: Stream = _STREAM
+) -> None:
+    """The relay's hub behind the websockets library. Everybody may subscribe and publish."""
+    dropped: list[str] = []
+
+    def observe(event: TelemetryEvent) -> None:
+        if isinstance(event, HubClosed) and event.reason != "left":
+            dropped.append(event.reason)
+
+    @asynccontextmanager
+    async def running() -> AsyncIterator[Server]:
+        relay = Relay(database_url, [stream], redis_url=redis_url, worker=False, observers=[observe])
+
+        async def forward(member: Member, data: Any) -> None:
+            await relay.publish(member.channel, "message", data)
+
+        async with (
+            relay.hub("room", tokens=None, publish=forward) as hub,
+            serve(hub.websocket_handler, "127.0.0.1", port, backlog=2048, **hub.websocket_options) as server,
+        ):
+            yield server
+
+    _serve(pipe, running, lambda: len(dropped))
+
+
+def broadcast_server(pipe: Connection, number: int, database_url: str, redis_url: str) -> None:
+    """What people write by hand: XREAD, and ``websockets.broadcast`` of each entry's data to its room."""
+    rooms: dict[str, set[ServerConnection]] = {}
+
+    async def read(client: Any, last: str) -> None:
+        while True:
+            for _, entries in await client.xread({KEY: last}, count=500, block=1000) or ():
+                for entry_id, fields in entries:
+                    last = entry_id
+                    members = rooms.get(fields[b"subject"].decode().partition(":")[2])
+                    if members:
+                        broadcast(members, fields[b"data"], text=True)
+            await asyncio.sleep(0)
+
+    async def handle(websocket: ServerConnection) -> None:
+        members = rooms.setdefault(_room(websocket), set())
+        members.add(websocket)
+        await websocket.wait_closed()
+        members.discard(websocket)
+
+    @asynccontextmanager
+    async def running() -> AsyncIterator[Server]:
+        client = redis.asyncio.Redis.from_url(redis_url, socket_timeout=None)
+        newest: Any = await client.xrevrange(KEY, count=1)
+        task = asyncio.create_task(read(client, newest[0][0].decode() if newest else "0-0"))
+        async with serve(handle, "127.0.0.1", 0, compression=None, max_size=16 * 1024) as server:
+            yield server
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+        await client.aclose()
+
+    _serve(pipe, running, lambda: 0)
+
+
+def _room(websocket: ServerConnection) -> str:
+    assert websocket.request is not None
+    return websocket.request.path.partition("room=")[2]
+
+
+def _serve(pipe: Connection, running: Callable[[], Any], dropped: Callable[[], int]) -> None:
+    """Send the port, and answer each message with the ``ServerUsage``, until the parent closes its end."""
+    process = psutil.Process()
+
+    def usage(message: object) -> None:
+        pipe.send((time.process_time(), process.memory_info().rss // 1024, dropped()))
+
+    async def main() -> None:
+        async with running() as server:
+            gc.collect()
+            gc.freeze()
+            pipe.send(server.sockets[0].getsockname()[1])
+            await _answer(pipe, usage)
+
+    with asyncio.Runner(loop_factory=event_loop_factory()) as runner:
+        runner.run(main())
+
+
+async def _answer(pipe: Connection, answer: Callable[[object], None]) -> None:
+    """Call ``answer`` for each message, until the parent closes its end."""
+    loop = asyncio.get_running_loop()
+    ended = asyncio.Event()
+
+    def readable() -> None:
+        try:
+            message = pipe.recv()
+        except EOFError:
+            loop.remove_reader(pipe.fileno())
+            ended.set()
+        else:
+            answer(message)
+
+    loop.add_reader(pipe.fileno(), readable)
+    await ended.wait()
+
+
+# Clients
+
+
+def _entry(room: str, number: int, data: bytes) -> dict[Any, Any]:
+    return {
+        "specversion": "1.0", "id": f"01a22fd8-3bfd-7047-bd62-{number:012d}", "type": "move", "source": "bench",
+        "subject": f"room:{room}", "time": "2026-01-01T00:00:00.000000Z", "datacontenttype": "application/json",
+        "data": data,
+    }  # fmt: skip
+
+
+class Dialect(NamedTuple):
+    """As much of a protocol as a client needs to stay in a room, and how entries for the server look."""
+
+    hello: Callable[[bytes], bytes] | None = None
+    """The first message, for a channel."""
+    welcome: bytes = b""
+    """A part of the message that says that the client is in its room."""
+    ping: bytes | None = None
+    pong: bytes = b""
+    subprotocol: str = ""
+    """With one, messages are binary."""
+    path: str = "/?room="
+    entry: Callable[[str, int, bytes], dict[Any, Any]] = _entry
+
+
+def _json_hello(channel: bytes) -> bytes:
+    return b'{"id":1,"connect":{}}\n{"id":2,"subscribe":{"channel":"%b"}}' % channel
+
+
+def _protobuf_hello(channel: bytes) -> bytes:
+    """The same two commands as ``_json_hello``."""
+    size = len(channel)
+    return b"\x04\x08\x01\x22\x00%c\x08\x02\x2a%c\x0a%c%b" % (size + 6, size + 2, size, channel)
+
+
+PLAIN = Dialect()
+JSON = Dialect(_json_hello, b'"subscribe"', b"{}", b"{}")
+PROTOBUF = Dialect(_protobuf_hello, b"\x08\x02\x32", b"\0", b"\0", "centrifuge-protobuf")
+
+
+class _Client(asyncio.Protocol):
+    """Parses WebSocket frames itself. A ``deaf`` client reads nothing once it is in its room."""
+
+    def __init__(self, dialect: Dialect, room: str, latencies: list[float], deaf: bool) -> None:
+        self.ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.deaf = deaf
+        self._dialect = dialect
+        self._room = room
+        self._latencies = latencies
+        self._opcode = 0x82 if dialect.subprotocol else 0x81
+        self._upgraded = False
+        self._rest = b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert isinstance(transport, asyncio.Transport)
+        self._transport = transport
+        offer = self._dialect.subprotocol and f"Sec-WebSocket-Protocol: {self._dialect.subprotocol}\r\n"
+        transport.write(
+            f"GET {self._dialect.path}{self._room} HTTP/1.1\r\nHost: 127.0.0.1\r\n"
+            f"Upgrade: websocket\r\nConnection: Upgrade\r\n{offer}"
+            "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n".encode()
+        )
+
+    def data_received(self, data: bytes) -> None:
+        now = time.time_ns()
+        data = self._rest = self._rest + data
+        if not self._upgraded:
+            head, end, data = data.partition(b"\r\n\r\n")
+            if not end:
+                return
+            assert head.startswith(b"HTTP/1.1 101 "), head
+            self._upgraded = True
+            if self._dialect.hello:
+                self._send(self._opcode, self._dialect.hello(f"room:{self._room}".encode()))
+            else:
+                self.ready.set_result(None)
+        at, size = 0, len(data)
+        while size - at >= 2:
+            length, body = data[at + 1], at + 2
+            if length == 126:
+                length, body = int.from_bytes(data[at + 2 : at + 4], "big"), at + 4
+            elif length == 127:
+                length, body = int.from_bytes(data[at + 2 : at + 10], "big"), at + 10
+            if body + length > size:
+                break
+            times = _SENT.findall(data, body, body + length)
+            for sent in times:
+                self._latencies.append((now - int(sent)) / 1e6)
+            if not times or not self.ready.done():
+                self._on_other_frame(data[at], data[body : body + length])
+            at = body + length
+        self._rest = data[at:]
+
+    def _on_other_frame(self, opcode: int, payload: bytes) -> None:
+        if opcode == 0x89:
+            self._send(0x8A, payload)
+        elif payload == self._dialect.ping:
+            self._send(self._opcode, self._dialect.pong)
+        elif not self.ready.done() and self._dialect.welcome in payload:
+            self.ready.set_result(None)
+            if self.deaf:
+                self._transport.pause_reading()
+
+    def _send(self, opcode: int, payload: bytes) -> None:
+        # Up to 64 KiB. A mask of zeros leaves them unchanged.
+        size = len(payload)
+        length = b"%c" % (0x80 | size) if size < 126 else b"\xfe" + size.to_bytes(2, "big")
+        self._transport.write(b"%c%b\0\0\0\0%b" % (opcode, length, payload))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if not self.ready.done():
+            self.ready.set_exception(exc or ConnectionError("the server closed the connection"))
+
+    def close(self) -> None:
+        self._transport.abort()
+
+
+def clients(
+    pipe: Connection,
+    number: int,
+    port: int,
+    count: int,
+    rooms: int,
+    deaf: int,
+    dialect: Dialect = JSON,
+    at_once: int = 50,
+) -> None:
+    """``count`` clients, of which ``deaf`` never read. Answers "count", and "take" with the ``Received``.
+
+    ``at_once`` of them connect at the same time.
+    """
+    asyncio.run(_clients(pipe, port, count, rooms, deaf, dialect, at_once))
+
+
+async def _clients(
+    pipe: Connection, port: int, count: int, rooms: int, deaf: int, dialect: Dialect, at_once: int
+) -> None:
+    loop = asyncio.get_running_loop()
+    latencies: list[float] = []
+    connected: list[_Client] = []
+    for start in range(0, count, at_once):
+        some = [
+            _Client(dialect, f"r{n % rooms}", latencies, n < deaf) for n in range(start, min(count, start + at_once))
+        ]
+        for client in some:
+            raw = socket.socket()
+            if client.deaf:
+                # A small buffer, because what the network keeps is not what we measure.
+                raw.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+            raw.connect(("127.0.0.1", port))
+            await loop.create_connection(lambda client=client: client, sock=raw)  # type: ignore[misc]
+        await asyncio.gather(*(client.ready for client in some))
+        connected += some
+
+    def answer(message: object) -> None:
+        if message == "count":
+            pipe.send(len(latencies))
+        else:
+            pipe.send(Received(len(latencies), latencies[:]))
+            latencies.clear()
+
+    pipe.send("ready")
+    gc.freeze()
+    await _answer(pipe, answer)
+    for client in connected:
+        client.close()
+
+
+def publish(client: redis.Redis, messages: int, rooms: int, rate: float, size: int, dialect: Dialect = JSON) -> None:
+    """Add ``messages`` of about ``size`` bytes to the stream, for one room after the other.
+
+    ``rate`` is per second. 0 means as fast as possible.
+    """
+    step = max(1, min(100, int(rate / 100))) if rate else 100
+    pad = b"x" * max(0, size - 50)
+    started = time.perf_counter()
+    for start in range(0, messages, step):
+        pipeline = client.pipeline(transaction=False)
+        for number in range(start, min(messages, start + step)):
+            data = b'{"t":%d,"seq":%d,"pad":"%s"}' % (time.time_ns(), number, pad)
+            pipeline.xadd(KEY, dialect.entry(f"r{number % rooms}", number, data), maxlen=100_000)
+        pipeline.execute()
+        if rate:
+            time.sleep(max(0.0, started + (start + step) / rate - time.perf_counter()))

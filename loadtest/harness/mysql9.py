@@ -1,0 +1,76 @@
+"""MySQL 9 and MariaDB 11.8 from Debian trees: a server runs under chroot, with its data inside the tree.
+
+``prepare.sh`` makes the trees. No current Debian release has MySQL, only Debian's unstable suite does.
+"""
+
+import dataclasses
+import os
+import re
+import shutil
+import tempfile
+from pathlib import Path
+from typing import Literal
+
+from zzol_relay.core.errors import EmbeddedServiceError
+from zzol_relay.embedded import DatabaseServer, Server
+from zzol_relay.embedded.mysql import DatabaseProgram
+from zzol_relay.embedded.process import output_of
+
+__all__ = ["COMPLETE", "DEFAULT_ROOT", "MARIADB_ROOT", "ChrootMariaDB", "ChrootMySQL", "InChroot", "why_not"]
+
+DEFAULT_ROOT = "/var/cache/zzol-relay-tests/sid"
+MARIADB_ROOT = Path(os.environ.get("TEST_MARIADB_ROOT", "/var/cache/zzol-relay-tests/trixie"))
+COMPLETE = ".zzol-complete"
+"""The file that ``prepare.sh`` leaves in a finished tree."""
+
+
+def why_not(root: Path) -> str | None:
+    """Why no server can run in this tree; None if it can."""
+    if os.geteuid() != 0:
+        return "chroot needs root"
+    if shutil.which("chroot") is None:
+        return "no chroot on PATH"
+    if not (root / COMPLETE).exists():
+        return f"no complete Debian tree at {root}; run loadtest/harness/prepare.sh as root"
+    return None
+
+
+class InChroot(Server):
+    """A server whose program and files are in a Debian tree."""
+
+    _root: Path
+
+    def _make_directory(self) -> Path:
+        return Path(tempfile.mkdtemp(prefix="zzol-", dir=self._root / "tmp"))
+
+    def _path_for_server(self, path: Path) -> str:
+        return f"/{path.relative_to(self._root)}"
+
+    def _command(self, argv: list[str]) -> list[str]:
+        return ["chroot", str(self._root), *argv]
+
+
+class ChrootMySQL(InChroot, DatabaseServer):
+    """The MySQL of a Debian tree."""
+
+    _PROGRAM = DatabaseProgram("mysql", "/usr/sbin/mysqld", "")
+
+    def __init__(self, root: Path, *, port: int | None = None, options: tuple[str, ...] = ()) -> None:
+        reason = why_not(root)
+        if reason is not None:
+            raise EmbeddedServiceError(reason)
+        self._root = root
+        super().__init__(port=port, options=options)
+
+    def _find(self, kind: Literal["mariadb", "mysql"] | None) -> DatabaseProgram:
+        path = self._PROGRAM.path
+        match = re.search(r"\bVer (\d+\.\d+\.\d+)", output_of(*self._command([path, "--no-defaults", "--version"])))
+        if match is None:
+            raise EmbeddedServiceError(f"{path} in {self._root} does not run")
+        return dataclasses.replace(self._PROGRAM, version=match[1])
+
+
+class ChrootMariaDB(ChrootMySQL):
+    """The MariaDB of a Debian tree."""
+
+    _PROGRAM = DatabaseProgram("mariadb", "/usr/sbin/mariadbd", "", "/usr/bin/mariadb-install-db")

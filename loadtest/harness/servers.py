@@ -1,0 +1,97 @@
+"""The private database and Redis of a benchmark, and the settings and versions that influence its figures."""
+
+from __future__ import annotations
+
+import os
+import platform
+from contextlib import ExitStack
+from functools import cached_property
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any, Literal, Self, cast
+
+import redis
+from sqlalchemy import Engine, create_engine, text
+
+from loadtest.harness.mysql9 import DEFAULT_ROOT, ChrootMySQL, why_not
+from zzol_relay import __version__
+from zzol_relay.core.errors import EmbeddedServiceError
+from zzol_relay.database.tables import Tables
+from zzol_relay.embedded import DatabaseServer, RedisServer
+
+__all__ = ["Services", "create_tables", "start_database"]
+
+_PACKAGES = ("SQLAlchemy", "PyMySQL", "redis", "hiredis", "orjson")
+_VARIABLES = ("innodb_flush_log_at_trx_commit", "innodb_buffer_pool_size", "log_bin", "sync_binlog")
+_CONNECTIONS = 10
+
+
+class Services:
+    """A private database server and a private Redis. Leaving the ``with`` block removes both."""
+
+    def __init__(self, kind: str) -> None:
+        self.kind = cast(Literal["mariadb", "mysql"], kind)
+        self._exits = ExitStack()
+        self.database_url = ""
+        self.redis_url = ""
+
+    def __enter__(self) -> Self:
+        with ExitStack() as exits:
+            self.database_url = exits.enter_context(start_database(self.kind)).url
+            self.redis_url = exits.enter_context(RedisServer()).url
+            self._exits = exits.pop_all()
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.engine.dispose()
+        self._exits.close()
+
+    @cached_property
+    def engine(self) -> Engine:
+        """An engine as an application has it."""
+        return create_engine(self.database_url, pool_size=_CONNECTIONS, max_overflow=0)
+
+    def settings(self) -> dict[str, Any]:
+        """The server's settings that decide what a commit costs, the number of CPUs, and the machine's load."""
+        with self.engine.connect() as connection:
+            row = connection.execute(text("SELECT " + ", ".join(f"@@{name}" for name in _VARIABLES))).one()
+        # If others use the machine at the same time, the figures scatter.
+        load = round(os.getloadavg()[0], 2)
+        return {**dict(zip(_VARIABLES, row, strict=True)), "cpus": os.cpu_count(), "load_average": load}
+
+    def versions(self) -> dict[str, str]:
+        """The versions of everything that takes part."""
+        with self.engine.connect() as connection:
+            server = str(connection.execute(text("SELECT VERSION()")).scalar_one())
+        with redis.Redis.from_url(self.redis_url) as client:
+            redis_version = str(client.info("server")["redis_version"])
+        return {
+            "zzol_relay": __version__,
+            "python": platform.python_version(),
+            "database": f"{self.kind} {server}",
+            "redis-server": redis_version,
+            **{package: version(package) for package in _PACKAGES},
+        }
+
+
+def start_database(kind: Literal["mariadb", "mysql"], *options: str) -> DatabaseServer:
+    """A private server, which is not started yet. Raises ``EmbeddedServiceError`` if none is installed.
+
+    Each of its commits reaches the disk, because a benchmark without that would favour whatever commits most.
+    """
+    options = ("innodb_flush_log_at_trx_commit=1", *options)
+    try:
+        return DatabaseServer(kind=kind, options=options)
+    except EmbeddedServiceError:
+        root = Path(os.environ.get("TEST_MYSQL_ROOT", DEFAULT_ROOT))
+        if kind != "mysql" or why_not(root) is not None:
+            raise
+        # The tests may have a MySQL of their own.
+        return ChrootMySQL(root, options=options)
+
+
+def create_tables(engine: Engine, prefix: str = "zzol_") -> Tables:
+    """Create the relay's tables with this prefix."""
+    tables = Tables(prefix, None)
+    tables.metadata.create_all(engine)
+    return tables

@@ -1,0 +1,67 @@
+"""``python -m loadtest rooms``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from typer import Option
+
+from loadtest.harness.commands import console_for, exit_on_errors, write_json
+from loadtest.hub.plan import Plan
+from loadtest.hub.session import run
+
+__all__ = ["rooms"]
+
+_REPORT = """\
+clients     {clients:,}
+published   {published:,} of {planned:,} planned; {unacknowledged:,} not acknowledged
+deliveries  {expected:,} expected; {deliveries_per_s:,} a second
+latency     p50 {p50_ms} ms, p99 {p99_ms} ms, slowest {max_ms} ms
+came back   {recovered:,} recovered, {not_recovered:,} not recovered
+verdict     {lost:,} lost, {duplicated:,} duplicated, {inverted:,} out of order"""
+
+
+def rooms(
+    target: Annotated[list[str] | None, Option(help="ws://… of a server; repeat for more. Default: start one.")] = None,
+    stream: Annotated[str, Option(help="The stream of the channels; Centrifugo calls it a namespace.")] = "room",
+    rooms: Annotated[int, Option(min=1, help="Channels.")] = 20,
+    subscribers: Annotated[int, Option(min=1, help="Clients in each room.")] = 10,
+    publishers: Annotated[int, Option(min=1, help="How many of a room's clients also publish.")] = 1,
+    rate: Annotated[float, Option(min=0.01, help="Messages a second of each publisher.")] = 5.0,
+    size: Annotated[int, Option(min=60, help="Bytes of a message, roughly.")] = 130,
+    seconds: Annotated[float, Option(min=1, help="How long to publish.")] = 20.0,
+    drops: Annotated[float, Option(min=0, help="Reconnects a minute of each client that does not publish.")] = 0.0,
+    patience: Annotated[float, Option(min=1, help="Seconds to wait for a subscription, and at the end.")] = 10.0,
+    protobuf: Annotated[bool, Option("--protobuf", help="Speak Protobuf instead of JSON.")] = False,
+    processes: Annotated[int, Option(min=1, help="Processes for the clients.")] = 1,
+    secret: Annotated[str, Option(envvar="LOADTEST_SECRET", help="The server's HMAC secret, to make tokens.")] = "",
+    api: Annotated[str, Option(help="Publish through this HTTP API, such as http://127.0.0.1:8000/api.")] = "",
+    api_key: Annotated[str, Option(envvar="LOADTEST_API_KEY", help="The key of the HTTP API.")] = "",
+    json: Annotated[Path | None, Option(help="Write the figures to this file; - for standard output.")] = None,
+) -> None:
+    """Drive any hub, or Centrifugo, with subscribers and publishers.
+
+    The exit code is 1 if a message was lost, duplicated or out of order, or if none could be published. It is 2 if the
+    clients cannot subscribe.
+    """
+    if publishers > subscribers:
+        raise typer.BadParameter("--publishers must not exceed --subscribers, because publishers subscribe too")
+    if not all(url.startswith(("ws://", "wss://")) for url in target or ()):
+        raise typer.BadParameter("--target must begin with ws:// or wss://")
+    plan = Plan(
+        targets=tuple(target or ()), stream=stream, rooms=rooms, subscribers=subscribers, publishers=publishers,
+        rate=rate, size=size, seconds=seconds, drops=drops, patience=patience, protobuf=protobuf, processes=processes,
+        secret=secret, api=api, api_key=api_key,
+    )  # fmt: skip
+    with exit_on_errors():
+        result = run(plan)
+    lines = [_REPORT.format(**result), *(f"{count:,} × {error}" for error, count in result["errors"].items())]
+    if not result["published"]:
+        lines.append("Nothing was published. Let clients publish, or pass --api and --api-key.")
+    if result["client_cpu"] > 0.7:
+        lines.append("The clients were busy, which adds to the latency. Use more --processes.")
+    console_for(json).print("\n".join(lines), markup=False)
+    write_json(json, result)
+    raise typer.Exit(0 if result["exact"] else 1)

@@ -1,0 +1,58 @@
+"""``python -m loadtest rivals``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from typer import Option
+
+from loadtest.harness.commands import console_for, exit_on_errors, write_json
+from loadtest.rivals import to_clients, to_stream
+from loadtest.rivals.installed import INSTALL, require
+from loadtest.rivals.outboxes import OUTBOXES
+from loadtest.rivals.taps import compare_taps
+
+__all__ = ["rivals"]
+
+_NAMES = [*OUTBOXES, *to_clients.SERVERS]
+
+
+def rivals(
+    names: Annotated[list[str] | None, typer.Argument(help=f"Some of {', '.join(_NAMES)}. Default: all.")] = None,
+    speed: Annotated[bool, Option(help="Measure latency, throughput and cost.")] = True,
+    faults: Annotated[bool, Option(help="Count what is lost, duplicated and out of order under faults.")] = True,
+    taps: Annotated[
+        bool | None, Option(help="Measure players' input on hub and socket.io, in five turns. Default: with --speed.")
+    ] = None,
+    poll_ms: Annotated[int, Option(min=1, help="The poll interval of pactix and Debezium.")] = 10,
+    backlog: Annotated[int, Option(min=2000, help="Events that wait when the publisher starts.")] = 20_000,
+    json: Annotated[Path | None, Option(help="Write the figures to this file; - for standard output.")] = None,
+) -> None:
+    """Put the same work and the same faults on zzol_relay (embedded, worker, hub) and on its alternatives.
+
+    If one is not installed, the exit code is 2, and the message says how to install it.
+    """
+    names = names or _NAMES
+    if unknown := set(names) - set(_NAMES):
+        raise typer.BadParameter(f"{min(unknown)} is none of {', '.join(_NAMES)}")
+    console = console_for(json)
+    results: dict[str, dict[str, dict[str, float]]] = {name: {} for name in names}
+    with exit_on_errors():
+        # The client of the hub is installed together with socket.io.
+        for name in sorted(INSTALL.keys() & {"socket.io" if name == "hub" else name for name in names}):
+            require(name)
+        tapped = compare_taps(names) if (speed if taps is None else taps) else {}
+        for name, found in results.items():
+            console.print(name, style="bold")
+            if name in tapped:
+                found["taps"] = tapped[name]
+            if speed:
+                found["speed"] = to_stream.speed(name, poll_ms, backlog) if name in OUTBOXES else to_clients.speed(name)
+            if faults:
+                found |= to_stream.faults(name, poll_ms) if name in OUTBOXES else to_clients.faults(name)
+            for trial, figures in found.items():
+                cells = "  ".join(f"{key}={round(value, 1):,}" for key, value in figures.items())
+                console.print(f"  {trial:28}{cells}", soft_wrap=True)
+    write_json(json, results)
