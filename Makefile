@@ -25,8 +25,8 @@ TEST_PROCESSES ?= 3
 # In the order of the directories, because docs and e2e have the longest files.
 PYTEST := -m pytest -n $(TEST_PROCESSES) --dist loadfile --no-loadscope-reorder
 # The library's unit tests, and one file for each main path of an event, without two long tests of consumers.
-QUICK_TESTS := tests/unit --ignore=tests/unit/game --ignore-glob='*/test_cli_*' \
-	$(patsubst %,tests/integration/test_%.py,recording worker publish_script consumers) tests/hub/test_commands.py \
+QUICK_TESTS := tests/core tests/background tests/package/test_public_api.py tests/outbox/test_recording.py \
+	tests/outbox/test_poller.py tests/streams/test_publish_script.py tests/consumers/test_consumers.py tests/hub/test_commands.py \
 	-k 'not share_the_shards and not takes_over_a_shard'
 BENCH_ARGS ?= --quick
 

@@ -14,9 +14,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NoReturn
 
+import hypothesis
 import pytest
 import redis
 from sqlalchemy import Engine, create_engine
+from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
 # Make ``tests.support`` importable, however pytest was called.
@@ -26,7 +28,9 @@ if _ROOT not in sys.path:
 
 from loadtest.harness.mysql9 import DEFAULT_ROOT
 from loadtest.harness.proxy import TcpProxy
-from tests.support.consumers import effects, start_consumer  # noqa: F401 - fixtures
+from tests.support.consumers import FAST as FAST_CONSUMERS
+from tests.support.consumers import ORDERS, effects, start_consumer  # noqa: F401 - fixtures
+from tests.support.dashboard import PASSWORD, READONLY, TOKEN, Visitor, served
 from tests.support.databases import FILES_ON_MARIADB_11, TABLES, Databases
 from tests.support.direct import publisher  # noqa: F401 - a fixture
 from tests.support.facts import Facts
@@ -34,6 +38,7 @@ from tests.support.outbox import STREAMS
 from tests.support.processes import Child
 from tests.support.redis_kinds import make_redis
 from tests.support.subscriptions import heard, subscription  # noqa: F401 - fixtures
+from tests.support.tls import Authority
 from zzol_relay import Relay, Settings, Stream
 from zzol_relay.background import jobs as scheduler
 from zzol_relay.core.errors import EmbeddedServiceError
@@ -62,6 +67,12 @@ FAST: dict[str, Any] = {
 poller.SHARD_RETRY = 0.2
 scheduler._RETRY_DELAY_MAX = 2.0
 
+# Property tests give the same result on every run, however slow the machine is.
+hypothesis.settings.register_profile(
+    "seeded", deadline=None, derandomize=True, database=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
+hypothesis.settings.load_profile("seeded")
+
 
 def pytest_configure(config: pytest.Config) -> None:
     # The developer's own settings must not change the tests.
@@ -74,7 +85,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     def wanted(item: Any) -> bool:
         if not hasattr(item, "callspec") or item.callspec.params.get("_database_kind") != "maria11":
             return True
-        return item.path.stem in FILES_ON_MARIADB_11 or item.get_closest_marker("third_server") is not None
+        file = f"{item.path.parent.name}/{item.path.stem}"
+        return file in FILES_ON_MARIADB_11 or item.get_closest_marker("third_server") is not None
 
     items[:] = filter(wanted, items)
 
@@ -384,3 +396,54 @@ def run_child() -> Iterator[Callable[..., Child]]:
     """
     with ExitStack() as children:
         yield lambda *command, **env: children.enter_context(Child(*command, env={**os.environ, **env}))
+
+
+@pytest.fixture
+def visit(producer: Relay) -> Iterator[Callable[..., Visitor]]:
+    """``visit(relay=producer, **options) -> Visitor`` serves a dashboard with these options."""
+    with ExitStack() as servers:
+
+        def make(relay: Relay = producer, **options: Any) -> Visitor:
+            given = {"password": PASSWORD, "readonly_password": READONLY, "token": TOKEN} | options
+            return Visitor(servers.enter_context(served(relay.dashboard(**given), proxy_headers=True)))
+
+        yield make
+
+
+@pytest.fixture
+def admin(visit: Callable[..., Visitor]) -> Visitor:
+    """A visitor of the dashboard who has logged in."""
+    visitor = visit()
+    visitor.log_in()
+    return visitor
+
+
+@pytest.fixture(scope="module")
+def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+    return Authority(tmp_path_factory.mktemp("tls"))
+
+
+@pytest.fixture
+def session(engine: Engine) -> Iterator[Session]:
+    with Session(engine) as session:
+        yield session
+
+
+@pytest.fixture
+def make_engine(request: pytest.FixtureRequest) -> Callable[..., Engine]:
+    """``create_engine``, whose engines are disposed of at the end of the test."""
+
+    def make(url: Any, **options: Any) -> Engine:
+        engine = create_engine(url, **options)
+        request.addfinalizer(engine.dispose)
+        return engine
+
+    return make
+
+
+@pytest.fixture
+def make_shop(engine: Engine, make_relay: Any) -> Callable[..., Relay]:
+    """``make_shop(stream=ORDERS, on=engine, **settings)`` makes a relay. Declare your consumers, and start it."""
+    return lambda stream=ORDERS, on=engine, **settings: make_relay(
+        on, [stream], start=False, **FAST_CONSUMERS | settings
+    )

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import Engine
 
+from tests.support.chromium import _chromium, browser  # noqa: F401 - fixtures
 from tests.support.pages import Page
 from tests.support.processes import ROOT, Child
 from zzol_relay.embedded import RedisServer

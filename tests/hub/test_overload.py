@@ -1,4 +1,4 @@
-"""What clients and operators see of an overload. tests/unit/test_overload.py has when it begins and ends."""
+"""What clients and operators see of an overload. tests/hub/test_overload_gate.py has when it begins and ends."""
 
 import asyncio
 

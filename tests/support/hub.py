@@ -1,4 +1,4 @@
-"""A hub on a real server, and a plain client that shows every message. ``tests/sdk`` uses the official clients."""
+"""A hub on a real server, and a plain client that shows every message. ``tests/hub/sdk`` uses the official clients."""
 
 import asyncio
 import itertools

@@ -1,0 +1,285 @@
+"""The dashboard in a real browser: an outage, an event that always fails, a thousand dead letters."""
+
+import contextlib
+import re
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+from urllib.parse import quote
+
+import msgspec
+import orjson
+import pytest
+from itsdangerous import TimestampSigner
+from playwright.sync_api import Browser, Dialog, Page, expect, sync_playwright
+from sqlalchemy.orm import Session
+
+from tests.support import consumers
+from tests.support.browser import launch_options
+from tests.support.dashboard import PASSWORD, READONLY, served
+from tests.support.outbox import KEY, STREAMS, add_consumer_dead_letter, execute, make_dead, record
+from tests.support.waiting import wait_until
+from zzol_relay import Event, InboundEvent, Relay, Stream
+from zzol_relay.cli.dashboard import under_prefix
+from zzol_relay.core.telemetry import DeadLettered
+
+pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.timeout(240)]
+
+# A machine that runs the whole suite is slow at times; nobody waits longer for what is there.
+expect.set_options(timeout=20_000)
+
+SIZES = {"phone": {"width": 360, "height": 740}, "desktop": {"width": 1280, "height": 800}}
+
+
+@pytest.fixture(scope="session")
+def _database_kind() -> str:
+    # Clients see no difference between the servers.
+    return "mariadb"
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    with sync_playwright() as playwright:
+        found = playwright.chromium.launch(**launch_options())
+        yield found
+        found.close()
+
+
+class OnCall:
+    """A page in a browser, with the problems that the browser reported."""
+
+    def __init__(self, page: Page, url: str) -> None:
+        self.page = page
+        self.url = url
+        self.problems: list[str] = []
+        page.set_default_timeout(30_000)
+        page.on("pageerror", lambda error: self.problems.append(str(error)))
+        page.on("dialog", self._refuse)
+        page.on("console", lambda said: self.problems.append(said.text) if _is_problem(said) else None)
+        page.on("request", lambda request: None if request.url.startswith(("http://127.0.0.1", "data:"))
+                else self.problems.append(request.url))  # fmt: skip
+
+    def _refuse(self, dialog: Dialog) -> None:
+        self.problems.append(dialog.message)
+        dialog.dismiss()
+
+    def log_in(self, password: str = PASSWORD, name: str = "ann") -> None:
+        self.page.goto(f"{self.url}/")
+        self.page.get_by_label("Your name").fill(name)
+        self.page.get_by_label("Password").fill(password)
+        self.page.get_by_role("button", name="Log in").click()
+        expect(self.page.get_by_role("heading", name="Overview")).to_be_visible()
+
+    def fits(self) -> None:
+        """Check that the page does not scroll sideways on a phone."""
+        self.page.wait_for_load_state()
+        self.page.set_viewport_size(SIZES["phone"])  # type: ignore[arg-type]
+        width = self.page.evaluate("document.documentElement.scrollWidth")
+        assert width <= 360, width
+        hidden = "[...document.querySelectorAll('.scroll')].filter((box) => box.scrollWidth > box.clientWidth).length"
+        assert self.page.evaluate(hidden) == 0, "no column is off the screen"
+        self.page.set_viewport_size(SIZES["desktop"])  # type: ignore[arg-type]
+
+
+def _is_problem(said: Any) -> bool:
+    # A stream of news that ends with its server, and answers that a test asks for, are no mistakes of the page.
+    return said.type in ("error", "warning") and not re.search("Failed to load|net::ERR|EventSource", said.text)
+
+
+@pytest.fixture
+def open_page(browser: Browser) -> Iterator[Callable[..., OnCall]]:
+    """``open_page(relay, **options)`` opens the relay's dashboard. The test fails if the browser reports a problem."""
+    with contextlib.ExitStack() as stack:
+        opened: list[OnCall] = []
+
+        def make(relay: Relay, prefix: str = "", port: int | None = None, **options: Any) -> OnCall:
+            given = {"password": PASSWORD, "readonly_password": READONLY} | options
+            at = stack.enter_context(served(relay.dashboard(**given))) if port is None else port
+            context = browser.new_context(viewport=SIZES["desktop"], reduced_motion="reduce")  # type: ignore[arg-type]
+            stack.callback(context.close)
+            found = OnCall(context.new_page(), f"http://127.0.0.1:{at}{prefix}")
+            opened.append(found)
+            return found
+
+        yield make
+        for each in opened:
+            assert each.problems == []
+
+
+def test_an_outage_of_redis_appears_and_clears(engine, make_relay, own_redis, open_page):
+    """It appears without a reload, says what to do, and disappears again."""
+    streams = [Stream(name="room", shards=2), Stream(name="results", groups=True)]
+    relay: Relay = make_relay(engine, streams, redis_url=own_redis.url, commit_wait=0.05)
+    record(relay, engine, count=5)
+    on_call: OnCall = open_page(relay)
+    on_call.log_in()
+    page = on_call.page
+    expect(page.get_by_text("All is well.")).to_be_visible()
+    expect(page.locator("#link")).to_have_text("live")
+    expect(page.locator("#streams")).to_contain_text("zzol:{room:0}")
+    expect(page.locator("#instances")).to_contain_text("app+worker")
+    on_call.fits()
+    own_redis.stop(keep_data=True)
+    record(relay, engine, "B")
+    expect(page.locator("[data-finding=redis]")).to_contain_text("Bring Redis back")
+    expect(page.locator("#tiles")).to_contain_text("down")
+    expect(page.locator("#instances .pill.bad")).to_contain_text("open")
+    on_call.fits()
+    own_redis.start()
+    expect(page.locator("[data-finding=redis]")).to_have_count(0)
+    expect(page.locator("#instances .pill.bad")).to_have_count(0)
+    expect(page.get_by_text("All is well.")).to_be_visible()
+
+
+def test_a_poison_event_is_found_mended_replayed_and_audited(engine, make_relay, redis_client, open_page, facts):
+    """Redis refuses an event until its cause is fixed. Then an operator replays it."""
+    relay: Relay = make_relay(engine, STREAMS, mode="polling", worker=False, start=False)
+    with Session(engine) as session, session.begin():
+        event = relay.record(
+            session,
+            Event("room:ABCD", "room.closed", {"room": "ABCD", "players": ["ann", "bob"]}, correlation_id="evening-7"),
+        )  # fmt: skip
+    marker = f"{KEY}:seen:{event.event_id}"
+    redis_client.lpush(marker, "of the wrong type")
+    worker: Relay = make_relay(engine, [], max_attempts=1)
+    facts.wait_for(DeadLettered)
+    on_call: OnCall = open_page(worker)
+    on_call.log_in()
+    page = on_call.page
+    finding = page.locator("[data-finding=dead-letters]")
+    expect(finding).to_contain_text("fix its cause. Then replay")
+    finding.get_by_role("link", name="Show").click()
+    expect(page.locator(".letters")).to_contain_text("WRONGTYPE")
+    on_call.fits()
+    page.get_by_role("link", name="room.closed").click()
+    expect(page.locator("pre.error")).to_contain_text("WRONGTYPE")
+    expect(page.locator("pre.payload")).to_contain_text('"players"')
+    on_call.fits()
+    redis_client.delete(marker)
+    page.get_by_role("button", name="Replay…").click()
+    expect(page.get_by_role("heading", name="Replay 1 dead letter?")).to_be_visible()
+    on_call.fits()
+    page.locator("#confirm").click()
+    expect(page.locator("#job .pill.good")).to_have_text("PUBLISHED")
+    on_call.fits()
+    page.get_by_role("link", name=str(event.event_id)).click()
+    expect(page.locator("#status")).to_have_text("PUBLISHED")
+    expect(page.get_by_role("heading", name="Earlier error of publishing")).to_be_visible()
+    page.get_by_role("link", name="Audit").click()
+    expect(page.locator("tbody tr").first).to_contain_text("ann (dashboard)")
+    on_call.fits()
+    page.get_by_role("link", name="Overview").click()
+    expect(page.locator("[data-finding=dead-letters]")).to_have_count(0)
+    page.get_by_role("link", name="Find", exact=True).click()
+    page.get_by_label("Event id").fill("room:ABCD")
+    page.keyboard.press("Enter")
+    expect(page.locator("tbody tr")).to_have_count(1)
+    on_call.fits()
+
+
+def test_a_failing_consumer_is_paused_mended_and_retried(engine, start_consumer, effects, open_page):
+    broken = [True]
+
+    def handle(session: Session, event: InboundEvent) -> None:
+        if broken:
+            raise TimeoutError("the bank does not answer")
+        consumers.write(session, event)
+
+    relay: Relay = start_consumer(handle, retry_delay=600.0, retry_delay_max=600.0)
+    consumers.record(relay, engine, [consumers.order(key, 1) for key in "ABC"])
+    on_call: OnCall = open_page(relay)
+    on_call.log_in()
+    page = on_call.page
+    expect(page.locator("[data-finding=retries]")).to_contain_text("tried again: 3 (billing)")
+    expect(page.locator("#counts")).to_contain_text("Failed attempts of consumers3")
+    page.get_by_role("link", name="Pauses").click()
+    page.get_by_label("What").select_option(label="The consumer billing")
+    page.get_by_label("Reason").fill("the bank is down")
+    page.get_by_role("button", name="Pause", exact=True).click()
+    wait_until(relay.paused)
+    on_call.fits()
+    page.get_by_role("link", name="Retries").click()
+    expect(page.locator(".paused")).to_contain_text("billing is paused: the bank is down · ann (dashboard)")
+    expect(page.locator("tbody tr").first).to_contain_text("test_browser_dashboard.py:")
+    on_call.fits()
+    broken.clear()
+    page.get_by_role("button", name="Retry these").click()
+    page.get_by_role("button", name="Retry 3").click()
+    expect(page.locator("#job .pill")).to_have_text(["RETRYING"] * 3)
+    page.get_by_role("link", name="Pauses").click()
+    page.get_by_role("button", name="Resume").click()
+    effects.wait_for(3)
+
+
+def test_a_reader_sees_no_buttons_and_is_asked_again_when_the_session_ends(engine, make_relay, open_page, monkeypatch):
+    relay: Relay = make_relay(engine, STREAMS, mode="polling", worker=False, start=False)
+    record(relay, engine)
+    make_dead(engine, error="too large")
+    on_call: OnCall = open_page(relay, session_lifetime=600.0)
+    page = on_call.page
+    page.goto(f"{on_call.url}/dead-letters?error=large")
+    on_call.fits()
+    page.get_by_label("Password").fill(READONLY)
+    page.keyboard.press("Enter")
+    expect(page.locator(".letters")).to_contain_text("too large")
+    assert page.url.endswith("/dead-letters?error=large"), "where the visitor wanted to go"
+    expect(page.locator(".role")).to_have_text("read-only")
+    expect(page.get_by_role("button", name="Replay")).to_have_count(0)
+    expect(page.locator("input[type=checkbox]")).to_have_count(0)
+    # The script that takes the keys comes after the text.
+    page.wait_for_load_state()
+    page.keyboard.press("g")
+    page.keyboard.press("o")
+    expect(page.get_by_role("heading", name="Overview")).to_be_visible()
+    # The news end with the session, and lead to the login.
+    monkeypatch.setattr(TimestampSigner, "get_timestamp", lambda signer: int(time.time()) + 601)
+    expect(page.get_by_role("button", name="Log in")).to_be_visible(timeout=30_000)
+
+
+def test_nothing_that_an_event_holds_is_run(engine, make_relay, open_page):
+    """Every field has markup. If any of it ran, the browser would report a dialog, a request or a policy violation."""
+    evil = "<img src=x onerror=alert(1)><script>alert(2)</script>"
+    relay: Relay = make_relay(engine, STREAMS, mode="polling", worker=False, start=False)
+    with Session(engine) as session, session.begin():
+        event = relay.record(
+            session,
+            Event(f"room:{evil}", "t", {evil: [evil]}, correlation_id=evil, causation_id=evil),
+        )  # fmt: skip
+    make_dead(engine, error=evil)
+    execute(
+        engine,
+        "INSERT INTO zzol_relay_instance (instance_id, name, version, role, circuit, counters, started_at, beat_at)"
+        " VALUES ('0123456789abcdef', :evil, :short, 'worker', 'closed', :counters, UTC_TIMESTAMP(6),"
+        " UTC_TIMESTAMP(6))",
+        evil=evil,
+        short=evil[:32],
+        counters=orjson.dumps({"health": {"live": False, "reasons": [evil], "loops": {evil: 1}}}),
+    )
+    fields = msgspec.msgpack.encode({evil: evil.encode(), "data": evil.encode()})
+    names = dict.fromkeys(("consumer", "stream_key", "event_type", "channel", "last_error"), evil)
+    add_consumer_dead_letter(engine, 1, fields=fields, **names)
+    relay.dead_letters._audit.write(
+        actor=evil, action=evil[:32], affected=1, detail={"filter": {evil: evil}, evil: evil}
+    )
+    relay.pauses.pause("all", reason=evil, actor=evil)
+    with served(under_prefix("/ops", relay.dashboard(password=PASSWORD))) as port:
+        on_call: OnCall = open_page(relay, prefix="/ops", port=port)
+        on_call.log_in(name=evil)
+        page = on_call.page
+        expect(page.locator("#link")).to_have_text("live")
+        expect(page.locator("#instances")).to_contain_text("<img src=x")
+        on_call.fits()
+        for path in ("/dead-letters", f"/events/{event.event_id}", "/consumer-dead-letters",
+                     "/consumer-dead-letters/1", "/audit", "/pauses", f"/websockets/room?channel=room:{quote(evil)}",
+                     f"/find?q={quote(evil)}", f"/dead-letters?error={quote(evil)}", f"/{quote(evil)}"):  # fmt: skip
+            page.goto(f"{on_call.url}{path}")
+            expect(page.locator("main")).to_contain_text("<img src=x" if path[1:4] != "%3C" else "no such page")
+            on_call.fits()
+        page.goto(f"{on_call.url}/consumer-dead-letters")
+        page.get_by_label("Select all on this page").check()
+        expect(page.get_by_role("button", name="Replay selected (1)")).to_be_enabled()
+        page.get_by_role("button", name="Discard selected").click()
+        expect(page.get_by_role("heading", name="Discard 1 consumer failure?")).to_be_visible()
+        page.locator("#confirm").click()
+        expect(page.locator("#job .pill")).to_have_text("DISCARDED")
+        assert page.url.startswith(f"{on_call.url}/jobs/")

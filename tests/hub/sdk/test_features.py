@@ -1,0 +1,165 @@
+"""What the official clients can do with the hub, and what it refuses them."""
+
+import json
+import time
+
+import jwt
+import pytest
+from websockets.exceptions import ConnectionClosed
+from websockets.sync.client import connect
+
+from tests.hub.sdk.clients import PATIENCE, Client, Clients
+from tests.hub.sdk.server import SECRET, TOKENS
+from zzol_relay.embedded import free_port
+
+ON_BOTH_ADAPTERS = pytest.mark.parametrize("asgi", [False, True], ids=["websockets", "asgi"])
+AWKWARD = {"text": 'two\nlines, "커피" ☕ \u2028', "nothing": None, "list": [0, False, 1.5, {}]}
+
+
+def able_to_connect(clients, asgi):
+    # This one sends an empty Sec-WebSocket-Protocol. uvicorn refuses that before the hub sees it.
+    return clients.without("python-oldest-json") if asgi else clients
+
+
+def centrifugo_token(lifetime=3600, **claims):
+    """As a backend makes it that was written for Centrifugo."""
+    return lambda client: jwt.encode({"sub": client.name, "exp": int(time.time() + lifetime), **claims}, SECRET)
+
+
+@ON_BOTH_ADAPTERS
+def test_snapshot_publications_history_and_rpc(asgi, clients, start, port, record, redis_client):
+    start(asgi=asgi)
+    clients = able_to_connect(clients, asgi)
+    clients.connect(port, "room:커피")
+    clients.check("subscribe", "chat:A", "", "", {"page": 2})
+    snapshot = {"of": "chat:A", "asked": {"page": 2}}
+    clients.wait(lambda client: client.seen("subscribed", "chat:A"), [{"recovered": False, "data": snapshot}])
+
+    values = [AWKWARD, "x" * 70_000, 0, []]
+    record("chat:A", *values)
+    clients.wait(lambda client: client.data("chat:A"), values)
+    redis_client.xadd("zzol:{chat:0}", {"type": "raw", "subject": "chat:A", "data": json.dumps(AWKWARD, indent=2)})
+    clients.wait(lambda client: client.data("chat:A"), [*values, AWKWARD])
+
+    def live(client):
+        return client.seen("publication", "chat:A")
+
+    clients.wait(lambda client: [live(client)[1]["tags"][tag] for tag in ("type", "sequence")], ["counted", "2"])
+    clients.check("history", "chat:A", 10, False, 0, gives=live)
+    clients.check("history", "chat:A", 2, True, 0, gives=lambda client: live(client)[:2:-1])
+    clients.check("history", "chat:A", 2, False, live(clients[0])[1]["offset"], gives=lambda client: live(client)[2:4])
+    clients.check("history", "room:커피", 10, False, 0, gives=[])
+
+    clients.check("publish", "room:커피", "hi \ud83d", gives={"error": 107})
+    clients.check("publish", "room:커피", lambda client: client.name)
+    clients.wait(lambda client: sorted(client.data("room:커피")), [client.name for client in clients])
+    clients.wait(lambda client: client.data("room:커피"), clients[0].data("room:커피"))
+    clients.check("rpc", "echo", AWKWARD, gives=lambda client: {"user": client.name, "data": AWKWARD})
+    clients.check("rpc", "unknown", {}, gives={"error": 404})
+
+    # A message for one client has no offset, and must not move its position. One library gets that wrong.
+    clients = clients.without("node-oldest-protobuf")
+    clients.check("rpc", "whisper", "chat:A")
+    clients.wait(lambda client: client.data("chat:A")[5:], ["psst"])
+    clients.check("pause")
+    record("chat:A", "missed")
+    clients.check("resume")
+    clients.wait(lambda client: client.data("chat:A")[5:], ["psst", "missed"])
+    clients.wait(lambda client: client.seen("subscribed", "chat:A")[1:], [{"recovered": True, "data": None}])
+
+
+def test_presence_across_instances_of_which_one_is_killed(clients, start, port):
+    start()
+    other = start(port=(other_port := free_port()))
+    guests, hosts = Clients(clients[:2]), Clients(clients[2:])
+    people = [[client.name, {"seat": 1}] for client in clients]
+    hosts.connect(port, "room:A")
+    guests.connect(other_port, "room:A")
+    hosts.wait(lambda client: [client.seen("join", "room:A").count(guest) for guest in people[:2]], [1, 1])
+    clients.wait(lambda client: sorted(Clients([client]).do("presence", "room:A")[0]), people)
+    clients.check("presence_stats", "room:A", gives=[12, 12])
+    clients.check("presence", "room:B", gives={"error": 103})
+
+    Clients(guests[:1]).check("toggle", "room:A", 1)
+    hosts.wait(lambda client: client.seen("leave", "room:A"), people[:1])
+    other.kill()
+    hosts.wait(lambda client: client.seen("leave", "room:A"), people[:2])
+    hosts.check("presence_stats", "room:A", gives=[10, 10])
+
+
+def test_a_hundred_subscriptions_with_tokens_survive_a_reconnect(clients, start, proxy, record):
+    start(presence=False)
+    channels = [f"room:{number}" for number in range(100)]
+    clients.connect(proxy.port, token=centrifugo_token())
+    clients.do_all([("subscribe", channel, centrifugo_token(channel=channel)) for channel in channels])
+    clients.wait(lambda client: [client.recovered(channel) for channel in channels], [[False]] * 100)
+    proxy.cut()
+    for channel in channels:
+        record(channel, channel)
+    clients.wait(lambda client: [client.data(channel) for channel in channels], [[channel] for channel in channels])
+    clients.wait(lambda client: [client.recovered(channel) for channel in channels], [[False, True]] * 100)
+    clients.wait(lambda client: len(client.seen("connected")), 2)
+
+
+def test_quick_subscribes_and_unsubscribes_leave_the_right_state(clients, start, port, record):
+    start()
+    clients.connect(port, "chat:in", "chat:out")
+    clients.check("toggle", "chat:in", 40)
+    clients.check("toggle", "chat:out", 41)
+    # The clients do not wait for the hub. It answers these questions after their earlier commands for the channel.
+    clients.wait(lambda client: Clients([client]).do("presence_stats", "chat:in"), [[12, 12]])
+    clients.wait(lambda client: Clients([client]).do("presence_stats", "chat:out"), [{"error": 103}])
+    record("chat:out", 1)
+    record("chat:in", 1, 2)
+    clients.wait(lambda client: (client.data("chat:in"), client.data("chat:out")), ([1, 2], []))
+    clients.wait(lambda client: Clients([client]).do("rpc", "channels", {}), [["chat:in"]])
+    clients.wait(lambda client: len(client.seen("connected")), 1)
+
+
+def test_expired_tokens_are_replaced(clients, start, port):
+    start()
+    clients.connect(port, token=centrifugo_token(-600), next_token=centrifugo_token())
+    clients.check("subscribe", "room:A", centrifugo_token(-600, channel="room:A"), centrifugo_token(channel="room:A"))
+    clients.wait(lambda client: client.recovered("room:A"), [False])
+    clients.wait(lambda client: (len(client.seen("token")), len(client.seen("token", "room:A"))), (1, 1))
+
+
+def test_tokens_are_refreshed_while_connected(clients, start, port, record):
+    start(refresh_grace=5)
+    clients.connect(port, "chat:A", token=lambda client: client.token(3), next_token=Client.token)
+    clients.check("subscribe", "room:A", centrifugo_token(3, channel="room:A"), centrifugo_token(channel="room:A"))
+    clients.wait(lambda client: client.recovered("room:A"), [False])
+    # This client does not refresh. When it is closed, the first tokens of the others are past their grace too.
+    with connect(f"ws://127.0.0.1:{port}/", proxy=None) as lazy, pytest.raises(ConnectionClosed, match="3005"):
+        lazy.send(json.dumps({"id": 1, "connect": {"token": TOKENS.issue("lazy", lifetime=4)}}))
+        while True:
+            lazy.recv(PATIENCE)
+    for channel in ("chat:A", "room:A"):
+        record(channel, 1)
+    clients.wait(lambda client: client.data("chat:A") + client.data("room:A"), [1, 1])
+    clients.wait(lambda client: client.recovered("chat:A") + client.recovered("room:A"), [False, False])
+
+
+@ON_BOTH_ADAPTERS
+def test_refusals_and_codes_that_mean_do_not_come_back(asgi, clients, start, port):
+    # No leaves: the oldest Python library can miss a close code that comes right behind a message.
+    start(asgi=asgi, presence=False)
+    clients = able_to_connect(clients, asgi)
+    clients.connect(port, "room:A", "room:B")
+    clients.check("subscribe", "room:closed")
+    clients.check("subscribe", "unknown:A")
+    clients.wait(lambda client: client.seen("unsubscribed", "room:closed"), [103])
+    clients.wait(lambda client: client.seen("unsubscribed", "unknown:A"), [102])
+    clients.check("publish", "room:closed", 1, gives={"error": 103})
+    clients.check("history", "room:closed", 1, False, 0, gives={"error": 103})
+    clients.check("rpc", "expel", "room:B")
+    clients.wait(lambda client: client.seen("unsubscribed", "room:B"), [2000])
+
+    clients.do("rpc", "disconnect", 4000)
+    clients.wait(lambda client: client.recovered("room:A"), [False, True])
+    clients.check("rpc", "channels", {}, gives=["room:A"])
+    # The libraries say "disconnected" only if they will not try again.
+    clients.do("rpc", "disconnect", 3503)
+    clients.wait(lambda client: client.seen("disconnected")[-1:], [3503])
+    clients.connect(port, token=jwt.encode({"sub": "eve", "exp": 2**32}, SECRET[::-1]))
+    clients.wait(lambda client: client.seen("disconnected")[-1:], [3500])
