@@ -158,7 +158,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     ``binlog`` (experimental) also reads the binary log. With ``off``, in the mode ``polling`` and on SQLite,
     they wait for the next poll."""
     wake_interval: Seconds = 0.025
-    """The pause between two probes. Only the process that polls sends them. Keep it below ``poll_interval``."""
+    """The pause between two wake queries. Only the process that polls sends them. Keep it below ``poll_interval``."""
     batch_rows: Annotated[int, Meta(ge=1, le=5000)] = 500
     """The poller claims at most this many events at a time."""
     batch_bytes: Bytes = 4 * 1024 * 1024
@@ -248,7 +248,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     database_pool: Count = 4
     """How many database connections the relay may use. They are separate from your engine's. The process that
-    polls has one more for the probe."""
+    polls has one more for the wake query."""
     database_timeout: Seconds = 30.0
     """MySQL has to answer the relay within this time."""
     heartbeat_interval: Seconds = 5.0

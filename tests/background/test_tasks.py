@@ -9,7 +9,7 @@ from zzol_relay.core.telemetry import TelemetryEvent
 from zzol_relay.streams.direct.circuit_breaker import DirectCircuitBreaker
 
 
-async def test_a_probe_that_turns_its_cancellation_into_an_error_ends():
+async def test_a_test_write_that_turns_its_cancellation_into_an_error_ends():
     begun = asyncio.Event()
     swallowed: list[bool] = []
 

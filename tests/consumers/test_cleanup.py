@@ -23,7 +23,7 @@ from zzol_relay import Event, InboundEvent, Relay, Republished, Settings, Stream
 from zzol_relay.core.telemetry import CleanedUp, ConsumerBehind, ConsumerHandled
 from zzol_relay.embedded import RedisServer
 from zzol_relay.streams.consumers.group import Group, Trimmed
-from zzol_relay.streams.outbox.outcome import Presence
+from zzol_relay.streams.outbox.outcome import EntryState
 from zzol_relay.streams.outbox.publisher import OutboxPublisher
 
 ORDERS = Stream(name="orders", groups=True, retention=60)
@@ -103,7 +103,7 @@ async def test_trimmed_entries_can_be_told_from_lost_ones(exact, group, redis_se
     asked = [("5-5", "of before"), (first, "1"), (second, "2"), (third, "3"), ("9999999999999-1", "of later")]
     publisher = OutboxPublisher(Settings.load({}, redis_url=redis_server.url))
     assert publisher.look_for(KEY, asked) == [
-        Presence.ABSENT, Presence.TRIMMED, Presence.TRIMMED, Presence.PRESENT, Presence.ABSENT,
+        EntryState.ABSENT, EntryState.TRIMMED, EntryState.TRIMMED, EntryState.PRESENT, EntryState.ABSENT,
     ]  # fmt: skip
     publisher.close()
 

@@ -301,7 +301,7 @@ def test_a_running_consumer_follows_the_number_of_shards(shop, effects):
 async def test_the_trimmer_for_other_languages_follows_the_shards_and_waits_for_a_lost_group(shop, database_url):
     here = shop(BRIEF, database_url=database_url)
     keys = stream_keys("zzol", "orders", 2)
-    async with trimming(here.app, lambda fact: None):
+    async with trimming(here.app, lambda event: None):
         execute(here.engine, "UPDATE zzol_relay_stream SET shards = 2, resharded = 1")
         here.app._following.refresh()
         here.redis.xgroup_create(KEY, "php", "0", mkstream=True)

@@ -58,18 +58,18 @@ async def test_a_turn_that_has_ended_cannot_be_extended_and_reads_nothing(redis_
     try:
         await group.ensure()
         group.member = "m"
-        assert (await group.take_turn("us", 1, 0)).ours
-        assert (await group.keep_turn("us", 1, 0)).ours
+        assert (await group.take_lease("us", 1, 0)).ours
+        assert (await group.keep_lease("us", 1, 0)).ours
         assert [one.deliveries for one in await group.read("us", 1, 1) or ()] == [1]
         redis_client.delete(TURN)
-        assert not (await group.keep_turn("us", 1, 0)).ours
+        assert not (await group.keep_lease("us", 1, 0)).ours
         assert await group.read("us", 1, 1) is None
         # A new turn does not wait for the old one of the same process.
-        assert (await group.take_turn("us", 2, 0)).ours
-        assert (await group.take_turn("us", 3, 0)).ours
+        assert (await group.take_lease("us", 2, 0)).ours
+        assert (await group.take_lease("us", 3, 0)).ours
         assert await group.read("us", 2, 1) is None
-        assert not (await group.take_turn("usurper", 1, 0)).ours
-        assert not (await group.take_turn("u", 3, 0)).ours
+        assert not (await group.take_lease("usurper", 1, 0)).ours
+        assert not (await group.take_lease("u", 3, 0)).ours
         assert len(await group.read("us", 3, 9) or ()) == 2
     finally:
         await group.close()
@@ -113,7 +113,7 @@ async def test_a_process_that_slept_takes_over_the_entries_of_others_before_it_r
         await until(lambda: len(lanes.ids) == 4)
         redis_client.delete(TURN, MEMBERS)
         theirs.member = "dead"
-        assert (await theirs.take_turn("them", 1, 0)).ours
+        assert (await theirs.take_lease("them", 1, 0)).ours
         second = add_numbers(redis_client, "A", range(3))
         assert [one.id for one in await theirs.read("them", 1, 9) or ()] == second
         redis_client.delete(TURN, MEMBERS)

@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 from tests.support.databases import TABLES
 from tests.support.outbox import KEY, column, execute, record
 from zzol_relay import DeadLetterFilter, Relay, Settings
-from zzol_relay.database.outbox.cleanup import MaintenanceStore
+from zzol_relay.database.outbox.cleanup import CleanupStore
 from zzol_relay.operations.operator import DashboardTools
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.timeout(180)]
@@ -94,7 +94,7 @@ def test_each_query_reads_only_the_rows_that_it_needs(engine, producer, worker, 
     assert rows_read(worker, worker.run_once) <= 2 * ROWS + 100
     assert rows_read(worker, worker.run_once) <= 30
     assert rows_read(worker, worker.recover) <= 10
-    assert rows_read(worker, worker._upkeep.delete_settled) <= 10
+    assert rows_read(worker, worker._cleanup._store.delete_settled) <= 10
     # It reads the 1,000 newest entry ids first.
     assert rows_read(worker, lambda: worker.republish(datetime.now(UTC) - timedelta(seconds=10))) <= 3_000
     for room in range(10):
@@ -152,7 +152,7 @@ def test_an_empty_poll_stays_cheap_during_a_long_transaction(way, writes, engine
 
 
 def test_cleanup_stays_cheap_during_a_long_transaction(engine, database, digits):
-    delete = MaintenanceStore(database, Settings()).delete_settled
+    delete = CleanupStore(database, Settings()).delete_settled
     execute(engine, FILL, status="PUBLISHED", due=-3 * 86400, rows=20_000)
     with long_transaction(engine, writes=True):
         assert delete() == 200

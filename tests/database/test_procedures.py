@@ -186,7 +186,7 @@ def test_eight_writers_and_python_keep_order_and_count(engine, caller, make_rela
 
 
 @pytest.fixture
-def only_the_probe(engine: Engine, caller: URL, make_relay: Any, monkeypatch: Any) -> Any:
+def only_the_wake_query(engine: Engine, caller: URL, make_relay: Any, monkeypatch: Any) -> Any:
     """A relay that has polled once, and does not poll again by itself."""
     # A slow machine must not make the events too old for the probe.
     monkeypatch.setattr("zzol_relay.database.outbox.wake_query._RECENT", 600.0)
@@ -197,16 +197,16 @@ def only_the_probe(engine: Engine, caller: URL, make_relay: Any, monkeypatch: An
 
 
 @ON_MYSQLDB_TOO
-def test_the_probe_wakes_the_poller(caller, only_the_probe, redis_client):
+def test_the_wake_query_wakes_the_poller(caller, only_the_wake_query, redis_client):
     for number in range(3):
         commit_one(caller, data=str(number))
         wait_until(lambda: number in values(redis_client, 5))  # noqa: B023
 
 
 @ON_ONE_DATABASE
-def test_events_of_a_paused_stream_do_not_wake_the_poller(caller, only_the_probe, facts):
-    only_the_probe.pauses.pause("stream", "room", reason="a test")
-    wait_until(only_the_probe.paused)
+def test_events_of_a_paused_stream_do_not_wake_the_poller(caller, only_the_wake_query, facts):
+    only_the_wake_query.pauses.pause("stream", "room", reason="a test")
+    wait_until(only_the_wake_query.paused)
     commit_one(caller)
     facts.wait_for_beats("probe", 5)
     # It runs at the start, and when it gets the lease.

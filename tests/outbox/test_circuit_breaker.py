@@ -10,7 +10,7 @@ from zzol_relay.core.telemetry import CircuitChanged
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 
 
-def test_the_circuit_breaker_stays_closed_if_its_probe_cannot_start():
+def test_the_circuit_breaker_stays_closed_if_its_thread_cannot_start():
     """Without its probe it would stay open until the process ends."""
     heard: list[Any] = []
     back, closed = threading.Event(), threading.Event()

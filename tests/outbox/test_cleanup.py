@@ -13,8 +13,8 @@ from tests.support.streams import outbox_rows, statuses
 from zzol_relay import Status
 from zzol_relay.core.telemetry import CleanedUp, DeadlockRetried, Recovered
 from zzol_relay.database.app.instances import InstanceStore
+from zzol_relay.database.leases import LeaseStore
 from zzol_relay.database.operations.audit import AuditStore
-from zzol_relay.database.outbox.cleanup import MaintenanceStore
 from zzol_relay.database.tables import UNCLAIMED
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
@@ -78,10 +78,10 @@ def test_cleanup_deletes_old_entries_of_the_audit_log(engine, facts, make_worker
 
 
 def test_only_one_process_cleans_at_a_time(worker, engine, database):
-    other = MaintenanceStore(database, worker.settings)
-    assert other.take_duty("cleanup", b"o" * 16, 60) is not None
+    other = LeaseStore(database)
+    assert other.take("cleanup", b"o" * 16, 60) is not None
     assert worker.cleanup() is None
-    other.finish_duty("cleanup", b"o" * 16)
+    other.release("cleanup", b"o" * 16)
     assert worker.cleanup() == 0
     assert worker._cleanup.run_once(not_within=3600.0) is None
 

@@ -9,7 +9,7 @@ from zzol_relay.core.telemetry import CleanedUp
 from zzol_relay.database.app.durable_streams import DurableStore
 from zzol_relay.database.app.instances import InstanceStore
 from zzol_relay.database.app.layouts import LayoutStore
-from zzol_relay.database.outbox.cleanup import MaintenanceStore
+from zzol_relay.database.outbox.cleanup import CleanupStore
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 
@@ -40,7 +40,7 @@ def test_the_cleanup_steps_over_kept_rows(producer, worker, engine, database, re
     declare(database, keep="7d")
     execute(engine, "UPDATE zzol_outbox_event SET channel = REPLACE(channel, 'room', 'news') WHERE channel = 'room:B'")
     execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP() - INTERVAL 6 DAY")
-    store = MaintenanceStore(database, Settings(cleanup_batch=2))
+    store = CleanupStore(database, Settings(cleanup_batch=2))
     assert [store.delete_settled() for _ in range(7)] == [0, 0, 0, 1, 2, 2, 0]
     assert not store.more_settled()
     assert worker.cleanup() == 0

@@ -115,7 +115,7 @@ def test_a_successor_polls_only_after_it_has_freed_the_old_claims(engine, make_r
     new = make_relay(engine, start=False, poller_lease=60)
     new.observe(lambda _: polls.append(new._poller_lease.held))
     record(old, engine)
-    old._upkeep.take_duty("poller", old._id, 0)
+    old._leases.take("poller", old._id, 0)
     old._claims.claim()
     new._poller_lease.run_once()
     assert polls == [False]

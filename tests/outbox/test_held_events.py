@@ -69,7 +69,7 @@ def test_held_events_cost_the_others_nothing(cause, engine, app, backlog, make_r
 
     # An event whose transaction took long is only found by a search from the start.
     worker._scheduler.stop(10)
-    worker._watcher.stop(10)
+    worker._waker.stop(10)
     record_other(app, engine)
     execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 3 SECOND WHERE channel = 'other:A'")
     assert rows_read(worker, worker.run_once) < 200

@@ -23,7 +23,7 @@ from tests.support.streams import entries_in_order, outbox_rows
 from zzol_relay import Event, Status
 from zzol_relay.core.lifecycle import UNPUBLISHED
 from zzol_relay.core.ordering import OutgoingEvent
-from zzol_relay.outbox.after_commit import _Commit, _Job
+from zzol_relay.outbox.after_commit import _Commit, _Waiting
 from zzol_relay.outbox.delivery import Delivery, DeliveryResult
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
@@ -104,7 +104,7 @@ class Interleavings(RuleBasedStateMachine):
         if batch:
             marks = list(self.marks)
             commit = _Commit(len(batch), time.monotonic())
-            self.relay._after_commit._dispatch([_Job(event, commit) for event in batch])
+            self.relay._after_commit._dispatch([_Waiting(event, commit) for event in batch])
             if answer == "lost":
                 self.marks = marks
 

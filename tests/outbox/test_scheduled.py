@@ -131,7 +131,7 @@ def test_open_transactions_delay_only_their_own_channels(relay_tables, make_rela
 
 
 @ON_ONE_DATABASE
-def test_the_probe_notices_the_time(engine, relay_tables, make_relay, redis_client, monkeypatch):
+def test_the_wake_query_notices_the_time(engine, relay_tables, make_relay, redis_client, monkeypatch):
     monkeypatch.setattr("zzol_relay.database.outbox.wake_query._RECENT", 600.0)
     relay = make_relay(engine, poll_interval=600)
     schedule(relay, engine, 1, timedelta(seconds=0.3))

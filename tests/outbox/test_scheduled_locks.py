@@ -26,7 +26,7 @@ NOW = timedelta(0)
 @pytest.fixture
 def relay(engine: Any, relay_tables: Any, make_relay: Any) -> Any:
     relay = make_relay(engine, STREAMS, start=False)
-    relay._scheduled._on_duty = lambda: not relay._scheduled._stopping
+    relay._scheduled._should_run = lambda: not relay._scheduled._stopping
     return relay
 
 

@@ -42,7 +42,7 @@ def test_all_keys_of_a_shard_are_in_one_slot():
     """A script uses several of them, and Redis Cluster allows that only within one slot."""
     key = stream_key("zzol", "room", 3)
     keys = ShardKeys(key)
-    beside = [keys.shard, keys.probe, keys.seen("id"), keys.last_sequence("room:A")]
+    beside = [keys.shard, keys.test_write, keys.seen("id"), keys.last_sequence("room:A")]
     beside += [f"{key}:group:g:turn", f"{key}:member:g:n"]
     assert {slot_of(name) for name in beside} == {slot_of(key)}
     assert len({slot_of(stream_key("zzol", "room", shard)) for shard in range(8)}) > 1

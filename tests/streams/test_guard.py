@@ -155,7 +155,7 @@ from zzol_relay import Settings
 from zzol_relay.streams.direct.guard import Guards
 
 async def main():
-    guards = Guards(Settings.load(guard_lease=float(sys.argv[2])), lambda fact: None)
+    guards = Guards(Settings.load(guard_lease=float(sys.argv[2])), lambda event: None)
     print("ready", flush=True)
     sys.stdin.readline()
     for number in range(int(sys.argv[3])):

@@ -175,7 +175,7 @@ async def test_moving_slots_lose_repeat_and_reorder_nothing(engine, cluster, pre
 
 
 async def test_connections_to_a_node_that_has_no_slots_any_more_are_closed(cluster, options):
-    guards = Guards(Settings.load({}, **options), lambda fact: None)
+    guards = Guards(Settings.load({}, **options), lambda event: None)
     event_id = str(uuid.uuid4())
     old = cluster.owner(f"{options['key_prefix']}:{{guard:email:{event_id}}}")
     with redis.Redis.from_url(old.url) as client:

@@ -36,7 +36,9 @@ def client(older: Older) -> Iterator[redis.Redis]:
 
 def learn(url: str) -> OutboxPublisher:
     """Give the shard an epoch, as every relay does when it connects."""
-    publisher = OutboxPublisher(Settings.load({}, redis_url=url), [Stream(name="room", retention=0)], lambda fact: None)
+    publisher = OutboxPublisher(
+        Settings.load({}, redis_url=url), [Stream(name="room", retention=0)], lambda event: None
+    )
     publisher.learn()
     return publisher
 

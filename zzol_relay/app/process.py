@@ -31,9 +31,10 @@ from zzol_relay.core.telemetry import LoopSucceeded, Observer
 from zzol_relay.database.app.instances import InstanceStore
 from zzol_relay.database.app.layouts import LayoutStore
 from zzol_relay.database.consumers.dead_letters import DeadLetterQueue
+from zzol_relay.database.leases import LeaseStore
 from zzol_relay.database.operations.failures.failed_attempts import FailedAttempts
 from zzol_relay.database.operations.statistics import StatisticsStore
-from zzol_relay.database.outbox.cleanup import MaintenanceStore
+from zzol_relay.database.outbox.cleanup import CleanupStore
 from zzol_relay.database.outbox.losses.repair import RepairStore
 from zzol_relay.database.outbox.losses.reports import LossStore
 from zzol_relay.database.outbox.losses.restores import RestoreStore
@@ -59,7 +60,7 @@ from zzol_relay.outbox.recorder import Recorder
 from zzol_relay.outbox.repair import Repair
 from zzol_relay.outbox.restore_check import RestoreCheck
 from zzol_relay.outbox.scheduled_events import ScheduledEvents
-from zzol_relay.outbox.waker import Watcher
+from zzol_relay.outbox.waker import Waker
 from zzol_relay.settings import Settings, Stream, by_name
 from zzol_relay.streams.app.trim_when_full import trim_when_full
 from zzol_relay.streams.layouts import KnownLayouts
@@ -122,8 +123,8 @@ class RelayProcess:
         self._database = Database(self._engine, settings, observe)
         self._claims = ClaimStore(self._database, settings, self._id, self._streams.corrected)
         self._instances = InstanceStore(self._database)
-        self._upkeep = MaintenanceStore(self._database, settings)
-        # For upkeep. The publisher's connections run a script on each shard before they can be used.
+        self._leases = LeaseStore(self._database)
+        # For background jobs. The publisher's connections run a script on each shard before they can be used.
         self._redis = Servers(settings.redis_url, timeout=settings.redis_timeout)
         self._following = Following(
             self._database, self._redis, settings, self._streams, observe,
@@ -131,7 +132,14 @@ class RelayProcess:
         )  # fmt: skip
         self._pauses, self._publisher = self._following.pauses, self._following.publisher
         self._build_publishing()
-        self._cleanup = Cleanup(self._upkeep, DeadLetterQueue(self._database, settings), settings, self._id, observe)
+        self._cleanup = Cleanup(
+            CleanupStore(self._database, settings),
+            self._leases,
+            DeadLetterQueue(self._database, settings),
+            settings,
+            self._id,
+            observe,
+        )
         self._neighbours = Neighbours(self._database, self._redis, settings)
         self._build_jobs()
         tools = OperatorTools(self._database, self._publisher, settings, self.wake, observe)
@@ -148,7 +156,7 @@ class RelayProcess:
     def _build_publishing(self) -> None:
         settings, observe = self.settings, self._observers
         self._circuit = CircuitBreaker(
-            self._probe_redis,
+            self._test_write,
             base=settings.reconnect_delay,
             cap=settings.reconnect_delay_max,
             observe=observe,
@@ -181,7 +189,7 @@ class RelayProcess:
             self._claims, delivery, self._publisher, self._circuit, self._pauses, self._holds, settings, observe
         )
         self._poller_lease = PollerLease(
-            self._upkeep,
+            self._leases,
             self._claims,
             self._circuit,
             settings,
@@ -232,11 +240,11 @@ class RelayProcess:
         intervals = {job.name: job.interval for job in jobs if isinstance(job, Job)}
         if settings.mode == "hybrid":
             intervals |= dict.fromkeys(("dispatcher", "settler"), settings.heartbeat_interval)
-        self._watcher = Watcher(self._database, self._pauses, settings, self._observers, self._poller_lease, self._wake)
+        self._waker = Waker(self._database, self._pauses, settings, self._observers, self._poller_lease, self._wake)
         if self._runs_poller:
-            intervals |= dict.fromkeys(self._watcher.loops, settings.heartbeat_interval + settings.wake_interval)
+            intervals |= dict.fromkeys(self._waker.loops, settings.heartbeat_interval + settings.wake_interval)
         allowances = {loop: interval + settings.liveness_grace for loop, interval in intervals.items()}
-        self._health = HealthMonitor(self._database, self._upkeep, self._id, allowances)
+        self._health = HealthMonitor(self._database, self._leases, self._id, allowances)
         self._observers.add(self._health.liveness)
 
     # Starting and stopping
@@ -298,7 +306,7 @@ class RelayProcess:
             self._health.liveness.start()
             self._scheduler.start()
             if self._runs_poller:
-                self._watcher.start()
+                self._waker.start()
         _log.info("relay started", extra={"relay": self.name, "role": self._role, "version": __version__})
 
     def stop(self) -> None:
@@ -326,7 +334,7 @@ class RelayProcess:
             if self.settings.mode == "hybrid":
                 self._after_commit.stop(deadline)
             self._scheduler.stop(max(0.0, deadline - _SIGN_OFF - time.monotonic()))
-            self._watcher.stop(max(0.0, deadline - _SIGN_OFF - time.monotonic()))
+            self._waker.stop(max(0.0, deadline - _SIGN_OFF - time.monotonic()))
             self._circuit.stop(max(0.0, deadline - time.monotonic()))
             # On its own thread, because a database that hangs would hold it up for database_timeout.
             leaving = threading.Thread(target=self._sign_off, name="zzol-relay-sign-off", daemon=True)
@@ -408,7 +416,7 @@ class RelayProcess:
 
     def ping_redis(self) -> None:
         """Raise ``BrokerUnavailableError`` if Redis does not accept events."""
-        self._publisher.probe()
+        self._publisher.test_write()
 
     def beat(self) -> None:
         """Report the state of this process to the table ``relay_instance``."""
@@ -544,9 +552,9 @@ class RelayProcess:
     def _learn_epochs(self) -> None:
         self._following.learn()
 
-    def _probe_redis(self) -> None:
+    def _test_write(self) -> None:
         if "OOM" in self._circuit.reason:
             self._wake("trim")
-        self._publisher.probe()
+        self._publisher.test_write()
         # Before anything is sent: Redis may have lost data in the meantime.
         self._learn_epochs()

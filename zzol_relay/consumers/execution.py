@@ -28,7 +28,7 @@ from zzol_relay.consumers.transaction import (
     HandlerSession,
     OutOfOrderError,
     Transaction,
-    event_of,
+    decode_or_none,
     keep_thread_alive,
     received_again,
 )
@@ -328,7 +328,7 @@ class Execution:
 
     async def _note(self, received: Received, error: Exception, retry_in: float | None) -> bool:
         """Note a failed attempt for operators. Returns False if one of them has discarded the event."""
-        event = event_of(self._consumer, received)
+        event = decode_or_none(self._consumer, received)
         if event is None or event.event_id is None:
             return True
         report = report_error(error, event.data, self._consumer.package)
@@ -345,7 +345,7 @@ class Execution:
         return report_error(error, self._data(received)).text
 
     def _data(self, received: Received) -> object:
-        event = event_of(self._consumer, received)
+        event = decode_or_none(self._consumer, received)
         return None if event is None else event.data
 
     async def _record(self, batch: Batch, work: Callable[[Transaction], BatchResult]) -> BatchResult:

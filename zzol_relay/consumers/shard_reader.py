@@ -1,11 +1,11 @@
 """Reads one shard of a stream for a consumer.
 
-The processes of a consumer share its shards. Only the process that has the turn reads a shard, so that the entries of a
-channel are in one process and stay in order. When a process gets the turn, it first takes over all entries that were
+The processes of a consumer share its shards. Only the holder of its lease reads a shard, so that the entries of a
+channel are in one process and stay in order. When a process gets the lease, it first takes over all entries that were
 read but not acknowledged, and then reads new ones. The previous process may still run a handler. The lock on the
 channel's checkpoint and the inbox make sure that no event is handled twice.
 
-When Redis may have lost data, the turn ends. The process forgets what it has read, and begins like any other process.
+When Redis may have lost data, the lease ends. The process forgets what it has read, and begins like any other process.
 """
 
 from __future__ import annotations
@@ -69,16 +69,16 @@ class ShardReader:
         self._store = store
         self._pause = min(_PAUSE, settings.consumer_lease / 10)
         self._about = {"consumer": consumer.name, "stream_key": group.key}
-        self._turn = 0
-        """The number of turns that this process has asked for."""
-        self._has_turn = False
+        self._lease_number = 0
+        """The number of leases that this process has asked for."""
+        self._has_lease = False
         self._should_read = False
         """False if another member should take over the shard, to share the work evenly."""
         self._last_takeover = 0.0
         self._life = ""
         """The life of the shard in which the entries in the lanes were read."""
         self._deliveries: dict[str, int] = {}
-        """Those of the entries that the lanes have dropped, until the next turn has taken them over."""
+        """Those of the entries that the lanes have dropped, until the next lease has taken them over."""
         self._began_behind: str | None = None
         """The end at which this process has created the group, until the database has it."""
         self._trimmed_after = 0.0
@@ -88,11 +88,11 @@ class ShardReader:
         await self._ensure_group()
         if not self.group.member:
             await self._take_name()
-        # Always ask for a new turn. After the old one ended, another process may have read entries and died; these must
-        # be taken over first.
-        self._has_turn = False
-        self._turn += 1
-        while not await self._take_turn():
+        # Always ask for a new lease. After the old one ended, another process may have read entries and died; these
+        # must be taken over first.
+        self._has_lease = False
+        self._lease_number += 1
+        while not await self._take_lease():
             # Another process handles these entries now.
             self._lanes.drop_shard(self.group.key)
             self._deliveries = {}
@@ -108,9 +108,9 @@ class ShardReader:
             await self._take_over(0.0)
             self._deliveries = {}
             await self._read_new_entries()
-        self._has_turn = False
+        self._has_lease = False
         self._deliveries |= self._lanes.drop_shard(self.group.key)
-        await self.group.give_turn(self._token, self._turn)
+        await self.group.release_lease(self._token, self._lease_number)
 
     async def _read_new_entries(self) -> None:
         last, is_announced = await self.group.last_read(), False
@@ -118,7 +118,7 @@ class ShardReader:
             started = time.monotonic()
             if not await self._wait_for_lanes():
                 return
-            received = await self.group.read(self._token, self._turn, min(_MAX_READ, self._lanes.free))
+            received = await self.group.read(self._token, self._lease_number, min(_MAX_READ, self._lanes.free))
             if received is None:
                 return
             if received:
@@ -137,12 +137,12 @@ class ShardReader:
 
     async def refill(self) -> bool:
         """Bring back entries that the lanes had no room for. False if they need none."""
-        turn = self._turn
+        asked = self._lease_number
         try:
             return await self._refill()
         except GroupGone:
-            if turn == self._turn:
-                self._has_turn = False
+            if asked == self._lease_number:
+                self._has_lease = False
             return False
 
     async def _refill(self) -> bool:
@@ -156,7 +156,7 @@ class ShardReader:
         return bool(wanted or span)
 
     async def maintain(self) -> None:
-        """Keep the turn and the member name, and report how far the consumer is behind."""
+        """Keep the lease and the member name, and report how far the consumer is behind."""
         reported = False
         while True:
             await asyncio.sleep(self._pause)
@@ -166,13 +166,13 @@ class ShardReader:
                 about = {**self._about, "member": self.group.member}
                 _log.warning("another process uses this consumer's member name; taking a new one", extra=about)
                 await self._take_name()
-            if not self._has_turn:
+            if not self._has_lease:
                 if reported:
                     # Otherwise the metrics of this process would keep their last values for ever.
                     self._observe(ConsumerBehind(self._consumer.name, self.group.key, 0, 0, 0.0))
                     reported = False
                 continue
-            await self._keep_turn()
+            await self._keep_lease()
             state = await self.group.state()
             name, key = self._consumer.name, self.group.key
             self._observe(ConsumerBehind(name, key, state.lag, state.pending, state.behind, self._trimmed_after))
@@ -182,7 +182,7 @@ class ShardReader:
         """Delete old entries and member names. This asks the database, which must not hold up ``maintain``."""
         while True:
             await asyncio.sleep(self._pause)
-            if self._has_turn:
+            if self._has_lease:
                 with contextlib.suppress(GroupGone):
                     await self.group.forget_names(10 * self._settings.consumer_idle)
                 if self._consumer.stream.retention:
@@ -192,7 +192,7 @@ class ShardReader:
     async def leave(self) -> None:
         """Release the shard, its entries and the member name, so that other processes can take over at once."""
         if self.group.member:
-            await self.group.leave(self._token, self._turn)
+            await self.group.leave(self._token, self._lease_number)
             await self.group.release_name(self._token)
 
     async def _ensure_group(self) -> None:
@@ -227,19 +227,19 @@ class ShardReader:
             self._beat()
             await asyncio.sleep(self._pause)
 
-    async def _take_turn(self) -> bool:
-        turn = await self.group.take_turn(self._token, self._turn, self._number)
-        self._has_turn, self._should_read = turn.ours, turn.due
-        return turn.ours
+    async def _take_lease(self) -> bool:
+        lease = await self.group.take_lease(self._token, self._lease_number, self._number)
+        self._has_lease, self._should_read = lease.ours, lease.due
+        return lease.ours
 
-    async def _keep_turn(self) -> None:
-        asked = self._turn
-        turn = await self.group.keep_turn(self._token, asked, self._number)
-        if asked != self._turn or not self._has_turn:
+    async def _keep_lease(self) -> None:
+        asked = self._lease_number
+        lease = await self.group.keep_lease(self._token, asked, self._number)
+        if asked != self._lease_number or not self._has_lease:
             return
-        self._has_turn, self._should_read = turn.ours, turn.due
-        if not turn.ours:
-            _log.warning("the turn to read a shard ended too early; asking for a new one", extra=self._about)
+        self._has_lease, self._should_read = lease.ours, lease.due
+        if not lease.ours:
+            _log.warning("the lease on a shard ended too early; asking for a new one", extra=self._about)
 
     async def _take_over(self, idle: float) -> None:
         """Take over all entries that some process has read, but not acknowledged or touched for ``idle`` seconds."""
@@ -252,7 +252,7 @@ class ShardReader:
         def is_ours(id_: str) -> bool:
             return self._lanes.holds(self.group.key, id_) or is_skipped(id_)
 
-        # Within a turn, do not read the backlog of a waiting channel again and again.
+        # Within a lease, do not read the backlog of a waiting channel again and again.
         skipped = self._lanes.first_skipped(self.group.key) if idle else None
         while await self._wait_for_lanes():
             cursor, received = await self.group.claim(cursor, idle, min(_MAX_READ, self._lanes.free), is_ours)
@@ -268,13 +268,13 @@ class ShardReader:
             self._observe(EntriesTakenOver(self._consumer.name, taken))
 
     async def _wait_for_lanes(self) -> bool:
-        """Returns False if the turn has ended."""
+        """Returns False if the lease has ended."""
         # An entry that was read counts as delivered, so a paused consumer reads none.
-        while self._has_turn and (self._lanes.free <= 0 or self._is_paused()):
+        while self._has_lease and (self._lanes.free <= 0 or self._is_paused()):
             # The handlers may wait for the database. This loop is not stuck.
             self._beat()
             await self._wait_until_free()
-        return self._has_turn
+        return self._has_lease
 
     def _add(self, received: list[Received]) -> int:
         return sum(self._lanes.add(lane_of(self._consumer.stream.name, one), one) for one in received)

@@ -35,7 +35,7 @@ __all__ = [
     "HandlerSession",
     "OutOfOrderError",
     "Transaction",
-    "event_of",
+    "decode_or_none",
     "keep_thread_alive",
     "received_again",
 ]
@@ -192,7 +192,7 @@ class Transaction:
     def dead_letter(self, batch: Batch, error: str) -> BatchResult:
         """Make the only entry a dead letter. The inbox notes it, so that another delivery does not add a second one."""
         consumer, received = self._consumer, batch.entries[0]
-        event = event_of(consumer, received)
+        event = decode_or_none(consumer, received)
         if event is not None:
             with self._inbox.enter(self.connection, batch.lane, [_id(event)]) as progress:
                 if self._skip(event, progress):
@@ -309,8 +309,8 @@ def received_again(dead: ConsumerDeadLetter) -> Received:
     return Received(dead.stream_key, dead.entry_id, Entry(dead.entry_id, raw), dead.deliveries + dead.replays)
 
 
-def event_of(consumer: Consumer, received: Received) -> InboundEvent | None:
-    """The event in an entry, or None if it is none. Without the consumer's upcast, which may be what failed."""
+def decode_or_none(consumer: Consumer, received: Received) -> InboundEvent | None:
+    """The event in an entry, or None if the entry is gone or invalid. It is not upcast: that may be what failed."""
     fields = {} if received.entry is None else received.entry.fields
     try:
         return decode_event(consumer.stream.name, received.id, fields, received.deliveries)

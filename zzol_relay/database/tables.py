@@ -146,8 +146,8 @@ class Tables:
             Column("started_at", utc_datetime(), nullable=False),
             Column("beat_at", utc_datetime(), nullable=False),
         )
-        # Work that only one process does at a time, such as the cleanup.
-        self.duty = self._table(
+        # Leases on work that only one process does at a time, such as the cleanup.
+        self.lease = self._table(
             "relay_duty",
             Column("name", ascii_name(32), primary_key=True),
             Column("holder", uuid_bytes()),

@@ -50,11 +50,11 @@ def free_port() -> int:
 
 
 def _bind(port: int) -> int:
-    with socket.socket() as probe:
+    with socket.socket() as listener:
         # Servers do the same: a closed connection that lingers does not keep them from listening.
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        probe.bind((HOST, port))
-        return int(probe.getsockname()[1])
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind((HOST, port))
+        return int(listener.getsockname()[1])
 
 
 def find_program(name: str) -> str | None:

@@ -47,7 +47,7 @@ class Client:
         self.pinged_at = time.monotonic()
         self.owes_pong_since: float | None = None
         self._limits = limits
-        self._backlog: _Backlog | None = None
+        self._backlog: _HeldBack | None = None
         self._turns = turns
         self._queued: list[Frames] = []
         self._queued_bytes = 0
@@ -179,7 +179,7 @@ class Client:
 
     def _hold_back(self, frames: Frames) -> None:
         if self._backlog is None:
-            self._backlog = _Backlog()
+            self._backlog = _HeldBack()
             asyncio.get_running_loop().call_later(_BACKLOG_INTERVAL, self._send_backlog)
         self._backlog.add(frames)
         if self.unsent > self._allowed:
@@ -195,7 +195,7 @@ class Client:
             self._send(Frames(tuple(backlog.messages.values()), self.codec.binary))
 
 
-class _Backlog:
+class _HeldBack:
     """The messages for a client that lags, in order. A "latest only" message removes the older one of its kind."""
 
     def __init__(self) -> None:

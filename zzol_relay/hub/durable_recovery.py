@@ -16,7 +16,7 @@ from zzol_relay.hub.durable_room import DurableRoom
 from zzol_relay.hub.protocol import Reply
 from zzol_relay.hub.publication import Publication
 from zzol_relay.hub.recovery import Snapshot
-from zzol_relay.hub.room_log import Page
+from zzol_relay.hub.room_log import LogPage
 
 __all__ = ["Moment", "history", "missed_since", "position_of"]
 
@@ -40,7 +40,7 @@ class Moment(NamedTuple):
 
 async def missed_since(
     room: DurableRoom, offset: int, epoch: str
-) -> Page | Literal["epoch", "future", "deleted", "far"]:
+) -> LogPage | Literal["epoch", "future", "deleted", "far"]:
     """The first page of what a client has missed, or why it cannot get all of it."""
     if epoch not in ("", room.epoch):
         return "epoch"

@@ -25,7 +25,7 @@ from zzol_relay.hub.protocol import Reply, Request, as_json
 from zzol_relay.hub.publication import pushes
 from zzol_relay.hub.recovery import Missed
 from zzol_relay.hub.repairs import State
-from zzol_relay.hub.room_log import Page
+from zzol_relay.hub.room_log import LogPage
 from zzol_relay.hub.rooms import Room, Rooms
 
 __all__ = ["Membership"]
@@ -133,7 +133,7 @@ class Membership:
             await durable_recovery.missed_since(room, request.offset, request.epoch) if request.recover else "fresh"
         )
         start: Reply = {}
-        if isinstance(missed, Page):
+        if isinstance(missed, LogPage):
             await member.client.wait_for_turn(room.channel, missed.size)
             page = room.log.in_memory(request.offset) or missed
             start = {"publications": [each.as_reply() for each in page.publications]}
@@ -155,13 +155,13 @@ class Membership:
             "recoverable": True,
             "positioned": True,
             "was_recovering": request.recover,
-            "recovered": isinstance(missed, Page),
+            "recovered": isinstance(missed, LogPage),
             "epoch": room.epoch,
             "offset": offset,
             **start,
         })  # fmt: skip
         room.follow(member, position)
-        self._add(room, member, missed.source if isinstance(missed, Page) else missed)
+        self._add(room, member, missed.source if isinstance(missed, LogPage) else missed)
 
     def _check_still_allowed(self, member: Member) -> None:
         if member.ended or member.client.closed:

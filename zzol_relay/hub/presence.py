@@ -20,7 +20,7 @@ from zzol_relay.hub.rooms import Room, Rooms
 from zzol_relay.hub.roster import Roster, info_as_reply
 from zzol_relay.hub.shared_read import SharedRead
 from zzol_relay.streams.hub.announcements import Disconnect, PresenceChange
-from zzol_relay.streams.hub.member_table import ClientInfo, Place
+from zzol_relay.streams.hub.member_table import ClientInfo, MemberPlace
 from zzol_relay.streams.hub.registry import HubRegistry, HubReport
 
 __all__ = ["Presence", "PresenceListener"]
@@ -173,7 +173,7 @@ class Presence:
                 _log.exception("a listener of presence failed")
                 self._observe(HubRefused("internal"))
 
-    def _info_at(self, place: Place) -> ClientInfo | None:
+    def _info_at(self, place: MemberPlace) -> ClientInfo | None:
         client = self._clients.get(place[0])
         member = None if client is None else client.members.get(place[1])
         return None if member is None else _info(member)

@@ -16,7 +16,7 @@ from zzol_relay.hub.replay_buffer import ReplayBuffer
 from zzol_relay.hub.turns import Turns
 from zzol_relay.streams.entry import Entry
 
-__all__ = ["Hole", "Page", "RoomLog"]
+__all__ = ["Hole", "LogPage", "RoomLog"]
 
 _ROWS = 256
 _ROW_WORK = 2048
@@ -32,7 +32,7 @@ class Hole(NamedTuple):
     until: int
 
 
-class Page(NamedTuple):
+class LogPage(NamedTuple):
     """All publications after some position, up to the sequence ``until``. A ``hole`` comes right behind them."""
 
     until: int
@@ -74,7 +74,7 @@ class RoomLog:
         self.max_size = limits.max_buffered // 2
         self._read_size = min(limits.replay_bytes, self.max_size)
         self._rows = _ROWS
-        self._wanted: dict[asyncio.Future[Page], int] = {}
+        self._wanted: dict[asyncio.Future[LogPage], int] = {}
         self._serving: asyncio.Task[None] | None = None
         self._one_question = asyncio.Lock()
         self._whole_after, self._proven_at = 0, -_PROOF_LASTS
@@ -103,16 +103,16 @@ class RoomLog:
         self.last = max(self.last, end.last)
         return end
 
-    def in_memory(self, position: int) -> Page | None:
+    def in_memory(self, position: int) -> LogPage | None:
         publications = self._buffer.after(f"{position}-0")
-        return None if publications is None else self._fitted(Page(max(position, self.head), publications))
+        return None if publications is None else self._fitted(LogPage(max(position, self.head), publications))
 
-    async def after(self, position: int) -> Page:
+    async def after(self, position: int) -> LogPage:
         """The next page. It goes beyond ``position``, unless that is the head or a hole is there."""
         self._check_open()
         if page := self.in_memory(position):
             return page
-        answer: asyncio.Future[Page] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[LogPage] = asyncio.get_running_loop().create_future()
         self._wanted[answer] = position
         if self._serving is None or self._serving.done():
             self._serving = self._spawn(self._serve())
@@ -165,9 +165,9 @@ class RoomLog:
             for answer, position in self._wanted.items():
                 if not answer.done() and (start <= position < end or position == start):
                     rest = after_sequence(page.publications, position)
-                    answer.set_result(self._fitted(Page(max(position, page.until), rest, page.hole, page.source)))
+                    answer.set_result(self._fitted(LogPage(max(position, page.until), rest, page.hole, page.source)))
 
-    async def _read_page(self, after: int) -> Page:
+    async def _read_page(self, after: int) -> LogPage:
         until = self._start
         found = await self._read(after, until)
         position, publications = after, []
@@ -188,7 +188,7 @@ class RoomLog:
             hole = Hole("deleted", until)
         if position == until:
             self._buffer.prepend(f"{found.rows[0].before}-0", publications, f"{until}-0")
-        return Page(position, publications, hole, "outbox")
+        return LogPage(position, publications, hole, "outbox")
 
     async def _read(self, after: int, until: int, *, reverse: bool = False) -> Rows:
         wanted = Range(self._channel, after, until, self._rows, self._read_size, reverse)
@@ -203,13 +203,13 @@ class RoomLog:
     def _render_row(self, row: LogRow) -> Publication | None:
         return self.render(Entry(row.entry_id, row.fields), row.sequence) if row.fields else None
 
-    def _fitted(self, page: Page) -> Page:
+    def _fitted(self, page: LogPage) -> LogPage:
         """A single event always fits."""
         size = 0
         for index, publication in enumerate(page.publications):
             size += publication.size
             if index and size > self.max_size:
-                return Page(_number(page.publications[index - 1]), page.publications[:index], None, page.source)
+                return LogPage(_number(page.publications[index - 1]), page.publications[:index], None, page.source)
         return page
 
     def _check_open(self) -> None:

@@ -54,7 +54,7 @@ class OperatorTools:
         publisher: OutboxPublisher,
         settings: Settings,
         wake: Callable[[], None],
-        observe: Observer = lambda fact: None,
+        observe: Observer = lambda event: None,
     ) -> None:
         self._key_prefix = settings.key_prefix
         self.overview = StatisticsStore(database)

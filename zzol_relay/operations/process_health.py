@@ -18,8 +18,8 @@ from typing import Any, Generic, Literal, TypeVar
 from zzol_relay.core import telemetry
 from zzol_relay.core.log import get_logger
 from zzol_relay.database.app.instances import Instance
+from zzol_relay.database.leases import LeaseStore
 from zzol_relay.database.operations.statistics import Backlog, StatisticsStore
-from zzol_relay.database.outbox.cleanup import MaintenanceStore
 from zzol_relay.database.servers.connection import Database
 
 __all__ = ["Health", "HealthMonitor", "LivenessTracker", "RelayStatus", "SingleFlight", "judge"]
@@ -194,12 +194,10 @@ class SingleFlight(Generic[T]):
 class HealthMonitor:
     """Knows the health of this process. It also reads the backlog for metrics if this process is to report it."""
 
-    def __init__(
-        self, database: Database, upkeep: MaintenanceStore, holder: bytes, allowances: Mapping[str, float]
-    ) -> None:
+    def __init__(self, database: Database, leases: LeaseStore, holder: bytes, allowances: Mapping[str, float]) -> None:
         self._database = database
         self._statistics = StatisticsStore(database)
-        self._upkeep = upkeep
+        self._leases = leases
         self._holder = holder
         self._schema_fits = False
         self._schema_problem = _UNCHECKED
@@ -235,12 +233,12 @@ class HealthMonitor:
     def leave(self) -> None:
         """Let another process report the backlog immediately."""
         if self._reports_gauges:
-            self._upkeep.finish_duty(_GAUGES, self._holder)
+            self._leases.release(_GAUGES, self._holder)
 
     def _read_gauges(self) -> Backlog | None:
         """The backlog, or None if another process reports it.
 
         The first process that asks takes over the reporting, so only a process that is scraped can hold it.
         """
-        self._reports_gauges = self._upkeep.take_duty(_GAUGES, self._holder, _GAUGES_LEASE) is not None
+        self._reports_gauges = self._leases.take(_GAUGES, self._holder, _GAUGES_LEASE) is not None
         return self._statistics.waiting() if self._reports_gauges else None

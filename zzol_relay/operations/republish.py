@@ -23,7 +23,7 @@ from zzol_relay.database.outbox.losses.reports import DataLoss, LossStore
 from zzol_relay.operations.dead_letters import process_user
 from zzol_relay.settings import Settings
 from zzol_relay.streams.keys import shard_of, stream_keys
-from zzol_relay.streams.outbox.outcome import OutcomeKind, Presence
+from zzol_relay.streams.outbox.outcome import EntryState, OutcomeKind
 from zzol_relay.streams.outbox.publisher import OutboxPublisher
 from zzol_relay.streams.outbox.verification import Verifier
 
@@ -159,10 +159,10 @@ class Republisher:
         for page in self._store.published(*window, stream):
             known = [row for row in page if row.entry_id and _is_in_its_shard(row, keys)]
             found = self._look_for(known)
-            absent = [id_ for id_, presence in found.items() if presence is Presence.ABSENT]
-            trimmed = [id_ for id_, presence in found.items() if presence is Presence.TRIMMED]
+            absent = [id_ for id_, presence in found.items() if presence is EntryState.ABSENT]
+            trimmed = [id_ for id_, presence in found.items() if presence is EntryState.TRIMMED]
             for row in known:
-                if found[row.id] is Presence.ABSENT:
+                if found[row.id] is EntryState.ABSENT:
                     search.newest_lost[row.stream_key] = later(search.newest_lost.get(row.stream_key, ""), row.entry_id)
             if include_trimmed:
                 absent, trimmed = absent + trimmed, []
@@ -177,11 +177,11 @@ class Republisher:
             report(search.counts)
         return search
 
-    def _look_for(self, rows: Sequence[PublishedRow]) -> dict[int, Presence]:
+    def _look_for(self, rows: Sequence[PublishedRow]) -> dict[int, EntryState]:
         by_shard: dict[str, list[PublishedRow]] = {}
         for row in rows:
             by_shard.setdefault(row.stream_key, []).append(row)
-        found: dict[int, Presence] = {}
+        found: dict[int, EntryState] = {}
         for key, members in by_shard.items():
             presences = self._publisher.look_for(key, [(row.entry_id, str(row.event_id)) for row in members])
             found.update(zip((row.id for row in members), presences, strict=True))

@@ -31,7 +31,7 @@ from zzol_relay.core.telemetry import Deferred, LoopFailed, LoopSucceeded, Obser
 from zzol_relay.database.outbox.poller.claims import ClaimStore
 from zzol_relay.database.servers.errors import log_failure
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
-from zzol_relay.outbox.delivery import Delivery, DeliveryResult, PublishedRow
+from zzol_relay.outbox.delivery import Delivery, DeliveryResult, SentRow
 from zzol_relay.settings import Settings
 from zzol_relay.streams.layouts import KnownLayouts
 from zzol_relay.streams.outbox.publisher import OutboxPublisher
@@ -73,7 +73,7 @@ class _Commit:
 
 
 @dataclasses.dataclass(slots=True)
-class _Job:
+class _Waiting:
     event: OutgoingEvent
     commit: _Commit
     pause: float = _FIRST_PAUSE
@@ -107,9 +107,9 @@ class AfterCommit:
         self._settings = settings
         self._observe = observe
         self._wake_poller = wake_poller
-        self._queue: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
-        self._unmarked: queue.SimpleQueue[PublishedRow | None] = queue.SimpleQueue()
-        self._repeats: list[_Job] = []
+        self._queue: queue.SimpleQueue[_Waiting | None] = queue.SimpleQueue()
+        self._unmarked: queue.SimpleQueue[SentRow | None] = queue.SimpleQueue()
+        self._repeats: list[_Waiting] = []
         self._sending_since: dict[int, float] = {}
         self._needs_connection = True
         self._stopping = False
@@ -164,7 +164,7 @@ class AfterCommit:
                 return
         commit = _Commit(len(events), deadline)
         for event in events:
-            self._queue.put(_Job(event, commit))
+            self._queue.put(_Waiting(event, commit))
         if not may_wait or self._circuit.is_open:
             return
         if in_greenlet():
@@ -210,28 +210,30 @@ class AfterCommit:
 
     def _run_dispatcher(self) -> None:
         while not self._stopping or self._repeats or not self._queue.empty():
-            jobs = self._next_jobs()
+            batch = self._next_batch()
             started = time.monotonic()
             try:
-                if jobs:
-                    self._dispatch(jobs)
+                if batch:
+                    self._dispatch(batch)
             except Exception as error:
                 # The rows stay PENDING, so the poller will publish them.
-                log_failure(_log, "after-commit publishing failed; the poller will publish", error, rows=len(jobs))
+                log_failure(_log, "after-commit publishing failed; the poller will publish", error, rows=len(batch))
                 self._observe(LoopFailed("dispatcher", repr(error), 0.0))
-                self._finish(jobs, "error")
+                self._finish(batch, "error")
             self._open_connection()
             self._observe(LoopSucceeded("dispatcher", time.monotonic() - started))
 
-    def _next_jobs(self) -> list[_Job]:
+    def _next_batch(self) -> list[_Waiting]:
         """Empty if there was nothing to do for a while."""
         now = time.monotonic()
-        next_repeat = min((job.not_before for job in self._repeats), default=now + self._settings.heartbeat_interval)
-        jobs = _take(self._queue, BATCH, next_repeat - now)
+        next_repeat = min(
+            (waiting.not_before for waiting in self._repeats), default=now + self._settings.heartbeat_interval
+        )
+        batch = _take(self._queue, BATCH, next_repeat - now)
         now = time.monotonic()
-        jobs += [job for job in self._repeats if job.not_before <= now]
-        self._repeats = [job for job in self._repeats if job.not_before > now]
-        return jobs
+        batch += [waiting for waiting in self._repeats if waiting.not_before <= now]
+        self._repeats = [waiting for waiting in self._repeats if waiting.not_before > now]
+        return batch
 
     def _open_connection(self) -> None:
         """Open a connection for a thread that found none."""
@@ -243,20 +245,20 @@ class AfterCommit:
                 self._needs_connection = True
                 self._circuit.open(str(error))
 
-    def _dispatch(self, jobs: list[_Job]) -> None:
+    def _dispatch(self, batch: list[_Waiting]) -> None:
         if self._circuit.is_open:
-            self._leave_to_poller(jobs, "circuit")
+            self._leave_to_poller(batch, "circuit")
             return
-        by_hindrance: dict[str, list[_Job]] = {}
-        for job in jobs:
-            by_hindrance.setdefault(self._hindrance(job.event), []).append(job)
-        jobs = by_hindrance.pop("", [])
+        by_hindrance: dict[str, list[_Waiting]] = {}
+        for waiting in batch:
+            by_hindrance.setdefault(self._hindrance(waiting.event), []).append(waiting)
+        batch = by_hindrance.pop("", [])
         for cause, left in by_hindrance.items():
             self._leave_to_poller(left, cause)
         # Threads commit in sequence order, but may reach the queue in another order.
-        jobs = sorted(jobs, key=lambda job: channel_order(job.event))
-        by_id = {job.event.id: job for job in jobs}
-        result = self._send([job.event for job in jobs])
+        batch = sorted(batch, key=lambda waiting: channel_order(waiting.event))
+        by_id = {waiting.event.id: waiting for waiting in batch}
+        result = self._send([waiting.event for waiting in batch])
         self._finish([by_id[id_] for id_, *_ in result.published])
         by_reason = {reason: [by_id[row.id] for row in rows] for reason, rows in result.deferred.items()}
         # The poller will try these again and count that attempt. This one costs nothing.
@@ -267,45 +269,47 @@ class AfterCommit:
         if behind_another:
             self._try_again(behind_another)
 
-    def _try_again(self, jobs: list[_Job]) -> None:
-        """Look in the database for the earlier events. Repeat a job if it can still succeed in time."""
+    def _try_again(self, batch: list[_Waiting]) -> None:
+        """Look in the database for the earlier events. Repeat an event if it can still succeed in time."""
         # Read before the database: if Redis loses data in between, it refuses what was proven under the old epoch.
         epochs = self._publisher.epochs()
-        predecessors = self._claims.predecessors([job.event.id for job in jobs])
+        predecessors = self._claims.predecessors([waiting.event.id for waiting in batch])
         now = time.monotonic()
         blocked = []
-        for job in jobs:
-            row = job.event
+        for waiting in batch:
+            row = waiting.event
             before = predecessors.get(row.id)
             if before is None or predecessor_done(before.status, self._settings.on_dead_letter):
                 # Redis has forgotten the channel's last sequence, but the database proves the order.
                 row.mode, row.epoch = Mode.HEAD, epochs.get(row.stream_key, "")
-                self._repeats.append(job)
-            elif before.held and now + job.pause < job.commit.deadline and not self._stopping:
-                job.not_before = now + job.pause
-                job.pause = min(job.pause * 2, _LONGEST_PAUSE)
-                self._repeats.append(job)
+                self._repeats.append(waiting)
+            elif before.held and now + waiting.pause < waiting.commit.deadline and not self._stopping:
+                waiting.not_before = now + waiting.pause
+                waiting.pause = min(waiting.pause * 2, _LONGEST_PAUSE)
+                self._repeats.append(waiting)
             else:
-                blocked.append(job)
+                blocked.append(waiting)
         self._leave_to_poller(blocked, "order")
 
-    def _leave_to_poller(self, jobs: Sequence[_Job], reason: str) -> None:
-        if jobs:
-            self._finish(jobs, reason)
+    def _leave_to_poller(self, batch: Sequence[_Waiting], reason: str) -> None:
+        if batch:
+            self._finish(batch, reason)
             # So that the poller need not wait for poller_delay.
-            self._claims.give_back(self._token, sorted(job.event.id for job in jobs), 0.0, source=Status.PENDING)
+            self._claims.give_back(
+                self._token, sorted(waiting.event.id for waiting in batch), 0.0, source=Status.PENDING
+            )
             self._wake_poller()
 
-    def _finish(self, jobs: Sequence[_Job], reason: str = "") -> None:
-        # If a round failed half-way, some of its jobs were already finished.
-        jobs = [job for job in jobs if not job.finished]
-        if jobs and reason:
-            self._report_deferred([job.event for job in jobs], reason)
-        for job in jobs:
-            job.finished = True
-            job.commit.left -= 1
-            if not job.commit.left:
-                job.commit.published.set_result(None)
+    def _finish(self, batch: Sequence[_Waiting], reason: str = "") -> None:
+        # If a round failed half-way, some of its events were already finished.
+        batch = [waiting for waiting in batch if not waiting.finished]
+        if batch and reason:
+            self._report_deferred([waiting.event for waiting in batch], reason)
+        for waiting in batch:
+            waiting.finished = True
+            waiting.commit.left -= 1
+            if not waiting.commit.left:
+                waiting.commit.published.set_result(None)
 
     # The settler
 

@@ -17,21 +17,21 @@ _log = get_logger("zzol_relay.circuit")
 
 
 class CircuitBreaker:
-    """Opens when Redis is unavailable. A background thread then calls ``probe`` until it succeeds.
+    """Opens when Redis is unavailable. A background thread then calls ``test_write`` until it succeeds.
 
-    ``probe`` raises ``BrokerUnavailableError`` while Redis is unavailable. ``on_close`` is called when it is back.
+    ``test_write`` raises ``BrokerUnavailableError`` while Redis is unavailable. ``on_close`` is called when it is back.
     """
 
     def __init__(
         self,
-        probe: Callable[[], None],
+        test_write: Callable[[], None],
         *,
         base: float,
         cap: float,
         observe: Observer,
         on_close: Callable[[], None] = lambda: None,
     ) -> None:
-        self._probe = probe
+        self._test_write = test_write
         self._base = base
         self._cap = cap
         self._observe = observe
@@ -45,13 +45,13 @@ class CircuitBreaker:
         self.reason = ""
 
     def open(self, reason: str) -> None:
-        """Open the circuit breaker and begin to probe. Raises ``RuntimeError`` if no thread can be started."""
+        """Open the circuit breaker and begin the test writes. Raises ``RuntimeError`` if no thread can be started."""
         with self._lock:
             if self.is_open or self._stopping.is_set():
                 return
             self.is_open = True
             self.reason = reason
-            thread = threading.Thread(target=self._probe_until_up, name="zzol-relay-probe", daemon=True)
+            thread = threading.Thread(target=self._test_until_up, name="zzol-relay-circuit", daemon=True)
             try:
                 thread.start()
             except RuntimeError:
@@ -63,17 +63,17 @@ class CircuitBreaker:
             self._observe(CircuitChanged(True, reason))
 
     def check(self) -> bool:
-        """Whether Redis is available. If the circuit breaker is open, this probes at once, on the caller's thread."""
+        """Whether Redis is available. If the circuit breaker is open, this tries at once, on the caller's thread."""
         return not self.is_open or self._try()
 
     def stop(self, timeout: float = 5.0) -> None:
-        """Stop probing. Waits up to ``timeout`` seconds for a probe in progress."""
+        """Stop the test writes. Waits up to ``timeout`` seconds for one in progress."""
         self._stopping.set()
         thread = self._thread
         if thread is not None and thread is not threading.current_thread():
             thread.join(timeout)
 
-    def _probe_until_up(self) -> None:
+    def _test_until_up(self) -> None:
         failures = 0
         while not self._stopping.is_set() and self.is_open:
             failures += 1
@@ -83,12 +83,12 @@ class CircuitBreaker:
 
     def _try(self) -> bool:
         try:
-            self._probe()
+            self._test_write()
         except BrokerUnavailableError as error:
             self.reason = str(error)
             return False
         except Exception:
-            _log.exception("the probe of Redis failed unexpectedly")
+            _log.exception("the test write to Redis failed unexpectedly")
             return False
         with self._lock:
             if not self.is_open:

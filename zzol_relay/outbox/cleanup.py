@@ -11,7 +11,8 @@ from zzol_relay.core.log import get_logger
 from zzol_relay.core.retry_policy import rest_after
 from zzol_relay.core.telemetry import CleanedUp, DeadLettered, LoopSucceeded, Observer, Recovered
 from zzol_relay.database.consumers.dead_letters import DeadLetterQueue
-from zzol_relay.database.outbox.cleanup import MaintenanceStore
+from zzol_relay.database.leases import LeaseStore
+from zzol_relay.database.outbox.cleanup import CleanupStore
 from zzol_relay.database.outbox.poller.claims import ClaimStore
 from zzol_relay.settings import Settings
 
@@ -56,9 +57,16 @@ class Cleanup:
     """Deletes old rows of all tables in small transactions. Only one process does this at a time."""
 
     def __init__(
-        self, upkeep: MaintenanceStore, dead: DeadLetterQueue, settings: Settings, holder: bytes, observe: Observer
+        self,
+        store: CleanupStore,
+        leases: LeaseStore,
+        dead: DeadLetterQueue,
+        settings: Settings,
+        holder: bytes,
+        observe: Observer,
     ) -> None:
-        self._upkeep = upkeep
+        self._store = store
+        self._leases = leases
         self._dead = dead
         self._settings = settings
         self._holder = holder
@@ -75,25 +83,25 @@ class Cleanup:
 
         Returns None if another process is cleaning up, or if a cleanup ended less than ``not_within`` seconds ago.
         """
-        if self._upkeep.take_duty("cleanup", self._holder, _CLEANUP_LEASE, not_within) is None:
+        if self._leases.take("cleanup", self._holder, _CLEANUP_LEASE, not_within) is None:
             return None
         total = 0
         self._renewed = time.monotonic()
         for table, delete in (
-            ("outbox_event", self._upkeep.delete_settled),
-            ("outbox_scheduled", self._upkeep.delete_scheduled),
-            ("inbox_event", self._upkeep.delete_inbox),
-            ("inbox_checkpoint", self._upkeep.delete_checkpoints),
+            ("outbox_event", self._store.delete_settled),
+            ("outbox_scheduled", self._store.delete_scheduled),
+            ("inbox_event", self._store.delete_inbox),
+            ("inbox_checkpoint", self._store.delete_checkpoints),
             ("inbox_dead_letter", self._dead.delete_settled),
-            ("relay_failure", self._upkeep.delete_failures),
-            ("relay_audit", self._upkeep.delete_audited),
+            ("relay_failure", self._store.delete_failures),
+            ("relay_audit", self._store.delete_audited),
         ):
             deleted, complete = self._delete_all(table, delete)
             total += deleted
             if not complete:
                 break
         else:
-            self._upkeep.finish_duty("cleanup", self._holder)
+            self._leases.release("cleanup", self._holder)
         _log.info("cleanup done", extra={"rows": total})
         return total
 
@@ -106,11 +114,11 @@ class Cleanup:
             total += deleted
             # Report each batch, so that a cleanup of hours does not look as if it hung.
             self._observe(CleanedUp(table, deleted))
-            if deleted < self._settings.cleanup_batch and not self._upkeep.more_settled():
+            if deleted < self._settings.cleanup_batch and not self._store.more_settled():
                 return total, True
             ended = time.monotonic()
             if ended - self._renewed > _CLEANUP_LEASE / 3:
-                if not self._upkeep.renew_duty("cleanup", self._holder, _CLEANUP_LEASE):
+                if not self._leases.renew("cleanup", self._holder, _CLEANUP_LEASE):
                     break
                 self._renewed = ended
             self._stopping.wait(rest_after(ended - started, self._settings.cleanup_share, longest=_CLEANUP_LEASE / 3))

@@ -31,11 +31,11 @@ from zzol_relay.outbox.gaps import Gaps
 from zzol_relay.streams.outbox.outcome import Outcome, OutcomeKind
 from zzol_relay.streams.outbox.publisher import OutboxPublisher
 
-__all__ = ["Delivery", "DeliveryResult", "PublishedRow"]
+__all__ = ["Delivery", "DeliveryResult", "SentRow"]
 
 _log = get_logger("zzol_relay.delivery")
 
-PublishedRow = tuple[int, str, uuid.UUID, str]
+SentRow = tuple[int, str, uuid.UUID, str]
 """Row id, entry id, event id, stream key."""
 _DEFER_REASONS = {
     OutcomeKind.UNAVAILABLE: "outage",
@@ -56,7 +56,7 @@ class DeliveryResult:
     the error of each shard that refuses writes.
     """
 
-    published: list[PublishedRow]
+    published: list[SentRow]
     deferred: dict[str, list[OutgoingEvent]]
     failed: list[tuple[OutgoingEvent, str]]
     hopeless: list[tuple[OutgoingEvent, str]]
@@ -156,7 +156,7 @@ class Delivery:
         except BrokerUnavailableError as error:
             self._circuit.open(str(error))
 
-    def settle(self, token: bytes, rows: Sequence[PublishedRow], path: PublishPath) -> frozenset[int]:
+    def settle(self, token: bytes, rows: Sequence[SentRow], path: PublishPath) -> frozenset[int]:
         """Mark rows as published, in one UPDATE. Returns the ids of those that still belonged to ``token``."""
         source = Status.IN_PROGRESS if path == "poller" else Status.PENDING
         marked = self._claims.settle(token, source, [(id_, entry) for id_, entry, _, _ in rows])

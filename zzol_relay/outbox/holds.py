@@ -72,10 +72,10 @@ class Holds:
             elif problem.kind is OutcomeKind.SHARD:
                 self._observe(ShardUnusable(key, problem.detail))
 
-    def park(self, on_duty: Callable[[], bool]) -> None:
-        """Park the rows that are held, while ``on_duty()``."""
+    def park(self, may_continue: Callable[[], bool]) -> None:
+        """Park the rows that are held, while ``may_continue()``."""
         # Fewer rows than a batch are simply postponed.
-        blocks = on_duty() and self._settings.on_dead_letter == "block"
+        blocks = may_continue() and self._settings.on_dead_letter == "block"
         before = self._blocked
         self._blocked = self._parking.blocked_channels(self._settings.batch_rows) if blocks else frozenset()
         if before - self._blocked or time.monotonic() < self._purged_at:
@@ -85,7 +85,7 @@ class Holds:
         searched = 0.0
         for hold in (holds := self.current()):
             started = time.monotonic()
-            for parked in self._parking.park(hold, holds) if on_duty() else ():
+            for parked in self._parking.park(hold, holds) if may_continue() else ():
                 if parked < self._parking.batch:
                     searched += time.monotonic() - started
                     break
@@ -94,6 +94,6 @@ class Holds:
                 self._purged_at = time.monotonic() + _PURGE
                 self._observe(LoopSucceeded("parking", time.monotonic() - started))
                 started = time.monotonic()
-                if not on_duty() or hold not in self.current():
+                if not may_continue() or hold not in self.current():
                     break
         self._rest_until = time.monotonic() + rest_after(searched, _SHARE, longest=_LONGEST_REST)

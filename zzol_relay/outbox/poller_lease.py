@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.masking import mask_url
 from zzol_relay.core.telemetry import Observer
-from zzol_relay.database.outbox.cleanup import MaintenanceStore
+from zzol_relay.database.leases import LeaseStore
 from zzol_relay.database.outbox.poller.claims import ClaimStore
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.cleanup import recover_claims
@@ -18,20 +18,20 @@ from zzol_relay.settings import Settings
 __all__ = ["PollerLease"]
 
 _log = get_logger("zzol_relay.worker")
-_DUTY = "poller"
+_POLLER = "poller"
 _FAILURES = 3
 """After this many failures in a row, the process counts as unable to poll."""
 
 
 class PollerLease:
-    """A lease on the duty "poller", for the process with the id ``holder``.
+    """The lease "poller", for the process with the id ``holder``.
 
     It only saves work. Two pollers at the same time also publish each event once and in order.
     """
 
     def __init__(
         self,
-        upkeep: MaintenanceStore,
+        leases: LeaseStore,
         claims: ClaimStore,
         circuit: CircuitBreaker,
         settings: Settings,
@@ -41,7 +41,7 @@ class PollerLease:
         on_clock: Callable[[], None],
     ) -> None:
         """``on_start`` is called when this process may begin to poll, ``on_clock`` when ``clock_went_back`` is set."""
-        self._upkeep = upkeep
+        self._leases = leases
         self._claims = claims
         self._circuit = circuit
         self._settings = settings
@@ -75,7 +75,7 @@ class PollerLease:
             count = self._failures.get(loop, (0, ""))[0] + 1
             # The text of SQLAlchemy's own errors has the parameters of the statement.
             self._failures[loop] = count, mask_url(repr(getattr(error, "orig", error)))[:300]
-            if loop == _DUTY and count % _FAILURES == 0:
+            if loop == _POLLER and count % _FAILURES == 0:
                 self._not_before = time.monotonic() + self._settings.poller_lease
             raise
         self._failures.pop(loop, None)
@@ -91,10 +91,10 @@ class PollerLease:
             self.release()
             return
         held, started = self.held, time.monotonic()
-        went_back = self._upkeep.clock_went_back(_DUTY)
-        before = self._upkeep.take_duty(_DUTY, self._holder, self._settings.poller_lease)
+        went_back = self._leases.clock_went_back(_POLLER)
+        before = self._leases.take(_POLLER, self._holder, self._settings.poller_lease)
         if before is None:
-            self._failures.pop(_DUTY, None)
+            self._failures.pop(_POLLER, None)
         elif went_back:
             self.clock_went_back = True
             self._on_clock()
@@ -110,4 +110,4 @@ class PollerLease:
         """Let another process poll at once."""
         if self._until:
             self._until = 0.0
-            self._upkeep.finish_duty(_DUTY, self._holder)
+            self._leases.release(_POLLER, self._holder)

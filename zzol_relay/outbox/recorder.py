@@ -27,7 +27,7 @@ from zzol_relay.database.servers.errors import is_missing_table
 from zzol_relay.database.servers.foreign_session import in_autocommit, qualified_tables
 from zzol_relay.outbox.after_commit import AfterCommit
 from zzol_relay.outbox.scheduled_events import occurring_at
-from zzol_relay.outbox.transactions import RecordedEvents, events_of
+from zzol_relay.outbox.transactions import OpenTransaction, events_of
 from zzol_relay.settings import Settings
 from zzol_relay.streams.layouts import KnownLayouts
 
@@ -79,7 +79,7 @@ class Recorder:
         self._after_commit = after_commit
         self._observe = observe
         self._complete = complete
-        self._connections: dict[Connection, RecordedEvents] = {}
+        self._connections: dict[Connection, OpenTransaction] = {}
         self._place = database_identity(database.source)
         self._insert = database.tables.outbox.insert()
         self._checked: WeakSet[Engine] = WeakSet()
@@ -151,10 +151,10 @@ class Recorder:
             self._stores = self._writer.for_tables(tables), ScheduledStore(self._database, tables)
         return self._stores
 
-    def _nothing_recorded(self, connection: Connection) -> RecordedEvents:
-        return RecordedEvents(connection, self._stores_for(connection)[0], self._committed)
+    def _nothing_recorded(self, connection: Connection) -> OpenTransaction:
+        return OpenTransaction(connection, self._stores_for(connection)[0], self._committed)
 
-    def _transaction_of(self, target: Session | Connection) -> RecordedEvents:
+    def _transaction_of(self, target: Session | Connection) -> OpenTransaction:
         if isinstance(target, Session):
             if target.autoflush and not target._flushing:
                 # Write your rows first, so that the channel is locked only for the rest of the transaction.

@@ -77,14 +77,14 @@ class ScheduledEvents:
         """Stop after the current batch."""
         self._stopping = True
 
-    def _on_duty(self) -> bool:
+    def _should_run(self) -> bool:
         # While Redis is unavailable, nobody has the lease. Events should get their sequences on time all the same.
         return not self._stopping and (self._lease.held or self._circuit.is_open)
 
     def run_once(self, *, always: bool = False) -> None:
-        """Record all due events whose channels are free. With ``always``, also when off duty."""
+        """Record all due events whose channels are free. With ``always``, also in a process that does not poll."""
         busy: set[str] = set()
-        while always or self._on_duty():
+        while always or self._should_run():
             with self._postponing():
                 count, skipped = self._store.record(busy)
                 busy |= skipped
@@ -98,7 +98,7 @@ class ScheduledEvents:
     def _wait_for_channels(self) -> None:
         """Queue for the other channels. One with many writers may never be free."""
         self._queue.begin_round()
-        while (busy := tuple(self._busy)) and self._on_duty():
+        while (busy := tuple(self._busy)) and self._should_run():
             turn = self._queue.next(self._store.sequences(busy))
             if turn is None:
                 break

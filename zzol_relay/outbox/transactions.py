@@ -11,13 +11,13 @@ from sqlalchemy.orm import Session, SessionTransaction
 from zzol_relay.core.ordering import OutgoingEvent
 from zzol_relay.database.outbox.writer import OutboxWriter, last_result
 
-__all__ = ["RecordedEvents", "events_of"]
+__all__ = ["OpenTransaction", "events_of"]
 
 _KEY = "zzol_relay"
 
 
 @dataclasses.dataclass(slots=True)
-class RecordedEvents:
+class OpenTransaction:
     """The events that one relay recorded on a connection since its transaction began.
 
     A savepoint may have been rolled back in SQL. Or the server rolled back everything after a deadlock, and the
@@ -74,9 +74,9 @@ class RecordedEvents:
             self.on_commit(self.events, self.connection.in_transaction())
 
 
-def events_of(session: Session) -> dict[Hashable, RecordedEvents]:
+def events_of(session: Session) -> dict[Hashable, OpenTransaction]:
     """By relay, the events of the Session's current transaction."""
-    by_relay: dict[Hashable, RecordedEvents] = session.info.setdefault(_KEY, {})
+    by_relay: dict[Hashable, OpenTransaction] = session.info.setdefault(_KEY, {})
     return by_relay
 
 

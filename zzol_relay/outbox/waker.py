@@ -16,29 +16,29 @@ from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.retry_policy import backoff, rest_after
 from zzol_relay.core.telemetry import BinlogChanged, LoopFailed, LoopSucceeded, Observer
 from zzol_relay.database.outbox.binlog import BinlogReader
-from zzol_relay.database.outbox.wake_query import ProbeQuery
+from zzol_relay.database.outbox.wake_query import WakeQuery
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.servers.errors import log_failure
 from zzol_relay.outbox.poller_lease import PollerLease
 from zzol_relay.settings import Settings
 
-__all__ = ["Watcher"]
+__all__ = ["Waker"]
 
 _log = get_logger("zzol_relay.worker")
 
 _STANDBY = 0.1
 """Seconds between two looks at whether this process has become the one that polls."""
 _SHARE = 0.2
-"""The share of the time that probes may take."""
+"""The share of the time that wake queries may take."""
 _LONGEST_REST = 1.0
 _LOOKS = (0.004, 0.004, 0.008)
-"""Pauses before the probes after a sign in the binary log. A commit is in the log before others can see it."""
+"""Pauses before the wake queries after a sign in the binary log. A commit is in the log before others can see it."""
 
 
-class Watcher:
-    """While this process polls, it probes the database, and calls ``wake`` with the name of the job that has work.
+class Waker:
+    """While this process polls, it sends the wake query, and calls ``wake`` with the name of the job that has work.
 
-    It has a thread of its own, because a run of the scheduler would cost more than the probe itself. With
+    It has a thread of its own, because a run of the scheduler would cost more than the query itself. With
     ``wake="binlog"``, a second thread reads the binary log.
     """
 
@@ -51,7 +51,7 @@ class Watcher:
         lease: PollerLease,
         wake: Callable[[str], None],
     ) -> None:
-        self._query = ProbeQuery(database, settings.key_prefix)
+        self._query = WakeQuery(database, settings.key_prefix)
         self._pauses = pauses
         self._settings = settings
         self._observe = observe
@@ -64,9 +64,10 @@ class Watcher:
         self._durations = deque([0.0], maxlen=5)
         self._threads: list[threading.Thread] = []
         self.loops: dict[str, Callable[[], None]] = {}
-        # On SQLite, each probe would lock out all writers.
+        # On SQLite, each query would lock out all writers.
         if settings.mode == "hybrid" and settings.wake != "off" and not database.is_sqlite:
-            self.loops["probe"] = self._probe
+            # Named after the value of the setting wake.
+            self.loops["probe"] = self._ask
             if settings.wake == "binlog":
                 self._binlog = BinlogReader(database)
                 self.loops["binlog"] = self._read_binlog
@@ -108,7 +109,7 @@ class Watcher:
         else:
             self._query.close()
 
-    def _probe(self) -> None:
+    def _ask(self) -> None:
         if not self._lease.held:
             self._query.close()
             self._stopping.wait(_STANDBY)
@@ -119,7 +120,7 @@ class Watcher:
             self._wake("poller")
         if scheduled:
             self._wake("scheduled")
-        # During a dump, probes can get slow. One slow answer alone means nothing.
+        # During a dump, queries can get slow. One slow answer alone means nothing.
         self._durations.append(time.monotonic() - started)
         rest = rest_after(min(self._durations), _SHARE, longest=_LONGEST_REST)
         if self._look_soon.wait(max(rest, next(self._looks, self._settings.wake_interval))):

@@ -77,7 +77,7 @@ class ShardKeys:
         return f"{self.stream}:shard"
 
     @property
-    def probe(self) -> str:
+    def test_write(self) -> str:
         """Written to find out whether the shard's server accepts writes."""
         return f"{self.stream}:probe"
 

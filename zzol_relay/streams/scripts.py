@@ -6,8 +6,8 @@ import hashlib
 from importlib.resources import files
 
 __all__ = [
+    "ENTRIES_PRESENT",
     "EPOCH",
-    "FIND_ENTRIES",
     "FIND_MOVED",
     "FORGET",
     "GUARD",
@@ -35,7 +35,7 @@ def _read(name: str) -> str:
 
 
 EPOCH = _read("epochs.lua")
-FIND_ENTRIES = _read("operations/entries_present.lua")
+ENTRIES_PRESENT = _read("operations/entries_present.lua")
 FIND_MOVED = _read("operations/resharding/find_moved.lua")
 FORGET = _read("outbox/forget.lua")
 GUARD = _read("direct/guard.lua")

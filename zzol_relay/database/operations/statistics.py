@@ -94,8 +94,8 @@ class StatisticsStore:
 
         def read(connection: Connection) -> Overview:
             backlog = _read_backlog(connection, self._tables, _WAITING)
-            duty = self._tables.duty
-            cleanup = select(seconds_since(duty.c.last_run_at)).where(duty.c.name == "cleanup")
+            lease = self._tables.lease
+            cleanup = select(seconds_since(lease.c.last_run_at)).where(lease.c.name == "cleanup")
             age = connection.execute(cleanup).scalar_one_or_none()
             return Overview(
                 backlog,

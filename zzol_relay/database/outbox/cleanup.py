@@ -1,12 +1,11 @@
-"""Deletes old rows, and shares duties among processes."""
+"""Deletes old rows."""
 
 from __future__ import annotations
 
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import BindParameter, Connection, Table, bindparam, delete, or_, select, update
-from sqlalchemy.dialects import mysql, sqlite
+from sqlalchemy import BindParameter, Connection, Table, bindparam, delete, or_, select
 
 from zzol_relay.core.lifecycle import SETTLED
 from zzol_relay.database.app.durable_streams import DurableStore
@@ -15,14 +14,14 @@ from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.servers.one_trip import change_in_one_trip
 from zzol_relay.settings import Settings
 
-__all__ = ["MaintenanceStore"]
+__all__ = ["CleanupStore"]
 
 _SETTLED = sorted((status.value for status in SETTLED), reverse=True)
 """PUBLISHED first, because nearly all rows are published."""
 _BEGINNING = datetime(2000, 1, 1)
 
 
-class MaintenanceStore:
+class CleanupStore:
     """Each method runs once; ``zzol_relay.outbox`` decides when."""
 
     def __init__(self, database: Database, settings: Settings) -> None:
@@ -126,54 +125,3 @@ class MaintenanceStore:
             return deleted
 
         return self._db.run("cleanup", work)
-
-    def take_duty(self, name: str, holder: bytes, lease: float, not_within: float | None = None) -> bytes | None:
-        """Take a duty for ``lease`` seconds. Returns who had it before, ``b""`` if nobody had.
-
-        Returns None if another process holds it, or if it ended less than ``not_within`` seconds ago. A duty without
-        ``not_within`` goes on all the time, so its ``last_run_at`` is when it was last taken or renewed.
-        """
-        duty = self._db.tables.duty
-        # The database's clock was set back since then.
-        ahead = duty.c.last_run_at > utc_now()
-        free = or_(duty.c.holder.is_(None), duty.c.holder == holder, duty.c.lease_until <= utc_now())
-        free |= ahead & (duty.c.lease_until > from_now(lease))
-        due = or_(duty.c.last_run_at.is_(None), duty.c.last_run_at <= from_now(-(not_within or 0.0)), ahead)
-        available = select(duty.c.holder, free & due).where(duty.c.name == name)
-        take = update(duty).where(duty.c.name == name, free, due).values(holder=holder, lease_until=from_now(lease))
-        if not_within is None:
-            take = take.values(last_run_at=utc_now())
-
-        def work(connection: Connection) -> bytes | None:
-            found = connection.execute(available).first()
-            if found is None:
-                if self._db.is_sqlite:
-                    connection.execute(sqlite.insert(duty).values(name=name).on_conflict_do_nothing())
-                else:
-                    insert = mysql.insert(duty).values(name=name)
-                    connection.execute(insert.on_duplicate_key_update(name=insert.inserted.name))
-            elif not found[1]:
-                return None
-            before = b"" if found is None or found[0] is None else bytes(found[0])
-            return before if connection.execute(take).rowcount == 1 else None
-
-        return self._db.run("take_duty", work)
-
-    def clock_went_back(self, name: str) -> bool:
-        """Whether the database's clock was set back since this duty was last taken or renewed."""
-        duty = self._db.tables.duty
-        ahead = select(duty.c.name).where(duty.c.name == name, duty.c.last_run_at > utc_now())
-        return bool(self._db.read("clock", ahead))
-
-    def renew_duty(self, name: str, holder: bytes, lease: float) -> bool:
-        """Hold a duty for another ``lease`` seconds; False if another process has taken it."""
-        return self._change_duty("renew_duty", name, holder, lease_until=from_now(lease))
-
-    def finish_duty(self, name: str, holder: bytes) -> None:
-        """Release a duty and note when it ended."""
-        self._change_duty("finish_duty", name, holder, holder=None, lease_until=None, last_run_at=utc_now())
-
-    def _change_duty(self, operation: str, name: str, held_by: bytes, /, **values: Any) -> bool:
-        duty = self._db.tables.duty
-        changed = update(duty).where(duty.c.name == name, duty.c.holder == held_by).values(**values)
-        return self._db.run(operation, lambda connection: connection.execute(changed).rowcount == 1)

@@ -58,7 +58,7 @@ class ScheduledStore:
             payload=row.data,
             occurred_at=_utc(event.occurred_at),
             created_at=utc_now(),
-            # The probe does not look far into the past.
+            # The wake query does not look far into the past.
             due_at=case((due > utc_now(), due), else_=utc_now()),
             **{name: getattr(event, name) for name in _SAME_NAME},
         )

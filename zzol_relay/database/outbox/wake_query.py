@@ -14,7 +14,7 @@ from zzol_relay.database.outbox.writer import in_stream
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.servers.errors import is_missing_table
 
-__all__ = ["ProbeQuery"]
+__all__ = ["WakeQuery"]
 
 _RECENT = 2.0
 """Seconds to look back. Older rows are left to the regular poll. During a long transaction, such as a dump, the server
@@ -23,7 +23,7 @@ _RECONNECT = 60.0
 """Seconds. After a failover, a connection that only reads would stay with the old primary."""
 
 
-class ProbeQuery:
+class WakeQuery:
     """One read of two indexes, without a lock. For one thread.
 
     It is a prepared statement on a connection of its own. Through the pool it would take twice the CPU.

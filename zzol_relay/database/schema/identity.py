@@ -20,7 +20,7 @@ def read_identity(database: Database, *, create: bool) -> tuple[str, str]:
 
     The id is a row of ``relay_duty``, because applications and workers may insert there, and all roles may read it.
     """
-    t = database.tables.duty
+    t = database.tables.lease
     chosen = select(t.c.holder).where(t.c.name == _NAME)
 
     def work(connection: Connection) -> tuple[str, str]:

@@ -75,7 +75,7 @@ class Database:
         self,
         engine: Engine | AsyncEngine | str,
         settings: Settings,
-        observe: Observer = lambda fact: None,
+        observe: Observer = lambda event: None,
     ) -> None:
         self.tables = Tables(settings.table_prefix, settings.schema)
         self.source = engine.sync_engine if isinstance(engine, AsyncEngine) else engine

@@ -20,7 +20,7 @@ from zzol_relay.streams.keys import ShardKeys
 from zzol_relay.streams.operations.diagnostics import GroupLag, group_lag
 from zzol_relay.streams.servers.async_client import AsyncClient, Command
 
-__all__ = ["Group", "GroupGone", "Received", "Trimmed", "Turn"]
+__all__ = ["Group", "GroupGone", "Received", "ShardLease", "Trimmed"]
 
 _BLOCK = 1.0
 _ACKS_AT_ONCE = 1000
@@ -54,7 +54,7 @@ class Trimmed:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Turn:
+class ShardLease:
     """``ours``: this member may read the shard now. ``due``: it is the one that should read this shard."""
 
     ours: bool
@@ -64,8 +64,8 @@ class Turn:
 class Group:
     """The group ``name`` on the shard ``key``. ``member`` is the name under which this process reads.
 
-    ``life`` is that of the shard when the last turn was asked for. It changes when Redis is emptied, restarted or
-    replaced. From then until the next turn, nothing is read or acknowledged.
+    ``life`` is that of the shard when the last lease was asked for. It changes when Redis is emptied, restarted or
+    replaced. From then until the next lease, nothing is read or acknowledged.
 
     Raises ``BrokerUnavailableError`` if Redis does not answer or refuses every command, and ``GroupGone``.
     """
@@ -75,14 +75,14 @@ class Group:
         self.name = name
         self.member = ""
         self.life = ""
-        self._lease = round(settings.consumer_lease * 1000)
+        self._lease_ms = round(settings.consumer_lease * 1000)
         # Waiting for entries has a connection of its own, because nothing else can use it meanwhile.
         self._waiting = AsyncClient(settings.redis_url, timeout=settings.redis_timeout, key=key)
         self._client = AsyncClient(settings.redis_url, timeout=settings.redis_timeout, key=key)
 
     async def ensure(self, start: str = "0") -> str | None:
         """Create the group behind ``start`` (an id, or $ for the last). Returns that id; None if the group exists."""
-        created = await self._turns("create", "", 0, self.name, start)
+        created = await self._lease_script("create", "", 0, self.name, start)
         return None if created is None else str(created.decode())
 
     async def exists(self) -> bool:
@@ -98,31 +98,31 @@ class Group:
             return frozenset()
         return missing
 
-    async def take_turn(self, token: str, turn: int, number: int) -> Turn:
-        """Ask for a new turn to read the shard. Only one member has it at a time.
+    async def take_lease(self, token: str, lease: int, number: int) -> ShardLease:
+        """Ask for a new lease on the shard. Only one member has it at a time.
 
-        ``turn`` numbers the turns of this member, and ``number`` is the shard's. This call also renews the membership.
+        ``lease`` numbers the leases of this member, and ``number`` is the shard's. It also renews the membership.
         """
-        ours, due, life = await self._turns("take", token, turn, self._lease, number)
+        ours, due, life = await self._lease_script("take", token, lease, self._lease_ms, number)
         self.life = life.decode()
-        return Turn(bool(ours), bool(due))
+        return ShardLease(bool(ours), bool(due))
 
-    async def keep_turn(self, token: str, turn: int, number: int) -> Turn:
-        """Extend a turn that has not ended."""
-        ours, due, _ = await self._turns("keep", token, turn, self._lease, number, self.life)
-        return Turn(bool(ours), bool(due))
+    async def keep_lease(self, token: str, lease: int, number: int) -> ShardLease:
+        """Extend a lease that has not ended."""
+        ours, due, _ = await self._lease_script("keep", token, lease, self._lease_ms, number, self.life)
+        return ShardLease(bool(ours), bool(due))
 
-    async def give_turn(self, token: str, turn: int) -> None:
-        """End the turn, so that another member can read."""
-        await self._turns("give", token, turn)
+    async def release_lease(self, token: str, lease: int) -> None:
+        """End the lease, so that another member can read."""
+        await self._lease_script("give", token, lease)
 
-    async def leave(self, token: str, turn: int) -> None:
-        """End the turn and the membership."""
-        await self._turns("leave", token, turn)
+    async def leave(self, token: str, lease: int) -> None:
+        """End the lease and the membership."""
+        await self._lease_script("leave", token, lease)
 
-    async def read(self, token: str, turn: int, count: int) -> list[Received] | None:
-        """Up to ``count`` entries that no member has read, or None if the turn has ended."""
-        reply = await self._turns("read", token, turn, self.name, self.member, count, self.life)
+    async def read(self, token: str, lease: int, count: int) -> list[Received] | None:
+        """Up to ``count`` entries that no member has read, or None if the lease has ended."""
+        reply = await self._lease_script("read", token, lease, self.name, self.member, count, self.life)
         return [self._received(id_, fields) for id_, fields in reply[1]] if reply[0] else None
 
     async def wait(self, after: str) -> bool:
@@ -158,7 +158,7 @@ class Group:
         life = self.life
         ids = [one.id for one in received if one.life == life]
         for start in range(0, len(ids), _ACKS_AT_ONCE):
-            await self._turns("ack", "", 0, self.name, life, *ids[start : start + _ACKS_AT_ONCE])
+            await self._lease_script("ack", "", 0, self.name, life, *ids[start : start + _ACKS_AT_ONCE])
 
     async def note(self, received: Collection[Received]) -> None:
         """Store in Redis how often these entries were delivered, for a member that takes them over."""
@@ -218,11 +218,11 @@ class Group:
 
     async def take_name(self, name: str, token: str) -> bool:
         """Lease a member name. Returns False if another process has it."""
-        return bool(await self._names(name, "take", token, self._lease))
+        return bool(await self._names(name, "take", token, self._lease_ms))
 
     async def keep_name(self, token: str) -> bool:
         """Extend the lease. Returns False if another process has the name now."""
-        return bool(await self._names(self.member, "keep", token, self._lease))
+        return bool(await self._names(self.member, "keep", token, self._lease_ms))
 
     async def release_name(self, token: str) -> None:
         """End the lease."""
@@ -258,8 +258,8 @@ class Group:
             raise GroupGone("Redis was emptied, restarted or replaced")
         return replies
 
-    async def _turns(self, action: str, token: str, turn: int, *arguments: str | int) -> Any:
-        return (await self._ask(self._lease_command(action, token, turn, *arguments)))[0]
+    async def _lease_script(self, action: str, token: str, lease: int, *arguments: str | int) -> Any:
+        return (await self._ask(self._lease_command(action, token, lease, *arguments)))[0]
 
     def _lease_command(self, *arguments: str | int) -> Command:
         group = f"{self.key}:group:{self.name}"

@@ -8,26 +8,26 @@
 --       2 the member that reads now (a lease)
 --       3 all living members (sorted set: token, end of its lease in milliseconds)
 --       4 hash of the shard (birth)
--- ARGV  1 action  2 token of the member  3 number of this turn, counted by the member  4 and more: arguments
+-- ARGV  1 action  2 token of the member  3 number of this lease, counted by the member  4 and more: arguments
 --         create group, id of the entry to begin after        create the group; replies that id, or nil if it exists
---         take   lease in milliseconds, number of the shard   start a new turn; replies {ours, due, life}
---         keep   the same, and the life                       extend this turn; replies {ours, due, life}
---         read   group, member name, count, life              replies {1, entries}, or {0} if the turn has ended
+--         take   lease in milliseconds, number of the shard   start a new lease; replies {ours, due, life}
+--         keep   the same, and the life                       extend this lease; replies {ours, due, life}
+--         read   group, member name, count, life              replies {1, entries}, or {0} if the lease has ended
 --         ack    group, life, ids                             acknowledge entries of this life
 --         life                                                replies the life
---         give                                                end this turn; replies {0}
---         leave                                               end this turn and the membership; replies {0}
+--         give                                                end this lease; replies {0}
+--         leave                                               end this lease and the membership; replies {0}
 --
 -- ours: 1 if the member may read now. due: 1 if it is the member that should read this shard. Each member gets its share
 -- of the shards, by the order of their tokens.
 --
--- A turn that has ended cannot be extended, even if nobody else has taken one since: another member may have read entries
--- and died. The next turn begins with these pending entries.
+-- A lease that has ended cannot be extended, even if nobody else has taken one since: another member may have read
+-- entries and died. The next lease begins with these pending entries.
 --
--- The life changes when Redis is emptied, restarted or replaced. It ends the turn, which an older copy may still have.
+-- The life changes when Redis is emptied, restarted or replaced. It ends the lease, which an older copy may still have.
 -- An entry id of another life may be missing, or may belong to another event.
 local action, token = ARGV[1], ARGV[2]
-local turn = token .. ':' .. ARGV[3]
+local lease = token .. ':' .. ARGV[3]
 local holder = redis.call('GET', KEYS[2])
 
 if action == 'create' then
@@ -57,7 +57,7 @@ if action == 'ack' then
 end
 
 if action == 'read' then
-  if holder ~= turn or ARGV[7] ~= life then
+  if holder ~= lease or ARGV[7] ~= life then
     return {0}
   end
   local reply = redis.call('XREADGROUP', 'GROUP', ARGV[4], ARGV[5], 'COUNT', ARGV[6], 'STREAMS', KEYS[1], '>')
@@ -65,7 +65,7 @@ if action == 'read' then
 end
 
 if action == 'give' or action == 'leave' then
-  if holder == turn then
+  if holder == lease then
     redis.call('DEL', KEYS[2])
   end
   if action == 'leave' then
@@ -89,12 +89,12 @@ end
 local living = redis.call('ZRANGE', KEYS[3], 0, -1)
 table.sort(living)
 local due = living[ARGV[5] % #living + 1] == token
-local ours = holder == turn and ARGV[6] == life
+local ours = holder == lease and ARGV[6] == life
 if action == 'take' then
-  -- We may still hold an earlier turn, if Redis did not get our message that it ended.
+  -- We may still hold an earlier lease, if Redis did not get our message that it ended.
   ours = ours or (holder and holder:sub(1, #token + 1) == token .. ':') or (not holder and due)
 end
 if ours then
-  redis.call('SET', KEYS[2], turn, 'PX', ARGV[4])
+  redis.call('SET', KEYS[2], lease, 'PX', ARGV[4])
 end
 return {ours and 1 or 0, due and 1 or 0, life}

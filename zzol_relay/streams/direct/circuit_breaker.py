@@ -1,6 +1,6 @@
 """Refuses direct events at once while Redis is unavailable, and finds out when it is back.
 
-The outbox has a circuit breaker of its own. That one runs in threads and also probes the database, whose failure must
+The outbox has a circuit breaker of its own. That one runs in threads and also reads the database, whose failure must
 not stop direct events.
 """
 
@@ -21,15 +21,15 @@ _log = get_logger("zzol_relay.direct")
 
 
 class DirectCircuitBreaker:
-    """Open from ``open()`` until ``probe`` succeeds. For one event loop at a time.
+    """Open from ``open()`` until ``test_write`` succeeds. For one event loop at a time.
 
-    It probes at once, and then after pauses that grow from ``delay`` to ``delay_max`` seconds.
+    It tries at once, and then after pauses that grow from ``delay`` to ``delay_max`` seconds.
     """
 
     def __init__(
-        self, probe: Callable[[], Awaitable[None]], *, delay: float, delay_max: float, observe: Observer
+        self, test_write: Callable[[], Awaitable[None]], *, delay: float, delay_max: float, observe: Observer
     ) -> None:
-        self._probe = probe
+        self._test_write = test_write
         self._delay = delay
         self._delay_max = delay_max
         self._observe = observe
@@ -39,20 +39,20 @@ class DirectCircuitBreaker:
         self.reason = ""
 
     def open(self, reason: str) -> None:
-        """Open the circuit and start probing, unless it is open already."""
+        """Open the circuit and start the test writes, unless it is open already."""
         if not self.is_open:
             self.is_open, self.reason = True, reason
             _log.warning("Redis is unavailable; direct events are refused", extra={"reason": reason})
             self._observe(DirectCircuitChanged(True, reason))
-        self.keep_probing()
+        self.keep_testing()
 
-    def keep_probing(self) -> None:
-        """Start probing again if the event loop that did so has ended."""
+    def keep_testing(self) -> None:
+        """Start the test writes again if the event loop that did so has ended."""
         if self.is_open and (self._task is None or self._task.done()):
-            self._task = asyncio.get_running_loop().create_task(self._run(), name="zzol-relay-direct-probe")
+            self._task = asyncio.get_running_loop().create_task(self._run(), name="zzol-relay-direct-circuit")
 
     async def close(self) -> None:
-        """Stop probing. The circuit stays open or closed."""
+        """Stop the test writes. The circuit stays open or closed."""
         task, self._task = self._task, None
         if task is not None and task.get_loop() is asyncio.get_running_loop():
             await end_tasks((task,))
@@ -61,7 +61,7 @@ class DirectCircuitBreaker:
         failures = 0
         while True:
             try:
-                await self._probe()
+                await self._test_write()
                 break
             except Exception as error:
                 failures += 1

@@ -28,7 +28,7 @@ from zzol_relay.streams.keys import ShardKeys
 from zzol_relay.streams.servers.async_client import Connection, Connector, checked
 from zzol_relay.streams.servers.errors import describe, error_code
 
-__all__ = ["Backlog", "DirectPipeline"]
+__all__ = ["DirectPipeline", "QueueBudget"]
 
 _log = get_logger("zzol_relay.direct")
 
@@ -52,7 +52,7 @@ class _Sent(NamedTuple):
 
 
 @dataclasses.dataclass(slots=True)
-class Backlog:
+class QueueBudget:
     """What waits in all pipelines of a publisher. ``dropped`` counts failed events of ``publish_soon``."""
 
     max_events: int
@@ -77,7 +77,7 @@ class Backlog:
 
 
 class DirectPipeline:
-    """Sends events from one event loop at a time. It refuses events that do not fit into ``backlog``.
+    """Sends events from one event loop at a time. It refuses events that do not fit into ``budget``.
 
     On a cluster, the connection goes to the node that holds ``key``. It is opened for the first event.
     ``pipeline_of`` finds the pipeline for an event whose shard has changed while it waited.
@@ -87,7 +87,7 @@ class DirectPipeline:
         self,
         settings: Settings,
         commands: DirectCommands,
-        backlog: Backlog,
+        budget: QueueBudget,
         observe: Observer,
         key: str,
         pipeline_of: Callable[[Prepared], DirectPipeline],
@@ -97,11 +97,11 @@ class DirectPipeline:
         self._timeout = settings.redis_timeout
         self._observe = observe
         self._commands = commands
-        self._backlog = backlog
+        self._budget = budget
         self._connector = Connector(settings.redis_url, timeout=settings.redis_timeout, key=key)
         self._connection: Connection | None = None
         self._circuit = DirectCircuitBreaker(
-            self._probe, delay=settings.reconnect_delay, delay_max=settings.reconnect_delay_max, observe=observe
+            self._test_write, delay=settings.reconnect_delay, delay_max=settings.reconnect_delay_max, observe=observe
         )
         self._failed_key = key
         self._pipeline_of = pipeline_of
@@ -149,7 +149,7 @@ class DirectPipeline:
             raise ConfigurationError("this relay already publishes from another event loop; make one relay per loop")
         prepared.since = time.monotonic()
         self._pending.append(prepared)
-        self._backlog.add(prepared.size)
+        self._budget.add(prepared.size)
         if self._flush_is_due or (gather and self._gathering is not None):
             return
         if gather and (wait := self._last_sent + _GATHER - prepared.since) >= _SHORTEST_TIMER:
@@ -163,10 +163,10 @@ class DirectPipeline:
         if self._closed:
             reason, why = "closed", "the publisher was closed"
         elif self._circuit.is_open:
-            self._circuit.keep_probing()
+            self._circuit.keep_testing()
             reason, why = "circuit", f"Redis is unavailable: {self._circuit.reason}"
-        elif not self._backlog.has_room(size):
-            reason, why = "full", f"{self._backlog.events} events wait for Redis already"
+        elif not self._budget.has_room(size):
+            reason, why = "full", f"{self._budget.events} events wait for Redis already"
         else:
             return
         self._observe(DirectFailed(reason, 1))
@@ -192,7 +192,7 @@ class DirectPipeline:
         size = 0
         while self._pending and len(events) < _MAX_EVENTS and size < _MAX_BYTES:
             prepared = self._pending.popleft()
-            self._backlog.remove(prepared.size)
+            self._budget.remove(prepared.size)
             if not prepared.cancelled:
                 events.append(prepared)
                 size += prepared.size
@@ -287,7 +287,7 @@ class DirectPipeline:
             if self._keys is not self._commands.keys.by_stream:
                 self._move_pending()
             while self._pending and self._pending[0].cancelled:
-                self._backlog.remove(self._pending.popleft().size)
+                self._budget.remove(self._pending.popleft().size)
             if not self._pending or self._sent:
                 return
             key, connection = self._pending[0].key, self._connection
@@ -314,7 +314,7 @@ class DirectPipeline:
             if (pipeline := self._pipeline_of(prepared)) is self:
                 self._pending.append(prepared)
                 continue
-            self._backlog.remove(prepared.size)
+            self._budget.remove(prepared.size)
             try:
                 pipeline.put(prepared)
             except BrokerUnavailableError as error:
@@ -345,7 +345,7 @@ class DirectPipeline:
         self._settle(events, replies)
         self._fail(events[len(replies) :], "uncertain", reason)
 
-    async def _probe(self) -> None:
+    async def _test_write(self) -> None:
         """Connect anew, to a new primary if there is one, and try to write. Raises if that fails."""
         while self._sent:
             # Their replies say for certain whether they were written.
@@ -353,10 +353,10 @@ class DirectPipeline:
         try:
             connection = await self._reconnect()
             # This checks everything that publishing needs and writes nothing, because there is no such stream.
-            command = ("XADD", f"{ShardKeys(self._failed_key).probe}:direct", "NOMKSTREAM", "*", "probe", "1")
+            command = ("XADD", f"{ShardKeys(self._failed_key).test_write}:direct", "NOMKSTREAM", "*", "probe", "1")
             checked(await connection.ask([command], self._timeout))
         except BaseException:
-            self._disconnect("the probe failed")
+            self._disconnect("the test write failed")
             raise
 
     # Answering
@@ -399,7 +399,7 @@ class DirectPipeline:
     def _refuse_pending(self, reason: _Reason, why: str) -> None:
         pending = [prepared for prepared in self._pending if not prepared.cancelled]
         while self._pending:
-            self._backlog.remove(self._pending.popleft().size)
+            self._budget.remove(self._pending.popleft().size)
         self._fail(pending, reason, why)
 
     def _fail(self, unanswered: Iterable[Prepared], reason: _Reason, why: str) -> None:
@@ -423,7 +423,7 @@ class DirectPipeline:
                     each.answer.exception()
             count += 1
         if dropped:
-            self._backlog.dropped += dropped
+            self._budget.dropped += dropped
             _log.warning(
                 "events published without waiting were not acknowledged", extra={"events": dropped, "error": str(error)}
             )

@@ -20,7 +20,7 @@ from zzol_relay.core.events import Event
 from zzol_relay.core.telemetry import DirectFailed, DirectPublished, Observer
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams.direct.commands import Answer, DirectCommands, Prepared, refusal
-from zzol_relay.streams.direct.pipeline import Backlog, DirectPipeline
+from zzol_relay.streams.direct.pipeline import DirectPipeline, QueueBudget
 from zzol_relay.streams.servers.cluster import Servers, cluster_url
 from zzol_relay.streams.servers.errors import describe, error_code
 from zzol_relay.streams.servers.failovers import is_from_replica
@@ -47,7 +47,7 @@ class DirectPublisher:
         self._settings = settings
         self._observe = observe
         self._commands = DirectCommands(settings, streams, complete, admit)
-        self._backlog = Backlog(settings.direct_queue, settings.direct_queue_bytes)
+        self._budget = QueueBudget(settings.direct_queue, settings.direct_queue_bytes)
         # The shards of a cluster are on several nodes, and may move to others.
         self._one_per_shard = cluster_url(settings.redis_url) is not None
         self._pipelines: dict[str, DirectPipeline] = {}
@@ -56,7 +56,7 @@ class DirectPublisher:
     @property
     def dropped(self) -> int:
         """How many events of ``publish_soon`` Redis did not acknowledge."""
-        return self._backlog.dropped
+        return self._budget.dropped
 
     async def publish(self, event: Event, *, once: bool = False) -> str:
         """Publish one event and return its entry id. See ``Relay.publish``."""
@@ -95,7 +95,7 @@ class DirectPublisher:
             pipeline = DirectPipeline(
                 self._settings,
                 self._commands,
-                self._backlog,
+                self._budget,
                 self._observe,
                 prepared.key,
                 self._pipeline,

@@ -26,8 +26,8 @@ __all__ = [
     "LIFETIME",
     "ClientInfo",
     "Layout",
+    "MemberPlace",
     "MemberTable",
-    "Place",
     "alive_hubs",
     "is_earlier_release",
     "listed_layouts",
@@ -40,7 +40,7 @@ __all__ = [
     "removal",
 ]
 
-Place = tuple[str, str]
+MemberPlace = tuple[str, str]
 """A client's id, and a channel that it is in."""
 
 LIFETIME = 6.0
@@ -100,14 +100,14 @@ class MemberTable:
         """None for the main table."""
         self.announces = announces
         """Whether the members leave with an announcement if this hub stops or dies."""
-        self.members: dict[Place, ClientInfo] = {}
+        self.members: dict[MemberPlace, ClientInfo] = {}
         self.occupied_since = 0.0
         self.doubtful = False
         """Redis may have something else than we think. ``compare`` ends that."""
         self._hub = hub
-        self._changed: dict[Place, bool] = {}
+        self._changed: dict[MemberPlace, bool] = {}
         """With whether to announce the change."""
-        self._sent: set[Place] = set()
+        self._sent: set[MemberPlace] = set()
         self._version = self._next_version = 0
         self._written_at = self._healthy_since = -math.inf
 
@@ -120,7 +120,7 @@ class MemberTable:
         """Neither this hub nor Redis has anything in it."""
         return not (self.members or self.pending or self._version)
 
-    def put(self, place: Place, info: ClientInfo | None, *, announce: bool) -> None:
+    def put(self, place: MemberPlace, info: ClientInfo | None, *, announce: bool) -> None:
         """Note who a client is, or that it has left (None)."""
         if info is not None:
             if not self.members:

@@ -24,8 +24,8 @@ from zzol_relay.streams.hub.member_table import (
     LIFETIME,
     ClientInfo,
     Layout,
+    MemberPlace,
     MemberTable,
-    Place,
     alive_hubs,
     is_earlier_release,
     listed_layouts,
@@ -92,7 +92,7 @@ class HubRegistry:
         """Take a new id. A hub that was created before a fork must not share one with its siblings."""
         self._hub = new_hub_id()
         self._began_at = self._unwatched_at = time.monotonic()
-        self._members: dict[Place, ClientInfo] = {}
+        self._members: dict[MemberPlace, ClientInfo] = {}
         self._main = MemberTable(main_table(self._prefix), self._hub, None, announces=self.announces)
         self._tables = {self._main.key: self._main}
         self._writing: set[str] = set()
@@ -108,7 +108,7 @@ class HubRegistry:
         self._layouts: dict[str, list[Layout]] = {}
         self._copies_to_main = False
         self._all_tables: list[str] = []
-        self._recent: set[Place] = set()
+        self._recent: set[MemberPlace] = set()
         """The members that have come since the last heartbeat."""
 
     def new_client_id(self) -> str:
@@ -121,7 +121,7 @@ class HubRegistry:
         """Whether a hub of an earlier release has appeared since the last ``write``."""
         return self._earlier_release and not self._copies_to_main
 
-    def put(self, place: Place, info: ClientInfo | None) -> None:
+    def put(self, place: MemberPlace, info: ClientInfo | None) -> None:
         """Note who a client is, or that it has left (None). The next ``write`` tells Redis."""
         if info is not None:
             if place not in self._members:

@@ -257,7 +257,7 @@ def _try_commands(client: redis.Redis, check_key: str, needed: Collection[str]) 
     Each command runs on a string that expires within a second. Redis checks permissions before types, so the error
     WRONGTYPE means that the command is allowed, and nothing changes.
     """
-    key = ShardKeys(check_key).probe
+    key = ShardKeys(check_key).test_write
     tries: dict[str, tuple[str, ...]] = {
         "set": ("SET", key, "1", "PX", "1000"), "get": ("GET", key), "hset": ("HSET", key, "f", "1"),
         "hsetnx": ("HSETNX", key, "f", "1"), "hget": ("HGET", key, "f"), "hmget": ("HMGET", key, "f"),

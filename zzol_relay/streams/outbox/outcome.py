@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from enum import StrEnum
 
-__all__ = ["Outcome", "OutcomeKind", "Presence"]
+__all__ = ["EntryState", "Outcome", "OutcomeKind"]
 
 
 class OutcomeKind(StrEnum):
@@ -33,7 +33,7 @@ class OutcomeKind(StrEnum):
     """``publish_within`` cannot tell in one round trip. ``publish`` can."""
 
 
-class Presence(StrEnum):
+class EntryState(StrEnum):
     """Whether an entry is in its stream. The values are the letters of ``entries_present.lua``."""
 
     PRESENT = "P"

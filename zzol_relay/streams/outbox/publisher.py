@@ -26,7 +26,7 @@ from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams import scripts
 from zzol_relay.streams.epochs import LOSS_REASONS, epoch_command
 from zzol_relay.streams.keys import ShardKeys, stream_keys
-from zzol_relay.streams.outbox.outcome import Outcome, OutcomeKind, Presence
+from zzol_relay.streams.outbox.outcome import EntryState, Outcome, OutcomeKind
 from zzol_relay.streams.servers.cluster import Servers
 from zzol_relay.streams.servers.errors import describe, error_code, is_outage
 from zzol_relay.streams.servers.sync_client import OpenConnections, exchange
@@ -123,7 +123,7 @@ class OutboxPublisher:
             self._epochs.setdefault(key, None)
         return list(self._epochs)
 
-    def probe(self) -> None:
+    def test_write(self) -> None:
         """Check whether Redis accepts events. Raises ``BrokerUnavailableError`` if it does not."""
         try:
             keys = self._known_keys()
@@ -202,19 +202,19 @@ class OutboxPublisher:
         ]
         self._exchange([key for key, _ in calls], lambda index: forget[index])
 
-    def look_for(self, stream_key: str, entries: Sequence[tuple[str, str]]) -> list[Presence]:
+    def look_for(self, stream_key: str, entries: Sequence[tuple[str, str]]) -> list[EntryState]:
         """Find out which entries are still in a shard. ``entries`` are (entry id, event id).
 
         An entry counts as present only if it holds that event. Raises ``BrokerUnavailableError``.
         """
         shard = ShardKeys(stream_key).shard
-        found: list[Presence] = []
+        found: list[EntryState] = []
         try:
             client = self.servers.of(stream_key)
             for start in range(0, len(entries), _AT_ONCE):
                 pairs = itertools.chain.from_iterable(entries[start : start + _AT_ONCE])
-                reply: Any = client.eval(scripts.FIND_ENTRIES, 2, stream_key, shard, *pairs)
-                found += map(Presence, reply)
+                reply: Any = client.eval(scripts.ENTRIES_PRESENT, 2, stream_key, shard, *pairs)
+                found += map(EntryState, reply)
             return found
         except RedisError as error:
             self.servers.refresh()
@@ -303,11 +303,11 @@ class OutboxPublisher:
 
         The script gets a key that is not a stream. So it fails when it adds the entry, and nothing is written.
         """
-        probe = ShardKeys(key).probe
-        row = OutgoingEvent(0, complete(Event("probe", "probe")), b"1", probe, mode=Mode.RESTORE)
-        replies = exchange(client, [("SET", probe, "1", "PX", "1000"), self._pack([row])])
+        scratch = ShardKeys(key).test_write
+        row = OutgoingEvent(0, complete(Event("probe", "probe")), b"1", scratch, mode=Mode.RESTORE)
+        replies = exchange(client, [("SET", scratch, "1", "PX", "1000"), self._pack([row])])
         if error_code(replies[-1]) == "NOSCRIPT":
-            replies = exchange(client, [("SET", probe, "1", "PX", "1000"), self._pack([row], with_script=True)])
+            replies = exchange(client, [("SET", scratch, "1", "PX", "1000"), self._pack([row], with_script=True)])
         for reply in replies:
             if isinstance(reply, Exception) and error_code(reply) != "WRONGTYPE":
                 raise reply
