@@ -9,7 +9,8 @@ from collections.abc import Iterator, Sequence
 from typing import Literal, cast
 
 from loadtest.chaos.shared import DURABLE
-from loadtest.game.plan import Fault, Kind, PlanError
+from loadtest.harness.errors import PlanError
+from loadtest.harness.faults import Fault, Kind
 
 __all__ = ["ACTIVITIES", "PARTS", "Plan", "operations", "schedule"]
 

@@ -22,9 +22,8 @@ from loadtest.chaos.shared import CALM, DURABLE, GENTLE, ActionLog, streams
 from loadtest.chaos.stack import Stack, stop_all
 from loadtest.chaos.verdict import judge
 from loadtest.chaos.views import watch_streams
-from loadtest.game.plan import Fault, Kind
-from loadtest.game.stack import Program
-from loadtest.harness.faults import FaultRunner, Occurrence, Targets
+from loadtest.harness.faults import Fault, FaultRunner, Kind, Occurrence, Targets
+from loadtest.harness.program import Program
 from zzol_relay import RelayError, Settings
 
 __all__ = ["Outcome", "run", "settle"]

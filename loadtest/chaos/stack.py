@@ -19,9 +19,9 @@ from loadtest.chaos.losses import RedisLosses
 from loadtest.chaos.plan import Plan
 from loadtest.chaos.redises import ClusterRedis, SentinelRedis
 from loadtest.chaos.shared import TABLES, streams
-from loadtest.game.stack import DURABLE, Program, through
+from loadtest.harness.program import Program
 from loadtest.harness.proxy import TcpProxy
-from loadtest.harness.servers import start_database
+from loadtest.harness.servers import DURABLE, start_database, through
 from loadtest.harness.waiting import wait_until
 from zzol_relay import Settings, migrate, sql_api
 from zzol_relay.embedded import RedisServer, free_port

@@ -14,11 +14,10 @@ from sqlalchemy import create_engine, text
 
 from loadtest.dual_writes.backend import TABLE, WAYS, Requests, Way, create_rooms
 from loadtest.dual_writes.clients import listen
-from loadtest.game.stack import DURABLE
 from loadtest.harness.hub_processes import KEY, hub_server
 from loadtest.harness.measuring import percentile
 from loadtest.harness.processes import Processes
-from loadtest.harness.servers import start_database
+from loadtest.harness.servers import DURABLE, start_database
 from zzol_relay import Settings, migrate
 from zzol_relay.embedded import DatabaseServer, RedisServer
 

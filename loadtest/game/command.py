@@ -12,12 +12,13 @@ from rich.progress import BarColumn, Progress, TextColumn
 
 from loadtest.game.monitor import Reading
 from loadtest.game.page import render
-from loadtest.game.plan import FAULTS, RULES, Pace, Plan, Thresholds, parse_fault
+from loadtest.game.plan import RULES, Pace, Plan, Thresholds
 from loadtest.game.player_process import Counts
 from loadtest.game.result import Result
 from loadtest.game.session import run as run_plan
 from loadtest.game.table import conclusion, progress_line
 from loadtest.harness.commands import console_for, exit_on_errors, write_json
+from loadtest.harness.faults import FAULTS, parse_fault
 
 __all__ = ["GameDatabase", "Mode", "run", "run_with_progress"]
 

@@ -6,7 +6,7 @@ import contextlib
 import os
 from collections.abc import Iterator
 
-from loadtest.game.plan import PlanError
+from loadtest.harness.errors import PlanError
 
 __all__ = ["reserve_cores"]
 

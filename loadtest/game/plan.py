@@ -4,41 +4,16 @@ from __future__ import annotations
 
 import dataclasses
 import os
-import re
 from collections.abc import Sequence
 from typing import Literal
 
 import msgspec
 
 from game_server.rules.settings import Rules
+from loadtest.harness.errors import PlanError
+from loadtest.harness.faults import ERASES_MEMORY, Fault
 
-__all__ = ["ERASES_MEMORY", "FAULTS", "Fault", "Kind", "Pace", "Plan", "PlanError", "Thresholds", "parse_fault"]
-
-Kind = Literal[
-    "redis-restart",
-    "redis-down",
-    "stall-redis",
-    "cut-redis",
-    "flush-redis",
-    "mysql-restart",
-    "silence-mysql",
-    "kill-instance",
-    "kill-worker",
-]
-FAULTS: dict[str, tuple[float | None, str]] = {
-    "redis-restart": (None, "Redis is killed, and started at once with everything that it had acknowledged"),
-    "redis-down": (5.0, "Redis is killed, and started when the time is over"),
-    "stall-redis": (2.0, "Redis hangs: connections stay open, but nothing answers (SIGSTOP)"),
-    "cut-redis": (None, "every connection to Redis is closed; new ones work"),
-    "flush-redis": (None, "Redis loses its memory (FLUSHALL)"),
-    "mysql-restart": (None, "the database is killed, and started at once"),
-    "silence-mysql": (5.0, "the database seems to hang: connections work, but every reply is lost"),
-    "kill-instance": (1.0, "a game server is killed, and started when the time is over"),
-    "kill-worker": (1.0, "the fallback worker and the writer of results are killed, and started when the time is over"),
-}
-"""For each kind: its usual length in seconds, or None if it has no length, and what happens."""
-ERASES_MEMORY: frozenset[Kind] = frozenset(("flush-redis",))
-"""These faults also delete direct events that Redis had acknowledged, so losing them is no fault of the relay."""
+__all__ = ["Pace", "Plan", "Thresholds"]
 
 RULES = msgspec.json.encode(
     {
@@ -51,24 +26,6 @@ RULES = msgspec.json.encode(
     }
 ).decode()
 """With these rules an evening takes half a minute."""
-
-_FAULT = re.compile(r"^([a-z-]+)@(\d+(?:\.\d+)?)(?::(\d+(?:\.\d+)?))?$")
-
-
-class PlanError(ValueError):
-    """The options are wrong. The message says which and why."""
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Fault:
-    """``at`` counts the seconds after the ramp. ``seconds`` is its length, or 0 if it has none."""
-
-    kind: Kind
-    at: float
-    seconds: float = 0.0
-
-    def __str__(self) -> str:
-        return f"{self.kind}@{self.at:g}" + (f":{self.seconds:g}" if self.seconds else "")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -148,20 +105,6 @@ class Plan:
     def erases_memory(self) -> bool:
         """Whether a fault deletes direct events that Redis had acknowledged."""
         return any(fault.kind in ERASES_MEMORY for fault in self.faults)
-
-
-def parse_fault(text: str) -> Fault:
-    """``kind@second[:seconds]``. Raises ``PlanError``."""
-    match = _FAULT.match(text)
-    if match is None:
-        raise PlanError(f"{text!r} is no fault; write KIND@SECOND or KIND@SECOND:SECONDS, for example redis-down@30:15")
-    kind, at, seconds = match.groups()
-    if kind not in FAULTS:
-        raise PlanError(f"{kind!r} is no fault; choose one of: {', '.join(FAULTS)}")
-    default, _ = FAULTS[kind]
-    if default is None and seconds is not None:
-        raise PlanError(f"{kind} has no length; write {kind}@{at}")
-    return Fault(kind, float(at), float(seconds) if seconds is not None else default or 0.0)  # type: ignore[arg-type]
 
 
 def _check(plan: Plan) -> None:

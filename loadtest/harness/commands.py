@@ -12,7 +12,7 @@ import orjson
 import typer
 from rich.console import Console
 
-from loadtest.game.plan import PlanError
+from loadtest.harness.errors import PlanError
 from zzol_relay import EmbeddedServiceError
 
 __all__ = ["Database", "console_for", "exit_on_errors", "write_json"]

@@ -11,16 +11,20 @@ from pathlib import Path
 from typing import Any, Literal, Self, cast
 
 import redis
-from sqlalchemy import Engine, create_engine, text
+from sqlalchemy import Engine, create_engine, make_url, text
 
 from loadtest.harness.mysql9 import DEFAULT_ROOT, ChrootMySQL, why_not
+from loadtest.harness.proxy import TcpProxy
 from zzol_relay import __version__
 from zzol_relay.core.errors import EmbeddedServiceError
 from zzol_relay.database.tables import Tables
 from zzol_relay.embedded import DatabaseServer, RedisServer
 
-__all__ = ["Services", "create_tables", "start_database"]
+__all__ = ["DURABLE", "Services", "create_tables", "start_database", "through"]
 
+DURABLE = {"appendonly": "yes", "appendfsync": "no", "auto-aof-rewrite-percentage": "0"}
+"""With these settings Redis loses no acknowledged write when it is killed, because it hands each write to the kernel
+before it replies. With ``everysec`` a write may wait in the process for two seconds."""
 _PACKAGES = ("SQLAlchemy", "PyMySQL", "redis", "hiredis", "orjson")
 _VARIABLES = ("innodb_flush_log_at_trx_commit", "innodb_buffer_pool_size", "log_bin", "sync_binlog")
 _CONNECTIONS = 10
@@ -95,3 +99,8 @@ def create_tables(engine: Engine, prefix: str = "zzol_") -> Tables:
     tables = Tables(prefix, None)
     tables.metadata.create_all(engine)
     return tables
+
+
+def through(proxy: TcpProxy, url: str) -> str:
+    """The URL of the same database by way of the proxy."""
+    return make_url(url).set(port=proxy.port).render_as_string(hide_password=False)

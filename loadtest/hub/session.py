@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.connection import Connection
 from typing import Any
 
-from loadtest.game.plan import PlanError
+from loadtest.harness.errors import PlanError
 from loadtest.harness.hub_processes import hub_server
 from loadtest.harness.measuring import percentile
 from loadtest.harness.processes import Processes

@@ -6,7 +6,7 @@ import os
 import shutil
 from pathlib import Path
 
-from loadtest.game.plan import PlanError
+from loadtest.harness.errors import PlanError
 
 __all__ = ["HOME", "INSTALL", "PROGRAMS", "environment", "require"]
 

@@ -18,12 +18,13 @@ from loadtest.cli import app
 from loadtest.dual_writes.backend import Requests
 from loadtest.dual_writes.session import Schedule, outcome_of
 from loadtest.game.capacity import find_capacity
-from loadtest.game.plan import FAULTS, Fault, Pace, Plan, PlanError, Thresholds, parse_fault
+from loadtest.game.plan import Pace, Plan, Thresholds
 from loadtest.game.player import PlayerLog
 from loadtest.game.player_process import ProcessLog
 from loadtest.game.result import Judgement, Result, add_commit_samples, check_thresholds, judgement_of, recoveries
 from loadtest.game.samples import COMMIT, INPUT, MOVE, Samples
-from loadtest.harness.faults import Occurrence, recovered_after
+from loadtest.harness.errors import PlanError
+from loadtest.harness.faults import FAULTS, Fault, Occurrence, parse_fault, recovered_after
 from loadtest.harness.machine import stolen_seconds
 from tests.support.processes import ROOT
 

@@ -11,8 +11,9 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from loadtest.cli import app
-from loadtest.game.plan import Plan, PlanError
+from loadtest.game.plan import Plan
 from loadtest.game.stack import Stack
+from loadtest.harness.errors import PlanError
 from zzol_relay.embedded import free_port
 
 # With these rules an evening takes two or three seconds.

@@ -12,7 +12,7 @@ from game_server import presence
 from game_server.demo.bots import Bot, RefusedError
 from game_server.rules.settings import Rules
 from game_server.tables import Base
-from loadtest.game.stack import DURABLE
+from loadtest.harness.servers import DURABLE
 from tests.support.game import (
     SHARDS,
     SHORT,
