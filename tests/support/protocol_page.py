@@ -1,4 +1,4 @@
-"""Writes docs/protocol.md: ``python -m tests.support.protocol_page > docs/protocol.md``."""
+"""Writes the page of the game's protocol: ``python -m tests.support.protocol_page > docs/game-protocol.md``."""
 
 from __future__ import annotations
 
