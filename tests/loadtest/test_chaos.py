@@ -10,12 +10,9 @@ from loadtest.cli import app
 
 @pytest.mark.timeout(300)
 def test_a_short_chaos_run_finds_no_fault(tmp_path):
-    """With this seed: Redis comes back empty, and twice with one copy. The retention is short.
-
-    Without a change of shards: by chance it can repeat an event that was never marked, and the verdict counts that.
-    """
+    """With this seed: Redis comes back empty, and twice with one copy. The retention is short."""
     report = tmp_path / "chaos.json"
-    options = "--seconds 10 --seed 131 --without reshard"
+    options = "--seconds 10 --seed 131"
     ran = CliRunner().invoke(app, ["chaos", *options.split(), "--json", str(report)])
     assert ran.exit_code == 0, ran.output
     found = json.loads(report.read_text())

@@ -16,7 +16,7 @@ from tests.support.hub import serving
 from tests.support.outbox import column, execute
 from tests.support.streams import statuses
 from tests.support.waiting import until, wait_until
-from zzol_relay import Event, Stream, stream_keys
+from zzol_relay import Event, ReshardError, Stream, stream_keys
 from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
@@ -185,3 +185,42 @@ async def test_a_loss_right_after_the_change(engine, make_relay, effects, own_re
         await record(app, 4, WATCHED)
         await all_have(5)
     assert column(engine, "SELECT COUNT(*) FROM zzol_relay_shard WHERE lost_since IS NOT NULL") == [0]
+
+
+async def test_an_event_that_redis_lost_before_it_was_marked_comes_once(engine, make_relay, redis_client, record):
+    stream, heard = Stream(name="room"), []
+    reader, sender = make_relay(engine, [stream], start=False, worker=False), make_relay(engine, [stream], start=False)
+    async with (
+        reader,
+        reader.subscribe("room", lambda _, entries: heard.extend((each.key, each.json()) for each in entries)),
+        reader.projection("all", stream="room", state=list, apply=remember) as states,
+    ):
+        await record(sender, 0, WATCHED)
+        await asyncio.to_thread(sender.run_once)
+        await until(lambda: len(heard) == len(states) == len(WATCHED))
+        execute(engine, "UPDATE zzol_outbox_event SET status = 'PENDING', stream_entry_id = '' WHERE id > 0")
+        redis_client.flushall()
+        said = []
+        command = asyncio.create_task(asyncio.to_thread(sender.reshard, "room", 4, progress=said.append))
+        await until(lambda: command.done() or any("wait for a worker" in line for line in said))
+        async with sender:
+            assert await command
+            await record(sender, 1, WATCHED)
+            await until(lambda: sum(number for _, number in heard) == sum(map(sum, states.values())) == len(WATCHED))
+        expected = {room: [0, 1] for room in WATCHED}
+        assert (by_room(heard), dict(states)) == (expected, expected)
+
+
+async def test_events_behind_a_dead_letter_do_not_hold_up_the_change_after_a_loss(
+    engine, make_relay, redis_client, record
+):
+    relay = make_relay(engine, [Stream(name="room")], start=False, mode="polling", on_dead_letter="block")
+    await record(relay, 0, ["A"])
+    execute(engine, "UPDATE zzol_outbox_event SET status = 'DEAD_LETTER' WHERE id > 0")
+    await record(relay, 1, ["A", "B"])
+    relay._following.refresh()
+    redis_client.flushall()
+    with pytest.raises(ReshardError, match="wait for a worker"):
+        relay.reshard("room", 4, timeout=0.1)
+    assert relay.run_once() == 1
+    assert relay.reshard("room", 4)

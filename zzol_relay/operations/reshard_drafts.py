@@ -218,11 +218,16 @@ class Drafts:
         self._refuse_if_impossible()
 
     def _unsent(self) -> list[Unsent]:
+        losses = {key: self._redis.since_loss(key) for key in self._change.old}
         rows = self._store.unsent(self._change.old, _MAX_UNSENT)
         if len(rows) == _MAX_UNSENT:
             raise ReshardError(f"{_MAX_UNSENT:,} events or more wait in the outbox; let a worker send them first")
-        if any(row.is_lost for row in rows):
-            raise StartAgainError("events that Redis has lost wait for a worker, or for the end of a pause")
+        # Redis may have lost these too, before they were marked. Only the readers of their old shard know them.
+        doubtful = {row.channel for row in rows if (since := losses[row.stream_key]) is not None and row.age > since}
+        if doubtful and self._settings.on_dead_letter == "block":
+            doubtful -= self._store.channels_with_dead_letters()
+        if doubtful or any(row.is_lost for row in rows):
+            raise StartAgainError("events that Redis has lost, or may have, wait for a worker or the end of a pause")
         return rows
 
     def _write(self, pause: Pause, views: Mapping[str, ShardView]) -> tuple[Plan, dict[str, States]]:

@@ -16,7 +16,7 @@ from zzol_relay.core.errors import ReshardError
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.shard_state import PublishedEntry, behind, later
 from zzol_relay.database.app.instances import Instance, InstanceStore
-from zzol_relay.database.dialect import utc_now
+from zzol_relay.database.dialect import seconds_since, utc_now
 from zzol_relay.database.operations.audit import write_audit
 from zzol_relay.database.outbox.poller.parking import update_by_id
 from zzol_relay.database.servers.connection import Database
@@ -28,7 +28,10 @@ _UNSENT = (Status.PENDING.value, Status.IN_PROGRESS.value)
 
 
 class Unsent(NamedTuple):
-    """A row that waits or is being sent. ``is_lost``: it was published before, and Redis has lost it."""
+    """A row that waits or is being sent. ``is_lost``: it was published before, and Redis has lost it.
+
+    It was recorded ``age`` seconds ago.
+    """
 
     id: int
     stream_key: str
@@ -37,6 +40,8 @@ class Unsent(NamedTuple):
     status: str
     is_claimed: bool
     is_lost: bool
+    channel: str
+    age: float
 
 
 class ReshardStore:
@@ -81,8 +86,14 @@ class ReshardStore:
         c = self._t.outbox.c
         lost = (c.stream_entry_id != "") & c.former_entry_ids.is_not(None)
         chosen = select(c.id, c.stream_key, c.event_id, c.replays, c.status, c.claim_token != UNCLAIMED, lost)
+        chosen = chosen.add_columns(c.channel, seconds_since(c.created_at))
         rows = self._db.read("reshard", chosen.where(c.status.in_(_UNSENT), c.stream_key.in_(keys)).limit(limit))
         return [Unsent(id_, key, str(uuid.UUID(bytes=bytes(event))), *rest) for id_, key, event, *rest in rows]
+
+    def channels_with_dead_letters(self) -> set[str]:
+        c = self._t.outbox.c
+        chosen = select(c.channel).where(c.status == Status.DEAD_LETTER.value).distinct()
+        return {channel for (channel,) in self._db.read("reshard", chosen)}
 
     def take_over(self, ids: Collection[int]) -> None:
         """Leave these new rows to the poller. The processes that recorded them can no longer mark them."""

@@ -120,6 +120,11 @@ class ShardMover:
         _, before = self.ask(key, epoch_command(key, ""), ("EVAL", _FENCE, 1, ShardKeys(key).shard, epoch))
         return epoch if follows in ("", before) else ""
 
+    def since_loss(self, key: str) -> float | None:
+        """Seconds since Redis may last have lost entries of this shard. None if its shards were changed after that."""
+        ((lost_to, moved),) = self.ask(key, ("HMGET", ShardKeys(key).shard, "lost_to", "moved"))
+        return None if lost_to in (None, moved) else (self.now(key) - entry_order(lost_to)[0]) / 1000
+
     def entries_of(self, key: str, events: Sequence[tuple[str, int]]) -> list[str | None]:
         """The entry that Redis remembers for each event, given as its id and the number of its replay."""
         return self.ask(key, *(("GET", ShardKeys(key).seen(*event)) for event in events))
