@@ -1,16 +1,19 @@
 """Running processes follow the number of shards that the database has for a stream."""
 
 import asyncio
+import json
 import logging
 from datetime import timedelta
+from unittest import mock
 
 import pytest
+from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import before_sending, column, execute, make_dead, make_due, record
 from tests.support.streams import entries_in_order, outbox_rows, statuses
-from tests.support.waiting import wait_until
+from tests.support.waiting import until, wait_until
 from zzol_relay import Event, Stream, sql_api
 from zzol_relay.database.app.instances import InstanceStore
 from zzol_relay.streams.keys import shard_of, stream_keys
@@ -225,6 +228,45 @@ def test_running_processes_note_the_number_again_after_a_loss(paused, make, no_d
     wait_until(lambda: script.streams["room"].shards == 4)
     redis_client.flushall()
     wait_until(lambda: redis_client.hget("zzol:{room:0}:shard", "layout") == "4")
+
+
+@pytest.mark.parametrize("loss", ["emptied", "older copy"])
+def test_a_process_that_has_lost_the_database_corrects_the_note(loss, make, no_database, redis_client, monkeypatch):
+    running, note = make(4), "zzol:{room:0}:shard"
+    wait_until(lambda: redis_client.hget(note, "layout") == "4")
+    monkeypatch.setattr(
+        running._following._pause_store, "all", mock.Mock(side_effect=OperationalError(None, None, OSError()))
+    )
+    wait_until(running._streams.direct.is_stale)
+    if loss == "emptied":
+        redis_client.flushall()
+    else:
+        redis_client.hset(note, mapping={"layout": 1, "layout_at": 1})
+    for relay in (running, make(1, on=no_database, start=False)):
+        for room in ROOMS:
+            relay.publish_sync(f"room:{room}", "t")
+    assert channels(redis_client, 4) == each_room(2)
+
+
+@pytest.mark.parametrize(("declared", "is_told"), [(1, True), (4, False)])
+async def test_readers_are_told_if_a_process_has_guessed_the_wrong_number(
+    declared, is_told, make, no_database, redis_client
+):
+    reader, note, losses = make(4, start=False, heartbeat_interval=1.0), "zzol:{room:0}:shard", []
+    reader.run_once()
+    async with reader.subscribe("room", lambda *_: None, on_loss=losses.append):
+        redis_client.hdel(note, "layout")
+        # It never learns the right number.
+        make(declared, on=no_database, start=False, heartbeat_interval=1.0).publish_sync("room:0", "t")
+        (ends,) = json.loads(redis_client.hget(note, "guesses")).values()
+        epoch = redis_client.hget(note, "epoch")
+        await until(lambda: redis_client.time()[0] > ends / 1000 + 0.1)
+        for _ in range(2):
+            reader._following.refresh()
+            reader._following.write_notes()
+        assert (redis_client.hget(note, "epoch") != epoch) == is_told
+        await until(lambda: {loss.stream_key for loss in losses} == set(stream_keys("zzol", "room", 4) * is_told))
+        assert list(json.loads(redis_client.hget(note, "guesses"))) == ["4"] * (not is_told)
 
 
 def test_the_procedures_keep_the_new_number_when_they_are_installed_again(operator, engine, caplog):

@@ -3,6 +3,9 @@
 A change of shards pauses the stream and then begins new epochs in Redis. A process uses an epoch only after it has read
 the pauses and the numbers, later than that epoch. So Redis refuses the recorded events of a process that has missed the
 change, however long it was frozen, and whatever Redis has lost meanwhile.
+
+Direct events have no such fence, because they must work without the database. If some may have gone to wrong shards,
+all shards of the stream get new epochs afterwards, and so their readers are told.
 """
 
 from __future__ import annotations
@@ -25,8 +28,8 @@ from zzol_relay.database.app.pauses import PauseStore
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.servers.errors import log_failure
 from zzol_relay.settings import Settings
-from zzol_relay.streams.app.layout_notes import LayoutNotes
-from zzol_relay.streams.keys import stream_keys
+from zzol_relay.streams.app.layout_notes import LayoutNotes, Note, Reading
+from zzol_relay.streams.keys import stream_key, stream_keys
 from zzol_relay.streams.layouts import KnownLayouts
 from zzol_relay.streams.operations.resharding.shards import ShardMover
 from zzol_relay.streams.outbox.publisher import OutboxPublisher
@@ -61,13 +64,16 @@ class Following:
         self._on_change = on_change
         self._store = LayoutStore(database)
         self._pause_store = PauseStore(database)
-        self._notes = LayoutNotes(redis, settings.key_prefix)
+        # A change of shards waits this long after its pause.
+        self._trust = 2 * settings.heartbeat_interval / 5
+        self._notes = LayoutNotes(redis, settings.key_prefix, self._trust)
+        self._compared: object = None
+        self._compare_at = 0.0
         self._declaring = threading.Lock()
         self._changing = threading.Lock()
         self._has_declared = False
         self._has_read = False
-        # A change of shards waits this long after its pause.
-        layouts.direct.expire(2 * settings.heartbeat_interval / 5, lambda: self._notes.read(list(layouts)))
+        layouts.direct.expire(self._trust, lambda: self._notes.guess(self._declared_shards()))
         self.pauses = KnownPauses(self._read, on_resume)
         self.publisher = OutboxPublisher(settings, layouts.values(), observe, self._catch_up)
 
@@ -91,18 +97,44 @@ class Following:
         self.publisher.learn(catch_up=has_database)
 
     def write_notes(self) -> None:
-        """Tell processes without a database the numbers of shards, unless Redis has them."""
-        # In this order, so that no number is noted in an epoch that a change of shards has begun.
-        epochs, paused = self.publisher.epochs(), self.changing()
-        if self._has_read:
-            self._notes.write({name: n for name, n in self._layouts.shards().items() if name not in paused}, epochs)
+        """Tell processes without a database the numbers of shards, and tell readers if one has guessed wrongly."""
+        reading, now = self._notes.reading, time.monotonic()
+        is_fresh, epochs = now - reading.at < self._trust, self.publisher.epochs()
+        state = {name: (count, epochs.get(self._first_key(name))) for name, count in reading.shards.items()}
+        # Without the database, the epochs in use do not show a loss.
+        if is_fresh and state == self._compared and now < self._compare_at and not self._notes.has_guessed():
+            return
+        notes = self._notes.compare(reading.shards)
+        settled = {name for name, note in notes.items() if note.shards == reading.shards[name] and not note.wrong_until}
+        self._compared = state if settled == state.keys() else None
+        self._compare_at = now + self._settings.heartbeat_interval
+        for name, note in notes.items():
+            # The last events of the guess may still be on their way for a moment.
+            if is_fresh and note.shards == reading.shards[name] and 0 < note.wrong_until < note.now - self._trust * 250:
+                self._tell_readers(name, note)
 
     def follow_notes(self) -> None:
         """As long as this process has never read the numbers from the database, take them from Redis."""
-        if not self._has_read and (shards := self._notes.read_if_possible(list(self._layouts))):
+        if not self._has_read and (notes := self._notes.compare(self._declared_shards())):
             with self._changing:
                 if not self._has_read:
-                    self._layouts.follow(shards)
+                    self._layouts.follow({name: note.shards for name, note in notes.items() if note.shards})
+
+    def _tell_readers(self, name: str, note: Note) -> None:
+        with suppress(BrokerError):
+            for key in stream_keys(self._settings.key_prefix, name, note.shards):
+                ShardMover(self._redis).fence(key)
+            self._notes.compare({name: note.shards}, told_until=note.wrong_until)
+            _log.warning(
+                "a process without the database may have sent direct events to wrong shards; their readers are told",
+                extra={"stream": name, "fix": f"declare shards={note.shards} in every process"},
+            )
+
+    def _declared_shards(self) -> dict[str, int]:
+        return {name: len(self._layouts.direct.by_stream[name]) for name in self._layouts}
+
+    def _first_key(self, name: str) -> str:
+        return stream_key(self._settings.key_prefix, name, 0)
 
     def _catch_up(self) -> bool:
         try:
@@ -123,6 +155,8 @@ class Following:
         with self._changing:
             before, self._has_read = self._layouts.shards(), True
             self._layouts.follow(shards)
+        changing = {pause.name for pause in pauses if pause.kind == "reshard"}
+        self._notes.reading = Reading({name: n for name, n in shards.items() if name not in changing}, started)
         self._layouts.direct.confirm(started)
         if before != self._layouts.shards():
             self._on_change()
@@ -168,7 +202,10 @@ class Following:
                 return
             if not self._store.has_sent(keys) and self._store.change(name, old, new):
                 _log.warning("a stream without events has new shards", extra={"stream": name, "shards": new})
-                self._notes.write({name: new}, {key: shards.fence(key) for key in keys})
+                for key in keys:
+                    shards.fence(key)
+                self._notes.reading = Reading({name: new}, time.monotonic())
+                self._notes.compare({name: new})
 
 
 def _shards_of_earlier_releases(processes: Sequence[Instance]) -> Mapping[str, int]:

@@ -12,6 +12,7 @@ __all__ = [
     "FORGET",
     "GUARD",
     "HUB_REGISTRY",
+    "LAYOUT_NOTES",
     "MEMBER_LEASE",
     "PROJECTION_LEASE",
     "PROJECTION_SAVE",
@@ -40,6 +41,7 @@ FIND_MOVED = _read("operations/resharding/find_moved.lua")
 FORGET = _read("outbox/forget.lua")
 GUARD = _read("direct/guard.lua")
 HUB_REGISTRY = _read("hub/registry.lua")
+LAYOUT_NOTES = _read("app/layout_notes.lua")
 MEMBER_LEASE = _read("consumers/member_lease.lua")
 PROJECTION_LEASE = _read("projections/lease.lua")
 PROJECTION_SAVE = _read("projections/save.lua")

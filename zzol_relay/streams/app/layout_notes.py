@@ -1,68 +1,103 @@
-"""A copy of each stream's number of shards in Redis, for processes that send direct events without a database."""
+"""A copy of each stream's number of shards in Redis, for processes that send direct events without a database.
+
+Redis may lose the note, or come back with an older one. So it keeps whatever was read from the database last, and a
+process that relies on it says so there before it sends. If that was a wrong guess, others find it, also after the
+death of that process.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import time
+from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from redis.exceptions import RedisError
 
+from zzol_relay.streams import scripts
 from zzol_relay.streams.keys import ShardKeys, stream_key
 from zzol_relay.streams.servers.cluster import Servers
 from zzol_relay.streams.servers.errors import describe, error_code
 from zzol_relay.streams.servers.sync_client import exchange
 
-__all__ = ["LayoutNotes"]
+__all__ = ["LayoutNotes", "Note", "Reading"]
 
-_WRITE = (
-    "if redis.call('HGET', KEYS[1], 'epoch') == ARGV[1] then redis.call('HSET', KEYS[1], 'layout', ARGV[2]) end"
-    " return 1"
-)
+
+class Reading(NamedTuple):
+    """The database had these numbers of ``shards`` at this ``time.monotonic()``, and none of them was being changed."""
+
+    shards: Mapping[str, int]
+    at: float
+
+
+class Note(NamedTuple):
+    """``shards`` is 0 if there is no note. Direct events may go to wrong shards until ``wrong_until``, if that is not
+    0. Both times are Unix milliseconds by the clock of Redis."""
+
+    shards: int
+    wrong_until: int
+    now: int
 
 
 class LayoutNotes:
-    """The field ``layout`` in the hash of a stream's first shard."""
+    """Any thread may call it. A process relies on a note for ``trust`` seconds."""
 
-    def __init__(self, servers: Servers, key_prefix: str) -> None:
+    def __init__(self, servers: Servers, key_prefix: str, trust: float) -> None:
+        self.reading = Reading({}, 0.0)
         self._servers = servers
         self._prefix = key_prefix
-        self._written: dict[str, tuple[str, int]] = {}
+        self._trust = trust
+        # The number that this process has last relied on, and until when.
+        self._guesses: dict[str, tuple[int, float]] = {}
 
-    def read_if_possible(self, streams: Sequence[str]) -> dict[str, int]:
-        """Like ``read``, but empty if Redis does not answer."""
-        try:
-            return self.read(streams)
-        except RedisError:
-            return {}
+    def guess(self, own: Mapping[str, int]) -> dict[str, int]:
+        """The numbers for direct events from now on: the noted ones, or else ``own``.
 
-    def read(self, streams: Sequence[str]) -> dict[str, int]:
-        """The numbers of those streams that have a note. Raises ``RedisError`` if a single Redis does not answer."""
-        replies = self._ask(streams, lambda name, key: ("HGET", key, "layout"))
+        Raises ``RedisError`` if a single Redis does not answer.
+        """
+        replies = self._ask(own, trust=round(self._trust * 1000))
         failures = [reply for reply in replies.values() if isinstance(reply, Exception) and not error_code(reply)]
         # In a cluster, the other nodes can take events all the same.
         if failures and self._servers.single is not None:
             raise RedisError(describe(failures[0]))
-        numbers = {name: int(reply) for name, reply in replies.items() if isinstance(reply, str) and reply.isdecimal()}
-        return {name: count for name, count in numbers.items() if 0 < count <= 1024}
+        numbers = {**own, **{name: note.shards for name, note in _notes(replies).items() if note.shards}}
+        until = time.monotonic() + self._trust
+        self._guesses = {name: (count, until) for name, count in numbers.items()}
+        return numbers
 
-    def write(self, shards: Mapping[str, int], epochs: Mapping[str, str]) -> None:
-        """Write each number once in each epoch, or do nothing if Redis fails. Read them after ``epochs``."""
-        notes = {name: (epochs.get(self._first(name), ""), count) for name, count in shards.items()}
-        due = [name for name, note in notes.items() if note[0] and note != self._written.get(name)]
-        replies = self._ask(due, lambda name, key: ("EVAL", _WRITE, 1, key, *notes[name]))
-        self._written.update((name, notes[name]) for name, reply in replies.items() if reply == 1)
+    def has_guessed(self) -> bool:
+        """Whether this process has just relied on the notes."""
+        return any(time.monotonic() < until + self._trust for _, until in self._guesses.values())
 
-    def _first(self, stream: str) -> str:
-        return stream_key(self._prefix, stream, 0)
+    def compare(self, own: Mapping[str, int], *, told_until: int = 0) -> dict[str, Note]:
+        """Correct the notes that are older than ``reading``. Leaves out the streams for which Redis fails.
 
-    def _ask(self, streams: Sequence[str], command: Callable[[str, str], tuple[Any, ...]]) -> dict[str, Any]:
-        keys = [self._first(name) for name in streams]
+        Wrong guesses that ended up to ``told_until`` are forgotten.
+        """
+        return _notes(self._ask(own, told_until=told_until))
+
+    def _ask(self, own: Mapping[str, int], *, trust: int = 0, told_until: int = 0) -> dict[str, Any]:
+        names, reading, guesses, now = list(own), self.reading, self._guesses, time.monotonic()
+        keys = [stream_key(self._prefix, name, 0) for name in names]
+
+        def command(name: str, key: str) -> tuple[Any, ...]:
+            known = name in reading.shards
+            number = (reading.shards[name], round((now - reading.at) * 1000)) if known else (own[name], "")
+            # Said again, because Redis may have lost it while this process was sending.
+            guessed, until = guesses.get(name, (0, 0.0))
+            recent = (guessed, round((until - now) * 1000)) if guessed and now < until + self._trust else ("", "")
+            arguments = (*number, trust or "", *recent, told_until or "")
+            return ("EVAL", scripts.LAYOUT_NOTES, 1, ShardKeys(key).shard, *arguments)
+
         replies: dict[str, Any] = {}
         with suppress(RedisError):
             for client, indexes in self._servers.split(keys) if keys else ():
-                commands = [command(streams[index], ShardKeys(keys[index]).shard) for index in indexes]
-                replies.update(zip((streams[index] for index in indexes), exchange(client, commands), strict=True))
+                commands = [command(names[index], keys[index]) for index in indexes]
+                replies.update(zip((names[index] for index in indexes), exchange(client, commands), strict=True))
         if any(isinstance(reply, Exception) for reply in replies.values()):
             self._servers.refresh()
         return replies
+
+
+def _notes(replies: Mapping[str, Any]) -> dict[str, Note]:
+    return {name: Note(*reply) for name, reply in replies.items() if isinstance(reply, list) and 0 <= reply[0] <= 1024}

@@ -26,12 +26,12 @@ class DirectKeys:
     def __init__(self, key_prefix: str, by_stream: Mapping[str, tuple[str, ...]]) -> None:
         self.by_stream = by_stream
         self._prefix = key_prefix
-        self._read_notes: Callable[[], Mapping[str, int]] = dict
+        self._guess: Callable[[], Mapping[str, int]] = dict
         self._fresh_for = self._fresh_until = math.inf
 
-    def expire(self, after: float, read_notes: Callable[[], Mapping[str, int]]) -> None:
-        """Trust the keys only for so many seconds after a reading. ``read_notes`` asks Redis for the numbers."""
-        self._read_notes, self._fresh_for, self._fresh_until = read_notes, after, -math.inf
+    def expire(self, after: float, guess: Callable[[], Mapping[str, int]]) -> None:
+        """Trust the keys only for so many seconds after a reading. ``guess`` asks Redis for the numbers."""
+        self._guess, self._fresh_for, self._fresh_until = guess, after, -math.inf
 
     def confirm(self, read_at: float) -> None:
         """The keys were right at this ``time.monotonic()``."""
@@ -47,7 +47,7 @@ class DirectKeys:
     def check(self) -> None:
         """Take the numbers that Redis has. Raises ``RedisError`` if it does not answer."""
         started = time.monotonic()
-        for name, shards in self._read_notes().items():
+        for name, shards in self._guess().items():
             if shards != len(self.by_stream[name]):
                 _log.warning(
                     "direct events use the number of shards that Redis has noted",

@@ -15,7 +15,7 @@
 -- Replies 0 if there are no drafts. The fields that it sets in the hash of the shard:
 --   plan         shows that this shard is done
 --   shards       the number of shards that its contents are sorted for
---   layout       the same, for processes without a database. Running processes write it again after a loss.
+--   layout       the same, for processes without a database (see layout_notes.lua, also for layout_at and guesses)
 --   moved        entries up to this id are history: live readers begin behind it
 --   moved_count  how many entries the stream had ever had at that id
 --   ended        the last id of its former contents. A reader that had not come so far has missed entries.
@@ -76,6 +76,14 @@ end
 for i = 5, #KEYS, 2 do
   replace(KEYS[i], KEYS[i + 1])
 end
+
+-- Readers are told by the new epoch. Only a guess that goes on needs another one.
+local time, guesses = redis.call('TIME'), cjson.decode(redis.call('HGET', KEYS[2], 'guesses') or '{}')
+local now = time[1] * 1000 + math.floor(time[2] / 1000)
+for guessed, ends in pairs(guesses) do
+  guesses[guessed] = ends > now and ends or nil
+end
+redis.call('HSET', KEYS[2], 'layout_at', string.format('%.0f', now), 'guesses', cjson.encode(guesses))
 
 local ms, number = string.match(moved, '^(%d+)-(%d+)$')
 local lost_to = redis.call('HGET', KEYS[2], 'lost_to') or moved
