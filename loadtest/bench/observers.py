@@ -50,11 +50,11 @@ class _Work:
         streams = [Stream(name="room", shards=_SHARDS)]
         self.relay = Relay(engine, streams, redis_url=services.redis_url, worker=False, observers=[lambda event: None])
         Metrics(CollectorRegistry()).attach(self.relay)
-        self.observers: Sequence[Observer] = self.relay._observers._observers
+        self.observers: Sequence[Observer] = self.relay._process.observers._observers
         self._marked = threading.Semaphore(0)
         self._events = GameEvents()
         self._backlogs = 0
-        settle = self.relay._claims.settle
+        settle = self.relay._process.outbox.claims.settle
 
         def count_settled(*args: Any) -> frozenset[int]:
             marked = settle(*args)
@@ -62,11 +62,11 @@ class _Work:
             return marked
 
         # An observer could count too, but half of the measurements run without any.
-        self.relay._claims.settle = count_settled  # type: ignore[method-assign, assignment]
+        self.relay._process.outbox.claims.settle = count_settled  # type: ignore[method-assign, assignment]
 
     def use(self, observers: Sequence[Observer]) -> None:
         """Let the relay notify these observers only."""
-        self.relay._observers._observers = tuple(observers)
+        self.relay._process.observers._observers = tuple(observers)
 
     def commit(self, count: int) -> float:
         """Microseconds of CPU time per event, until all rows are marked as published."""

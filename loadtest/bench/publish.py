@@ -112,7 +112,7 @@ def _run(services: Services, options: Options) -> Findings:
         )
         bare_singles = runner.run(_one_by_one(lambda n: client.xadd("bench:bare", _entry(n))))
         singles = runner.run(_one_by_one(lambda n: relay.publish(_event(n))))
-        runner.run(relay._realtime.close())
+        runner.run(relay._process.realtime.close())
         runner.run(client.aclose())
     relay.stop()
     return Findings(

@@ -77,9 +77,9 @@ async def test_each_query_finds_data_with_the_labels_of_its_legend(start, promet
             await app.publish("room:A", "t")
         await happened(t.HubClosed, t.Deferred, t.LoopFailed)
         # The only thing that does not really happen.
-        app._observers(t.DeadlockRetried("claim"))
+        app._process.observers(t.DeadlockRetried("claim"))
         prometheus.repeat(5)
-    await app._realtime.close()
+    await app._process.realtime.close()
     queries = []
     for target in (target for panel in DASHBOARD["panels"] for target in panel.get("targets", ())):
         # vector(1) has no labels, so this drops the series that lack one.

@@ -68,8 +68,8 @@ def each_room(times):
 
 def freeze(relay):
     """Its background jobs do not run any more, so it reads nothing by itself, and nobody waits for it."""
-    relay._scheduler.stop(5.0)
-    relay._instances.leave(relay._id)
+    relay._process.scheduler.stop(5.0)
+    relay._process.instances.leave(relay._process.id)
 
 
 def test_a_process_that_declares_another_number_follows_and_says_so(make, engine, redis_client, caplog):
@@ -207,12 +207,12 @@ async def test_direct_events_of_a_process_that_does_not_read_the_database(
     if state == "frozen":
         freeze(relay)
     await asyncio.to_thread(operator.reshard, "room", 4)
-    wait_until(relay._streams.direct.is_stale)
+    wait_until(relay._process.streams.direct.is_stale)
     if how == "sync":
         for room in ROOMS:
             relay.publish_sync(f"room:{room}", "t")
     else:
-        relay._realtime.direct._one_per_shard = how == "as on a cluster"
+        relay._process.realtime.direct._one_per_shard = how == "as on a cluster"
         await asyncio.gather(*(relay.publish(f"room:{room}", "t") for room in ROOMS))
     await relay.__aexit__()
     assert channels(redis_client, 4) == each_room(1)
@@ -223,7 +223,7 @@ def test_running_processes_note_the_number_again_after_a_loss(paused, make, no_d
     running = make(4)
     if paused:
         running.pauses.pause("stream", "room", reason="test", force=True)
-        wait_until(lambda: running._pauses.streams)
+        wait_until(lambda: running._process.following.pauses.streams)
     script = make(1, on=no_database)
     wait_until(lambda: script.streams["room"].shards == 4)
     redis_client.flushall()

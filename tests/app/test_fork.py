@@ -29,8 +29,8 @@ HEAD = """
 
     def sessions(relay):
         # Every connection of the relay's pools: MySQL's session ids, Redis's clients by their ports.
-        connections = [entry.dbapi_connection for entry in relay._database._pool_entries]
-        pool = relay._publisher.servers.single.connection_pool
+        connections = [entry.dbapi_connection for entry in relay._process.database._pool_entries]
+        pool = relay._process.following.publisher.servers.single.connection_pool
         clients = [*pool._available_connections, *pool._in_use_connections]
         ports = [client._sock.getsockname()[1] for client in clients if client._sock is not None]
         return {each.thread_id() for each in connections if each is not None}, set(ports)
@@ -163,7 +163,8 @@ def test_locks_of_other_threads_do_not_block_the_child(fork, engine):
     held = threading.Event()
 
     def hold():
-        with relay._after_commit._all_sent._cond, relay._counters._lock, relay._state_lock, relay._publisher._lock:
+        parts, sent = relay._process, relay._process.outbox.after_commit._all_sent
+        with sent._cond, parts.counters._lock, parts._state_lock, parts.following.publisher._lock:
             held.set()
             threading.Event().wait()
 
@@ -231,7 +232,7 @@ def test_a_killed_parents_locks_are_released_although_its_child_lives(fork, engi
     locked = threading.Event()
 
     def lock():
-        with relay._database.engine.begin() as connection:
+        with relay._process.database.engine.begin() as connection:
             connection.execute(text("SELECT id FROM zzol_outbox_event FOR UPDATE"))
             locked.set()
             threading.Event().wait()
@@ -303,13 +304,13 @@ def test_a_fork_that_python_is_not_told_of_is_noticed(first, fork):
     relay = Relay(engine, streams, worker=False, redis_timeout=10, **options)
     relay.publish_sync("room:A", "t", "parent")
     relay.beat()
-    parents = relay._realtime.direct_sync
+    parents = relay._process.realtime.direct_sync
     os.fork = ctypes.PyDLL(None).fork
 
     def work():
         {first}
         assert relay.name.endswith(f":{{os.getpid()}}"), relay.name
-        assert relay._realtime.direct_sync is not parents
+        assert relay._process.realtime.direct_sync is not parents
         relay.beat()
         print("INSTANCES", len(relay.status().instances), flush=True)
         relay.stop()

@@ -257,7 +257,7 @@ def test_settings_mask_what_they_show():
     )
     check(f"{settings!r} {settings}")
     relay = Relay(settings.database_url, STREAMS, settings=settings)
-    check(f"{relay!r} {relay} {relay._database.url}")
+    check(f"{relay!r} {relay} {relay._process.database.url}")
     relay.stop()
     with pytest.raises(ConfigurationError) as refused:
         Relay(str(make_url("sqlite:///x.db")), redis_url=f"http://:{quote(REDIS_PASSWORD, safe='')}@h")

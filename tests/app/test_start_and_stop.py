@@ -43,7 +43,7 @@ async def test_a_cancelled_start_leaves_no_threads(sqlite_engine, make_relay, mo
         learning.set()
         assert go_on.wait(10)
 
-    monkeypatch.setattr(relay, "_learn_epochs", learn)
+    monkeypatch.setattr(relay._process.following, "learn", learn)
     starting = asyncio.create_task(relay.__aenter__())
     await asyncio.to_thread(learning.wait, 10)
     starting.cancel()

@@ -259,7 +259,7 @@ def test_a_graceful_stop_finishes_what_is_being_handled(engine, start_consumer, 
         record(first, engine, [order("A", n) for n in range(1, 11)])
         assert gate.entered.wait(10)
         wait_until(lambda: len(pending(redis_client)) == 10)
-        (runner,) = first._consumers._running.values()
+        (runner,) = first._process.consumers._running.values()
         stopping = threading.Thread(target=first.stop)
         stopping.start()
         wait_until(lambda: runner._stopping)

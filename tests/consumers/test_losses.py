@@ -126,7 +126,11 @@ def test_a_consumer_that_comes_back_after_a_loss_and_the_retention_handles_every
     here.app.ping_redis()
     for channel in "ABC":
         here.record(channel, range(100))
-    wait_until(lambda: here.app._poller.run_once() is not None and inbox(here.engine, "audit") == {"applied": 300})
+    wait_until(
+        lambda: (
+            here.app._process.outbox.poller.run_once() is not None and inbox(here.engine, "audit") == {"applied": 300}
+        )
+    )
     wait_until(lambda: group_is_done(here.redis, "audit"))
     wait_for_trimming(monkeypatch, "audit")
     assert here.redis.xlen(KEY) == 300
@@ -288,11 +292,11 @@ def test_a_running_consumer_follows_the_number_of_shards(shop, effects):
     for shards in (4, 2):
         execute(here.engine, f"UPDATE zzol_relay_stream SET shards = {shards}, resharded = 1")
         for relay in (here.app, here.worker):
-            relay._following.refresh()
+            relay._process.following.refresh()
         for channel in "ABCDEFGH":
             here.record(channel, [shards])
         here.work()
-        billing._following.refresh()
+        billing._process.following.refresh()
         effects.wait_for(8 if shards == 4 else 16)
     assert {channel: effects.of(channel) for channel in "ABCDEFGH"} == {channel: [4, 2] for channel in "ABCDEFGH"}
     wait_until(lambda: sum(loop.startswith("consumer") for loop in billing.health().loops) == 2)
@@ -303,7 +307,7 @@ async def test_the_trimmer_for_other_languages_follows_the_shards_and_waits_for_
     keys = stream_keys("zzol", "orders", 2)
     async with trimming(here.app, lambda event: None):
         execute(here.engine, "UPDATE zzol_relay_stream SET shards = 2, resharded = 1")
-        here.app._following.refresh()
+        here.app._process.following.refresh()
         here.redis.xgroup_create(KEY, "php", "0", mkstream=True)
         here.work()
         here.redis.flushall()
@@ -326,7 +330,7 @@ def test_a_consumer_with_a_database_of_its_own_meets_no_gap(shop, sqlite_engine)
     billing = here.consume(on=sqlite_engine)
     here.record("A", [4])
     here.record("B", [1])
-    wait_until(lambda: here.app._poller.run_once() is not None and effects.of("B") == [1])
+    wait_until(lambda: here.app._process.outbox.poller.run_once() is not None and effects.of("B") == [1])
     assert effects.of("A") == [1], "the fourth waits in the outbox until a worker has sent the lost ones"
     here.finish()
     assert (effects.of("A"), counted(billing, "gaps")) == ([1, 2, 3, 4], 0)

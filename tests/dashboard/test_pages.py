@@ -114,7 +114,7 @@ def test_a_bug_shows_an_error_page_and_is_logged(producer, admin, monkeypatch, c
     def fail(**options: Any) -> Any:
         raise ValueError("s3cret")
 
-    monkeypatch.setattr(producer._operator.parts.audit, "page", fail)
+    monkeypatch.setattr(producer._process.operator.parts.audit, "page", fail)
     answer = admin.get("/audit")
     assert answer.status == 500
     assert "This page has a bug" in answer.text

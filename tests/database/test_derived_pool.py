@@ -62,7 +62,7 @@ def test_the_application_may_use_any_session_settings(engine, database_server, m
             # The session is the application's, and stays as it was.
             assert session.execute(text("SELECT @@time_zone")).scalar() == zones[number % 2]
         # The relay's own are its own.
-        with relay._database.engine.begin() as connection:
+        with relay._process.database.engine.begin() as connection:
             own = connection.execute(text("SELECT @@time_zone, @@sql_mode, @@autocommit")).one()
         assert (own[0], own[2]) == ("+00:00", 0)
         assert set(own[1].split(",")) == {"STRICT_ALL_TABLES", "NO_ENGINE_SUBSTITUTION"}
@@ -109,7 +109,7 @@ def test_the_engines_creator_also_opens_the_relays_connections(takes, engine, ma
     creator: Any = connect if takes == "the record" else lambda: connect()
     theirs = make_engine("mysql+pymysql://", creator=creator)
     relay = make_relay(theirs, mode="polling", start=False)
-    with relay._database.engine.begin() as connection:
+    with relay._process.database.engine.begin() as connection:
         own = connection.execute(text("SELECT @@autocommit, @@character_set_client")).one()
     assert tuple(own) == (0, "utf8mb4")
     assert len(opened) == 1
@@ -262,7 +262,7 @@ def test_tls_connections_survive_a_fork(tls_url, authority, redis_server, run_ch
     relay = Relay(engine, redis_url=os.environ["REDIS_URL"], database_pool=1)
 
     def session():
-        with relay._database.engine.begin() as connection:
+        with relay._process.database.engine.begin() as connection:
             return connection.execute(text("SELECT CONNECTION_ID()")).scalar()
 
     mine = session()

@@ -62,7 +62,7 @@ def digits(engine: Engine) -> None:
 @pytest.fixture
 def worker(engine: Engine, make_relay: Any) -> Relay:
     relay: Relay = make_relay(engine, [], worker=False, database_pool=1, start=False)
-    relay._publisher.learn(["zzol:{room:0}"])
+    relay._process.following.publisher.learn(["zzol:{room:0}"])
     return relay
 
 
@@ -70,7 +70,7 @@ def rows_read(relay: Any, action: Callable[[], object]) -> int:
     """Rows that the only connection of a relay, or of its dashboard, reads during ``action``."""
 
     def read() -> int:
-        with relay._database.engine.connect() as connection:
+        with relay._process.database.engine.connect() as connection:
             status: dict[str, Any] = dict(connection.execute(text("SHOW SESSION STATUS")).all())
         return sum(int(status.get(name, 0)) for name in COUNTERS)
 
@@ -94,7 +94,7 @@ def test_each_query_reads_only_the_rows_that_it_needs(engine, producer, worker, 
     assert rows_read(worker, worker.run_once) <= 2 * ROWS + 100
     assert rows_read(worker, worker.run_once) <= 30
     assert rows_read(worker, worker.recover) <= 10
-    assert rows_read(worker, worker._cleanup._store.delete_settled) <= 10
+    assert rows_read(worker, worker._process.outbox.cleanup._store.delete_settled) <= 10
     # It reads the 1,000 newest entry ids first.
     assert rows_read(worker, lambda: worker.republish(datetime.now(UTC) - timedelta(seconds=10))) <= 3_000
     for room in range(10):
@@ -144,7 +144,7 @@ def test_an_empty_poll_stays_cheap_during_a_long_transaction(way, writes, engine
         execute(engine, FILL, status="PENDING", due=-60, rows=20_000)
         for status in way:
             execute(engine, "UPDATE zzol_outbox_event SET status = :status", status=status)
-        poll = worker._poller.run_once
+        poll = worker._process.outbox.poller.run_once
         poll()
         # Without care, each of the 20,000 old entries costs two to four pages.
         assert pages_read(engine, poll) < 2_000
@@ -163,21 +163,21 @@ def test_cleanup_stays_cheap_during_a_long_transaction(engine, database, digits)
 
 
 def test_the_next_full_search_finds_rows_of_slow_transactions(engine, producer, worker):
-    poll = worker._poller.run_once
+    poll = worker._process.outbox.poller.run_once
     assert poll() == 0
-    worker._claims._due_rows._next_full_search = time.monotonic() + 600
+    worker._process.outbox.claims._due_rows._next_full_search = time.monotonic() + 600
     record(producer, engine)
     execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 1 HOUR")
     assert poll() == 0
-    worker._claims._due_rows._next_full_search -= 600
+    worker._process.outbox.claims._due_rows._next_full_search -= 600
     assert poll() == 1
 
 
 def test_an_open_claim_does_not_block_new_events(engine, producer, worker):
     """At REPEATABLE READ, gap locks would block them."""
     record(producer, engine)
-    with worker._database.engine.begin() as connection:
-        claim = worker._claims._claim(connection, b"t" * 16, ())
+    with worker._process.database.engine.begin() as connection:
+        claim = worker._process.outbox.claims._claim(connection, b"t" * 16, ())
         assert len(claim.rows) == 1
         for room in "ABC":
             with Session(engine) as session, session.begin():
@@ -193,7 +193,7 @@ def tools(engine: Engine, digits: None, make_relay: Any) -> DashboardTools:
         execute(engine, FILL, status=status, due=-60, rows=rows)
     execute(engine, FILL_CONSUMERS, rows=CONSUMERS)
     column(engine, "ANALYZE TABLE zzol_outbox_event, zzol_inbox_dead_letter")
-    return make_relay(engine, [], worker=False, start=False)._operator.parts
+    return make_relay(engine, [], worker=False, start=False)._process.operator.parts
 
 
 def check(tools: Any, limits: dict[str, tuple[int, Callable[[], object]]]) -> None:

@@ -191,7 +191,7 @@ def only_the_wake_query(engine: Engine, caller: URL, make_relay: Any, monkeypatc
     # A slow machine must not make the events too old for the probe.
     monkeypatch.setattr("zzol_relay.database.outbox.wake_query._RECENT", 600.0)
     relay = make_relay(engine, STREAMS, poll_interval=600, poller_lease=600, heartbeat_interval=0.1)
-    wait_until(lambda: relay._poller_lease.held)
+    wait_until(lambda: relay._process.outbox.poller_lease.held)
     relay.facts.wait_for_beats("probe", 2)
     return relay
 

@@ -46,7 +46,7 @@ def test_the_fallback_recovery_and_cleanup(sqlite_engine, make_relay, redis_clie
     relay: Relay = make_relay(sqlite_engine, STREAMS, worker=False, start=False, mode="polling")
     record(relay, sqlite_engine, "A", 3)
     record(relay, sqlite_engine, "B", 2)
-    claim = relay._claims.claim()
+    claim = relay._process.outbox.claims.claim()
     assert len(claim.rows) == 5
     past = "strftime('%Y-%m-%d %H:%M:%f', 'now', '-2 days') || '000'"
     execute(sqlite_engine, f"UPDATE zzol_outbox_event SET due_at = {past}")

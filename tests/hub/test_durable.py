@@ -355,7 +355,7 @@ async def test_rooms_follow_a_change_of_shards(backend, no_checks):
         ann.data.clear()
         execute(backend.engine, f"UPDATE zzol_relay_stream SET shards = {shards} WHERE name = 'room'")
         for relay in (server.relay, backend.relay):
-            relay._following.refresh()
+            relay._process.following.refresh()
         await until(lambda shards=shards: server.hub._rooms.shard_counts["room"] == shards)
         await until(lambda: all(room.shard.position for room in server.hub._rooms))
         for room in rooms:
@@ -546,7 +546,9 @@ async def test_a_crowd_recovers_with_few_queries_on_two_connections(on_mysql, ou
     server = await on_mysql.serve(subscriptions=200, command_timeout=60)
     peers = [await server.peer(user=str(number)) for number in range(5)]
     statements, epoch = [], on_mysql.epoch
-    event.listen(server.relay._database.engine, "before_cursor_execute", lambda *call: statements.append(call[2]))
+    event.listen(
+        server.relay._process.database.engine, "before_cursor_execute", lambda *call: statements.append(call[2])
+    )
 
     # A database that is slower than the clients, whatever the speed of this machine.
     outbox.open.clear()

@@ -84,7 +84,7 @@ def test_the_backlog_is_counted_up_to_a_limit(engine, idle, monkeypatch):
     assert idle.status().backlog.by_status == {
         "PENDING": 21, "IN_PROGRESS": 0, "PUBLISHED": 21, "DEAD_LETTER": 0, "DISCARDED": 0
     }  # fmt: skip
-    statistics = StatisticsStore(idle._database)
+    statistics = StatisticsStore(idle._process.database)
     # 21 entries of the index, and as many rows of the derived table, for each status that is full.
     assert rows_read(idle, statistics.waiting) <= 100
     assert rows_read(idle, statistics.backlog) <= 150
@@ -121,7 +121,7 @@ async def test_a_subscription(sqlite_engine, make_relay, facts):
         assert value("subscription_lag_entries", stream_key=KEY) == 0
         assert value("subscription_lag_seconds", stream_key=KEY) == 0
         # As if it had found two entries that it has not read yet.
-        shard = relay._realtime._feeds["room"].shards[KEY]
+        shard = relay._process.realtime._feeds["room"].shards[KEY]
         ahead = f"{int(last.partition('-')[0]) + 3000}-0"
         shard.check = dataclasses.replace(shard.check, last=ahead, added=5)
         assert value("subscription_lag_entries", stream_key=KEY) == 2

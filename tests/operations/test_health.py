@@ -156,7 +156,7 @@ def test_a_process_is_ready_when_its_tables_fit(engine, make_relay):
 def test_a_long_poll_is_live_while_it_makes_progress(sqlite_engine, make_relay):
     relay: Relay = make_relay(sqlite_engine, mode="polling", worker=False, start=False, batch_rows=1)
     record(relay, sqlite_engine, count=3)
-    pulse = relay._health.liveness
+    pulse = relay._process.monitor.liveness
     pulse.allowances["poller"] = 1.0
     ticks = itertools.count(1)
     pulse._clock = lambda: float(next(ticks))

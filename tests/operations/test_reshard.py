@@ -257,7 +257,7 @@ async def test_the_privileges_of_the_manual_are_enough(make, make_relay, engine,
     await count_once(make(2), engine, 1)
     with pytest.raises(ReshardError, match=r"denied.*were not changed"):
         operator.reshard("room", 4)
-    operator._database.engine.dispose()
+    operator._process.database.engine.dispose()
     for line in re.findall(r"GRANT .*(?=;)", page):
         line = line.replace("`game`", f"`{engine.url.database}`")
         execute(engine, line.replace("'zzol_operator'@'%'", f"'{url.username}'@'127.0.0.1'"))

@@ -119,7 +119,7 @@ async def test_a_dead_letter_is_replayed_to_the_new_shard_and_clients_of_ordinar
     async with app, serving(app) as served:
         peer = await served.peer(*WATCHED)
         await asyncio.to_thread(app.pauses.pause, "stream", "room", reason="a test", force=True)
-        await until(lambda: app._pauses.current)
+        await until(lambda: app._process.following.pauses.current)
         await record(app, 0, WATCHED)
         execute(engine, "UPDATE zzol_outbox_event SET status = 'DEAD_LETTER'")
         app.pauses.resume("stream", "room")

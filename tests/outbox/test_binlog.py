@@ -35,7 +35,7 @@ def test_it_hears_every_format_and_survives_faults(database_server, make_relay, 
         assert "needs REPLICATION SLAVE" in facts.wait_for(failure_of("binlog"), 30)[0].error
         execute(engine, f"GRANT REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO '{user.username}'@'127.0.0.1'")
         # Only new connections have the privileges.
-        relay._database.dispose()
+        relay._process.database.dispose()
 
         def connected() -> bool:
             return facts.of(BinlogChanged)[-1:] == [BinlogChanged(True)]

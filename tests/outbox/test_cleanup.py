@@ -83,7 +83,7 @@ def test_only_one_process_cleans_at_a_time(worker, engine, database):
     assert worker.cleanup() is None
     other.release("cleanup", b"o" * 16)
     assert worker.cleanup() == 0
-    assert worker._cleanup.run_once(not_within=3600.0) is None
+    assert worker._process.outbox.cleanup.run_once(not_within=3600.0) is None
 
 
 def test_cleanup_pauses_between_batches_and_can_be_stopped_meanwhile(producer, engine, facts, make_worker):
@@ -122,7 +122,7 @@ def test_heartbeats_older_than_a_day_are_deleted(worker, engine, make_worker):
 def test_a_transaction_that_is_refused_at_its_commit_runs_again(producer, worker, engine, facts, monkeypatch):
     """A Galera cluster refuses commits with the error of a deadlock."""
     record(producer, engine, "A", 3)
-    dialect = worker._database.engine.dialect
+    dialect = worker._process.database.engine.dialect
     commit = dialect.do_commit
     refusals: list[int] = []
 

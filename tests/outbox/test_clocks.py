@@ -57,10 +57,10 @@ def test_the_clock_of_the_database(last_poller, engine, producer, make_relay, ma
     old = make_worker(poller_lease=0.5, claim_lease=1)
     record(producer, engine, count=2)
     if last_poller != "none":
-        old._poller_lease.run_once()
+        old._process.outbox.poller_lease.run_once()
     if last_poller == "died":
-        assert len(old._claims.claim().rows) == 2
-    old._poller_lease.release() if last_poller == "stopped" else None
+        assert len(old._process.outbox.claims.claim().rows) == 2
+    old._process.outbox.poller_lease.release() if last_poller == "stopped" else None
     record(producer, engine)
     set_database_clock_back(engine)
     record(producer, engine)

@@ -47,7 +47,7 @@ def test_commit_wait_holds_if_the_reply_drips(engine, make_relay, redis_proxy, p
     redis_proxy.stall()
     with ThreadPoolExecutor(1) as thread:
         commit = thread.submit(record, relay, engine)
-        wait_until(lambda: relay._after_commit._sending_since)
+        wait_until(lambda: relay._process.outbox.after_commit._sending_since)
         for byte in b"$25\r\nPUBLISHED 1700000000000-0":
             if wait([commit], 0.1).done:
                 break
@@ -71,8 +71,8 @@ def test_one_failure_ends_all_open_connections(fault, engine, make_relay, redis_
     relay = make_relay(engine, redis_url=proxied_url, worker=False, commit_wait=0.5)
     record(relay, engine)
     relay.facts.wait_for(Published)
-    relay._publisher.open_connection()
-    sockets = [connection._sock for connection in relay._publisher._open._free]
+    relay._process.following.publisher.open_connection()
+    sockets = [connection._sock for connection in relay._process.following.publisher._open._free]
     redis_proxy.stall() if fault == "silent" else redis_client.replicaof("127.0.0.1", 1)
     record(relay, engine)
     redis_proxy.heal()
@@ -81,7 +81,7 @@ def test_one_failure_ends_all_open_connections(fault, engine, make_relay, redis_
 
 def test_unordered_events_beside_stranded_ones_do_not_stay_claimed(engine, make_relay, redis_client):
     relay = make_relay(engine, mode="polling", start=False, batch_rows=2, predecessor_wait=30)
-    relay._learn_epochs()
+    relay._process.following.learn()
     for channel in ("A", None, "A", None):
         record(relay, engine, channel)
     redis_client.set(KEY, "not a stream")
@@ -94,7 +94,7 @@ def test_both_batches_are_recovered_after_a_database_error(engine, make_relay, r
     record(relay, engine, "A", 6)
     failed = threading.Event()
 
-    @event.listens_for(relay._database.engine, "before_cursor_execute", retval=True)
+    @event.listens_for(relay._process.database.engine, "before_cursor_execute", retval=True)
     def fail_once(connection, cursor, statement, parameters, *rest):
         if "ELT(" not in statement or failed.is_set():
             return statement, parameters
@@ -113,29 +113,29 @@ def test_a_successor_polls_only_after_it_has_freed_the_old_claims(engine, make_r
     polls = []
     old = make_relay(engine, mode="polling", start=False)
     new = make_relay(engine, start=False, poller_lease=60)
-    new.observe(lambda _: polls.append(new._poller_lease.held))
+    new.observe(lambda _: polls.append(new._process.outbox.poller_lease.held))
     record(old, engine)
-    old._leases.take("poller", old._id, 0)
-    old._claims.claim()
-    new._poller_lease.run_once()
+    old._process.outbox.poller_lease._leases.take("poller", old._process.id, 0)
+    old._process.outbox.claims.claim()
+    new._process.outbox.poller_lease.run_once()
     assert polls == [False]
 
 
 def test_a_poller_that_stops_leaves_its_events_in_front(engine, make_relay):
     old = make_relay(engine, mode="polling", start=False, batch_rows=2)
-    old._learn_epochs()
+    old._process.following.learn()
     record(old, engine, "A", 6)
-    when(old, Claimed, old._poller.stop)
+    when(old, Claimed, old._process.outbox.poller.stop)
     old.run_once()
-    assert [row.event.sequence for row in old._claims.claim().rows] == [1, 2]
+    assert [row.event.sequence for row in old._process.outbox.claims.claim().rows] == [1, 2]
 
 
 def test_the_server_frees_the_rows_of_a_process_that_froze_in_a_transaction(engine, make_relay, monkeypatch):
     monkeypatch.setattr("zzol_relay.database.servers.connection._IDLE", 1)
     relay = make_relay(engine, mode="polling", start=False)
     record(relay, engine)
-    with relay._database.engine.connect() as frozen:
-        assert relay._claims._due_rows.lock(frozen)
+    with relay._process.database.engine.connect() as frozen:
+        assert relay._process.outbox.claims._due_rows.lock(frozen)
         monkeypatch.undo()
         wait_until(relay.run_once)
         frozen.invalidate()

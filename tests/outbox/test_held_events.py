@@ -68,8 +68,8 @@ def test_held_events_cost_the_others_nothing(cause, engine, app, backlog, make_r
     wait_until(lambda: column(engine, in_the_way) == [0])
 
     # An event whose transaction took long is only found by a search from the start.
-    worker._scheduler.stop(10)
-    worker._waker.stop(10)
+    worker._process.scheduler.stop(10)
+    worker._process.outbox.waker.stop(10)
     record_other(app, engine)
     execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 3 SECOND WHERE channel = 'other:A'")
     assert rows_read(worker, worker.run_once) < 200
@@ -141,11 +141,11 @@ def test_an_application_that_cannot_deliver_says_so_and_stays_in_service(engine,
 @ON_ONE_DATABASE
 def test_a_poller_that_keeps_failing_is_not_ready_and_lets_another_one_poll(engine, app, make_relay, monkeypatch):
     failing = make_relay(engine, [], poller_lease=1.0)
-    wait_until(lambda: failing._poller_lease.held)
+    wait_until(lambda: failing._process.outbox.poller_lease.held)
     claim = ClaimStore.claim
 
     def refuse(store, *arguments):
-        if store is failing._claims:
+        if store is failing._process.outbox.claims:
             raise PermissionError("UPDATE command denied")
         return claim(store, *arguments)
 

@@ -41,9 +41,11 @@ class Interleavings(RuleBasedStateMachine):
         options = {"batch_rows": 4, "max_attempts": 4, "retry_delay": 0.01, "retry_delay_max": 0.02}
         self.inflight: list[OutgoingEvent] = []
         self.relay: Any = make_relay(engine, STREAMS, worker=False, **options, start=False)
-        self.relay._publisher.learn()
-        self.relay._after_commit.publish = self.inflight.extend
-        self.relay._after_commit._unmarked = mock.Mock(qsize=lambda: 0, put=lambda row: self.marks.append(row))
+        self.relay._process.following.publisher.learn()
+        self.relay._process.outbox.after_commit.publish = self.inflight.extend
+        self.relay._process.outbox.after_commit._unmarked = mock.Mock(
+            qsize=lambda: 0, put=lambda row: self.marks.append(row)
+        )
         self.session = Session(engine)
         self.savepoints: list[Any] = []
         self.uncommitted: list[list[str]] = [[]]
@@ -104,14 +106,14 @@ class Interleavings(RuleBasedStateMachine):
         if batch:
             marks = list(self.marks)
             commit = _Commit(len(batch), time.monotonic())
-            self.relay._after_commit._dispatch([_Waiting(event, commit) for event in batch])
+            self.relay._process.outbox.after_commit._dispatch([_Waiting(event, commit) for event in batch])
             if answer == "lost":
                 self.marks = marks
 
     @rule()
     def settle_marks(self) -> None:
         if self.marks:
-            self.relay._after_commit._delivery.settle(self.relay._id, self.marks, "after_commit")
+            self.relay._process.outbox.after_commit._delivery.settle(self.relay._process.id, self.marks, "after_commit")
             self.marks = []
 
     @rule()
@@ -127,7 +129,7 @@ class Interleavings(RuleBasedStateMachine):
 
     @rule()
     def claim(self) -> None:
-        claim = self.relay._poller._claim(())
+        claim = self.relay._process.outbox.poller._claim(())
         if claim.rows:
             self.claims.append(claim)
 
@@ -135,13 +137,13 @@ class Interleavings(RuleBasedStateMachine):
     def send_claim(self, index: int) -> None:
         if self.claims:
             claim = self.claims.pop(index % len(self.claims))
-            self.sent.append((claim.token, self.relay._poller._delivery.send(claim.rows, "poller")))
+            self.sent.append((claim.token, self.relay._process.outbox.poller._delivery.send(claim.rows, "poller")))
 
     @rule(index=indexes)
     def settle_claim(self, index: int) -> None:
         if self.sent:
             token, sent = self.sent.pop(index % len(self.sent))
-            self.relay._poller._settle(token, sent)
+            self.relay._process.outbox.poller._settle(token, sent)
 
     @rule(lost=st.sets(st.integers(1, 4)))
     def poll(self, lost: set[int]) -> None:

@@ -57,14 +57,14 @@ def test_new_events_belong_to_their_process_for_poller_delay(engine, make_relay,
 def test_no_transaction_and_no_connection_is_held_while_publishing(producer, worker, engine):
     """A naive poller, shown last, holds one."""
     record(producer, engine, "A", 2)
-    pool: Any = worker._database.engine.pool
+    pool: Any = worker._process.database.engine.pool
     held: list[int] = []
     with before_sending(lambda events: held.append(pool.checkedout())):
         assert worker.run_once() == 2
     assert held == [0]
 
     record(producer, engine, "A", 1)
-    with worker._database.engine.begin() as connection:
+    with worker._process.database.engine.begin() as connection:
         connection.execute(text("SELECT id FROM zzol_outbox_event WHERE status = 'PENDING' FOR UPDATE SKIP LOCKED"))
         held.append(pool.checkedout())
     assert held == [0, 1]
@@ -120,7 +120,7 @@ def test_the_order_is_checked_after_the_events_are_locked(producer, worker, engi
             replayed = "status = 'PENDING', due_at = due_at + INTERVAL 1 HOUR"
             execute(engine, f"UPDATE zzol_outbox_event SET {replayed} WHERE id = {first}")
 
-    event.listen(worker._database.engine, "after_cursor_execute", interleave)
+    event.listen(worker._process.database.engine, "after_cursor_execute", interleave)
     assert worker.run_once() == 0
     assert any("SKIP LOCKED" in statement for statement in seen)
     assert entries(redis_client) == []
@@ -165,7 +165,7 @@ def test_a_poller_that_is_stopped_gives_its_events_back(producer, engine, facts,
     events = record(producer, engine, "A", 3)
     worker = make_relay(engine, STREAMS, worker=False)
     when(worker, Claimed, lambda: take_over(engine, sequence=2))
-    when(worker, Claimed, worker._poller.stop)
+    when(worker, Claimed, worker._process.outbox.poller.stop)
     assert worker.run_once() == 0
     given_back = facts.of(Deferred)[-1]
     assert (given_back.event_ids, given_back.reason) == ((events[0].event_id, events[2].event_id), "stopping")

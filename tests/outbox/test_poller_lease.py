@@ -58,9 +58,9 @@ def test_a_process_without_redis_lets_another_one_poll(producer, engine, make_re
     make_relay(engine, [], poller_lease=0.4)
     redis_proxy.refuse()
     redis_proxy.cut()
-    cut_off._circuit.open("the connection was cut")
+    cut_off._process.outbox.circuit.open("the connection was cut")
     record(producer, engine)
-    cut_off._poller_lease.run_once()
+    cut_off._process.outbox.poller_lease.run_once()
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 1})
 
 

@@ -299,7 +299,7 @@ async def test_a_process_sorts_its_own_states_if_the_moved_ones_are_lost(deploy,
     for key in keys:
         await one.states.publish(f"room:{key}", "first")
     here.redis.flushall()
-    one.relay._realtime._feeds["room"].reshard(4)
+    one.relay._process.realtime._feeds["room"].reshard(4)
 
     def saved_keys():
         hashes = (here.redis.hkeys(f"{key}:projection:numbers:1") for key in stream_keys("zzol", "room", 4))
@@ -316,7 +316,7 @@ async def test_a_process_that_does_not_learn_of_new_shards_keeps_its_states(depl
     one, keys = await start(here.make(start=False, redis_timeout=5.0)), "ABCDEFGH"
     for key in keys:
         await one.states.publish(f"room:{key}", "first")
-    feed = one.relay._realtime._feeds["room"]
+    feed = one.relay._process.realtime._feeds["room"]
     monkeypatch.setattr(feed.__class__, "reshard", lambda *_: None)
     await asyncio.to_thread(one.relay.reshard, "room", 4, timeout=3.0)
     await until(lambda: not one.states.available or len(one.states) != len(keys))

@@ -350,7 +350,7 @@ def test_a_paused_stream_is_repaired_when_it_is_resumed(deploy):
 def test_a_check_that_was_overtaken_saves_nothing(deploy):
     here = deploy()
     here.publish("A")
-    store = here.worker._loss_check.store
+    store = here.worker._process.outbox.loss_check.store
     old = store.read()
     here.publish("A")
     assert not store.save(old, dataclasses.replace(old, checked=old.rechecked))
@@ -358,7 +358,7 @@ def test_a_check_that_was_overtaken_saves_nothing(deploy):
 
 
 def start_an_earlier_release(here):
-    InstanceStore(here.worker._database).beat(uuid.uuid4().bytes, "web-7", "0.2.0.dev0", "app", "closed", {})
+    InstanceStore(here.worker._process.database).beat(uuid.uuid4().bytes, "web-7", "0.2.0.dev0", "app", "closed", {})
 
 
 @ON_ONE_DATABASE

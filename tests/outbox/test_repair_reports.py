@@ -56,14 +56,14 @@ def test_shards_that_are_out_of_use_are_not_shown(engine, make_relay):
     relay = make_relay(engine, [Stream(name="room", shards=2)], start=False)
     relay.run_once()
     relay.beat()
-    assert len(relay._operator.parts.shards()) == 2
+    assert len(relay._process.operator.parts.shards()) == 2
     execute(engine, "UPDATE zzol_relay_stream SET shards = 1, resharded = 1")
-    assert relay._operator.parts.shards() == [KEY]
+    assert relay._process.operator.parts.shards() == [KEY]
 
 
 def test_republish_leaves_alone_what_the_repair_has_queued(relay, engine, redis_client):
     redis_client.flushall()
-    relay._loss_check.run_once(at_once=True)
+    relay._process.outbox.loss_check.run_once(at_once=True)
     assert republish(relay) == Republished()
     settle(relay, engine)
     assert republish(relay) == Republished(examined=3)
@@ -88,7 +88,7 @@ def test_republish_sends_nothing_into_a_shard_that_its_channel_has_left(engine, 
     settle(relay, engine)
     execute(engine, "UPDATE zzol_relay_stream SET shards = 2, resharded = 1")
     redis_client.flushall()
-    relay._following.refresh()
+    relay._process.following.refresh()
     assert republish(relay) == Republished(examined=2, absent=1, restored=1, unknown=1)
     ((_, fields),) = redis_client.xrange(KEY)
     assert shard_of(fields["subject"], 2) == 0

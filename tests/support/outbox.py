@@ -72,9 +72,9 @@ def meanwhile(relay: Any, wanted: str, change: str) -> Iterator[None]:
         if statement.startswith("SELECT") and wanted in statement:
             connection.exec_driver_sql(change)
 
-    event.listen(relay._database.engine, "after_cursor_execute", interfere)
+    event.listen(relay._process.database.engine, "after_cursor_execute", interfere)
     yield
-    event.remove(relay._database.engine, "after_cursor_execute", interfere)
+    event.remove(relay._process.database.engine, "after_cursor_execute", interfere)
 
 
 def when(relay: Relay, kind: type, action: Callable[[], object]) -> None:

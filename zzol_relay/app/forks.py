@@ -14,18 +14,18 @@ from typing import Protocol
 
 from zzol_relay.core.log import get_logger
 
-__all__ = ["notice_fork", "reset_after_fork", "reset_if_patched"]
+__all__ = ["Resettable", "notice_fork", "reset_after_fork", "reset_if_patched"]
 
 _log = get_logger("zzol_relay")
 
 _UNPATCHED_LOCK = type(threading.Lock())
 
 
-class _Relay(Protocol):
+class Resettable(Protocol):
     def after_fork(self) -> None: ...
 
 
-_relays: weakref.WeakKeyDictionary[_Relay, object] = weakref.WeakKeyDictionary()
+_relays: weakref.WeakKeyDictionary[Resettable, object] = weakref.WeakKeyDictionary()
 """Each relay, and what ``threading.Lock`` was when its parts were made."""
 _pid = os.getpid()
 """The process that those parts belong to."""
@@ -33,7 +33,7 @@ _noticing: dict[int, threading.Lock] = {}
 """A lock for each process, because one that was inherited may be held."""
 
 
-def reset_after_fork(relay: _Relay) -> None:
+def reset_after_fork(relay: Resettable) -> None:
     """Call ``relay.after_fork()`` in each child of this process."""
     notice_fork()
     _relays[relay] = threading.Lock
@@ -47,7 +47,7 @@ def notice_fork() -> None:
                 _reset_relays()
 
 
-def reset_if_patched(relay: _Relay) -> None:
+def reset_if_patched(relay: Resettable) -> None:
     """Call this before a relay starts. gunicorn patches its workers after the fork, and so after our reset."""
     if _relays[relay] is not threading.Lock:
         # Thread pools hold this lock while a thread starts, and so while other greenlets run. gevent replaces it only
@@ -58,7 +58,7 @@ def reset_if_patched(relay: _Relay) -> None:
         _reset(relay)
 
 
-def _reset(relay: _Relay) -> None:
+def _reset(relay: Resettable) -> None:
     relay.after_fork()
     _relays[relay] = threading.Lock
 

@@ -6,19 +6,24 @@ import uuid
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import datetime, timedelta
-from typing import Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 
 from sqlalchemy import Connection, Engine
+from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 
-from zzol_relay.app.forks import notice_fork
-from zzol_relay.app.inspection import InspectedRelay
+from zzol_relay.app.forks import notice_fork, reset_after_fork
+from zzol_relay.app.process import Process
 from zzol_relay.app.snapshots import take_snapshot
 from zzol_relay.consumers.consumer import Consumer, Handler, UnknownPolicy, known_types
 from zzol_relay.consumers.sequence_check import GapPolicy, ReplayPolicy
-from zzol_relay.core.errors import UnknownStreamError
+from zzol_relay.core.errors import ConfigurationError, UnknownStreamError
 from zzol_relay.core.events import Event, event_of
 from zzol_relay.core.inbound_event import InboundEvent
+from zzol_relay.core.pauses import Pause
+from zzol_relay.core.telemetry import Observer
+from zzol_relay.database.app.instances import Failing
+from zzol_relay.database.operations.statistics import Backlog, StatisticsStore
 from zzol_relay.database.outbox.positions import Position, read_position
 from zzol_relay.hub.callbacks import Callbacks, OnPublish, OnRpc, OnSend, OnSnapshot, OnSubscribe, OnUnsubscribe
 from zzol_relay.hub.forwarding import Forward
@@ -28,10 +33,19 @@ from zzol_relay.hub.publication import Render
 from zzol_relay.hub.recovery import Snapshot
 from zzol_relay.hub.tokens import ClientAuthenticator, Tokens
 from zzol_relay.operations.dead_letters import process_user
+from zzol_relay.operations.deployment_state import Sampler
+from zzol_relay.operations.diagnosis import Finding, diagnose
+from zzol_relay.operations.process_health import Health, RelayStatus
 from zzol_relay.operations.resharding import Resharding
 from zzol_relay.outbox.recorder import Target
 from zzol_relay.projections import Change, Projection, Timer
-from zzol_relay.streams.live.subscription import Entry, Listener, Loss, Subscription
+from zzol_relay.settings import Settings, Stream
+from zzol_relay.streams.live.subscription import Entry, Listener, Loss, Subscription, SubscriptionState
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp
+
+    from zzol_relay.dashboard import Authenticator
 
 __all__ = ["Relay"]
 
@@ -39,7 +53,7 @@ H = TypeVar("H", bound=Handler)
 S = TypeVar("S")
 
 
-class Relay(InspectedRelay):
+class Relay:
     """Publishes the events of your application to Redis Streams, and reads them.
 
     ::
@@ -64,6 +78,65 @@ class Relay(InspectedRelay):
 
     With asyncio, write ``async with relay:``. You can start the relay while the database or Redis is down.
     """
+
+    def __init__(
+        self,
+        engine: Engine | AsyncEngine | str,
+        streams: Iterable[Stream] = (),
+        *,
+        settings: Settings | None = None,
+        observers: Iterable[Observer] = (),
+        worker: bool = True,
+        name: str | None = None,
+        **options: Any,
+    ) -> None:
+        if settings is not None and options:
+            raise ConfigurationError("give settings or single options, not both")
+        self.settings = settings or Settings.load(**options)
+        self._process = Process(self, engine, streams, self.settings, observers, worker=worker, name=name)
+        self._set_attributes()
+        reset_after_fork(self)
+
+    def _set_attributes(self) -> None:
+        """The public attributes that change with the process."""
+        self.name, tools = self._process.name, self._process.tools
+        self.dead_letters, self.consumer_dead_letters = tools.dead_letters, tools.consumer_dead_letters
+        self.events, self.republish = tools.events, tools.republish
+        self.retries, self.pauses, self.clients = tools.retries, tools.pauses, tools.clients
+
+    def _stream(self, name: str) -> Stream:
+        streams = self._process.streams
+        if name not in streams:
+            raise UnknownStreamError(name, tuple(streams))
+        return streams[name]
+
+    # Starting and stopping
+
+    def start(self) -> Self:
+        """Start the background threads. Raises ``ConfigurationError`` if the relay was started before."""
+        self._process.start()
+        return self
+
+    def stop(self) -> None:
+        """Stop within ``shutdown_timeout``. You can call it twice.
+
+        Committed events are published first. What does not succeed in time is left to other processes, or to the next
+        start.
+        """
+        self._process.stop()
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.stop()
+
+    async def __aenter__(self) -> Self:
+        await self._process.start_async()
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        await self._process.stop_async()
 
     # Recording events in a transaction
 
@@ -94,13 +167,13 @@ class Relay(InspectedRelay):
         notice_fork()
         event = event_of(channel, type, data)
         if at is not None:
-            return self._recorder.schedule(target, event, at)
-        return self._recorder.record_all(target, (event,))[0]
+            return self._process.outbox.recorder.schedule(target, event, at)
+        return self._process.outbox.recorder.record_all(target, (event,))[0]
 
     def cancel(self, target: Target, event_id: uuid.UUID | str) -> bool:
         """Cancel a scheduled event in the transaction of ``target``. False if it does not wait any more."""
         notice_fork()
-        return self._recorder.cancel(target, event_id)
+        return self._process.outbox.recorder.cancel(target, event_id)
 
     def record_all(self, target: Target, events: Iterable[Event]) -> list[Event]:
         """Record several events, or none of them if one is invalid.
@@ -109,7 +182,7 @@ class Relay(InspectedRelay):
         deadlock with another transaction.
         """
         notice_fork()
-        return self._recorder.record_all(target, events)
+        return self._process.outbox.recorder.record_all(target, events)
 
     def begin(self, engine: Engine) -> AbstractContextManager[Connection]:
         """Begin a transaction for SQLAlchemy Core. It commits at the end of the block, or rolls back if that raises.
@@ -121,7 +194,7 @@ class Relay(InspectedRelay):
                 relay.record(connection, "room:ABCD", "created")
         """
         notice_fork()
-        return self._recorder.begin(engine)
+        return self._process.outbox.recorder.begin(engine)
 
     def position(self, target: Target, channel: str) -> Position:
         """Where a channel of a durable stream stands, as the transaction of ``target`` sees it.
@@ -134,7 +207,7 @@ class Relay(InspectedRelay):
         Raises ``ConfigurationError`` if the stream is not durable.
         """
         notice_fork()
-        return read_position(self._database, target, channel)
+        return read_position(self._process.database, target, channel)
 
     # Publishing events without a transaction
 
@@ -157,7 +230,7 @@ class Relay(InspectedRelay):
         Use a relay's async methods on one event loop only.
         """
         notice_fork()
-        return await self._realtime.direct.publish(event_of(channel, type, data, latest), once=once)
+        return await self._process.realtime.direct.publish(event_of(channel, type, data, latest), once=once)
 
     def publish_soon(
         self, channel: str | Event, type: str = "", data: Any = None, *, once: bool = False, latest: str | None = None
@@ -167,14 +240,14 @@ class Relay(InspectedRelay):
         Raises ``BrokerUnavailableError`` if Redis is unavailable, or if ``direct_queue`` events are already waiting.
         """
         notice_fork()
-        return self._realtime.direct.publish_soon(event_of(channel, type, data, latest), once=once)
+        return self._process.realtime.direct.publish_soon(event_of(channel, type, data, latest), once=once)
 
     def publish_sync(
         self, channel: str | Event, type: str = "", data: Any = None, *, once: bool = False, latest: str | None = None
     ) -> str:
         """Like ``publish``, for code without asyncio. You can call it from any thread, and before ``start()``."""
         notice_fork()
-        return self._realtime.direct_sync.publish(event_of(channel, type, data, latest), once=once)
+        return self._process.realtime.direct_sync.publish(event_of(channel, type, data, latest), once=once)
 
     async def request(
         self, event: Event, *, timeout: float = 5.0, reply_stream: str | None = None, types: Collection[str] = ()
@@ -186,7 +259,9 @@ class Relay(InspectedRelay):
         Raises ``RequestTimeoutError`` after ``timeout`` seconds, and ``TooManyRequestsError`` if ``request_limit``
         requests are already waiting. If Redis loses data meanwhile, the event is sent again with the same id.
         """
-        return await self._realtime.requests.request(event, timeout=timeout, reply_stream=reply_stream, types=types)
+        return await self._process.realtime.requests.request(
+            event, timeout=timeout, reply_stream=reply_stream, types=types
+        )
 
     # Reading events
 
@@ -211,7 +286,7 @@ class Relay(InspectedRelay):
         lost data or was restarted and after a change of shards, and with ``EntriesMissed`` if they were trimmed first.
         Recorded events that Redis has lost still come, once.
         """
-        return self._realtime.subscribe(stream, listeners, on_loss or (lambda loss: None))
+        return self._process.realtime.subscribe(stream, listeners, on_loss or (lambda loss: None))
 
     def hub(
         self,
@@ -246,13 +321,16 @@ class Relay(InspectedRelay):
         - ``unsubscribe(member)`` is called when a member that was allowed in has gone. It cannot be async.
         - ``render(entry)`` returns the JSON that clients get instead of the event's data, or None. It cannot be async.
         """
-        return self._realtime.hub(
+        return self._process.realtime.hub(
             ClientAuthenticator(tokens, anonymous, streams),
             Callbacks(subscribe, snapshot, unsubscribe, publish, rpc, render, send),
-            origins=origins, presence=presence, limits=limits or Limits(), name=self.name,
+            origins=origins,
+            presence=presence,
+            limits=limits or Limits(),
+            name=self.name,
             # Looked up each time: after a fork, the relay has another publisher.
-            forward=lambda *event: self._realtime.direct.forward(*event, gather=True),
-        )  # fmt: skip
+            forward=lambda *event: self._process.realtime.direct.forward(*event, gather=True),
+        )
 
     async def snapshot(self, channel: str, read: Callable[[Session], Any], *, consumer: str | None = None) -> Snapshot:
         """Read the state of a channel from your tables. Call it in the ``snapshot`` callback of a hub.
@@ -261,12 +339,10 @@ class Relay(InspectedRelay):
         gets exactly the others. Name the ``consumer`` if it writes these tables. If it handles direct events too, let
         it store ``event.entry_id`` with the state, and return ``Snapshot(state, entry_id)`` from ``read``.
         """
-        name = channel.partition(":")[0]
-        if name not in self._streams:
-            raise UnknownStreamError(name, tuple(self._streams))
-        engine = self._database.engine if isinstance(self._engine, str) else self._engine
-        tables = self._database.tables
-        return await take_snapshot(engine, tables, self.settings, self._streams[name], channel, read, consumer)
+        process = self._process
+        stream = self._stream(channel.partition(":")[0])
+        engine = process.database.engine if isinstance(process.engine, str) else process.engine
+        return await take_snapshot(engine, process.database.tables, self.settings, stream, channel, read, consumer)
 
     def consumer(
         self,
@@ -318,12 +394,10 @@ class Relay(InspectedRelay):
         """
 
         def declare(handler: H) -> H:
-            if stream not in self._streams:
-                raise UnknownStreamError(stream, tuple(self._streams))
-            self._consumers.declare(
+            self._process.consumers.declare(
                 Consumer(
                     name=name,
-                    stream=self._streams[stream],
+                    stream=self._stream(stream),
                     handler=handler,
                     types=known_types(types),
                     versions=dict(versions or {}),
@@ -357,10 +431,17 @@ class Relay(InspectedRelay):
         ``apply(state, entry)`` is a pure function that returns the new state and an outcome. ``timers(state)`` returns
         the events to publish later. docs/projections.md explains all arguments.
         """
-        return self._realtime.projection(
-            name, stream, state=state, apply=apply, timers=timers, on_change=on_change, in_use=in_use,
-            restore=restore, version=version,
-        )  # fmt: skip
+        return self._process.realtime.projection(
+            name,
+            stream,
+            state=state,
+            apply=apply,
+            timers=timers,
+            on_change=on_change,
+            in_use=in_use,
+            restore=restore,
+            version=version,
+        )
 
     def guard(
         self, name: str, event_id: uuid.UUID | str, *, wait: float | None = None
@@ -380,7 +461,7 @@ class Relay(InspectedRelay):
         If a process dies right after the effect, the effect runs twice. Pass the event id on as an idempotency key if
         the other system accepts one.
         """
-        return self._realtime.guards.guard(name, event_id, wait=wait)
+        return self._process.realtime.guards.guard(name, event_id, wait=wait)
 
     # Changing a stream
 
@@ -403,6 +484,162 @@ class Relay(InspectedRelay):
         """
         notice_fork()
         return Resharding(
-            self._database, self._redis, self.settings, lambda: self._loss_check.run_once(at_once=True),
-            stream, shards, timeout, actor or process_user(), progress or (lambda line: None),
-        ).run()  # fmt: skip
+            self._process.database,
+            self._process.redis,
+            self.settings,
+            lambda: self._process.outbox.loss_check.run_once(at_once=True),
+            stream,
+            shards,
+            timeout,
+            actor or process_user(),
+            progress or (lambda line: None),
+        ).run()
+
+    # Looking at the relay
+
+    def dashboard(
+        self,
+        *,
+        password: str | None = None,
+        readonly_password: str | None = None,
+        token: str | None = None,
+        auth: Authenticator | None = None,
+        no_auth: bool = False,
+        payloads: bool = True,
+        hidden_types: Collection[str] = (),
+        session_lifetime: float = 8 * 3600.0,
+        hosts: Collection[str] | None = None,
+    ) -> ASGIApp:
+        """The dashboard, to mount in your ASGI application: ``app.mount("/outbox", relay.dashboard())``.
+
+        Set a password here or in the settings. Or pass ``auth(request)``, which uses the login of your application: it
+        returns a ``zzol_relay.dashboard.Viewer``, or None to refuse. ``no_auth=True`` lets everybody change things.
+
+        ``payloads=False`` hides the data of all events, ``hidden_types=["payment.*"]`` that of some.
+        ``session_lifetime`` is in seconds. ``hosts`` are the host names that the dashboard answers to (default: all).
+        """
+        try:
+            from zzol_relay.dashboard import Access, make_dashboard
+        except ImportError as error:
+            raise ConfigurationError(f"the dashboard needs {error.name}: pip install 'zzol-relay[dashboard]'") from None
+        settings = self.settings
+        if auth is None and not no_auth:
+            password = settings.dashboard_password if password is None else password
+            readonly_password = settings.dashboard_readonly_password if readonly_password is None else readonly_password
+            token = settings.dashboard_token if token is None else token
+        access = Access(
+            password=password or "",
+            readonly_password=readonly_password or "",
+            token=token or "",
+            auth=auth,
+            open=no_auth,
+        )
+        return make_dashboard(
+            self._process.operator,
+            access,
+            payloads=payloads,
+            hidden_types=hidden_types,
+            session_lifetime=session_lifetime,
+            hosts=hosts,
+        )
+
+    def health(self) -> Health:
+        """Whether this process is live and ready. Fast, because it asks neither the database nor Redis."""
+        notice_fork()
+        return self._process.health()
+
+    def status(self) -> RelayStatus:
+        """The backlog, this process, and all processes of the deployment. Reads the database."""
+        notice_fork()
+        backlog = StatisticsStore(self._process.database).backlog()
+        return RelayStatus(backlog, self.circuit, self.counters, self._process.instances.all(), self.health())
+
+    def diagnose(self) -> list[Finding]:
+        """What is wrong with the deployment and what to do, the worst first. ``zzol-relay status`` prints the same."""
+        return diagnose(Sampler(self._process.operator).look(), self.settings)
+
+    def observe(self, observer: Observer) -> None:
+        """Call ``observer`` with each telemetry event from now on."""
+        self._process.observers.add(observer)
+
+    def subscriptions(self) -> tuple[SubscriptionState, ...]:
+        """The state of each subscription of this process, by shard."""
+        return self._process.realtime.subscription_states()
+
+    def paused(self) -> tuple[Pause, ...]:
+        """The pauses that this process respects right now. Unlike ``pauses.list()``, it does not ask the database."""
+        return tuple(self._process.following.pauses.current)
+
+    @property
+    def streams(self) -> Mapping[str, Stream]:
+        """The streams of this relay, by name, with the numbers of shards that the deployment has now."""
+        return dict(self._process.streams)
+
+    @property
+    def circuit(self) -> str:
+        """``open`` while Redis is unavailable for this process, else ``closed``."""
+        return self._process.circuit
+
+    @property
+    def counters(self) -> dict[str, int]:
+        """What this process has counted since it began."""
+        return self._process.counters.counts()
+
+    # Running single steps, for tests and scripts
+
+    def run_once(self) -> int:
+        """Publish all events that are due, on this thread. Returns how many. Works without ``start()``."""
+        return self._process.outbox.run_once()
+
+    def recover(self) -> int:
+        """Take the events of dead processes back now. Returns how many."""
+        return self._process.outbox.recover()
+
+    def cleanup(self) -> int | None:
+        """Delete old rows now. Returns how many, or None if another process is cleaning up."""
+        return self._process.outbox.cleanup.run_once(not_within=0.0)
+
+    # What the library's commands, metrics and hooks call. Applications rarely need these.
+
+    def wake(self) -> None:
+        """Run the poller now on its own thread, if this is the process that polls."""
+        self._process.outbox.wake()
+
+    def ping_redis(self) -> None:
+        """Raise ``BrokerUnavailableError`` if Redis does not accept events."""
+        self._process.following.publisher.test_write()
+
+    def beat(self) -> None:
+        """Report the state of this process to the table ``relay_instance``."""
+        notice_fork()
+        self._process.beat()
+
+    def gauges(self, timeout: float = 2.0) -> Backlog | None:
+        """The backlog for metrics. Only one process reports it; the others return None.
+
+        Raises ``TimeoutError`` if the database does not answer within ``timeout`` seconds, and errors of SQLAlchemy.
+        """
+        notice_fork()
+        return self._process.monitor.gauges(timeout)
+
+    def errors(self) -> dict[str, int]:
+        """How many errors were logged instead of raised: in observers (``observer``), after a commit (``hook``), and
+        by ``publish_soon`` (``direct_dropped``)."""
+        return {
+            "observer": self._process.observers.errors,
+            "hook": self._process.outbox.recorder.hook_errors,
+            "direct_dropped": self._process.realtime.direct.dropped,
+        }
+
+    def failing(self) -> dict[str, Failing]:
+        """For each consumer of this process, the event that has failed most often and is still tried again."""
+        return self._process.consumers.failing()
+
+    def after_fork(self) -> None:
+        """Reset the relay in a forked child. Python calls this by itself.
+
+        The child's relay is not started. Call ``start()`` there; until then, other processes publish its events. Also
+        call ``engine.dispose(close=False)`` on your own engine.
+        """
+        self._process.after_fork()
+        self._set_attributes()

@@ -22,7 +22,7 @@ from zzol_relay.database.leases import LeaseStore
 from zzol_relay.database.operations.statistics import Backlog, StatisticsStore
 from zzol_relay.database.servers.connection import Database
 
-__all__ = ["Health", "HealthMonitor", "LivenessTracker", "RelayStatus", "SingleFlight", "judge"]
+__all__ = ["Health", "HealthMonitor", "LivenessTracker", "RelayStatus", "SingleFlight", "State", "judge"]
 
 _log = get_logger("zzol_relay.health")
 
@@ -194,7 +194,7 @@ class SingleFlight(Generic[T]):
 class HealthMonitor:
     """Knows the health of this process. It also reads the backlog for metrics if this process is to report it."""
 
-    def __init__(self, database: Database, leases: LeaseStore, holder: bytes, allowances: Mapping[str, float]) -> None:
+    def __init__(self, database: Database, leases: LeaseStore, holder: bytes) -> None:
         self._database = database
         self._statistics = StatisticsStore(database)
         self._leases = leases
@@ -203,7 +203,7 @@ class HealthMonitor:
         self._schema_problem = _UNCHECKED
         self._reports_gauges = False
         self.gauges = SingleFlight(self._read_gauges, "zzol-relay-gauges")
-        self.liveness = LivenessTracker(allowances)
+        self.liveness = LivenessTracker({})
 
     def health(self, state: State, problems: Sequence[str], *, only_delivers: bool) -> Health:
         """The health of this process. It asks no server, so you can call it as often as you like."""

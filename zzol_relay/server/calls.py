@@ -179,7 +179,7 @@ class Calls:
         # The way of the clients' inputs.
         validate_name("type", tags.type, MAX_TYPE)
         entry_id: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        self._relay._realtime.direct.forward(channel, tags.type, data.text, entry_id)
+        self._relay._process.realtime.direct.forward(channel, tags.type, data.text, entry_id)
         return entry_id
 
     def _check(self, channel: str) -> None:

@@ -37,7 +37,7 @@ def run_relay_once(relay: Relay, *, timeout: float = 5.0) -> list[Entry]:
         elif isinstance(event, PublishFailed | DeadLettered):
             errors.append(event.error)
 
-    relay._observers.add(observe)
+    relay._process.observers.add(observe)
     try:
         deadline = time.monotonic() + timeout
         while waiting := _run_and_count(relay):
@@ -48,7 +48,7 @@ def run_relay_once(relay: Relay, *, timeout: float = 5.0) -> list[Entry]:
                 raise AssertionError(f"{waiting} events are still unpublished after {timeout:g} s: {reason}")
             time.sleep(0.005)
     finally:
-        relay._observers.remove(observe)
+        relay._process.observers.remove(observe)
     places = []
     for event_id in published:
         record = relay.events.find(event_id)

@@ -112,7 +112,7 @@ def recorded_events(relay: Relay) -> Iterator[RecordedEvents]:
 @contextmanager
 def listening(relay: Relay, listener: RecordingListener) -> Iterator[None]:
     """Call ``listener`` for everything that ``relay`` records within the block. Blocks may overlap."""
-    listeners = relay._recorder.listeners
+    listeners = relay._process.outbox.recorder.listeners
     listeners.append(listener)
     try:
         yield
