@@ -39,6 +39,7 @@ def heartbeat(
             "problems": health.problems,
         },
         "ages": counters.publish_ages(),
+        "direct_totals": counters.direct_totals(),
         "declared": {
             "streams": {stream.name: stream.shards for stream in streams.declared.values()},
             "on_dead_letter": settings.on_dead_letter,

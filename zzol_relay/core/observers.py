@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import threading
+import time
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -50,6 +52,7 @@ class Counters:
         self._lock = threading.Lock()
         self._counts: dict[str, int] = {}
         self._ages: dict[str, list[int]] = {}
+        self._direct_totals: deque[tuple[float, int]] = deque(maxlen=62)
 
     def __call__(self, event: telemetry.TelemetryEvent) -> None:
         count = _COUNTS.get(type(event))
@@ -72,8 +75,19 @@ class Counters:
         with self._lock:
             return {path: list(counts) for path, counts in self._ages.items()}
 
+    def direct_totals(self) -> list[tuple[int, int]]:
+        """The count of direct events over the last hour, as pairs of seconds ago and count, the oldest first.
 
-# A table, because comparing each event with every type in turn took 1 % of a commit's time.
+        A call notes the count at most once a minute, so call it regularly. Empty if there has been no direct event.
+        """
+        with self._lock:
+            now, total, noted = time.monotonic(), self._counts.get("direct_published", 0), self._direct_totals
+            if not noted or now - noted[-1][0] >= 60.0:
+                noted.append((now, total))
+            return [(round(now - at), count) for at, count in (*noted, (now, total))] if total else []
+
+
+# A table, because comparing each event with every type in turn would take 1 % of a commit's time.
 _COUNTS: dict[type, Callable[[Any], tuple[tuple[str, int], ...]]] = {
     telemetry.Recorded: lambda event: (("recorded", len(event.event_ids)),),
     telemetry.Published: lambda event: ((f"published_{event.path}", len(event.event_ids)),),
