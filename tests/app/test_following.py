@@ -235,9 +235,9 @@ def test_a_process_that_has_lost_the_database_corrects_the_note(loss, make, no_d
     running, note = make(4), "zzol:{room:0}:shard"
     wait_until(lambda: redis_client.hget(note, "layout") == "4")
     monkeypatch.setattr(
-        running._following._pause_store, "all", mock.Mock(side_effect=OperationalError(None, None, OSError()))
+        running._process.following._pause_store, "all", mock.Mock(side_effect=OperationalError(None, None, OSError()))
     )
-    wait_until(running._streams.direct.is_stale)
+    wait_until(running._process.streams.direct.is_stale)
     if loss == "emptied":
         redis_client.flushall()
     else:

@@ -218,7 +218,7 @@ async def test_events_behind_a_dead_letter_do_not_hold_up_the_change_after_a_los
     await record(relay, 0, ["A"])
     execute(engine, "UPDATE zzol_outbox_event SET status = 'DEAD_LETTER' WHERE id > 0")
     await record(relay, 1, ["A", "B"])
-    relay._following.refresh()
+    relay._process.following.refresh()
     redis_client.flushall()
     with pytest.raises(ReshardError, match="wait for a worker"):
         relay.reshard("room", 4, timeout=0.1)
