@@ -123,7 +123,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The settings of a relay. All times are in seconds, or have a unit: ``"500ms"``, ``"10m"``."""
 
     database_url: str = ""
-    """SQLAlchemy URL of the database that holds the outbox. The command line needs it; ``Relay`` gets an engine."""
+    """URL of the database that holds the outbox, for the command line. ``Relay`` takes an engine or a URL as its first
+    argument."""
     redis_url: str = "redis://127.0.0.1:6379/0"
     """Where Redis is: ``redis://``, ``rediss://``, ``unix://``, ``sentinel://host:port,host:port/service/db`` or
     ``cluster://host:port,host:port`` (``clusters://`` with TLS)."""
@@ -154,9 +155,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     poll_interval: Seconds = 0.5
     """The poller pauses this long when there is nothing to publish."""
     wake: Literal["probe", "binlog", "off"] = "probe"
-    """How the poller notices events of ``CALL zzol_record`` and scheduled events early. ``probe`` runs a cheap query.
-    ``binlog`` (experimental) also reads the binary log. With ``off``, in the mode ``polling`` and on SQLite,
-    they wait for the next poll."""
+    """How the poller notices events of ``CALL zzol_record`` and scheduled events early. ``probe`` runs the wake query.
+    ``binlog`` also reads the binary log. With ``off``, in the mode ``polling`` and on SQLite, they wait for the next
+    poll."""
     wake_interval: Seconds = 0.025
     """The pause between two wake queries. Only the process that polls sends them. Keep it below ``poll_interval``."""
     batch_rows: Annotated[int, Meta(ge=1, le=5000)] = 500
@@ -164,14 +165,16 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     batch_bytes: Bytes = 4 * 1024 * 1024
     """The poller claims at most this much data at a time. A single larger event is claimed alone."""
     claim_lease: Seconds = 30.0
-    """If a poller dies, other pollers take over its events after this time."""
+    """A poller must finish the events that it has claimed within this time. If it hangs for longer, another process
+    takes over. If its process dies, the next poller takes its events at once."""
     poller_lease: Seconds = 3.0
     """One process at a time runs the poller. If it dies, another one takes over after this time."""
     recovery_interval: Seconds = 10.0
-    """How often to look for events of pollers that have died."""
+    """How often to look for claims that have expired."""
 
     max_attempts: Count = 10
-    """After this many failed attempts, an event becomes a dead letter. Redis outages do not count."""
+    """After this many failed attempts to publish or to consume it, an event becomes a dead letter. Outages do not
+    count."""
     retry_delay: Seconds = 0.5
     """The wait after the first failed attempt. It doubles with each further failure."""
     retry_delay_max: Seconds = 60.0
@@ -181,7 +184,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     events wait less."""
 
     retention: Seconds = 24 * 3600.0
-    """Published and discarded events are deleted from the outbox after this time."""
+    """The outbox keeps published and discarded events for this long. Then the next daily cleanup deletes them."""
     audit_retention: Seconds = 90 * 24 * 3600.0
     """Entries of the audit log (what operators did) are deleted after this time."""
     cleanup_at: TimeOfDay = "04:00"
@@ -247,8 +250,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The clock of the service that signs tokens may differ by this much."""
 
     database_pool: Count = 4
-    """How many database connections the relay may use. They are separate from your engine's. The process that
-    polls has one more for the wake query."""
+    """How many database connections the relay may use. They are separate from your engine's. The wake query, a
+    dashboard and consumers have their own."""
     database_timeout: Seconds = 30.0
     """MySQL has to answer the relay within this time."""
     heartbeat_interval: Seconds = 5.0

@@ -1,4 +1,4 @@
-# A whole deployment on one host, to be read and cut down. `docker compose up`; secrets in ./secrets, one value a file.
+# A whole deployment on one host. Start it with `docker compose up`. Each secret is a file in ./secrets;
 # docs/serve.md shows how to make them.
 x-relay: &relay
   build: {context: ../.., dockerfile: docs/deploy/Dockerfile}

@@ -1,4 +1,4 @@
-# The worker and its migration; the probes are those of an application as well (`serve_probes`).
+# Two workers, and the job that migrates before them. An application gets the same probes from `serve_probes`.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -40,9 +40,9 @@ spec:
             - secretRef: {name: zzol-relay-worker}
           ports:
             - {name: probes, containerPort: 9100}
-          # Ready where it has started and the tables fit; neither probe fails for an outage of Redis or MySQL.
+          # A worker is not ready while Redis or MySQL is away. A restart would not help, so only /live may cause one.
           startupProbe:
-            httpGet: {path: /ready, port: probes}
+            httpGet: {path: /live, port: probes}
             periodSeconds: 2
             failureThreshold: 60
           readinessProbe:

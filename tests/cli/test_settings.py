@@ -1,17 +1,12 @@
 """``zzol-relay settings``, and the page docs/settings.md."""
 
 from tests.support.cli import run_cli
-from tests.support.processes import ROOT
-from tests.support.settings_page import markdown
+from tests.support.settings_page import PATH, markdown
 from zzol_relay import Settings
-
-PAGE = ROOT / "docs" / "settings.md"
 
 
 def test_docs_settings_md_is_up_to_date():
-    assert PAGE.read_text(encoding="utf-8") == markdown(), (
-        "run: python -m tests.support.settings_page > docs/settings.md"
-    )
+    assert PATH.read_text(encoding="utf-8") == markdown(), "run: python -m tests.support.settings_page"
 
 
 def test_current_values_and_their_sources_are_shown(tmp_path):

@@ -17,7 +17,7 @@ from zzol_relay.cli.program import app
 from zzol_relay.settings import Settings
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-PAGE = (DOCS / "operations.md").read_text(encoding="utf-8")
+PAGES = ("deploy.md", "operations.md", "cli.md", "migrations.md", "releases.md")
 
 
 def commands() -> Iterator[list[str]]:
@@ -48,11 +48,19 @@ def test_every_command_exists(words):
 
 
 def test_every_variable_exists():
-    texts = [PAGE, *(path.read_text() for path in (DOCS / "deploy").glob("*") if path.is_file())]
+    texts = [path.read_text() for path in (*(DOCS / name for name in PAGES), *(DOCS / "deploy").glob("*"))]
     known = {field.upper() for field in Settings.__struct_fields__}
-    known |= {"DASHBOARD_PASSWORD", "DASHBOARD_READONLY_PASSWORD", "DASHBOARD_TOKEN"}
     for name in {name for text in texts for name in re.findall(r"\bZZOL_([A-Z_]+)", text)}:
         assert name.removesuffix("_FILE") in known, name
+
+
+@pytest.mark.parametrize("name", ["kubernetes.yml", "kubernetes-serve.yml"])
+def test_kubernetes_restarts_nothing_for_an_outage(name):
+    """A worker is not ready while Redis is away, and a startup probe that fails restarts its container."""
+    manifests = yaml.safe_load_all((DOCS / "deploy" / name).read_text())
+    (deployment,) = (each for each in manifests if each["kind"] == "Deployment")
+    (container,) = deployment["spec"]["template"]["spec"]["containers"]
+    assert [container[probe]["httpGet"]["path"] for probe in ("startupProbe", "livenessProbe")] == ["/live", "/live"]
 
 
 def test_the_systemd_unit_is_valid():

@@ -177,6 +177,8 @@ def test_docs_metrics_md_lists_all_metrics():
     rows = re.findall(r"^\| `(zzol_\w+)` \| (\w+) \| ([\w, ]*) ?\|", page, re.MULTILINE)
     on_page = {name: (kind, tuple(filter(None, labels.strip().split(", ")))) for name, kind, labels in rows}
     in_code = {exposed(metric.name, metric.kind): (metric.kind, metric.labels) for metric in METRICS}
+    # The server has a counter of its own.
+    in_code["zzol_api_calls_total"] = ("counter", ("method", "code"))
     assert on_page == in_code
     # Those of the examples exist too.
     suffix = r"_(bucket|sum|count)$"

@@ -1,30 +1,41 @@
-"""Makes docs/settings.md from ``Settings``: ``python -m tests.support.settings_page > docs/settings.md``."""
+"""Makes docs/settings.md from the code: ``python -m tests.support.settings_page``."""
 
 import ast
 import dataclasses
 import inspect
 import re
 import textwrap
-from collections.abc import Iterator
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 
+from tests.support.processes import ROOT
+from zzol_relay.hub import Limits
+from zzol_relay.server.config import ServerLimits
 from zzol_relay.settings import ENV_PREFIX, Settings
+
+PATH = ROOT / "docs" / "settings.md"
 
 _PAGE = """# Settings
 
-You can pass each setting to `Relay` (`Relay(engine, streams, poll_interval=1.0)`) or to `Settings.load(…)`, or set it
-as an environment variable. Arguments override the environment. To keep a password out of the environment, write it into
-a file and add `_FILE` to the variable's name: `ZZOL_DATABASE_URL_FILE=/run/secrets/url`. Unknown names and values out
-of range are refused when the relay is created. Variables that Kubernetes sets for a service named `zzol-...`
-(`ZZOL_RELAY_SERVICE_HOST`) are ignored.
+<!-- Made by tests/support/settings_page.py. Change that file, or the docstrings of Settings and Limits. -->
+
+A setting comes from the first of these that has it:
+
+1. an argument, as in `Relay(engine, streams, poll_interval=1.0)` or `Settings.load(…)`, or an option of `zzol-relay`
+2. its environment variable. To keep a password out of the environment, write it into a file, and add `_FILE` to the
+   variable's name: `ZZOL_DATABASE_URL_FILE=/run/secrets/url`.
+3. for `zzol-relay`, the [file of `--config`](serve.md#configuration)
+4. the default
 
 `zzol-relay settings` shows the current values and where each one comes from. Passwords are masked.
 
+Unknown names and values out of range are refused when the relay is created. Variables that Kubernetes sets for a
+service named `zzol-...` (`ZZOL_RELAY_SERVICE_HOST`) are ignored.
+
 ## How to write a value
 
-Arguments, variables and the [server's file](serve.md#configuration) take the same spellings, in any case.
+Arguments, variables and the file take the same spellings, in small or capital letters.
 
 | Kind | Examples |
 |---|---|
@@ -37,63 +48,102 @@ Arguments, variables and the [server's file](serve.md#configuration) take the sa
 Quotes, a line end or a byte order mark around such a value do no harm. A key or password with them is accepted both
 with and without them, and the log has a warning. Tokens are signed with the key as it is written.
 
-## All settings
+## Settings of a relay
 
-| Setting | Environment | Default | Values | Meaning |
-|---|---|---|---|---|
-"""
-_AFTER = """
-Some settings depend on each other. `dedup_window` must be longer than `poller_delay` and `claim_lease` together: an
-event may be sent again in that time. `sequence_ttl` and `retention` must not be shorter than `dedup_window`.
-`commit_wait` must be shorter than `poller_delay`.
+Some of these depend on each other:
 
-A `Stream` has its own settings:
+- `dedup_window` must be longer than `poller_delay` and `claim_lease` together. An event may be sent again in that time.
+- `sequence_ttl` and `retention` must not be shorter than `dedup_window`.
+- `commit_wait` must be shorter than `poller_delay`.
+{settings}
+## Streams
+
+Give these to `Stream(name=...)`, or write them under `[streams.NAME]`. In the file, a stream also has
+[`subscribe` and `publish`](serve.md#who-may-subscribe-and-publish).
 
 | Setting | Default | Meaning |
 |---|---|---|
-| `shards` | 1 | How many Redis keys share the load, up to 1024. [`reshard`](scaling.md) changes it later. |
+| `shards` | 1 | How many Redis keys share the stream, up to 1024. [`reshard`]({reshard}) changes it later. |
 | `retention` | 600 (10 min) | How long Redis keeps the events. 0 keeps them all. |
 | `groups` | `false` | Redis keeps the events until all [consumers](consumers.md) have handled them. |
 | `durable` | off | Clients get the recorded events that they have missed [from the database](durable.md). |
 | `keep` | 0 | How long the database keeps the events, if that is longer than the setting `retention`. |
 
 The database remembers `durable` and `keep`. A process that leaves them out does not change them.
-"""
 
+## Limits of the hub
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Setting:
-    """One row of the table."""
+Give these to `relay.hub(..., limits=Limits(...))`, or write them under `[limits]`. They have no variables. Times are in
+seconds, sizes in bytes, and each must be above 0. [The client protocol](client-protocol.md#errors) explains the codes.
 
-    name: str
-    variable: str
-    default: str
-    values: str
-    meaning: str
+{hub}
+## Limits of the HTTP API
+
+`zzol-relay serve` also takes these under `[limits]`. The headers of a request may have 64 KiB.
+
+{api}"""
+
+_TOPICS = {
+    "database_url": "Servers and names",
+    "mode": "Events",
+    "commit_wait": "Publishing",
+    "max_attempts": "Retries",
+    "retention": "Cleanup",
+    "dedup_window": "Duplicates and losses",
+    "redis_timeout": "Redis, direct events and guards",
+    "dashboard_password": "Dashboard",
+    "api_key": "Keys of the server",
+    "database_pool": "The process",
+    "consumer_name": "Consumers",
+}
+"""The heading that begins at each of these settings."""
+
+_API_LIMITS = {
+    "api_body": "Size of a request's body. A larger one gets HTTP 413. `max_payload_bytes` limits the data in it.",
+    "api_calls": "Calls that run at once. Further ones get HTTP 429.",
+    "api_channels": "Channels of one broadcast. With more, it gets error 106.",
+    "http_timeout": "Time to send a request. After it, the connection is closed.",
+}
 
 
 def markdown() -> str:
     """The text of docs/settings.md."""
-    rows = [
-        f"| `{each.name}` | `{each.variable}` | {each.default} | {each.values} | {each.meaning} |\n"
-        for each in all_settings()
-    ]
-    return f"{_PAGE}{''.join(rows)}{_AFTER}"
+    hub = _docstrings(Limits)
+    return _PAGE.format(
+        settings=_settings(),
+        reshard="scaling.md#change-the-number-of-shards",
+        hub=_limits(dataclasses.fields(Limits), hub),
+        api=_limits([each for each in dataclasses.fields(ServerLimits) if each.name not in hub], _API_LIMITS),
+    )
 
 
-def all_settings() -> Iterator[Setting]:
-    """All settings, in the order of the code."""
-    meanings = _docstrings(Settings)
-    kinds = get_type_hints(Settings, include_extras=True)
+def _settings() -> str:
+    meanings, kinds = _docstrings(Settings), get_type_hints(Settings, include_extras=True)
+    text = ""
     for field in msgspec.structs.fields(Settings):
-        kind = kinds[field.name]
-        yield Setting(
-            field.name,
-            f"{ENV_PREFIX}{field.name.upper()}",
-            _default(field.default, _unit(kind)),
-            _values(kind),
-            meanings[field.name],
-        )
+        name, kind = field.name, kinds[field.name]
+        if name in _TOPICS:
+            text += f"\n### {_TOPICS[name]}\n\n" + _header("Setting", "Variable", "Default", "Values", "Meaning")
+        variable = f"`{ENV_PREFIX}{name.upper()}`"
+        text += _row(f"`{name}`", variable, _default(field.default, _unit(kind)), _values(kind), meanings[name])
+    return text
+
+
+def _limits(fields: Any, meanings: dict[str, str]) -> str:
+    text = _header("Limit", "Default", "Meaning")
+    for field in fields:
+        # No count is a multiple of 1024.
+        default = _default(field.default, "bytes" if isinstance(field.default, int) else "")
+        text += _row(f"`{field.name}`", default, meanings[field.name])
+    return text
+
+
+def _header(*names: str) -> str:
+    return f"{_row(*names)}{'|---' * len(names)}|\n"
+
+
+def _row(*cells: str) -> str:
+    return f"| {' | '.join(cells)} |\n"
 
 
 def _docstrings(owner: type) -> dict[str, str]:
@@ -133,10 +183,11 @@ def _values(kind: Any) -> str:
     if meta is None:
         return name
     if meta.pattern is not None:
-        return f"`{meta.pattern}`".replace("|", "\\|")
+        return str((meta.extra or {})["example"])
     bounds = [(">", meta.gt), ("≥", meta.ge), ("<", meta.lt), ("≤", meta.le)]
     limits = ", ".join(f"{sign} {bound:.15g}" for sign, bound in bounds if bound is not None)
-    return f"{_unit(kind) or name}, {limits}" if limits else name
+    unit = {"s": "duration", "bytes": "size"}.get(_unit(kind), name)
+    return f"{unit} {limits}" if limits else name
 
 
 def _default(value: Any, unit: str) -> str:
@@ -152,4 +203,4 @@ def _default(value: Any, unit: str) -> str:
 
 
 if __name__ == "__main__":
-    print(markdown(), end="")
+    PATH.write_text(markdown(), encoding="utf-8")

@@ -31,8 +31,8 @@ __all__ = ["app", "main"]
 
 _HELP = """Operate zzol-relay: create its tables, run workers, and see and solve problems.
 
-Each setting comes from an option below, from the variable ZZOL_<NAME>, or from the file that ZZOL_<NAME>_FILE names.
-Use a file or variable for passwords: every user of the machine can see a command line.
+Each setting comes from an option below, from the variable ZZOL_<NAME>, from the file that ZZOL_<NAME>_FILE names, or
+from --config. Use a file or variable for passwords: every user of the machine can see a command line.
 
 \b
 Exit codes:

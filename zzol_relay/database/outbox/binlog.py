@@ -1,4 +1,4 @@
-"""Listens to the binary log for commits of ``CALL zzol_record``. Experimental.
+"""Listens to the binary log for commits of ``CALL zzol_record``.
 
 The log only says when to look: events are still read from the outbox. So this decodes no rows and remembers no
 position, and a purged log does no harm. The package mysql-replication would miss MariaDB's format MIXED, and compressed
