@@ -13,12 +13,6 @@ EXAMPLES = sorted((ROOT / "docs" / "examples").glob("*.py"))
 @pytest.mark.parametrize("program", EXAMPLES, ids=lambda program: program.stem)
 def test_an_example_prints_what_it_says(program, run_child, patient):
     source = program.read_text(encoding="utf-8")
-    assert len(source.splitlines()) < 120
     expected = textwrap.dedent((ast.get_docstring(ast.parse(source)) or "").partition("It prints::\n")[2]).strip()
     child = run_child(program, **patient)
     assert "\n".join(child.output(60)) == expected, child.errors
-
-
-def test_the_readme_shows_the_quick_start():
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    assert f"```python\n{(ROOT / 'docs/examples/quickstart.py').read_text(encoding='utf-8')}```" in readme

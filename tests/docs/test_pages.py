@@ -8,13 +8,30 @@ from sqlalchemy.orm import Session
 
 from tests.support.outbox import column, execute
 from tests.support.streams import entries
-from zzol_relay import Event, InvalidEventError, Relay, Stream
+from tests.support.waiting import wait_until
+from zzol_relay import Event, InvalidEventError, Relay, Stream, sql_api
 from zzol_relay.streams.entry import Entry
 
 
 @pytest.fixture
 def relay(engine, make_relay, relay_tables) -> Relay:
     return make_relay(engine, [Stream(name="room", shards=4)], worker=False)
+
+
+async def test_the_readme(page, engine, relay_tables, redis_client):
+    """Its Python and its SQL record the same event."""
+    execute(engine, "CREATE TABLE room (code VARCHAR(8))")
+    readme = page("../README.md")
+    readme.names |= {"engine": engine, "text": text, "Relay": Relay, "Session": Session, "Stream": Stream}
+    await readme.run()
+    sql_api.install(engine, [Stream(name="room")])
+    with engine.connect() as connection:
+        for statement in readme.text.partition("```sql\n")[2].partition("```")[0].splitlines():
+            connection.exec_driver_sql(statement)
+    assert column(engine, "SELECT code FROM room") == ["ABCD", "ABCD"]
+    with Relay(engine, [Stream(name="room")], settings=readme.names["relay"].settings):
+        wait_until(lambda: len(entries(redis_client)) == 2)
+    assert [(each.type, each.data) for each in entries(redis_client)] == [("created", {"host": "ann"})] * 2
 
 
 async def test_direct_events(page, redis_client, capsys, relay_tables):

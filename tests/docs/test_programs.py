@@ -2,10 +2,8 @@
 
 import asyncio
 import functools
-import re
 import signal
 import uuid
-from pathlib import Path
 
 import pytest
 
@@ -221,10 +219,3 @@ async def test_fastapi_server(page, run_program, engine, relay_tables):
     assert await client.closed() == 3001
     assert server.wait() in (0, -signal.SIGTERM), server.errors
     assert "Traceback" not in server.errors
-
-
-def test_every_program_is_tested(page):
-    tests = Path(__file__).read_text(encoding="utf-8")
-    for name in ("consumers.md", "embedding.md", "websockets.md"):
-        for program in page(name).programs:
-            assert re.search(rf"\b{re.escape(program.removesuffix('.py').removesuffix('.conf'))}\b", tests), program

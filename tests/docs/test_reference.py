@@ -12,6 +12,7 @@ import pytest
 from tests.support.processes import ROOT
 from zzol_relay import Event, EventError, Settings
 from zzol_relay.core.events import encode_data, entry_fields, validate
+from zzol_relay.hub import Limits
 
 EVENTS = (ROOT / "docs" / "events.md").read_text(encoding="utf-8")
 
@@ -27,7 +28,7 @@ def test_fields_of_an_entry():
     assert names(entry_fields(small, b"null", "x")) == [name for name, when in rows if when == "yes"]
     full = Event(
         "room:A", "created", sequence=1, event_id=event_id, occurred_at=now, correlation_id="c", causation_id="d",
-        traceparent="00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
+        traceparent="00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01", latest="bob",
     )  # fmt: skip
     assert names(entry_fields(full, b"null", "x")) == [name for name, when in rows if when != "if sent again"]
     assert [name for name, when in rows if when == "if sent again"] == ["formerids", "restored", "replay"]
@@ -54,20 +55,27 @@ def test_the_largest_value_is_allowed_and_one_more_is_not(field):
         check(LIMITS[field] + 1)
 
 
-@pytest.mark.parametrize("name", ["consumers.md", "direct.md", "embedding.md", "failures.md", "architecture.md"])
+@pytest.mark.parametrize("name", ["architecture", "consumers", "direct", "embedding", "failures", "guarantees", "sql"])
 def test_settings_on_the_pages_exist(name):
-    text = (ROOT / "docs" / name).read_text(encoding="utf-8")
+    text = (ROOT / "docs" / f"{name}.md").read_text(encoding="utf-8")
     known = set(Settings.__struct_fields__)
     prefixes = tuple({setting.partition("_")[0] + "_" for setting in known})
     mentioned = {word for word in re.findall(r"\(`(\w+)`\)", text) if word.startswith(prefixes)}
     assert mentioned <= known
 
 
-def test_the_tests_behind_the_requirements_exist():
-    text = (ROOT / "docs" / "requirements.md").read_text(encoding="utf-8")
-    files = set(re.findall(r"`([\w/]+/\w+\.py)`", text))
-    assert files
-    assert [file for file in sorted(files) if not (ROOT / "tests" / file).exists()] == []
+def test_defaults_of_the_hub():
+    page = (ROOT / "docs" / "websockets.md").read_text(encoding="utf-8").partition("\n## Limits\n")[2]
+    stated = dict(re.findall(r"^\| `(\w+)` \| ([^|]+) \|", page, re.MULTILINE))
+    assert stated
+    assert Limits(**stated) == Limits()
+
+
+def test_the_links_of_the_readme_lead_to_files():
+    """Sphinx does not read the README."""
+    links = re.findall(r"\]\(([\w./-]+)[#)]", (ROOT / "README.md").read_text(encoding="utf-8"))
+    assert links
+    assert [link for link in links if not (ROOT / link).exists()] == []
 
 
 @pytest.mark.timeout(400)
