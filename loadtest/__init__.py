@@ -1,8 +1,12 @@
 """Simulated players, faults, comparisons and benchmarks. Run them from a checkout: ``python -m loadtest --help``.
 
-- ``run/``: players of the game, with faults on demand and a verdict (``run``, ``capacity``).
-- ``chaos/``: everything fails at once, and every event must still arrive once and in order (``chaos``).
-- ``compare/``: the relay beside dual writes, under the same outage (``compare``).
+Begin with the ``command.py`` of a folder. Folders import only those that stand in a later line:
+
+- ``rivals/``: the relay beside pactix, Debezium and socket.io (``rivals``).
 - ``bench/``: one file for each benchmark (``bench``).
-- ``processes.py``, ``proxy.py`` and ``measuring.py`` are used by all of them.
+- ``game/``: players of the example game, with faults on demand and a verdict (``run``, ``capacity``).
+  ``hub/``: subscribers and publishers for any server of the Centrifuge protocol (``rooms``).
+  ``dual_writes/``: the relay beside dual writes, under the same outage (``compare``).
+  ``chaos/``: everything fails at once, and every event must still arrive once and in order (``chaos``).
+- ``harness/``: the servers, processes and faults that they share with each other, and with the tests.
 """

@@ -7,8 +7,7 @@ import typer
 from loadtest.bench.command import bench
 from loadtest.chaos.command import chaos
 from loadtest.dual_writes.command import compare
-from loadtest.game.capacity_command import capacity
-from loadtest.game.command import run
+from loadtest.game.command import capacity, run
 from loadtest.hub.command import rooms
 from loadtest.rivals.command import rivals
 

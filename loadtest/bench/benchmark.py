@@ -8,6 +8,7 @@ from typing import Any, Literal, TypeVar
 
 from rich.table import Table
 
+from loadtest.harness.machine import machine_line
 from loadtest.harness.servers import Services
 
 __all__ = ["Aim", "Benchmark", "Findings", "Options", "Report", "overview"]
@@ -22,6 +23,7 @@ class Options:
     quick: bool = False
     rounds: int = 0
     seconds: float = 0.0
+    events: int = 0
 
     def choose(self, quick: _T, full: _T) -> _T:
         """One of two values, depending on ``quick``."""
@@ -30,7 +32,12 @@ class Options:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Aim:
-    """A figure that should be at most, or at least, ``bound``."""
+    """A figure that is a regression unless it is at most, or at least, ``bound``.
+
+    Today's code must keep the bound with room to spare. Prefer a ratio to a baseline of the same run, and allow it a
+    third more than it needs. An absolute time or rate depends on the machine, so allow it two or three times as much.
+    A bound of 0 is a promise, such as that no event is lost.
+    """
 
     value: float
     kind: Literal["at most", "at least"]
@@ -38,8 +45,14 @@ class Aim:
 
     @property
     def met(self) -> bool:
-        """Whether it was reached."""
+        """Whether it keeps its bound."""
         return self.value <= self.bound if self.kind == "at most" else self.value >= self.bound
+
+    def verdict(self, quick: bool) -> str:
+        """A word for people. A quick run is too short to judge anything but promises."""
+        if quick and self.bound:
+            return "not judged"
+        return "ok" if self.met else "REGRESSION"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -57,12 +70,16 @@ class Findings:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Benchmark:
-    """A benchmark, with a ``summary`` for the list and a description of each variant."""
+    """A benchmark, with a ``summary`` for the list and a description of each variant.
+
+    ``database_options`` go to its database server.
+    """
 
     name: str
     summary: str
     run: Callable[[Services, Options], Findings]
     variants: Mapping[str, str]
+    database_options: tuple[str, ...] = ()
 
     def measure(self, services: Services, options: Options) -> Report:
         """Run it on these services."""
@@ -100,7 +117,7 @@ class Report:
         """The figures of each variant, and the aims below them."""
         variants = self.findings.variants
         columns = list(dict.fromkeys(key for figures in variants.values() for key in figures))
-        table = Table(title=f"{self.benchmark.name}, {self.versions['database']}")
+        table = Table(title=f"{self.benchmark.name}, {self.versions['database']}, {self.settings['processor']}")
         table.add_column("variant")
         for column in columns:
             table.add_column(column, justify="right")
@@ -108,7 +125,7 @@ class Report:
             cells = (f"{figures[column]:,.2f}" if column in figures else "" for column in columns)
             table.add_row(f"{name}: {self.benchmark.variants[name]}", *cells)
         table.caption = "\n".join(
-            f"{name} = {aim.value:.2f}, aim: {aim.kind} {aim.bound:g}, {'met' if aim.met else 'missed'}"
+            f"{name} = {aim.value:.2f}, {aim.kind} {aim.bound:g}: {aim.verdict(self.quick)}"
             for name, aim in self.findings.aims.items()
         )
         return table
@@ -118,14 +135,15 @@ def overview(reports: Sequence[Report]) -> Table:
     """The aims of several benchmarks in one table."""
     quick = any(report.quick for report in reports)
     table = Table(title="Benchmarks" + (", run briefly: this only shows that they work" if quick else ""))
+    table.caption = machine_line()
     for name in ("benchmark", "figure"):
         table.add_column(name)
-    for name in ("found", "aim", ""):
+    for name in ("found", "bound", ""):
         table.add_column(name, justify="right")
     for report in reports:
         for number, (name, aim) in enumerate(report.findings.aims.items()):
             found, bound = f"{aim.value:,.2f}", f"{aim.kind} {aim.bound:g}"
-            table.add_row("" if number else report.benchmark.name, name, found, bound, "met" if aim.met else "missed")
+            table.add_row("" if number else report.benchmark.name, name, found, bound, aim.verdict(quick))
     return table
 
 

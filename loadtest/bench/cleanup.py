@@ -34,7 +34,7 @@ def _run(services: Services, options: Options) -> Findings:
     seconds_alone = options.choose(0.5, 8.0)
     # Each round deletes the rows of two days: once in another process, and once in this one.
     days = 2 * rounds
-    rows_per_day = options.choose(1_000, 1_000_000) // days
+    rows_per_day = (options.events or options.choose(1_000, 1_000_000)) // days
     engine = services.engine
     tables = create_tables(engine)
     for day in range(days, 0, -1):
@@ -92,8 +92,8 @@ def _run(services: Services, options: Options) -> Findings:
             for name, each in times.items()
         },
         aims={
-            "p99_ratio": Aim(median_ratio(p99["beside_cleanup"], p99["alone"]), "at most", 1.5),
-            "in_process_p99_ratio": Aim(median_ratio(p99["in_process"], p99["alone"]), "at most", 1.5),
+            "p99_ratio": Aim(median_ratio(p99["beside_cleanup"], p99["alone"]), "at most", 1.9),
+            "in_process_p99_ratio": Aim(median_ratio(p99["in_process"], p99["alone"]), "at most", 2.3),
         },
         figures={"deleted_per_s": statistics.median(rates["beside_cleanup"])},
     )

@@ -10,10 +10,12 @@ from rich.console import Console
 
 from loadtest.bench import BENCHMARKS
 from loadtest.bench.benchmark import Options, Report, overview
-from loadtest.harness.commands import Database
+from loadtest.harness.commands import Database, exit_on_errors
 from loadtest.harness.servers import Services
 
 __all__ = ["bench"]
+
+_FEWEST_EVENTS = 1000
 
 
 def bench(
@@ -24,12 +26,16 @@ def bench(
     quick: Annotated[bool, typer.Option(help="Only show that it runs. The figures mean nothing.")] = False,
     rounds: Annotated[int, typer.Option(min=0, help="The number of rounds. 0: the benchmark's default.")] = 0,
     seconds: Annotated[
-        float, typer.Option(min=0, help="How long fanout, taps and slow measure. 0: the benchmark's default.")
+        float, typer.Option(min=0, help="How long dashboard, fanout, slow, taps and writers measure. 0: the default.")
+    ] = 0,
+    events: Annotated[
+        int, typer.Option(min=0, help="The events of cleanup, consume, dashboard, idle and memory. 0: the default.")
     ] = 0,
 ) -> None:
     """Run a benchmark, or all of them, on a private database and Redis.
 
-    The last line of a benchmark's output is one JSON object. If all run, a table of their aims comes at the end.
+    The last line of a benchmark's output is one JSON object. If all run, a table with their bounds comes at the end.
+    The exit code is 2 if the options are wrong or a server cannot be started.
     """
     if listing:
         for benchmark in BENCHMARKS.values():
@@ -37,10 +43,12 @@ def bench(
         return
     if name and name not in BENCHMARKS:
         raise typer.BadParameter(f"{name!r} is none of: {', '.join(BENCHMARKS)}", param_hint="NAME")
-    options = Options(quick, rounds, seconds)
+    if 0 < events < _FEWEST_EVENTS:
+        raise typer.BadParameter(f"use at least {_FEWEST_EVENTS}", param_hint="--events")
+    options = Options(quick, rounds, seconds, events)
 
     def measure(name: str) -> Report:
-        with Services(db.value) as services:
+        with exit_on_errors(), Services(db.value, *BENCHMARKS[name].database_options) as services:
             return BENCHMARKS[name].measure(services, options)
 
     if name:

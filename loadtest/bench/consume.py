@@ -174,7 +174,7 @@ def _run(services: Services, options: Options) -> Findings:
     rounds = options.rounds or options.choose(1, 7)
     engine = services.engine
     tables = create_tables(engine)
-    backlog = _Backlog(engine, tables, services.redis_url, options.choose(400, 5_000))
+    backlog = _Backlog(engine, tables, services.redis_url, options.events or options.choose(400, 5_000))
     bare = _BareConsumer(engine, tables, services.redis_url)
     settings = Settings.load({}, redis_url=services.redis_url)
 
@@ -231,7 +231,7 @@ def _run(services: Services, options: Options) -> Findings:
             "consumer_batch": settings.consumer_batch,
         },
         variants=variants,
-        aims={"ratio_to_bare": Aim(median_ratio(rates["relay"], rates["bare"]), "at least", 1.5)},
+        aims={"ratio_to_bare": Aim(median_ratio(rates["relay"], rates["bare"]), "at least", 2.5)},
         figures={"per_s": variants["relay"]["per_s"], "bare_per_s": variants["bare"]["per_s"]},
     )
 

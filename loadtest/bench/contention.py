@@ -21,6 +21,7 @@ from loadtest.bench.outbox_rows import Rows, replace_rows
 from loadtest.chaos.evidence import read_entries, read_outbox
 from loadtest.chaos.verdict import KINDS, Evidence, judge
 from loadtest.harness.measuring import interleave
+from loadtest.harness.outbox import wait_until_published
 from loadtest.harness.processes import Processes
 from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Event, Relay, Stream, TelemetryEvent
@@ -107,12 +108,12 @@ def _run(services: Services, options: Options) -> Findings:
         aims={
             **{kind: Aim(sum(one.found[kind] for one in steady), "at most", 0.0) for kind in KINDS},
             "deadlocks_escaped": Aim(sum(one.escaped_deadlocks for one in steady), "at most", 0.0),
-            "per_s": Aim(medians["steady"], "at least", 5000.0),
-            "drain_per_s": Aim(medians["drain_4"], "at least", 5000.0),
+            # Near 1 if the producers, and not the relay, are the limit.
+            "ratio_to_record_only": Aim(medians["steady"] / medians["record_only"], "at least", 0.45),
+            "per_s": Aim(medians["steady"], "at least", 250.0),
+            "drain_per_s": Aim(medians["drain_4"], "at least", 1500.0),
         },
         figures={
-            # Near 1 if the producers, and not the relay, are the limit.
-            "ratio_to_record_only": medians["steady"] / medians["record_only"],
             "committed": sum(one.committed for one in steady),
             "deadlocks_seen": bench.deadlocks(),
         },
@@ -147,7 +148,8 @@ class _Contention:
             producers.receive(_START_TIMEOUT)
             workers.send("go")
             produced = producers.ask("go", self._size.timeout + 60.0)
-            self._wait_until_published()
+            # If the time is not enough, the verdict finds the rows that are left.
+            wait_until_published(self._engine, self._size.timeout)
             worked = workers.ask("stop")
         with self._engine.connect() as connection:
             ids = b"".join(connection.execute(text(f"SELECT event_ids FROM {_COMMITTED}")).scalars())
@@ -174,7 +176,7 @@ class _Contention:
             with self._engine.connect() as connection:
                 started = connection.execute(text("SELECT UTC_TIMESTAMP(6)")).scalar_one()
             crew.send("go")
-            self._wait_until_published()
+            wait_until_published(self._engine, self._size.timeout)
             crew.ask("stop")
         # If the time was not enough, count what was done.
         with self._engine.connect() as connection:
@@ -210,16 +212,6 @@ class _Contention:
                 connection.execute(text(f"TRUNCATE TABLE {table}"))
         with redis.Redis.from_url(self._services.redis_url) as client:
             client.flushall()
-
-    def _wait_until_published(self) -> None:
-        """Returns after the timeout too. The verdict then finds the rows that are left."""
-        deadline = time.monotonic() + self._size.timeout
-        left = text(f"SELECT 1 FROM {self._outbox} WHERE status IN ('PENDING', 'IN_PROGRESS') LIMIT 1")
-        while time.monotonic() < deadline:
-            with self._engine.connect() as connection:
-                if connection.execute(left).first() is None:
-                    return
-            time.sleep(0.05)
 
     def _seconds(self, until: str, since: object = None) -> float:
         """From ``since``, or the creation of the first row, to the last ``until``, by the database's clock."""

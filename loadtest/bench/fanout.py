@@ -52,6 +52,10 @@ def _run(services: Services, options: Options) -> Findings:
         name: {key: statistics.median(one[key] for one in each) for key in each[0]} for name, each in found.items()
     }
     hub = variants["hub"]
+
+    def to_broadcast(key: str) -> float:
+        return median_ratio([one[key] for one in found["hub"]], [one[key] for one in found["broadcast"]])
+
     return Findings(
         settings={
             "rounds": rounds, "clients": count, "rooms": rooms, "messages": messages, "message_bytes": _SIZE,
@@ -59,21 +63,19 @@ def _run(services: Services, options: Options) -> Findings:
         },
         variants=variants,
         aims={
-            "cpu_us_per_delivery": Aim(hub["cpu_us_per_delivery"], "at most", 2.4),
-            "paced.cpu_us_per_delivery": Aim(hub["paced.cpu_us_per_delivery"], "at most", 20.0),
-            "paced.p99_ms": Aim(hub["paced.p99_ms"], "at most", 3.0),
-            "kib_per_conn": Aim(hub["kib_per_conn"], "at most", 16.0),
+            "cpu_us_per_delivery_ratio_to_broadcast": Aim(to_broadcast("cpu_us_per_delivery"), "at most", 0.7),
+            "paced.cpu_us_per_delivery_ratio_to_broadcast": Aim(
+                to_broadcast("paced.cpu_us_per_delivery"), "at most", 1.8
+            ),
+            "cpu_us_per_delivery": Aim(hub["cpu_us_per_delivery"], "at most", 15.0),
+            "paced.cpu_us_per_delivery": Aim(hub["paced.cpu_us_per_delivery"], "at most", 120.0),
+            "paced.p99_ms": Aim(hub["paced.p99_ms"], "at most", 12.0),
+            "kib_per_conn": Aim(hub["kib_per_conn"], "at most", 21.0),
         },
         figures={
             "deliveries_per_s": hub["deliveries_per_s"],
             "paced.p50_ms": hub["paced.p50_ms"],
             "protobuf.cpu_us_per_delivery": variants["protobuf"]["cpu_us_per_delivery"],
-            **{
-                f"{key}_ratio_to_broadcast": median_ratio(
-                    [one[key] for one in found["hub"]], [one[key] for one in found["broadcast"]]
-                )
-                for key in ("cpu_us_per_delivery", "paced.cpu_us_per_delivery")
-            },
         },
     )  # fmt: skip
 

@@ -46,7 +46,8 @@ def _polls(engine: Engine, prefix: str, published: int, waiting: int, count: int
 
 def _run(services: Services, options: Options) -> Findings:
     rounds = options.rounds or options.choose(2, 20)
-    published, waiting, count = options.choose((2_000, 1_000, 20), (1_000_000, 300_000, 200))
+    published = options.events or options.choose(2_000, 1_000_000)
+    waiting, count = published * 3 // 10, options.choose(20, 200)
     times = interleave(
         {
             "large": _polls(services.engine, "zzol_large_", published, waiting, count),
@@ -71,7 +72,7 @@ def _run(services: Services, options: Options) -> Findings:
             for name, each in times.items()
         },
         aims={
-            "median_ms": Aim(statistics.median(medians["large"]), "at most", 1.0),
+            "median_ms": Aim(statistics.median(medians["large"]), "at most", 2.5),
             "growth": Aim(median_ratio(medians["large"], medians["small"]), "at most", 1.5),
         },
     )

@@ -1,4 +1,4 @@
-"""How much a worker's memory grows while it publishes a long backlog."""
+"""How much a worker's memory grows while it publishes a long backlog, and how much room an event takes."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ import resource
 import statistics
 import time
 from multiprocessing.connection import Connection
+from typing import Any
 
 import psutil
 import redis
+from sqlalchemy import Engine, text
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.outbox_rows import Rows, replace_rows
@@ -26,7 +28,7 @@ _MIB = 1024 * 1024
 
 def _run(services: Services, options: Options) -> Findings:
     rounds = options.rounds or 1
-    rows = Rows(options.choose(3_000, 1_000_000), Status.PENDING)
+    rows = Rows(options.events or options.choose(3_000, 1_000_000), Status.PENDING)
     tables = create_tables(services.engine)
     found: list[dict[str, float]] = []
     with redis.Redis.from_url(services.redis_url) as admin:
@@ -40,6 +42,10 @@ def _run(services: Services, options: Options) -> Findings:
             entries = sum(int(admin.xlen(key)) for key in stream_keys("zzol", "room", rows.shards))
             if entries != rows.count:
                 raise RuntimeError(f"{entries} entries are in the streams, of {rows.count} rows")
+        filled = _redis_bytes(admin)
+        admin.flushdb()
+        entry_bytes = (filled - _redis_bytes(admin)) / rows.count
+    row_bytes = _table_bytes(services.engine, tables.outbox.name, tables.channel.name) / rows.count
     figures = {name: statistics.median(one[name] for one in found) for name in found[0]}
     figures["per_s"] = rows.count / figures["seconds"]
     return Findings(
@@ -51,9 +57,25 @@ def _run(services: Services, options: Options) -> Findings:
             "shards": rows.shards,
         },
         variants={"worker": figures},
-        aims={"rss_growth_mib": Aim(max(one["rss_growth_mib"] for one in found), "at most", 50.0)},
-        figures={"per_s": figures["per_s"]},
+        aims={"rss_growth_mib": Aim(max(one["rss_growth_mib"] for one in found), "at most", 20.0)},
+        figures={"per_s": figures["per_s"], "row_bytes": row_bytes, "entry_bytes": entry_bytes},
     )
+
+
+def _redis_bytes(client: redis.Redis) -> int:
+    memory: Any = client.info("memory")
+    return int(memory["used_memory"])
+
+
+def _table_bytes(engine: Engine, *names: str) -> int:
+    """The size of these tables, with their indexes."""
+    size = text(
+        "SELECT data_length + index_length FROM information_schema.tables"
+        " WHERE table_schema = DATABASE() AND table_name = :name"
+    )
+    with engine.begin() as connection:
+        connection.execute(text(f"ANALYZE TABLE {', '.join(names)}")).all()
+        return sum(int(connection.execute(size, {"name": name}).scalar_one()) for name in names)
 
 
 def _worker(pipe: Connection, number: int, database_url: str, redis_url: str) -> None:
@@ -83,7 +105,7 @@ def _worker(pipe: Connection, number: int, database_url: str, redis_url: str) ->
 
 BENCHMARK = Benchmark(
     "memory",
-    "how much a worker's memory grows over a long backlog",
+    "a worker's memory over a long backlog, and the room that an event takes",
     _run,
     {"worker": "one worker's process, Relay.run_once() until nothing is due"},
 )

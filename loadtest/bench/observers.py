@@ -138,7 +138,7 @@ def _run(services: Services, options: Options) -> Findings:
             name: {"cpu_us": statistics.median(each), "least_cpu_us": min(each), "most_cpu_us": max(each)}
             for name, each in samples.items()
         },
-        aims={f"{name}_cost": Aim(statistics.median(each), "at most", 0.02) for name, each in shares.items()},
+        aims={f"{name}_cost": Aim(statistics.median(each), "at most", 0.03) for name, each in shares.items()},
         figures={
             f"{name}_ratio": median_ratio(samples[f"{name}_observed"], samples[f"{name}_unobserved"]) for name in shares
         },

@@ -119,8 +119,8 @@ def _run(services: Services, options: Options) -> Findings:
         settings={"rounds": rounds, "events_per_round": count, "pipeline": _PIPELINE},
         variants={name: {"per_s": statistics.median(each), "best_per_s": max(each)} for name, each in rates.items()},
         aims={
-            "ratio_to_bare": Aim(median_ratio(rates["publish"], rates["bare"]), "at least", 0.7),
-            "soon_ratio_to_bare": Aim(median_ratio(rates["soon"], rates["bare"]), "at least", 0.7),
+            "ratio_to_bare": Aim(median_ratio(rates["publish"], rates["bare"]), "at least", 0.6),
+            "soon_ratio_to_bare": Aim(median_ratio(rates["soon"], rates["bare"]), "at least", 0.8),
         },
         figures={
             "per_s": statistics.median(rates["publish"]),

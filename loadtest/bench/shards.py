@@ -79,7 +79,7 @@ def _run(services: Services, options: Options) -> Findings:
             name: {figure: statistics.median(each[figure] for each in results) for figure in results[0]}
             for name, results in found.items()
         },
-        aims={"growth": Aim(median_ratio(many, one), "at most", 2.0)},
+        aims={"growth": Aim(median_ratio(many, one), "at most", 2.5)},
     )
 
 

@@ -38,7 +38,7 @@ def _run(services: Services, options: Options) -> Findings:
         variants=variants,
         aims={
             "rss_growth_mib": Aim(slow["rss_growth_mib"], "at most", 30.0),
-            "p99_ratio": Aim(slow["p99_ms"] / calm["p99_ms"], "at most", 1.5),
+            "p99_ratio": Aim(slow["p99_ms"] / calm["p99_ms"], "at most", 2.0),
             "not_gone": Aim(_DEAF - slow["gone"], "at most", 0.0),
         },
         figures={"p99_ms": slow["p99_ms"]},

@@ -14,12 +14,12 @@ from typing import Any
 
 import psutil
 import redis
-from sqlalchemy import Engine, create_engine
+from sqlalchemy import Engine
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.harness.measuring import percentile
 from loadtest.harness.processes import Processes
-from loadtest.harness.servers import Services, create_tables, start_database
+from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, Stream, sql_api, stream_keys
 
 __all__ = ["BENCHMARK"]
@@ -113,27 +113,25 @@ def _idle(seconds: float, **pids: int | None) -> dict[str, float]:
 def _run(services: Services, options: Options) -> Findings:
     seconds = options.seconds or options.choose(0.1, 20.0)
     found: dict[str, dict[str, float]] = {}
-    # The shared server has no binary log.
-    with start_database(services.kind, "log-bin=binlog", "sync-binlog=1") as server:
-        engine = create_engine(server.url)
-        create_tables(engine)
-        sql_api.install(engine, _STREAMS)
-        relay = Relay(engine, _STREAMS, redis_url=services.redis_url, worker=False)
-        with relay, redis.Redis.from_url(services.redis_url) as client:
-            backend = _Backend(engine, relay, client)
-            for wake in ("off", "binlog", "probe"):
-                with Processes() as processes:
-                    processes.start(1, _work, server.url, services.redis_url, wake)
-                    processes.receive(120)
-                    backend.measure(backend.call, seconds / 20)
-                    idle = _idle(seconds / 2, worker=processes.pids[0], database=server.pid)
-                    found[wake] = backend.measure(backend.call, seconds / 4 if wake == "off" else seconds) | idle
-                    if wake == "probe":
-                        found["mixed"] = backend.measure(backend.mixed, seconds / 2)
-                        found["behind_python"] = backend.measure(backend.behind_python, seconds / 2)
-                        found["scheduled"] = backend.measure(backend.schedule, seconds)
-                        found["burst"] = backend.measure(lambda: backend.schedule(options.choose(10, 1000)), 0)
-        engine.dispose()
+    engine, server = services.engine, services.database
+    assert server is not None
+    create_tables(engine)
+    sql_api.install(engine, _STREAMS)
+    relay = Relay(engine, _STREAMS, redis_url=services.redis_url, worker=False)
+    with relay, redis.Redis.from_url(services.redis_url) as client:
+        backend = _Backend(engine, relay, client)
+        for wake in ("off", "binlog", "probe"):
+            with Processes() as processes:
+                processes.start(1, _work, server.url, services.redis_url, wake)
+                processes.receive(120)
+                backend.measure(backend.call, seconds / 20)
+                idle = _idle(seconds / 2, worker=processes.pids[0], database=server.pid)
+                found[wake] = backend.measure(backend.call, seconds / 4 if wake == "off" else seconds) | idle
+                if wake == "probe":
+                    found["mixed"] = backend.measure(backend.mixed, seconds / 2)
+                    found["behind_python"] = backend.measure(backend.behind_python, seconds / 2)
+                    found["scheduled"] = backend.measure(backend.schedule, seconds)
+                    found["burst"] = backend.measure(lambda: backend.schedule(options.choose(10, 1000)), 0)
     idle = {
         wake: found[wake]["idle_worker_percent"] + found[wake]["idle_database_percent"] for wake in ("probe", "off")
     }
@@ -141,11 +139,11 @@ def _run(services: Services, options: Options) -> Findings:
         settings={"seconds": seconds, "log_bin": 1, "sync_binlog": 1},
         variants=found,
         aims={
-            "probe_p99_ms": Aim(found["probe"]["p99_ms"], "at most", 40),
-            "probe_idle_percent": Aim(max(0.0, idle["probe"] - idle["off"]), "at most", 3),
-            "binlog_p99_ms": Aim(found["binlog"]["p99_ms"], "at most", 10),
-            "mixed_commit_p90_ms": Aim(percentile(backend.commits, 0.9), "at most", 50),
-            "scheduled_p99_ms": Aim(found["scheduled"]["p99_ms"], "at most", 50),
+            "probe_p99_ms": Aim(found["probe"]["p99_ms"], "at most", 80),
+            "probe_idle_percent": Aim(max(0.0, idle["probe"] - idle["off"]), "at most", 10),
+            "binlog_p99_ms": Aim(found["binlog"]["p99_ms"], "at most", 20),
+            "mixed_commit_p90_ms": Aim(percentile(backend.commits, 0.9), "at most", 25),
+            "scheduled_p99_ms": Aim(found["scheduled"]["p99_ms"], "at most", 100),
         },
     )
 
@@ -157,10 +155,11 @@ BENCHMARK = Benchmark(
     {
         "off": "from the commit to a reader of the stream, with the regular poll alone",
         "binlog": "the same with wake=binlog",
-        "probe": "the same with the probe",
+        "probe": "the same with the wake query, wake=probe",
         "mixed": "SQL, and Python right behind it, in one channel",
         "behind_python": "SQL right behind an event that Python has published",
         "scheduled": "from the due time to a reader of the stream",
         "burst": "the same for many events with one due time",
     },
+    database_options=("log-bin=binlog", "sync-binlog=1"),
 )

@@ -100,7 +100,7 @@ def create_rooms(
             try:
                 with Session(engine) as session, session.begin():
                     session.execute(text(f"INSERT INTO {TABLE} (event_id) VALUES (:id)"), {"id": event_id.bytes})
-                    event = Event(f"room:r{room}", "room.created", {"room": room}, event_id=event_id)
+                    event = Event(f"room:r{room}", "room.created", {"id": str(event_id)}, event_id=event_id)
                     if way != "dual_write_after":
                         publish(session, event)
                     if rolled_back:

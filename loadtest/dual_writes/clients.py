@@ -1,4 +1,4 @@
-"""One WebSocket client for each room. They write down when they got which event."""
+"""One client of the official Python SDK for each room. They write down when they got which event."""
 
 from __future__ import annotations
 
@@ -6,17 +6,12 @@ import asyncio
 import contextlib
 import time
 from multiprocessing.connection import Connection
-from typing import Any
 
-import orjson
-from websockets.asyncio.client import connect
+import centrifuge
 
 from loadtest.dual_writes.backend import ROOMS
 
 __all__ = ["listen"]
-
-_JOIN, _JOIN_AGAIN, _LOAD = 2, 3, 4
-"""The ids of the commands."""
 
 
 def listen(pipe: Connection, number: int, port: int) -> None:
@@ -24,56 +19,47 @@ def listen(pipe: Connection, number: int, port: int) -> None:
     asyncio.run(_listen(pipe, port))
 
 
+class _Listener(centrifuge.SubscriptionEventHandler):
+    def __init__(self, port: int, room: int, received: dict[str, float]) -> None:
+        self._received = received
+        self._behind = asyncio.Event()
+        self.client = centrifuge.Client(f"ws://127.0.0.1:{port}/", proxy=None)
+        self.subscription = self.client.new_subscription(f"room:r{room}", self, max_resubscribe_delay=0.2)
+
+    async def on_publication(self, ctx: centrifuge.PublicationContext) -> None:
+        self._received.setdefault(ctx.pub.data["id"], time.time())
+
+    async def on_subscribed(self, ctx: centrifuge.SubscribedContext) -> None:
+        if ctx.was_recovering and not ctx.recovered:
+            self._behind.set()
+
+    async def catch_up(self) -> None:
+        """Load the room whenever the hub cannot say what the client has missed, as after a restart of Redis."""
+        while await self._behind.wait():
+            self._behind.clear()
+            try:
+                history = await self.subscription.history(limit=256, reverse=True)
+            except centrifuge.CentrifugeError:
+                self._behind.set()
+                await asyncio.sleep(0.1)
+            else:
+                for publication in history.publications:
+                    self._received.setdefault(publication.data["id"], time.time())
+
+
 async def _listen(pipe: Connection, port: int) -> None:
     received: dict[str, float] = {}
-    connected = asyncio.Semaphore(0)
-
-    def note(publication: Any) -> None:
-        received.setdefault(publication["tags"]["id"], time.time())
-
-    async def client(room: int) -> None:
-        url, channel = f"ws://127.0.0.1:{port}/", f"room:r{room}"
-        commands: dict[int, dict[str, Any]] = {
-            _JOIN: {"subscribe": {"channel": channel}},
-            _JOIN_AGAIN: {"subscribe": {"channel": channel}},
-            _LOAD: {"history": {"channel": channel, "limit": 256, "reverse": True}},
-        }
-        async with connect(url, compression=None, proxy=None, max_queue=None, ping_interval=None) as socket:
-
-            async def send(command: int) -> None:
-                await socket.send(orjson.dumps({"id": command, **commands[command]}), text=True)
-
-            await socket.send('{"id":1,"connect":{}}')
-            await send(_JOIN)
-            while True:
-                for message in map(orjson.loads, (await socket.recv(decode=False)).splitlines()):
-                    if not message:
-                        await socket.send("{}")
-                    elif "pub" in message.get("push", ()):
-                        note(message["push"]["pub"])
-                    elif "unsubscribe" in message.get("push", ()):
-                        # After a restart of Redis, the hub asks its clients to load their rooms again.
-                        await send(_JOIN_AGAIN)
-                    elif message.get("error", {}).get("temporary"):
-                        await asyncio.sleep(0.1)
-                        await send(message["id"])
-                    elif message.get("id") == _JOIN:
-                        connected.release()
-                    elif message.get("id") == _JOIN_AGAIN:
-                        await send(_LOAD)
-                    elif "history" in message:
-                        for publication in message["history"].get("publications", ()):
-                            note(publication)
-
-    tasks = [asyncio.create_task(client(room)) for room in range(ROOMS)]
-    for _ in tasks:
-        await connected.acquire()
-    pipe.send("ready")
-    with contextlib.suppress(EOFError):
-        while await asyncio.to_thread(pipe.recv) == "count":
-            pipe.send(len(received))
-        pipe.send(list(received.items()))
-        await asyncio.to_thread(pipe.recv)
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
+    async with contextlib.AsyncExitStack() as exits:
+        for room in range(ROOMS):
+            listener = _Listener(port, room, received)
+            exits.push_async_callback(listener.client.disconnect)
+            await listener.subscription.subscribe()
+            await listener.client.connect()
+            await listener.subscription.ready(60.0)
+            exits.callback(asyncio.create_task(listener.catch_up()).cancel)
+        pipe.send("ready")
+        with contextlib.suppress(EOFError):
+            while await asyncio.to_thread(pipe.recv) == "count":
+                pipe.send(len(received))
+            pipe.send(list(received.items()))
+            await asyncio.to_thread(pipe.recv)

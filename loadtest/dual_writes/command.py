@@ -14,6 +14,7 @@ from loadtest.dual_writes.backend import WAYS
 from loadtest.dual_writes.plot import plot
 from loadtest.dual_writes.session import Outcome, Schedule, run
 from loadtest.harness.commands import Database, console_for, exit_on_errors, write_json
+from loadtest.harness.machine import machine_line
 
 __all__ = ["compare"]
 
@@ -36,6 +37,7 @@ def compare(
     with exit_on_errors(), console.status("…") as status:
         outcomes = run(schedule, db.value, status.update)
     console.print(_table(outcomes))
+    console.print(machine_line())
     if svg is not None:
         svg.write_text(plot(outcomes, schedule), encoding="utf-8")
     write_json(json, {outcome.way: dataclasses.asdict(outcome) for outcome in outcomes})
@@ -50,9 +52,10 @@ def _ms(value: float | None) -> str:
 _ROWS: dict[str, Callable[[Outcome], str]] = {
     "committed": lambda one: str(one.committed),
     "lost": lambda one: str(one.lost),
-    "ghosts": lambda one: str(one.ghosts),
+    "invented": lambda one: str(one.ghosts),
     "duplicated": lambda one: str(one.duplicated),
     "commit → client p50, ms": lambda one: _ms(one.p50),
+    "… p50 while Redis is there": lambda one: _ms(one.p50_quiet),
     "… p99 while Redis is there": lambda one: _ms(one.p99_quiet),
     "… p99 with the outage": lambda one: _ms(one.p99),
     "request p50, ms": lambda one: _ms(one.requests_p50),

@@ -25,5 +25,5 @@ def plot(outcomes: Sequence[Outcome], schedule: Schedule) -> str:
         colors=("#2f8d7a", "#4b7fc9", "#c8552b", "#b0821c", "#8a8178"),
         font_family="system-ui, sans-serif",
         height=340,
-        title="Committed, and not told to its client (events, over seconds)",
+        title="Committed events that have not reached their client, over seconds",
     )

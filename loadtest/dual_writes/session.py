@@ -17,9 +17,9 @@ from loadtest.dual_writes.clients import listen
 from loadtest.harness.hub_processes import KEY, hub_server
 from loadtest.harness.measuring import percentile
 from loadtest.harness.processes import Processes
-from loadtest.harness.servers import DURABLE, start_database
+from loadtest.harness.servers import Services
 from zzol_relay import Settings, migrate
-from zzol_relay.embedded import DatabaseServer, RedisServer
+from zzol_relay.embedded import RedisServer
 
 __all__ = ["Outcome", "Schedule", "outcome_of", "run"]
 
@@ -46,7 +46,7 @@ class Outcome:
     - ``lost``: events that were committed, but never reached their client.
     - ``ghosts``: events that reached the stream or a client, but were never committed.
     - ``late``: for each second, how many committed events had not reached their client.
-    - ``p99_quiet``: the p99 without the time of the outage.
+    - ``p50_quiet``, ``p99_quiet``: without the time of the outage.
     """
 
     way: Way
@@ -59,6 +59,7 @@ class Outcome:
     p50: float | None
     p95: float | None
     p99: float | None
+    p50_quiet: float | None
     p99_quiet: float | None
     lost: int
     ghosts: int
@@ -67,27 +68,23 @@ class Outcome:
 
 
 def run(schedule: Schedule, kind: Literal["mariadb", "mysql"], progress: Callable[[str], None]) -> list[Outcome]:
-    """Run all ways, each with a database and a Redis of its own. Raises ``EmbeddedServiceError``."""
+    """Run all ways, each with an empty database and an empty Redis. Raises ``EmbeddedServiceError``."""
     found = []
-    with start_database(kind) as database:
+    with Services(kind, durable=True) as services:
         for way in WAYS:
             progress(WAYS[way])
-            found.append(_run(way, schedule, database))
+            found.append(_run(way, schedule, services))
     return found
 
 
-def _run(way: Way, schedule: Schedule, database: DatabaseServer) -> Outcome:
-    url = database.create_database(f"compare_{way}")
+def _run(way: Way, schedule: Schedule, services: Services) -> Outcome:
+    assert services.database is not None
+    url, server = services.database.create_database(f"compare_{way}"), services.redis
     engine = create_engine(url)
     migrate(engine, settings=Settings.load({}))
     with engine.begin() as connection:
         connection.execute(text(f"CREATE TABLE {TABLE} (id BIGINT AUTO_INCREMENT PRIMARY KEY, event_id BINARY(16))"))
-    with (
-        RedisServer(config=DURABLE) as server,
-        Processes() as hub,
-        Processes() as clients,
-        Processes() as backend,
-    ):
+    with Processes() as hub, Processes() as clients, Processes() as backend:
         hub.start(1, hub_server, url, server.url)
         port = hub.receive(_START_TIMEOUT)[0]
         clients.start(1, listen, port)
@@ -100,8 +97,9 @@ def _run(way: Way, schedule: Schedule, database: DatabaseServer) -> Outcome:
         requests: Requests = backend.receive(schedule.seconds + 120.0)[0]
         _settle(clients, len(requests.commits))
         received: list[tuple[str, float]] = clients.ask("take", 60.0)[0]
-        with redis.Redis.from_url(server.url) as client:
-            entries = [fields[b"id"].decode() for _, fields in client.xrange(KEY)]
+    with redis.Redis.from_url(server.url) as client:
+        entries = [fields[b"id"].decode() for _, fields in client.xrange(KEY)]
+        client.flushall()
     with engine.connect() as connection:
         ids = connection.execute(text(f"SELECT event_id FROM {TABLE}")).scalars()
         rows = {str(uuid.UUID(bytes=bytes(id_))) for id_ in ids}
@@ -141,6 +139,7 @@ def outcome_of(
         p50=percentile(every, 0.5) if every else None,
         p95=percentile(every, 0.95) if every else None,
         p99=percentile(every, 0.99) if every else None,
+        p50_quiet=percentile(quiet, 0.5) if quiet else None,
         p99_quiet=percentile(quiet, 0.99) if quiet else None,
         lost=len(rows - set(arrived)),
         ghosts=len((set(entries) | set(arrived)) - rows),
@@ -153,7 +152,10 @@ def outcome_of(
 
 
 def _break(server: RedisServer, schedule: Schedule, began: float) -> None:
-    """Let Redis hang, and then kill it for a while."""
+    """Let Redis hang, and kill it while it hangs.
+
+    Two faults of ``FaultRunner`` would let it run in between, and it would store the commands that wait.
+    """
     _until(began + schedule.outage)
     server.pause()
     _until(began + schedule.outage + schedule.stalled)

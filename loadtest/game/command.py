@@ -1,7 +1,8 @@
-"""``python -m loadtest run``."""
+"""``python -m loadtest run`` and ``capacity``."""
 
 from __future__ import annotations
 
+import dataclasses
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
@@ -10,6 +11,7 @@ import typer
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn
 
+from loadtest.game.capacity import Step, find_capacity
 from loadtest.game.monitor import Reading
 from loadtest.game.page import render
 from loadtest.game.plan import RULES, Pace, Plan, Thresholds
@@ -20,7 +22,7 @@ from loadtest.game.table import conclusion, progress_line
 from loadtest.harness.commands import console_for, exit_on_errors, write_json
 from loadtest.harness.faults import FAULTS, parse_fault
 
-__all__ = ["GameDatabase", "Mode", "run", "run_with_progress"]
+__all__ = ["capacity", "run"]
 
 _FAULT_HELP = (
     "KIND@SECOND or KIND@SECOND:SECONDS; repeatable. Not together with --target. Kinds: " + ", ".join(FAULTS) + "."
@@ -106,7 +108,7 @@ def run(
             pace=Pace(think, taps, 0.05, drops, slow),
             thresholds=Thresholds(max_input_p99, max_commit_p99, max_errors),
         )
-        result = run_with_progress(plan, console)
+        result = _run_with_progress(plan, console)
     for part in conclusion(result):
         console.print(part)
     if html is not None:
@@ -116,7 +118,52 @@ def run(
     raise typer.Exit(0 if result.ok else 1)
 
 
-def run_with_progress(plan: Plan, console: Console) -> Result:
+def capacity(
+    rooms: Annotated[int, typer.Option(min=1, help="The number of rooms to begin with.")] = 20,
+    most: Annotated[int, typer.Option(min=1, help="The highest number of rooms.")] = 1000,
+    players: Annotated[int, typer.Option(min=2, max=9, help="Players in each room.")] = 5,
+    seconds: Annotated[float, typer.Option(min=1, help="The length of each step, after its ramp.")] = 15.0,
+    instances: Annotated[int, typer.Option(min=1, max=8, help="The number of game servers to start.")] = 1,
+    target: Annotated[list[str] | None, typer.Option(help="ws://… of your own deployment; repeatable.")] = None,
+    db: Annotated[GameDatabase, typer.Option(help="The database to start.")] = GameDatabase.MARIADB,
+    creations: Annotated[float, typer.Option(min=0, help="Further rooms that are created a second.")] = 0.0,
+    max_input_p99: Annotated[float, typer.Option(help="Threshold in ms.")] = 25.0,
+    max_errors: Annotated[int, typer.Option(help="Threshold.")] = 0,
+    seed: Annotated[int, typer.Option(help="The seed of everything random.")] = 1,
+    json: Annotated[Path | None, typer.Option(help="Write the steps to this file; - for standard output.")] = None,
+) -> None:
+    """Raise the number of rooms until a threshold breaks, and say what was the limit.
+
+    The exit code is 1 if not even the first step kept the thresholds.
+    """
+    console = console_for(json)
+    steps: list[Step] = []
+    with exit_on_errors():
+        plan = Plan(
+            rooms=rooms,
+            players=players,
+            seconds=seconds,
+            instances=instances,
+            targets=tuple(target or ()),
+            db=db.value,
+            creations=creations,
+            drain=60.0,
+            seed=seed,
+            pace=Pace(drops=0.0, slow=0.0),
+            thresholds=Thresholds(input_p99=max_input_p99, errors=max_errors),
+        )
+        for step in find_capacity(plan, lambda changed: _run_with_progress(changed, console), most=most):
+            steps.append(step)
+            p99 = "–" if step.p99 is None else f"{step.p99:.1f} ms"
+            console.print(f"{step.players:6} players in {step.rooms} rooms: input → client p99 {p99}", end="")
+            console.print("" if step.held else f"  broken: {'; '.join(step.why)}\n       limit: {step.limit}")
+    held = max((step.players for step in steps if step.held), default=0)
+    console.print(f"holds {held} players")
+    write_json(json, {"players": held, "steps": [dataclasses.asdict(step) for step in steps]})
+    raise typer.Exit(0 if held else 1)
+
+
+def _run_with_progress(plan: Plan, console: Console) -> Result:
     """Run the plan, with a progress bar. Raises ``EmbeddedServiceError``."""
     seconds = plan.ramp + plan.seconds
     with Progress(TextColumn("{task.description}"), BarColumn(20), console=console, transient=True) as bar:

@@ -14,8 +14,9 @@ from sqlalchemy import Engine, text
 from sqlalchemy.exc import SQLAlchemyError
 
 from loadtest.game.stack import Stack
+from loadtest.harness.outbox import count_unpublished
 
-__all__ = ["Monitor", "Reading", "count_unpublished"]
+__all__ = ["Monitor", "Reading"]
 
 _REDIS_TIMEOUT = 0.3
 
@@ -114,16 +115,3 @@ class Monitor:
             return 0.0
         with self._engine.connect() as connection:
             return float(connection.execute(text("SHOW GLOBAL STATUS LIKE 'Questions'")).one()[1])
-
-
-def count_unpublished(engine: Engine) -> int | None:
-    """How many outbox rows are not published, up to 10,000. None if the database does not answer."""
-    counted = text(
-        "SELECT COUNT(*) FROM (SELECT 1 FROM zzol_outbox_event WHERE status IN ('PENDING', 'IN_PROGRESS')"
-        " LIMIT 10000) AS waiting"
-    )
-    try:
-        with engine.connect() as connection:
-            return int(connection.execute(counted).scalar_one())
-    except SQLAlchemyError:
-        return None

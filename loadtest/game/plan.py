@@ -25,7 +25,7 @@ RULES = msgspec.json.encode(
         },
     }
 ).decode()
-"""With these rules an evening takes half a minute."""
+"""With these rules a room plays all its games in half a minute."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

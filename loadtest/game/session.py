@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine
 
 from game_server.demo.evidence import read_rows
 from game_server.demo.verdict import judge, judge_clients
-from loadtest.game.monitor import Monitor, Reading, count_unpublished
+from loadtest.game.monitor import Monitor, Reading
 from loadtest.game.plan import Plan
 from loadtest.game.player_process import Counts, ProcessLog, play
 from loadtest.game.result import Judgement, Result, add_commit_samples, check_thresholds, judgement_of, recoveries
@@ -24,6 +24,7 @@ from loadtest.game.stack import Stack
 from loadtest.game.work import read_work
 from loadtest.harness.faults import FaultRunner, Occurrence, Targets
 from loadtest.harness.machine import describe_machine, stolen_seconds
+from loadtest.harness.outbox import wait_until_published
 from loadtest.harness.processes import Processes
 from zzol_relay import __version__
 
@@ -61,7 +62,7 @@ def _run(plan: Plan, stack: Stack | None, engine: Engine | None, urls: Sequence[
         faults = None
         if stack is not None and engine is not None:
             targets = Targets(stack.redis, stack.database, stack.proxy, stack.servers, stack.workers, stack.flush)
-            faults = FaultRunner(targets, plan.faults, began + plan.ramp, plan.seed, lambda: count_unpublished(engine))
+            faults = FaultRunner(targets, plan.faults, began + plan.ramp, plan.seed, engine)
             occurrences = faults.occurrences
         players.send("go")
         if faults is not None:
@@ -89,7 +90,7 @@ def _run(plan: Plan, stack: Stack | None, engine: Engine | None, urls: Sequence[
         plan=plan,
         began=began,
         seconds=seconds,
-        stage=_describe(stack, engine),
+        stage=_describe(stack),
         samples=log.samples,
         readings=[reading for reading in monitor.readings if reading.at <= ended + 1],
         ways=ways,
@@ -150,23 +151,18 @@ def _collect_logs(players: Processes, processes: int, timeout: float) -> Process
 def _judge(plan: Plan, stack: Stack | None, engine: Engine | None, log: ProcessLog) -> Judgement:
     if stack is None or engine is None:
         return judgement_of(judge_clients(log.players), log, clients_only=True)
-    deadline = time.monotonic() + _END_TIMEOUT
-    while count_unpublished(engine) != 0 and time.monotonic() < deadline:
-        time.sleep(0.05)
+    wait_until_published(engine, _END_TIMEOUT)
     rows = read_rows(engine)
     entries = stack.read_stream()
     add_commit_samples(rows, {entry.id: entry.event_id for entry in entries}, log.players, log.samples)
     return judgement_of(judge(rows, entries, log.players), log, erased=plan.erases_memory)
 
 
-def _describe(stack: Stack | None, engine: Engine | None) -> dict[str, Any]:
+def _describe(stack: Stack | None) -> dict[str, Any]:
     """The versions and the machine."""
     found: dict[str, Any] = {"zzol_relay": __version__, "python": platform.python_version(), **describe_machine()}
-    if stack is not None and engine is not None:
-        found["database"] = "SQLite"
-        if engine.dialect.name != "sqlite":
-            with engine.connect() as connection:
-                found["database"] = str(connection.execute(text("SELECT VERSION()")).scalar_one())
+    if stack is not None:
+        found["database"] = stack.services.database_version()
         found["redis"] = stack.redis.version
         found["restarts"] = sum(program.starts - 1 for program in stack.servers)
     return found

@@ -17,9 +17,9 @@ from loadtest.game.cores import reserve_cores
 from loadtest.game.plan import Plan
 from loadtest.harness.program import Program
 from loadtest.harness.proxy import TcpProxy
-from loadtest.harness.servers import DURABLE, start_database, through
+from loadtest.harness.servers import Services, through
 from zzol_relay import Settings, migrate
-from zzol_relay.embedded import DatabaseServer, RedisServer, free_port, sqlite_url
+from zzol_relay.embedded import free_port
 from zzol_relay.embedded.process import HOST
 
 __all__ = ["Stack"]
@@ -32,9 +32,9 @@ class Stack:
         self._plan = plan
         self._directory = directory
         self._exits = contextlib.ExitStack()
-        self.database: DatabaseServer | None = None
+        self.services = Services(plan.db, durable=True)
+        self.database, self.redis = self.services.database, self.services.redis
         self.proxy: TcpProxy | None = None
-        self.redis = RedisServer(config=DURABLE)
         self.database_url = ""
         self.urls: tuple[str, ...] = ()
         self.servers: list[Program] = []
@@ -45,15 +45,10 @@ class Stack:
     def __enter__(self) -> Self:
         with self._exits:
             cores = self._exits.enter_context(reserve_cores(self._plan.instances if self._plan.own_cores else 0))
-            self._exits.enter_context(self.redis)
-            if self._plan.db == "sqlite":
-                self.database_url = sqlite_url(self._directory)
-            else:
-                self.database = self._exits.enter_context(start_database(self._plan.db))
-                self.database_url = self.database.url
-                if any(fault.kind == "silence-mysql" for fault in self._plan.faults):
-                    self.proxy = self._exits.enter_context(TcpProxy(HOST, self.database.port))
-                    self.database_url = through(self.proxy, self.database_url)
+            self.database_url = self._exits.enter_context(self.services).database_url
+            if self.database is not None and any(fault.kind == "silence-mysql" for fault in self._plan.faults):
+                self.proxy = self._exits.enter_context(TcpProxy(HOST, self.database.port))
+                self.database_url = through(self.proxy, self.database_url)
             engine = create_engine(self.database_url)
             migrate(engine, settings=Settings.load({}))
             migrate_game(engine)

@@ -13,6 +13,7 @@ from loadtest.game.monitor import Reading
 from loadtest.game.player_process import Counts
 from loadtest.game.result import Result, means, peaks
 from loadtest.game.samples import WAYS
+from loadtest.harness.machine import machine_line
 
 __all__ = ["conclusion", "progress_line"]
 
@@ -53,6 +54,7 @@ def conclusion(result: Result) -> Iterator[RenderableType]:
     for part in cpu:
         load.add_row(part, f"{cpu[part]:.2f}", f"{rss.get(part, 0.0):.0f}")
     yield load
+    yield Text(machine_line())
     for server, work in result.work.items():
         yield Text(f"{server}: " + ", ".join(f"{count} {name}" for name, count in work.items()))
     yield Text(

@@ -13,8 +13,10 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Literal
 
 import redis
+from sqlalchemy import Engine
 
 from loadtest.harness.errors import PlanError
+from loadtest.harness.outbox import wait_until_published
 from loadtest.harness.program import Program
 from loadtest.harness.proxy import TcpProxy
 from zzol_relay.embedded import DatabaseServer, RedisServer
@@ -51,7 +53,7 @@ FAULTS: dict[str, tuple[float | None, str]] = {
     "mysql-restart": (None, "the database is killed, and started at once"),
     "silence-mysql": (5.0, "the database seems to hang: connections work, but every reply is lost"),
     "kill-instance": (1.0, "a game server is killed, and started when the time is over"),
-    "kill-worker": (1.0, "the fallback worker and the writer of results are killed, and started when the time is over"),
+    "kill-worker": (1.0, "the worker and the writer of results are killed, and started when the time is over"),
 }
 """For each kind: its usual length in seconds, or None if it has no length, and what happens."""
 ERASES_MEMORY: frozenset[Kind] = frozenset(("flush-redis",))
@@ -120,7 +122,7 @@ class FaultRunner:
     """Runs each fault in a thread of its own, because faults may overlap. Two faults of the same server never do: the
     second one waits.
 
-    ``count_unpublished`` counts the rows that wait in the outbox, or returns None if the database does not answer.
+    With an ``engine``, it measures how soon after each fault the outbox is empty.
     """
 
     def __init__(
@@ -129,11 +131,11 @@ class FaultRunner:
         faults: Sequence[Fault],
         began: float,
         seed: int,
-        count_unpublished: Callable[[], int | None] = lambda: 0,
+        engine: Engine | None = None,
     ) -> None:
         self.occurrences: list[Occurrence] = []
         self._targets = targets
-        self._count_unpublished = count_unpublished
+        self._engine = engine
         self._stopping = threading.Event()
         self._busy = {"redis": threading.Lock(), "mysql": threading.Lock()}
         rng = random.Random(seed)
@@ -174,9 +176,7 @@ class FaultRunner:
             except Exception as error:
                 occurrence.went_wrong = f"{type(error).__name__}: {error}"
             occurrence.over = time.time()
-        while (waiting := self._count_unpublished()) != 0 and time.time() - occurrence.over < 30.0:
-            time.sleep(0.02)
-        if waiting == 0:
+        if self._engine is not None and wait_until_published(self._engine, 30.0):
             occurrence.settled_in = time.time() - occurrence.over
 
     def _do(self, fault: Fault, killed: Sequence[Program]) -> None:

@@ -11,12 +11,17 @@ from typing import Any
 
 import psutil
 
-__all__ = ["describe_machine", "stolen_seconds"]
+__all__ = ["describe_machine", "machine_line", "stolen_seconds"]
 
 
 def describe_machine() -> dict[str, Any]:
     """Its processor, its number of CPUs, and how busy it is."""
     return {"processor": _processor(), "cpus": os.cpu_count(), "load_average": round(os.getloadavg()[0], 2)}
+
+
+def machine_line() -> str:
+    """The same for people."""
+    return "{processor}, {cpus} CPUs, load average {load_average}".format_map(describe_machine())
 
 
 def stolen_seconds() -> float:

@@ -1,28 +1,136 @@
-"""Programs that are started, killed and started again."""
+"""Programs that are started, frozen, killed and started again.
+
+A program prints what it has done, such as ``print("ready", flush=True)``, and its parent waits for that line.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import os
-import selectors
+import signal
 import subprocess
+import tempfile
 import threading
 import time
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import IO
+from typing import IO, Self
 
 from zzol_relay.embedded.process import ChildProcess
 
-__all__ = ["Program"]
+__all__ = ["ROOT", "Program", "RunningProgram"]
 
-_ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[2]
+"""The checkout."""
 _START_TIMEOUT = 60.0
 
 
-class Program:
-    """A process that can be killed and started again. It ends with this process, even if this one is killed.
+class RunningProgram:
+    """A process that is killed at the end of the ``with`` block, or with this process.
 
-    It is ready when its first line contains ``says``.
+    ``env`` is its whole environment. Its standard error is added to ``log``.
     """
+
+    def __init__(self, argv: Sequence[str], env: Mapping[str, str], log: Path | None = None) -> None:
+        self.lines: list[str] = []
+        """The lines that it has printed."""
+        self._news = threading.Condition()
+        self._ended = False
+        # Errors go to a file, because a full pipe would block the program.
+        self._errors: IO[bytes] = log.open("a+b") if log else tempfile.TemporaryFile()  # noqa: SIM115
+        self._child = ChildProcess(
+            argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self._errors, cwd=ROOT, env=env, text=True,
+            encoding="utf-8",
+        )  # fmt: skip
+        self._reader = threading.Thread(target=self._read, name=f"child-{self._child.pid}", daemon=True)
+        self._reader.start()
+
+    @property
+    def pid(self) -> int:
+        """Its process id."""
+        return self._child.pid
+
+    @property
+    def running(self) -> bool:
+        """Whether it has not ended. A frozen program is running."""
+        return self._child.running
+
+    @property
+    def errors(self) -> str:
+        """What it has written to its standard error."""
+        # The program writes at the position that it shares with this file, so that must not move.
+        file = self._errors.fileno()
+        return os.pread(file, os.fstat(file).st_size, 0).decode(errors="replace")
+
+    def wait_for_line(self, prefix: str, timeout: float = 15.0, count: int = 1) -> str:
+        """Wait for ``count`` lines that begin with ``prefix``; returns the last of them.
+
+        Raises ``AssertionError`` after ``timeout`` seconds, or if the program ends before.
+        """
+        deadline = time.monotonic() + timeout
+        with self._news:
+            while len(found := [line for line in self.lines if line.startswith(prefix)]) < count:
+                left = deadline - time.monotonic()
+                if self._ended or left <= 0:
+                    why = "it ended" if self._ended else f"{timeout:g} s passed"
+                    raise AssertionError(
+                        f"{why} without {count} lines {prefix!r}; it printed {self.lines[-20:]}, and as errors:\n"
+                        f"{self.errors[-4000:]}"
+                    )
+                self._news.wait(left)
+            return found[count - 1]
+
+    def send(self, line: str) -> None:
+        """Write a line to its standard input."""
+        assert self._child.process.stdin is not None
+        self._child.process.stdin.write(f"{line}\n")
+        self._child.process.stdin.flush()
+
+    def kill(self, number: signal.Signals = signal.SIGKILL) -> None:
+        """Send a signal. After SIGKILL, wait for its end."""
+        self._child.signal(number)
+        if number == signal.SIGKILL:
+            self.wait()
+
+    def wait(self, timeout: float = 15.0) -> int:
+        """Wait for its end; returns its exit code. A negative one is the number of a signal."""
+        try:
+            code: int = self._child.process.wait(timeout)
+        except subprocess.TimeoutExpired:
+            raise AssertionError(f"it did not end within {timeout:g} s; it printed {self.lines[-20:]}") from None
+        self._reader.join()
+        return code
+
+    def close(self, grace: float = 0.0) -> None:
+        """Kill it and the processes that it has started, ``grace`` seconds after a SIGTERM. Safe to call twice."""
+        self._child.end(grace)
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.pid, signal.SIGKILL)
+        self._reader.join()
+        for stream in (self._child.process.stdin, self._child.process.stdout, self._errors):
+            if stream is not None and not stream.closed:
+                with contextlib.suppress(BrokenPipeError):
+                    stream.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.close()
+
+    def _read(self) -> None:
+        assert self._child.process.stdout is not None
+        for line in self._child.process.stdout:
+            with self._news:
+                self.lines.append(line.rstrip("\n"))
+                self._news.notify_all()
+        with self._news:
+            self._ended = True
+            self._news.notify_all()
+
+
+class Program:
+    """A command line that can be killed and started again. It is ready when a line begins with ``says``, if any."""
 
     def __init__(self, name: str, argv: list[str], environment: dict[str, str], says: str, log: Path) -> None:
         self.name = name
@@ -30,7 +138,7 @@ class Program:
         self._environment = environment
         self._says = says
         self._log = log
-        self._child: ChildProcess | None = None
+        self._process: RunningProgram | None = None
         self.busy = threading.Lock()
         """Held while a fault kills it and starts it again."""
         self.starts = 0
@@ -38,55 +146,27 @@ class Program:
     @property
     def pid(self) -> int | None:
         """Its process id, or None if it does not run."""
-        return self._child.pid if self._child is not None and self._child.running else None
+        process = self._process
+        return process.pid if process is not None and process.running else None
 
-    def start(self) -> str:
-        """Start it and wait until it is ready. Returns its first line. Raises ``RuntimeError`` with its log."""
-        log: IO[bytes]
-        with self._log.open("ab") as log:
-            self._child = ChildProcess(
-                self._argv, cwd=_ROOT, env=self._environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-                stderr=log,
-            )  # fmt: skip
+    def start(self) -> None:
+        """Start it and wait until it is ready. Raises ``RuntimeError`` with its log."""
+        self._process = RunningProgram(self._argv, self._environment, self._log)
         self.starts += 1
-        if not self._says:
-            return ""
-        line = _first_line(self._child.process, _START_TIMEOUT)
-        if self._says not in line:
-            raise RuntimeError(f"{self.name} did not start: {line!r} {self._log.read_text()[-2000:]}")
-        return line
+        if self._says:
+            try:
+                self._process.wait_for_line(self._says, _START_TIMEOUT)
+            except AssertionError as error:
+                raise RuntimeError(f"{self.name} did not start: {error}") from None
 
     def kill(self) -> None:
         """SIGKILL."""
-        self._end(0.0)
+        self.stop(0.0)
 
     def stop(self, timeout: float = 15.0) -> int:
         """SIGTERM, and SIGKILL if it does not end in time. Returns the exit code, which is -9 after SIGKILL."""
-        return self._end(timeout)
-
-    def _end(self, timeout: float) -> int:
-        if self._child is None:
+        process, self._process = self._process, None
+        if process is None:
             return 0
-        self._child.end(timeout)
-        process, self._child = self._child.process, None
-        if process.stdout is not None:
-            process.stdout.close()
-        return int(process.returncode)
-
-
-def _first_line(process: subprocess.Popen[bytes], timeout: float) -> str:
-    """The first line that the process prints, or what it has printed by then."""
-    assert process.stdout is not None
-    with selectors.DefaultSelector() as selector:
-        selector.register(process.stdout, selectors.EVENT_READ)
-        found = b""
-        deadline = time.monotonic() + timeout
-        while not found.endswith(b"\n"):
-            left = deadline - time.monotonic()
-            if left <= 0 or not selector.select(left):
-                break
-            part = os.read(process.stdout.fileno(), 4096)
-            if not part:
-                break
-            found += part
-    return found.decode(errors="replace")
+        process.close(timeout)
+        return process.wait()

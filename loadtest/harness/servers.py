@@ -1,4 +1,4 @@
-"""The private database and Redis of a benchmark, and the settings and versions that influence its figures."""
+"""A private database and Redis, and the settings and versions that influence what is measured on them."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Literal, Self, cast
 
-import redis
 from sqlalchemy import Engine, create_engine, make_url, text
 
+from loadtest.harness.machine import describe_machine
 from loadtest.harness.mysql9 import DEFAULT_ROOT, ChrootMySQL, why_not
 from loadtest.harness.proxy import TcpProxy
 from zzol_relay import __version__
 from zzol_relay.core.errors import EmbeddedServiceError
 from zzol_relay.database.tables import Tables
-from zzol_relay.embedded import DatabaseServer, RedisServer
+from zzol_relay.embedded import DatabaseServer, RedisServer, sqlite_url
 
 __all__ = ["DURABLE", "Services", "create_tables", "start_database", "through"]
 
@@ -31,18 +31,26 @@ _CONNECTIONS = 10
 
 
 class Services:
-    """A private database server and a private Redis. Leaving the ``with`` block removes both."""
+    """A private database and a private Redis. Leaving the ``with`` block removes both.
 
-    def __init__(self, kind: str) -> None:
+    ``kind`` is mariadb, mysql or sqlite; with SQLite, ``database`` is None. ``options`` go to the database server.
+    A ``durable`` Redis still has its data after it was killed.
+    """
+
+    def __init__(self, kind: str, *options: str, durable: bool = False) -> None:
         self.kind = cast(Literal["mariadb", "mysql"], kind)
+        self.database = None if kind == "sqlite" else start_database(self.kind, *options)
+        self.redis = RedisServer(config=DURABLE if durable else {})
         self._exits = ExitStack()
         self.database_url = ""
         self.redis_url = ""
 
     def __enter__(self) -> Self:
         with ExitStack() as exits:
-            self.database_url = exits.enter_context(start_database(self.kind)).url
-            self.redis_url = exits.enter_context(RedisServer()).url
+            self.redis_url = exits.enter_context(self.redis).url
+            self.database_url = (
+                exits.enter_context(self.database).url if self.database else sqlite_url(self.redis.directory)
+            )
             self._exits = exits.pop_all()
         return self
 
@@ -56,24 +64,25 @@ class Services:
         return create_engine(self.database_url, pool_size=_CONNECTIONS, max_overflow=0)
 
     def settings(self) -> dict[str, Any]:
-        """The server's settings that decide what a commit costs, the number of CPUs, and the machine's load."""
+        """The server's settings that decide what a commit costs, and the machine."""
         with self.engine.connect() as connection:
             row = connection.execute(text("SELECT " + ", ".join(f"@@{name}" for name in _VARIABLES))).one()
-        # If others use the machine at the same time, the figures scatter.
-        load = round(os.getloadavg()[0], 2)
-        return {**dict(zip(_VARIABLES, row, strict=True)), "cpus": os.cpu_count(), "load_average": load}
+        return {**dict(zip(_VARIABLES, row, strict=True)), **describe_machine()}
+
+    def database_version(self) -> str:
+        """What the server says, or "SQLite"."""
+        if self.database is None:
+            return "SQLite"
+        with self.engine.connect() as connection:
+            return str(connection.execute(text("SELECT VERSION()")).scalar_one())
 
     def versions(self) -> dict[str, str]:
         """The versions of everything that takes part."""
-        with self.engine.connect() as connection:
-            server = str(connection.execute(text("SELECT VERSION()")).scalar_one())
-        with redis.Redis.from_url(self.redis_url) as client:
-            redis_version = str(client.info("server")["redis_version"])
         return {
             "zzol_relay": __version__,
             "python": platform.python_version(),
-            "database": f"{self.kind} {server}",
-            "redis-server": redis_version,
+            "database": f"{self.kind} {self.database_version()}",
+            "redis-server": self.redis.version,
             **{package: version(package) for package in _PACKAGES},
         }
 
@@ -90,7 +99,7 @@ def start_database(kind: Literal["mariadb", "mysql"], *options: str) -> Database
         root = Path(os.environ.get("TEST_MYSQL_ROOT", DEFAULT_ROOT))
         if kind != "mysql" or why_not(root) is not None:
             raise
-        # The tests may have a MySQL of their own.
+        # prepare.sh installs MySQL into a Debian tree, not into the system.
         return ChrootMySQL(root, options=options)
 
 

@@ -9,6 +9,7 @@ import typer
 from typer import Option
 
 from loadtest.harness.commands import console_for, exit_on_errors, write_json
+from loadtest.harness.machine import machine_line
 from loadtest.hub.plan import Plan
 from loadtest.hub.session import run
 
@@ -58,6 +59,7 @@ def rooms(
     with exit_on_errors():
         result = run(plan)
     lines = [_REPORT.format(**result), *(f"{count:,} × {error}" for error, count in result["errors"].items())]
+    lines.append(f"machine     {machine_line()}")
     if not result["published"]:
         lines.append("Nothing was published. Let clients publish, or pass --api and --api-key.")
     if result["client_cpu"] > 0.7:

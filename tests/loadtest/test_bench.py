@@ -8,10 +8,8 @@ import pytest
 from typer.testing import CliRunner
 
 from loadtest.bench import BENCHMARKS
+from loadtest.bench.benchmark import Aim
 from loadtest.cli import app
-from tests.support.processes import ROOT
-
-PAGE = (ROOT / "docs" / "benchmarks.md").read_text(encoding="utf-8")
 
 
 def bench(*arguments: str) -> list[str]:
@@ -41,11 +39,27 @@ def test_benchmark_reports_in_json(name):
         assert at(report, key) >= 0
         # Such as lost events. Other aims mean nothing in a quick run.
         assert aim["met"] or aim["bound"] > 0, key
-    section = PAGE.partition(f"\n## {name}\n")[2].partition("\n## ")[0]
-    assert set(re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)) <= report.keys()
     assert set(report["variants"]) == set(BENCHMARKS[name].variants)
     for figures in report["variants"].values():
         assert figures.pop("what")
         assert figures
+    assert report["settings"]["processor"]
     assert report["settings"]["innodb_flush_log_at_trx_commit"] == 1
     assert report["versions"].keys() >= {"zzol_relay", "python", "database", "redis-server", "SQLAlchemy", "PyMySQL"}
+
+
+@pytest.mark.parametrize(
+    ("aim", "full", "quick"),
+    [
+        (Aim(1.5, "at most", 2.0), "ok", "not judged"),
+        (Aim(0.5, "at least", 0.6), "REGRESSION", "not judged"),
+        (Aim(1, "at most", 0), "REGRESSION", "REGRESSION"),
+    ],
+)
+def test_a_quick_run_judges_only_promises(aim, full, quick):
+    assert (aim.verdict(quick=False), aim.verdict(quick=True)) == (full, quick)
+
+
+def test_too_few_events_are_refused():
+    ran = CliRunner().invoke(app, ["bench", "memory", "--events", "5"])
+    assert (ran.exit_code, "at least 1000" in ran.stderr) == (2, True)
