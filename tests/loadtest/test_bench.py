@@ -1,7 +1,6 @@
 """The benchmarks run, and print their result in the documented form. Their figures are not tested."""
 
 import json
-import re
 from typing import Any
 
 import pytest

@@ -187,7 +187,7 @@ def test_a_comparison_counts_lost_invented_and_duplicated_events():
 
 def documented() -> list[list[str]]:
     found = []
-    for page in (ROOT / "docs/loadtest.md", ROOT / "README.md", ROOT / "docs/benchmarks.md"):
+    for page in (ROOT / "docs/loadtest.md", ROOT / "README.md", ROOT / "docs/performance.md"):
         for line in page.read_text().splitlines():
             line = line.strip().strip("`").split("`")[0]
             if line.startswith("python -m loadtest "):

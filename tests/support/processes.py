@@ -28,4 +28,3 @@ class Child(RunningProgram):
         """Wait for its end; returns its lines. Fails the test unless the exit code is 0."""
         assert self.wait(timeout) == 0, self.errors
         return self.lines
-
