@@ -40,7 +40,7 @@ class Quiz:
                 if data["answer"] == self.solution:
                     self.winners.append(data["player"])
             elif entry.type == "closed":
-                # Events of a channel keep their order, so no answer can follow this one.
+                # Events of a channel keep their order, so all answers that were sent in time are here.
                 print("time is up")
                 self.time_is_up.set()
             elif entry.type == "finished":

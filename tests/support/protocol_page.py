@@ -23,7 +23,7 @@ __all__ = ["render"]
 _INTRODUCTION = f"""\
 # The game's protocol, version {VERSION}
 
-Written by `python -m tests.support.protocol_page` from game_server/messages.py and game_server/rules; a test compares.
+This page is generated from `game_server/messages.py` and `game_server/rules`.
 
 The game is an application of the [hub](websockets.md), so any client of the Centrifuge protocol can play it.
 
@@ -42,34 +42,36 @@ Names and emotes are what players typed: escape them wherever they are shown, an
 """
 
 _ANSWERS = (
-    ("Join code collision", "The database refuses the code and another is drawn; should two rooms with one code reach "
-     "the stream all the same, the first has it until it is over, and the second does not open."),
-    ("Name taken (case, width, joiners and kinds of space do not tell names apart)", "`name_taken`"),
-    ("Name of any script", "1 to 10 characters as readers count them: combining marks (four a character at most), "
-     "joined emoji and skin tones do not count. Directional and invisible marks are taken out, control characters and "
-     "marks before the first character refused: `name_invalid`."),
-    ("Room full (9), or 200 players have come in its life", "`room_full`"),
-    ("Join after the start", "`already_started`"),
-    ("Code of no room", "`no_room`; entries for it in the stream are no-ops."),
-    ("Double click", "The second names a phase that is over: `too_late`. The same card again: nothing."),
-    ("The same event twice in the stream", "Counts once: by the connection's numbers, the phase, or what it says."),
-    ("The host leaves or is removed", "At every state the next player by seat is host, those connected first."),
+    ("A new room draws a join code that is in use", "The database refuses the code, and the server draws another. If "
+     "two rooms with one code still reach the stream, the first keeps the code, and the second does not open."),
+    ("A name is taken", "`name_taken`. Case, width, joiners and kinds of space make no difference."),
+    ("A name is in another script, or has emoji", "It may have 1 to 10 characters, as a reader counts them. Combining "
+     "marks (at most four on a character), joined emoji and skin tones do not count. Directional and invisible marks "
+     "are removed. A control character, or a mark before the first character, gives `name_invalid`."),
+    ("The room has 9 players, or 200 have come in all", "`room_full`"),
+    ("A player joins after the start", "`already_started`"),
+    ("No room has the code", "`no_room`. Events for this code change nothing."),
+    ("A player clicks twice", "The second click names a phase that is over: `too_late`. Picking the same card again "
+     "changes nothing."),
+    ("An event is in the stream twice", "It counts once."),
+    ("The host leaves or is removed", "The player in the next seat becomes the host. Connected players come first."),
     ("A player leaves in READY", "The seat is free."),
-    ("A player leaves or is away later", "The seat stays: cards are drawn at random, the racer runs at the lowest "
-     "speed, and the wheel may stop there. Only who left cannot come back."),
-    ("Everybody leaves", "The room is DONE (`ended`: `empty`); nobody pays."),
-    ("Away in READY", "Not ready; removed after 15 s unless back."),
-    ("A move at the last moment", "Counts up to 250 ms after the phase's end, by the stream's clock; then `too_late`."),
-    ("A move before players can move", "`too_early`"),
-    ("Two picks of one card", "The first in the stream has it; the other gets `card_taken` and may pick again."),
-    ("Two tabs", "The same token is the same player; both may play. The player is away 3 s after both are closed."),
-    ("Kicked", "Unsubscribed; may join again by the code, as somebody new."),
-    ("An hour after creation", "The room is DONE (`ended`: `expired`), whatever it was doing."),
-    (
-        "Redis away",
-        "`unavailable`, temporary; `time` answers `stalled`; deadlines wait, and the phases go on when it is back.",
-    ),
-    ("MySQL away", "`database`, temporary, for `create`; rooms in play go on, results are written when it is back."),
+    ("A player leaves or is away after the start", "The seat stays: its cards are drawn at random, its racer runs at "
+     "the lowest speed, and the wheel may stop there. A player who was away can come back. One who has left cannot."),
+    ("Everybody leaves", "The room is DONE (`ended`: `empty`), and nobody pays."),
+    ("A player is away in READY", "The player is not ready, and is removed after 15 s."),
+    ("A move comes at the last moment", "It counts until 250 ms after the end of the phase, by the stream's clock. "
+     "After that: `too_late`."),
+    ("A move comes before players can move", "`too_early`"),
+    ("Two players pick one card", "The first in the stream has it. The other gets `card_taken`, and may pick again."),
+    ("A player has two tabs", "The same token is the same player, and both tabs may play. The player is away 3 s after "
+     "both are closed."),
+    ("A player is kicked", "The server unsubscribes the player, who may join again as somebody new."),
+    ("The room is an hour old", "It is DONE (`ended`: `expired`), whatever its state."),
+    ("Redis is away", "Calls get the temporary error `unavailable`, and `time` answers `stalled`. Deadlines wait, and "
+     "the game goes on when Redis is back."),
+    ("MySQL is away", "`create` gets the temporary error `database`. Games go on, and their results are written when "
+     "MySQL is back."),
 )  # fmt: skip
 
 
@@ -95,7 +97,7 @@ def render() -> str:
     parts.append("## Errors\n\nThe game's errors have the code 400. Their message begins with a name and a colon.\n")
     rows = ((f"`{code}`", "yes" if kind.retryable else "no", kind.message) for code, kind in ERRORS.items())
     parts.append(_table(("name", "temporary", "meaning"), rows))
-    parts.append("## Defined answers\n")
+    parts.append("## Special cases\n")
     parts.append(_table(("when", "then"), _ANSWERS))
     parts.append(
         "## Events\n\nEvents that belong to a database change go through the outbox: either both exist, or neither. "
