@@ -208,7 +208,7 @@ def test_errors_of_the_database(secret_engine, make_relay, database_server, fact
     check(text_of(broken.value))
     assert "INSERT" in str(broken.value), "the statement itself may be shown"
     shown = logged(caplog)
-    assert "could not mark published rows" in shown
+    assert "loop=settler" in shown
     assert "a background loop failed" in shown
     check(shown)
     check(repr(facts.all()))

@@ -31,7 +31,7 @@ from zzol_relay.database.app.instances import InstanceStore
 from zzol_relay.database.leases import LeaseStore
 from zzol_relay.database.operations.statistics import StatisticsStore
 from zzol_relay.database.servers.connection import Database
-from zzol_relay.database.servers.errors import log_failure
+from zzol_relay.database.servers.errors import log_failure, outage_text
 from zzol_relay.operations.neighbours import Neighbours
 from zzol_relay.operations.operator import DashboardTools, Operator, OperatorTools
 from zzol_relay.operations.process_health import Health, HealthMonitor, State
@@ -137,7 +137,7 @@ class Process:
             Job("trim", self._trim, interval),
             *self.outbox.jobs(),
         ]
-        self.scheduler = Scheduler(jobs, self.observers)
+        self.scheduler = Scheduler(jobs, self.observers, outage_text)
         intervals = {job.name: job.interval for job in jobs if isinstance(job, Job)} | self.outbox.own_loops()
         self.monitor.liveness.allowances |= {loop: seconds + grace for loop, seconds in intervals.items()}
         self.observers.add(self.monitor.liveness)

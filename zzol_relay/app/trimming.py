@@ -7,10 +7,11 @@ import contextlib
 from collections.abc import AsyncIterator
 
 from zzol_relay.app.relay import Relay
+from zzol_relay.background.loops import LoopHealth
 from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.shard_state import ShardState
-from zzol_relay.core.telemetry import LoopFailed, Observer
+from zzol_relay.core.telemetry import Observer
 from zzol_relay.database.consumers.groups import GroupStore
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.operations.formatting import format_error
@@ -46,9 +47,12 @@ async def _keep_trimmed(relay: Relay, stream: Stream, database: Database, observ
     interval = min(max(stream.retention / 2, 0.1), 30.0)
     store = GroupStore(database, stream.name)
     known: dict[str, ShardState] = {}
+    loops: dict[str, LoopHealth] = {}
     while True:
         await asyncio.sleep(interval)
         for key in stream_keys(relay.settings.key_prefix, stream.name, relay.streams[stream.name].shards):
+            if key not in loops:
+                loops[key] = LoopHealth("trimmer", _log, observe, pauses=(interval, interval), explain=format_error)
             group = Group(relay.settings, key, "")
             try:
                 try:
@@ -59,7 +63,8 @@ async def _keep_trimmed(relay: Relay, stream: Stream, database: Database, observ
                         raise
                 await group.trim(stream.retention, known[key])
             except Exception as error:
-                _log.warning("could not trim a stream", extra={"stream_key": key, "error": format_error(error)})
-                observe(LoopFailed("trimmer", format_error(error), interval))
+                loops[key].failed(error, retry_in=interval, stream_key=key)
+            else:
+                loops[key].recovered(stream_key=key)
             finally:
                 await group.close()

@@ -10,7 +10,6 @@ import atexit
 import dataclasses
 import logging
 import os
-import random
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -20,10 +19,9 @@ from apscheduler.executors.debug import DebugExecutor
 from apscheduler.schedulers.blocking import BlockingScheduler
 from apscheduler.triggers.cron import CronTrigger
 
+from zzol_relay.background.loops import Explain, LoopHealth
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.retry_policy import backoff
-from zzol_relay.core.telemetry import LoopFailed, LoopSucceeded, Observer
-from zzol_relay.database.servers.errors import outage_text
+from zzol_relay.core.telemetry import Observer
 
 __all__ = ["DailyJob", "Job", "Scheduler"]
 
@@ -69,11 +67,12 @@ class _Calendar(BlockingScheduler):  # type: ignore[misc]
 class Scheduler:
     """Runs each job on a thread of its own until ``stop()``. If a job raises, it runs again after a while."""
 
-    def __init__(self, jobs: Sequence[Job | DailyJob], observe: Observer) -> None:
+    def __init__(
+        self, jobs: Sequence[Job | DailyJob], observe: Observer, explain: Explain = lambda error: None
+    ) -> None:
         self._jobs = jobs
-        self._observe = observe
-        self._failures: dict[str, int] = {}
-        self._random = random.Random()
+        pauses = _RETRY_DELAY, _RETRY_DELAY_MAX
+        self._health = {job.name: LoopHealth(job.name, _log, observe, pauses=pauses, explain=explain) for job in jobs}
         self._woken = {job.name: threading.Event() for job in jobs}
         self._threads: list[threading.Thread] = []
         self._stopping = False
@@ -151,18 +150,6 @@ class Scheduler:
         try:
             job.run()
         except BaseException as error:  # also SystemExit, which would end the thread
-            failures = self._failures[job.name] = self._failures.get(job.name, 0) + 1
-            retry_in = backoff(failures, self._random.random(), base=_RETRY_DELAY, cap=_RETRY_DELAY_MAX)
-            outage = outage_text(error)
-            _log.log(
-                logging.ERROR if outage is None else logging.WARNING,
-                "a background loop failed; trying again",
-                extra={"loop": job.name, "retry_in": round(retry_in, 3), "error": outage or repr(error)},
-                exc_info=outage is None,
-            )
-            self._observe(LoopFailed(job.name, repr(error), retry_in))
-            return retry_in
-        if failures := self._failures.pop(job.name, 0):
-            _log.info("a background loop works again", extra={"loop": job.name, "failures": failures})
-        self._observe(LoopSucceeded(job.name, time.monotonic() - started))
+            return self._health[job.name].failed(error)
+        self._health[job.name].succeeded(time.monotonic() - started)
         return None

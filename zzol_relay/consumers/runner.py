@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import random
 import secrets
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
 
+from zzol_relay.background.loops import LoopHealth, restart
 from zzol_relay.background.tasks import end_tasks
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.execution import Execution
@@ -23,7 +23,6 @@ from zzol_relay.consumers.shard_reader import ShardReader
 from zzol_relay.core.errors import BrokerError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.pauses import KnownPauses
-from zzol_relay.core.retry_policy import backoff
 from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled, LoopFailed, Observer
 from zzol_relay.database.app.instances import Failing
 from zzol_relay.database.consumers.groups import GroupStore
@@ -64,7 +63,6 @@ class ConsumerRunner:
         self._pauses = pauses
         self._settings = settings
         self._observe = observe
-        self._random = random.Random()
         # Tokens sort by age: the oldest member keeps its shards when others join.
         token = f"{time.time_ns():020}-{secrets.token_hex(8)}"
         self._shards = tuple(
@@ -82,7 +80,8 @@ class ConsumerRunner:
         self._readers: list[asyncio.Task[None]] = []
         self._others: list[asyncio.Task[None]] = []
         self._busy = 0
-        self._outages = 0
+        # Shared by the workers, because an outage stops them all.
+        self._outages = self._health(f"consumer {self.name}")
         self._stopping = False
 
     @property
@@ -142,29 +141,12 @@ class ConsumerRunner:
             await shard.group.close()
 
     def _spawn(self, name: str, run: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
-        return asyncio.create_task(self._supervise(name, run), name=f"zzol-relay-{name}")
+        return asyncio.create_task(restart(run, self._health(name)), name=f"zzol-relay-{name}")
 
-    async def _supervise(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
-        failures = 0
-        while True:
-            started = time.monotonic()
-            try:
-                await run()
-            except Exception as error:
-                failures = 1 if time.monotonic() - started > self._settings.reconnect_delay_max else failures + 1
-                if failures == 1:
-                    _log.warning("a loop failed; it starts again", extra={"loop": name, "error": repr(error)})
-                await self._pause(name, failures, repr(error))
-
-    async def _pause(self, loop: str, failures: int, error: str) -> None:
-        await asyncio.sleep(self._report(loop, failures, error))
-
-    def _report(self, loop: str, failures: int, error: str) -> float:
-        """Report a failure, and return the seconds until the next try."""
-        base, cap = self._settings.reconnect_delay, self._settings.reconnect_delay_max
-        pause = backoff(failures, self._random.random(), base=base, cap=cap)
-        self._observe(LoopFailed(loop, error, pause))
-        return pause
+    def _health(self, loop: str) -> LoopHealth:
+        pauses = self._settings.reconnect_delay, self._settings.reconnect_delay_max
+        # No tracebacks: for an error of the application's engine, they would show the parameters of the statement.
+        return LoopHealth(loop, _log, self._observe, pauses=pauses, explain=repr)
 
     async def _wait_until_free(self) -> None:
         self._batch_done.clear()
@@ -202,17 +184,10 @@ class ConsumerRunner:
             for result in results:
                 self._finish(result)
             if stopped := next((result for result in results if result.stops_all), None):
-                self._outages += 1
-                if self._outages == 1:
-                    self._warn_of_outage(stopped.outage)
-                await self._pause(f"consumer {self.name}", self._outages, stopped.outage)
+                await asyncio.sleep(self._outages.failed(stopped.outage))
             else:
-                self._outages = 0
+                self._outages.recovered()
                 await asyncio.sleep(0)
-
-    def _warn_of_outage(self, error: str) -> None:
-        about = {"consumer": self.name, "error": error}
-        _log.warning("the database or Redis is unavailable; entries wait", extra=about)
 
     async def _count_redelivery(self, batch: Batch) -> None:
         """Store the number of deliveries in Redis before the handler runs: it may crash the process."""
@@ -234,9 +209,11 @@ class ConsumerRunner:
             attempts = self._note_failure(result.batch, result.outage)
             if not result.stops_all:
                 # Only this handler misses something. Its lane waits, and the worker goes on with others.
-                result.retry_in = self._report(f"consumer {self.name}", attempts, result.outage)
+                result.retry_in = self._outages.pause_after(attempts)
+                self._observe(LoopFailed(self._outages.name, result.outage, result.retry_in))
                 if attempts == 1:
-                    self._warn_of_outage(result.outage)
+                    about = {"consumer": self.name, "error": result.outage}
+                    _log.warning("the database or Redis is unavailable; entries wait", extra=about)
         if result.failed:
             self._note_failure(result.batch, result.error)
             self._observe(ConsumerFailed(self.name, first.id, result.error, first.deliveries))

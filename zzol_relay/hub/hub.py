@@ -12,12 +12,14 @@ from typing import Any, Self
 
 from websockets.asyncio.server import ServerConnection
 
+from zzol_relay.background.loops import LoopHealth, repeat
 from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.errors import BrokerError, BrokerUnavailableError, ConfigurationError
 from zzol_relay.core.events import MAX_SEQUENCE
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubClosed, HubConnected, HubDelivered, HubRefused, Observer
 from zzol_relay.database.hub.channel_log import ChannelLog
+from zzol_relay.database.servers.errors import outage_text
 from zzol_relay.hub import asgi, durable_recovery, recovery
 from zzol_relay.hub.callbacks import Callbacks
 from zzol_relay.hub.client import Client, Member
@@ -28,7 +30,7 @@ from zzol_relay.hub.drain import DrainSignal, close_all
 from zzol_relay.hub.durable_room import DurableRoom
 from zzol_relay.hub.durable_streams import CHECK_INTERVAL
 from zzol_relay.hub.forwarding import Forward, Forwarder, PublishJson
-from zzol_relay.hub.keepalive import Maintenance, repeat
+from zzol_relay.hub.keepalive import Maintenance
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
 from zzol_relay.hub.origins import checked_origins, origin_allowed
@@ -116,7 +118,7 @@ class Hub:
         if self._forwarder is not None:
             loops.append(("hub inputs", self._forwarder.end_overdue, self.limits.command_timeout / 10))
         for name, step, interval in loops:
-            loop = repeat(name, step, interval, self._observe)
+            loop = repeat(step, interval, LoopHealth(name, _log, self._observe, pauses=(0.5, 0.5), explain=outage_text))
             self._tasks.append(asyncio.create_task(loop, name=f"zzol-relay-{name}"))
         return self
 

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 
-from zzol_relay.core.errors import BrokerError
-from zzol_relay.core.log import get_logger
-from zzol_relay.core.telemetry import LoopFailed, LoopSucceeded, Observer
 from zzol_relay.hub.client import Client
 from zzol_relay.hub.codes import CloseCode, UnsubscribeCode
 from zzol_relay.hub.durable_room import DurableRoom
@@ -16,31 +13,10 @@ from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.rooms import Rooms
 from zzol_relay.hub.shard import Shard
 
-__all__ = ["Maintenance", "repeat"]
+__all__ = ["Maintenance"]
 
-_log = get_logger("zzol_relay.hub")
-
-_PAUSE_AFTER_FAILURE = 0.5
 _CLIENTS_AT_ONCE = 200
 """After checking so many, let the event loop deliver messages."""
-
-
-async def repeat(name: str, step: Callable[[], Awaitable[None]], interval: float, observe: Observer) -> None:
-    """Run ``step`` again and again, ``interval`` seconds apart, also after it has failed."""
-    failing = False
-    while True:
-        await asyncio.sleep(interval)
-        try:
-            await step()
-            failing = False
-            observe(LoopSucceeded(name, 0.0))
-        except Exception as error:
-            if not failing:
-                about = {"loop": name, "error": str(error)}
-                _log.warning("a loop of the hub failed", extra=about, exc_info=not isinstance(error, BrokerError))
-            failing = True
-            observe(LoopFailed(name, repr(error), _PAUSE_AFTER_FAILURE))
-            await asyncio.sleep(_PAUSE_AFTER_FAILURE)
 
 
 class Maintenance:

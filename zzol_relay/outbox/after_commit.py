@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import itertools
 import queue
 import threading
 import time
@@ -21,15 +20,15 @@ from typing import TypeVar
 
 from sqlalchemy.util.concurrency import await_, in_greenlet
 
+from zzol_relay.background.loops import LoopHealth
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.ordering import Mode, OutgoingEvent, channel_order, predecessor_done
 from zzol_relay.core.pauses import KnownPauses
-from zzol_relay.core.retry_policy import backoff
-from zzol_relay.core.telemetry import Deferred, LoopFailed, LoopSucceeded, Observer
+from zzol_relay.core.telemetry import Deferred, Observer
 from zzol_relay.database.outbox.poller.claims import ClaimStore
-from zzol_relay.database.servers.errors import log_failure
+from zzol_relay.database.servers.errors import outage_text
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.delivery import Delivery, DeliveryResult, SentRow
 from zzol_relay.settings import Settings
@@ -209,6 +208,7 @@ class AfterCommit:
     # The dispatcher
 
     def _run_dispatcher(self) -> None:
+        health = LoopHealth("dispatcher", _log, self._observe, pauses=(0.0, 0.0), explain=outage_text)
         while not self._stopping or self._repeats or not self._queue.empty():
             batch = self._next_batch()
             started = time.monotonic()
@@ -216,12 +216,13 @@ class AfterCommit:
                 if batch:
                     self._dispatch(batch)
             except Exception as error:
-                # The rows stay PENDING, so the poller will publish them.
-                log_failure(_log, "after-commit publishing failed; the poller will publish", error, rows=len(batch))
-                self._observe(LoopFailed("dispatcher", repr(error), 0.0))
+                # The rows stay PENDING, so the poller will publish them. Later commits must not wait, so do not pause.
+                health.failed(error, rows=len(batch))
                 self._finish(batch, "error")
-            self._open_connection()
-            self._observe(LoopSucceeded("dispatcher", time.monotonic() - started))
+                self._open_connection()
+            else:
+                self._open_connection()
+                health.succeeded(time.monotonic() - started)
 
     def _next_batch(self) -> list[_Waiting]:
         """Empty if there was nothing to do for a while."""
@@ -314,6 +315,7 @@ class AfterCommit:
     # The settler
 
     def _run_settler(self) -> None:
+        health = LoopHealth("settler", _log, self._observe, pauses=(0.1, 5.0), explain=outage_text)
         while not self._all_sent.is_set() or not self._unmarked.empty():
             rows = _take(self._unmarked, BATCH, self._settings.heartbeat_interval)
             if 0 < len(rows) < BATCH:
@@ -321,17 +323,14 @@ class AfterCommit:
                 self._all_sent.wait(GATHER_FOR)
                 rows += _take(self._unmarked, BATCH - len(rows), 0.0)
             started = time.monotonic()
-            for attempt in itertools.count(1):
+            while True:
                 try:
                     self._delivery.settle(self._token, rows, "after_commit")
                     break
                 except Exception as error:
-                    pause = backoff(attempt, 0.5, base=0.1, cap=5.0)
-                    self._observe(LoopFailed("settler", repr(error), pause))
-                    log_failure(_log, "could not mark published rows; trying again", error, rows=len(rows))
-                    if self._all_sent.wait(pause):
+                    if self._all_sent.wait(health.failed(error, rows=len(rows))):
                         return
-            self._observe(LoopSucceeded("settler", time.monotonic() - started))
+            health.succeeded(time.monotonic() - started)
 
 
 def _take(source: queue.SimpleQueue[T | None], most: int, timeout: float) -> list[T]:

@@ -5,20 +5,20 @@ It only saves time. If it fails, the regular poll finds the same rows.
 
 from __future__ import annotations
 
-import random
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
 
+from zzol_relay.background.loops import LoopHealth
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.pauses import KnownPauses
-from zzol_relay.core.retry_policy import backoff, rest_after
-from zzol_relay.core.telemetry import BinlogChanged, LoopFailed, LoopSucceeded, Observer
+from zzol_relay.core.retry_policy import rest_after
+from zzol_relay.core.telemetry import BinlogChanged, Observer
 from zzol_relay.database.outbox.binlog import BinlogReader
 from zzol_relay.database.outbox.wake_query import WakeQuery
 from zzol_relay.database.servers.connection import Database
-from zzol_relay.database.servers.errors import log_failure
+from zzol_relay.database.servers.errors import outage_text
 from zzol_relay.outbox.poller_lease import PollerLease
 from zzol_relay.settings import Settings
 
@@ -87,23 +87,18 @@ class Waker:
             thread.join(max(0.0, deadline - time.monotonic()))
 
     def _run(self, loop: str) -> None:
-        failures, reported = 0, 0.0
+        health = LoopHealth(loop, _log, self._observe, pauses=(0.5, 10.0), explain=outage_text)
+        reported = 0.0
         while not self._stopping.is_set():
             started = time.monotonic()
             try:
                 self.loops[loop]()
             except Exception as error:
-                failures += 1
-                pause = backoff(failures, random.random(), base=0.5, cap=10.0)
-                log_failure(_log, "a background loop failed; trying again", error, loop=loop, retry_in=round(pause, 3))
-                self._observe(LoopFailed(loop, repr(error), pause))
-                self._stopping.wait(pause)
+                self._stopping.wait(health.failed(error))
                 continue
-            if failures:
-                _log.info("a background loop works again", extra={"loop": loop, "failures": failures})
-            if failures or started - reported >= self._settings.heartbeat_interval:
-                failures, reported = 0, started
-                self._observe(LoopSucceeded(loop, time.monotonic() - started))
+            if health.failures or started - reported >= self._settings.heartbeat_interval:
+                reported = started
+                health.succeeded(time.monotonic() - started)
         if loop == "binlog":
             self._set_connected(False)
         else:

@@ -22,6 +22,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
+from zzol_relay.background.loops import LoopHealth
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError
 from zzol_relay.core.log import get_logger
@@ -186,21 +187,25 @@ class Shard(Generic[S]):
 
     async def run(self) -> None:
         """Look after the shard until cancelled."""
+        name, observe = f"projection {self._context.name}", self._context.observe
+        # No tracebacks: an error of a state's type may have causes that quote the state.
+        health = LoopHealth(name, _log, observe, pauses=(_RETRY, _ROUND), explain=repr)
         while True:
             self._wake.clear()
+            pause = _ROUND
             try:
                 await self._round()
                 self.error = None
+                health.recovered(key=self.key)
             except Exception as error:
-                text = f"{type(error).__name__}: {error}"
-                if type(error) is not type(self.error):
-                    _log.warning("cannot load or save a projection", extra={"key": self.key, "error": text})
-                self._context.observe(LoopFailed(f"projection {self._context.name}", text, _RETRY))
+                if isinstance(error, BrokerUnavailableError):
+                    pause = _RETRY
+                health.failed(error, retry_in=pause, key=self.key)
                 self.error = error
             self._round_done.set()
             self._round_done.clear()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_RETRY if isinstance(self.error, BrokerUnavailableError) else _ROUND):
+                async with asyncio.timeout(pause):
                     await self._wake.wait()
 
     async def hand_over(self) -> None:

@@ -21,9 +21,9 @@ from typing import Any
 
 from redis.exceptions import RedisError
 
+from zzol_relay.background.loops import LoopHealth
 from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.retry_policy import backoff
 from zzol_relay.settings import Settings
 from zzol_relay.streams.live.shard import LiveShard, SubscriptionState, stream_info
 from zzol_relay.streams.servers.async_client import Command, Connection, Connector, checked
@@ -130,7 +130,11 @@ class _Reader:
         self._timeout = readers.settings.redis_timeout
         self._connector = Connector(readers.settings.redis_url, timeout=self._timeout, key=key)
         self._connection: Connection | None = None
-        self._failures = 0
+        first, longest = readers.settings.reconnect_delay, readers.settings.reconnect_delay_max
+        # Each shard reports to observers under a name of its own.
+        self._health = LoopHealth(
+            "subscription", _log, lambda event: None, pauses=(first, min(longest, _MAX_RECONNECT_DELAY))
+        )
         # Shards that must be checked before the next read, and those whose regular check is due.
         self._unchecked: list[LiveShard] = []
         self._due: list[LiveShard] = []
@@ -247,19 +251,14 @@ class _Reader:
 
     def _answered(self) -> None:
         self.read_at = time.monotonic()
-        if self._failures:
-            self._failures = 0
-            _log.warning("reading the stream again", extra=self._log_fields())
+        if self._health.failures:
+            self._health.recovered(**self._log_fields())
 
     def _failed(self, error: str) -> float:
         """Report a failure. Returns the seconds until the next attempt."""
-        self._failures += 1
-        settings = self._readers.settings
-        cap = min(settings.reconnect_delay_max, _MAX_RECONNECT_DELAY)
-        pause = backoff(self._failures, random.random(), base=settings.reconnect_delay, cap=cap)
-        pause += random.random() * self._readers.spread
-        if self._failures == 1 and self.shards:
-            _log.warning("reading the stream failed", extra={**self._log_fields(), "error": error})
+        pause = self._health.pause_after(self._health.failures + 1) + random.random() * self._readers.spread
+        if self.shards:
+            self._health.failed(error, retry_in=pause, **self._log_fields())
         for shard in tuple(self.shards):
             shard.failed(error, pause)
         return pause

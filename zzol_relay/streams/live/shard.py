@@ -401,7 +401,7 @@ class LiveShard:
         if shard.verdict == "restart":
             self._lost(loss)
         else:
-            _log.error("Redis lost entries; reading the shard again", extra={"key": self.key, "reason": loss.reason})
+            _log.warning("Redis lost entries; reading the shard again", extra={"key": self.key, "reason": loss.reason})
             self._report(loss)
         if unread > 0:
             self._missed(unread)
