@@ -340,9 +340,9 @@ class Relay:
         it store ``event.entry_id`` with the state, and return ``Snapshot(state, entry_id)`` from ``read``.
         """
         process = self._process
-        stream = self._stream(channel.partition(":")[0])
+        keys = process.streams.keys_of(self._stream(channel.partition(":")[0]).name)
         engine = process.database.engine if isinstance(process.engine, str) else process.engine
-        return await take_snapshot(engine, process.database.tables, self.settings, stream, channel, read, consumer)
+        return await take_snapshot(engine, process.database.tables, self.settings, keys, channel, read, consumer)
 
     def consumer(
         self,

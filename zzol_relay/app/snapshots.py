@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from sqlalchemy import Connection, Engine
@@ -15,9 +15,9 @@ from zzol_relay.database.hub.snapshots import Reading, read_at_one_moment
 from zzol_relay.database.servers.pools import protect_pool
 from zzol_relay.database.tables import Tables
 from zzol_relay.hub.recovery import Snapshot
-from zzol_relay.settings import Settings, Stream
+from zzol_relay.settings import Settings
 from zzol_relay.streams.hub.history import handled_until
-from zzol_relay.streams.keys import shard_of, stream_key
+from zzol_relay.streams.keys import key_among
 
 __all__ = ["take_snapshot"]
 
@@ -26,11 +26,13 @@ async def take_snapshot(
     engine: Engine | AsyncEngine,
     tables: Tables,
     settings: Settings,
-    stream: Stream,
+    keys: Sequence[str],
     channel: str,
     read: Callable[[Session], Any],
     consumer: str | None,
 ) -> Snapshot:
+    """``keys`` are those of the channel's stream."""
+
     def read_all(connection: Connection) -> Reading:
         return read_at_one_moment(connection, tables, channel, consumer, read)
 
@@ -39,8 +41,7 @@ async def take_snapshot(
         return Snapshot(reading.state, sequence=reading.recorded)
 
     # Ask Redis first: a consumer commits before it acknowledges, so the tables then have all that it has acknowledged.
-    key = stream_key(settings.key_prefix, stream.name, shard_of(channel, stream.shards))
-    acknowledged = await handled_until(settings, key, consumer)
+    acknowledged = await handled_until(settings, key_among(keys, channel), consumer)
     reading = await _with_connection(engine, read_all)
     if isinstance(reading.state, Snapshot):
         # The sequence too, because a repair gives new entry ids to events that the consumer has handled.

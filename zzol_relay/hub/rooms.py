@@ -28,7 +28,7 @@ from zzol_relay.hub.room import Room
 from zzol_relay.hub.shard import NotedEpoch, Shard
 from zzol_relay.hub.turns import Turns
 from zzol_relay.streams.entry import Entry
-from zzol_relay.streams.keys import shard_of
+from zzol_relay.streams.keys import key_among
 from zzol_relay.streams.live.subscription import Feed, Loss, Subscription
 
 __all__ = ["Room", "Rooms"]
@@ -124,8 +124,7 @@ class Rooms:
             raise RefusedError(
                 "unknown channel: write stream:key, with a stream of this hub", ErrorCode.UNKNOWN_CHANNEL
             )
-        keys = self._keys[stream]
-        return self._shards[keys[shard_of(channel, len(keys))]]
+        return self._shards[key_among(self._keys[stream], channel)]
 
     @asynccontextmanager
     async def visit(self, channel: str, epoch: str = "") -> AsyncIterator[Room]:

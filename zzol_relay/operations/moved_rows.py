@@ -15,7 +15,7 @@ from zzol_relay.database.app.layouts import LayoutStore
 from zzol_relay.database.operations.resharding import ReshardStore
 from zzol_relay.database.outbox.losses.verification import VerificationStore
 from zzol_relay.database.servers.connection import Database
-from zzol_relay.streams.keys import logical_stream, shard_of
+from zzol_relay.streams.keys import key_among, logical_stream
 from zzol_relay.streams.operations.resharding.shards import ShardMover
 
 __all__ = ["update_moved_rows"]
@@ -50,7 +50,7 @@ def update_moved_rows(
         }
         by_shard: dict[str, list[tuple[int, str]]] = {}
         for id_, channel, event_id in store.events(rows):
-            key = keys[shard_of(channel if ":" in channel else event_id, len(keys))]
+            key = key_among(keys, channel if ":" in channel else event_id)
             by_shard.setdefault(key, []).append((id_, event_id))
         places = {}
         for key, events in by_shard.items():

@@ -22,7 +22,7 @@ from zzol_relay.database.operations.republish import PublishedRow, RepublishStor
 from zzol_relay.database.outbox.losses.reports import DataLoss, LossStore
 from zzol_relay.operations.dead_letters import process_user
 from zzol_relay.settings import Settings
-from zzol_relay.streams.keys import shard_of, stream_keys
+from zzol_relay.streams.keys import key_among, stream_keys
 from zzol_relay.streams.outbox.outcome import EntryState, OutcomeKind
 from zzol_relay.streams.outbox.publisher import OutboxPublisher
 from zzol_relay.streams.outbox.verification import Verifier
@@ -256,7 +256,7 @@ def _is_in_its_shard(row: PublishedRow, keys: Mapping[str, Sequence[str]]) -> bo
     present = keys.get(stream)
     if not present or present[0].partition(":{")[0] != row.stream_key.partition(":{")[0]:
         return True
-    return row.stream_key == present[shard_of(row.channel, len(present))] if key else row.stream_key in present
+    return row.stream_key == key_among(present, row.channel) if key else row.stream_key in present
 
 
 def _utc(name: str, moment: datetime) -> datetime:

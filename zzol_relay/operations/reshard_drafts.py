@@ -22,7 +22,7 @@ from zzol_relay.database.operations.resharding import ReshardStore, Unsent
 from zzol_relay.database.outbox.losses.verification import VerificationStore
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.settings import Settings
-from zzol_relay.streams.keys import shard_of
+from zzol_relay.streams.keys import key_among
 from zzol_relay.streams.operations.resharding.entry_mover import EntryMover
 from zzol_relay.streams.operations.resharding.shards import Plan, ShardMover, ShardView, States
 from zzol_relay.streams.servers.cluster import Servers
@@ -270,11 +270,11 @@ class Drafts:
         change, names = self._change, self._names(self._change.old)
         homes: list[dict[str, dict[str, str]]] = [{name: {} for name in names} for _ in change.new]
         for name in names:
-            for index, key in enumerate(change.old):
+            for key in change.old:
                 for each, state in self._redis.states(key, name).items():
                     channel = f"{change.stream}:{each}"
-                    home = homes[shard_of(channel, len(homes))][name]
-                    if each not in home or shard_of(channel, len(change.old)) == index:
+                    home = key_among(homes, channel)[name]
+                    if each not in home or key_among(change.old, channel) == key:
                         home[each] = state
         return {key: homes[index] if index < len(homes) else {} for index, key in enumerate(change.all)}
 

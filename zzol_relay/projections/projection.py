@@ -24,7 +24,7 @@ from zzol_relay.projections.states import Apply, Change
 from zzol_relay.projections.timers import Timer, Timers
 from zzol_relay.settings import Stream
 from zzol_relay.streams.entry import Entry
-from zzol_relay.streams.keys import shard_of
+from zzol_relay.streams.keys import key_among
 from zzol_relay.streams.live.subscription import Feed, Loss, Subscription
 from zzol_relay.streams.projections.store import ProjectionStore
 
@@ -268,7 +268,7 @@ class Projection(Mapping[str, S]):
     # Called by the subscription and the shards
 
     def _find_shard(self, key: str) -> Shard[S]:
-        return self._shards[self._keys[shard_of(f"{self._feed.stream}:{key}", len(self._keys))]]
+        return self._shards[key_among(self._keys, f"{self._feed.stream}:{key}")]
 
     def _follow(self) -> None:
         """Take the stream's present shards. Each loads its snapshot, and shows the former states until then."""

@@ -11,20 +11,32 @@ import functools
 import itertools
 import re
 import zlib
+from collections.abc import Sequence
+from typing import TypeVar
 
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS as SLOTS
 from redis.crc import key_slot
 
-__all__ = ["ShardKeys", "logical_stream", "shard_of", "stream_key", "stream_keys"]
+__all__ = ["ShardKeys", "key_among", "logical_stream", "shard_of", "stream_key", "stream_keys"]
+
+T = TypeVar("T")
 
 _STREAM_KEY = re.compile(r"(?P<prefix>[^{}]+):\{(?P<stream>[^{}]+):(?P<shard>\d+)(\.\d+)?\}\Z")
 _CELLS = 64
 """A shard's slot is within this fraction of all slots from the best place."""
 
 
+def key_among(keys: Sequence[T], partition: str) -> T:
+    """Of the ``keys`` of a stream's shards, that of a channel. It is the same in every process, version and machine.
+
+    ``partition`` is the channel, or the id of an event that has no order. ``procedures.sql`` computes the same.
+    """
+    return keys[zlib.crc32(partition.encode()) % len(keys)] if len(keys) > 1 else keys[0]
+
+
 def shard_of(partition: str, shards: int) -> int:
-    """The shard of a channel. It is the same in every process, version and machine."""
-    return zlib.crc32(partition.encode()) % shards if shards > 1 else 0
+    """The number of a channel's shard."""
+    return key_among(range(shards), partition)
 
 
 def stream_key(prefix: str, stream: str, shard: int) -> str:

@@ -10,7 +10,7 @@ from zzol_relay.core.events import Event
 from zzol_relay.core.log import get_logger
 from zzol_relay.settings import Stream
 from zzol_relay.streams.direct.keys import DirectKeys
-from zzol_relay.streams.keys import shard_of, stream_keys
+from zzol_relay.streams.keys import key_among, stream_keys
 
 __all__ = ["KnownLayouts"]
 
@@ -56,7 +56,7 @@ class KnownLayouts(Mapping[str, Stream]):
         keys = self._keys.get(event.stream)
         if keys is None:
             return None
-        return keys[shard_of(event.partition, len(keys))] if len(keys) > 1 else keys[0]
+        return key_among(keys, event.partition) if len(keys) > 1 else keys[0]
 
     def corrected(self, event: Event, key: str) -> str:
         """The key that an event belongs to now, if it was recorded with ``key``. Keys with another prefix stay."""

@@ -16,6 +16,7 @@ from zzol_relay.settings import Settings
 from zzol_relay.streams import scripts
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.epochs import epoch_command
+from zzol_relay.streams.info import group_infos, member_infos
 from zzol_relay.streams.keys import ShardKeys
 from zzol_relay.streams.operations.diagnostics import GroupLag, group_lag
 from zzol_relay.streams.servers.async_client import AsyncClient, Command
@@ -230,10 +231,8 @@ class Group:
 
     async def forget_names(self, idle: float) -> None:
         """Delete member names that nobody leases, that have nothing pending, and were idle for ``idle`` seconds."""
-        for raw in await self._execute("XINFO", "CONSUMERS", self.key, self.name) or ():
-            info = dict(zip(raw[::2], raw[1::2], strict=True))
-            name = info[b"name"].decode()
-            if name != self.member and not info[b"pending"] and info[b"idle"] >= idle * 1000:
+        for name, member in member_infos(await self._execute("XINFO", "CONSUMERS", self.key, self.name)).items():
+            if name != self.member and not member.pending and member.idle_ms >= idle * 1000:
                 await self._names(name, "forget", self.name, name)
 
     async def close(self) -> None:
@@ -247,9 +246,8 @@ class Group:
 
     async def _positions(self) -> dict[str, str]:
         """By group, the last entry that it has read."""
-        groups = await self._execute("XINFO", "GROUPS", self.key) or ()
-        infos = (dict(zip(raw[::2], raw[1::2], strict=True)) for raw in groups)
-        return {info[b"name"].decode(errors="replace"): info[b"last-delivered-id"].decode() for info in infos}
+        groups = group_infos(await self._execute("XINFO", "GROUPS", self.key))
+        return {name: group.last_read for name, group in groups.items()}
 
     async def _in_this_life(self, *commands: Command, life: str | None = None) -> list[Any]:
         expected = self.life if life is None else life

@@ -19,7 +19,7 @@ from zzol_relay.core.events import Event, attribute_fields, encode_data, entry_f
 from zzol_relay.core.ordering import Mode
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams import scripts
-from zzol_relay.streams.keys import ShardKeys
+from zzol_relay.streams.keys import ShardKeys, key_among
 from zzol_relay.streams.layouts import KnownLayouts
 from zzol_relay.streams.servers.errors import describe, error_code, is_outage
 
@@ -92,7 +92,7 @@ class DirectCommands:
         self._admit(stream.name)
         event = self._complete(event)
         partition, fields = event.partition, entry_fields(event, data, self._settings.source)
-        key = self.keys.of(stream.name, partition)
+        key = key_among(self.keys.by_stream[stream.name], partition)
         return event, Prepared(stream, partition, key, fields, len(data), str(event.event_id) if once else "")
 
     def prepare_json(self, channel: str, type: str, data: bytes) -> Prepared:
@@ -108,11 +108,11 @@ class DirectCommands:
         id_, time = id_and_time()
         fields = attribute_fields(id_, time, channel, type, settings.source)
         fields += ("data", data)
-        return Prepared(stream, channel, self.keys.of(stream.name, channel), fields, len(data))
+        return Prepared(stream, channel, key_among(self.keys.by_stream[stream.name], channel), fields, len(data))
 
     def locate(self, prepared: Prepared) -> None:
         """Choose its shard again, because their number may have changed."""
-        prepared.key = self.keys.of(prepared.stream.name, prepared.partition)
+        prepared.key = key_among(self.keys.by_stream[prepared.stream.name], prepared.partition)
 
     def _stream(self, name: str) -> Stream:
         stream = self._streams.get(name)

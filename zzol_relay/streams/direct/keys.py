@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 
 from zzol_relay.core.log import get_logger
-from zzol_relay.streams.keys import shard_of, stream_keys
+from zzol_relay.streams.keys import stream_keys
 
 __all__ = ["DirectKeys"]
 
@@ -39,10 +39,6 @@ class DirectKeys:
 
     def is_stale(self) -> bool:
         return time.monotonic() > self._fresh_until
-
-    def of(self, stream: str, partition: str) -> str:
-        keys = self.by_stream[stream]
-        return keys[shard_of(partition, len(keys))] if len(keys) > 1 else keys[0]
 
     def check(self) -> None:
         """Take the numbers that Redis has. Raises ``RedisError`` if it does not answer."""

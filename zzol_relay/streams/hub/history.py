@@ -18,6 +18,7 @@ from zzol_relay.settings import Settings
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.epochs import epoch_command
 from zzol_relay.streams.hub.quiet_channels import quiet_until, read_note, write_notes
+from zzol_relay.streams.info import group_infos, stream_info
 from zzol_relay.streams.keys import ShardKeys
 from zzol_relay.streams.servers.async_client import AsyncClient
 from zzol_relay.streams.servers.errors import describe
@@ -255,10 +256,10 @@ class HistoryReader(Generic[T]):
         epoch = raw_epoch.decode()
         if info is None:
             return epoch, _State((0, 0), (0, 0))
-        known = dict(zip(info[::2], info[1::2], strict=True))
-        last, first = entry_order(known[b"last-generated-id"].decode()), known[b"first-entry"]
-        kept_behind = _before(entry_order(first[0].decode())) if first else last
-        if known.get(b"entries-added") != known[b"length"]:
+        stream = stream_info(info)
+        last = entry_order(stream.last)
+        kept_behind = _before(entry_order(stream.first)) if stream.first else last
+        if stream.added != stream.length:
             return epoch, _State(last, kept_behind)
         return epoch, _State(last, kept_behind, entry_order(moved.decode()) if moved else (0, 0))
 
@@ -290,14 +291,10 @@ async def handled_until(settings: Settings, key: str, consumer: str) -> str:
     client = AsyncClient(settings.redis_url, timeout=settings.redis_timeout, key=key)
     try:
         (groups,) = await client.run(("XINFO", "GROUPS", key))
-        for fields in groups or ():
-            group = dict(zip(fields[::2], fields[1::2], strict=True))
-            if group[b"name"].decode() == consumer:
-                ((_, oldest_pending, *_),) = await client.run(("XPENDING", key, consumer))
-                if oldest_pending is None:
-                    return str(group[b"last-delivered-id"].decode())
-                return _text(_before(entry_order(oldest_pending.decode())))
-        return "0-0"
+        if (group := group_infos(groups).get(consumer)) is None:
+            return "0-0"
+        ((_, oldest_pending, *_),) = await client.run(("XPENDING", key, consumer))
+        return group.last_read if oldest_pending is None else _text(_before(entry_order(oldest_pending.decode())))
     finally:
         client.close()
 

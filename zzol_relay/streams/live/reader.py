@@ -1,6 +1,6 @@
 """Reads the new entries of many shards over one connection, with one blocking XREAD for all of them.
 
-XREAD cannot span the slots of a cluster, so there each shard has a connection of its own. ``live_shard`` decides what
+XREAD cannot span the slots of a cluster, so there each shard has a connection of its own. ``shard`` decides what
 the replies mean. This module keeps three rules for it:
 
 - Each shard is checked on each new connection before it is read, and every few seconds after that.
@@ -25,7 +25,8 @@ from zzol_relay.background.loops import LoopHealth
 from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.log import get_logger
 from zzol_relay.settings import Settings
-from zzol_relay.streams.live.shard import LiveShard, SubscriptionState, stream_info
+from zzol_relay.streams.info import stream_info
+from zzol_relay.streams.live.shard import LiveShard, SubscriptionState
 from zzol_relay.streams.servers.async_client import Command, Connection, Connector, checked
 from zzol_relay.streams.servers.cluster import cluster_url
 from zzol_relay.streams.servers.errors import describe, error_code
@@ -173,7 +174,7 @@ class _Reader:
         except (RedisError, OSError) as error:
             _log.warning("cannot ask for the stream's end", extra={"key": keys[0], "error": describe(error)})
             return {}
-        return {key: stream_info(info)[0] for key, info in zip(keys, infos, strict=True)}
+        return {key: stream_info(info).last for key, info in zip(keys, infos, strict=True)}
 
     async def _run(self) -> None:
         await asyncio.sleep(0)  # An eager task begins before the first shard is added.

@@ -4,7 +4,7 @@ We know our position, so we go on there after a reconnect. If Redis comes back e
 means nothing. Then we read the shard again from its beginning and leave out what we have delivered before.
 
 Each such loss begins a new epoch of the shard (``epochs.lua``), even if another process notices it first.
-``live_reader`` asks for the epoch after every read. So we report a loss before we deliver anything that came after it.
+``reader`` asks for the epoch after every read. So we report a loss before we deliver anything that came after it.
 The same holds for entries that were trimmed before we read them.
 """
 
@@ -30,11 +30,12 @@ from zzol_relay.core.telemetry import (
 )
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.epochs import LOSS_REASONS, epoch_command
+from zzol_relay.streams.info import stream_info
 from zzol_relay.streams.keys import ShardKeys
 from zzol_relay.streams.live.seen_events import SeenEvents
 from zzol_relay.streams.servers.async_client import Command
 
-__all__ = ["DeliveredEntries", "LiveShard", "SubscriptionState", "stream_info"]
+__all__ = ["DeliveredEntries", "LiveShard", "SubscriptionState"]
 
 _log = get_logger("zzol_relay.subscription")
 
@@ -413,16 +414,3 @@ class LiveShard:
         late = shard.trimmed and lost_to < first and 0 < retention_ms < entry_order(shard.last)[0] - lost_to
         comparable = shard.birth == self._birth and self.counted is not None
         return max(shard.trimmed - (self.counted or 0) if comparable else 0, 1 if late else 0)
-
-
-def stream_info(info: Any) -> tuple[str, int | None, int, str]:
-    """The last id of a stream, how many entries it ever had (unknown before Redis 7.0), how many it has, and the id of
-    the first ('' if there is none)."""
-    stream = {} if info is None else dict(zip(info[::2], info[1::2], strict=True))
-    first = stream.get(b"first-entry")
-    return (
-        stream.get(b"last-generated-id", b"0-0").decode(),
-        stream.get(b"entries-added", 0 if info is None else None),
-        stream.get(b"length", 0),
-        first[0].decode() if first else "",
-    )

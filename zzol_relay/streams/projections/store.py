@@ -14,9 +14,9 @@ from zzol_relay.settings import Settings
 from zzol_relay.streams import scripts
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.epochs import epoch_command
+from zzol_relay.streams.info import stream_info
 from zzol_relay.streams.keys import ShardKeys
 from zzol_relay.streams.live.seen_events import SeenEvents
-from zzol_relay.streams.live.shard import stream_info
 from zzol_relay.streams.servers.async_client import AsyncClient
 from zzol_relay.streams.servers.cluster import cluster_url
 

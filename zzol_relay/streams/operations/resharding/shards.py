@@ -19,6 +19,7 @@ from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.streams import scripts
 from zzol_relay.streams.epochs import epoch_command
+from zzol_relay.streams.info import group_infos
 from zzol_relay.streams.keys import ShardKeys
 from zzol_relay.streams.projections.store import Header
 from zzol_relay.streams.servers.cluster import Servers
@@ -105,8 +106,8 @@ class ShardMover:
         if kind != "none":
             (newest, trimmed), groups = self.ask(key, ("EVAL", _COUNTS, 1, key), ("XINFO", "GROUPS", key))
         done = {
-            group["name"]: not group["pending"] and entry_order(group["last-delivered-id"]) >= entry_order(newest)
-            for group in map(_by_name, groups)
+            name: not group.pending and entry_order(group.last_read) >= entry_order(newest)
+            for name, group in group_infos(groups).items()
         }
         plans = (msgspec.json.decode(plan, type=Plan) if plan else None for plan in (drafted, installed))
         return ShardView(epoch, last_id, newest, bool(trimmed), done, *plans)
@@ -155,7 +156,8 @@ class ShardMover:
 
     def states(self, key: str, projection: str) -> dict[str, str]:
         """The saved states, by the key of their channel."""
-        fields = _by_name(self.ask(key, ("HGETALL", key + _PROJECTION + projection))[0])
+        (reply,) = self.ask(key, ("HGETALL", key + _PROJECTION + projection))
+        fields = dict(zip(reply[::2], reply[1::2], strict=True))
         return {name.removeprefix("state:"): state for name, state in fields.items() if name.startswith("state:")}
 
     def draft(self, key: str, plan: Plan, states: States | None, end: str) -> None:
@@ -237,7 +239,3 @@ def broker_errors(servers: Servers) -> Iterator[None]:
 
 def _ready(key: str) -> str:
     return f"{key}{DRAFT}:ready"
-
-
-def _by_name(reply: Sequence[Any]) -> dict[str, Any]:
-    return dict(zip(reply[::2], reply[1::2], strict=True))
