@@ -17,7 +17,7 @@ extensions = ["myst_parser", "sphinx.ext.autodoc"]
 exclude_patterns = ["examples"]
 suppress_warnings = ["misc.highlighting_failure"]  # code with "…" in it, and Redis commands
 myst_heading_anchors = 4
-myst_enable_extensions = ["attrs_inline", "colon_fence"]
+myst_enable_extensions = ["attrs_inline", "colon_fence", "tasklist"]
 
 autodoc_default_options = {"members": True}
 autodoc_type_aliases = {"Observer": "Observer"}
