@@ -31,10 +31,10 @@ _Cleanup = Callable[[], tuple[int, float]]
 
 def _run(services: Services, options: Options) -> Findings:
     rounds = options.rounds or options.choose(1, 5)
-    seconds_alone = options.choose(0.5, 8.0)
+    seconds_alone = options.choose(0.1, 8.0)
     # Each round deletes the rows of two days: once in another process, and once in this one.
     days = 2 * rounds
-    rows_per_day = (options.events or options.choose(1_000, 1_000_000)) // days
+    rows_per_day = (options.events or options.choose(200, 1_000_000)) // days
     engine = services.engine
     tables = create_tables(engine)
     for day in range(days, 0, -1):

@@ -218,9 +218,9 @@ def _throughput(variant: _BusinessRow, count: int) -> float:
 
 
 def _run(services: Services, options: Options) -> Findings:
-    rounds = options.rounds or options.choose(2, 24)
-    count, threaded_count = options.choose((5, 16), (100, 800))
-    threaded_rounds = max(1, rounds // 3)
+    rounds = options.rounds or options.choose(1, 24)
+    count, threaded_count = options.choose((3, 8), (100, 800))
+    threaded_rounds, warmup = max(1, rounds // 3), options.choose(0, 1)
     engine = services.engine
     _Base.metadata.create_all(engine)
     create_tables(engine)
@@ -245,11 +245,14 @@ def _run(services: Services, options: Options) -> Findings:
             variants["outbox_row_mysqldb"] = _OutboxRow(mysqldb, plain)
             variants["relay_mysqldb"] = _WithRelay(mysqldb, relay_on(mysqldb))
         times = interleave(
-            {name: functools.partial(_latencies, variant, count) for name, variant in variants.items()}, rounds=rounds
+            {name: functools.partial(_latencies, variant, count) for name, variant in variants.items()},
+            rounds=rounds,
+            warmup=warmup,
         )
         rates = interleave(
             {name: functools.partial(_throughput, variant, threaded_count) for name, variant in variants.items()},
             rounds=threaded_rounds,
+            warmup=warmup,
         )
         counters = relay.status().counters
     p50 = {name: [statistics.median(one) for one in each] for name, each in times.items()}

@@ -174,7 +174,7 @@ def _run(services: Services, options: Options) -> Findings:
     rounds = options.rounds or options.choose(1, 7)
     engine = services.engine
     tables = create_tables(engine)
-    backlog = _Backlog(engine, tables, services.redis_url, options.events or options.choose(400, 5_000))
+    backlog = _Backlog(engine, tables, services.redis_url, options.events or options.choose(120, 5_000))
     bare = _BareConsumer(engine, tables, services.redis_url)
     settings = Settings.load({}, redis_url=services.redis_url)
 

@@ -34,8 +34,6 @@ __all__ = ["BENCHMARK"]
 
 _SHARDS = 4
 _CHANNELS = 50
-_WORKERS = 4
-_PRODUCERS = 4
 _START_TIMEOUT = 180.0
 _ROLLED_BACK = 0.02
 _LOCK_ERRORS = (1213, 1205)
@@ -47,11 +45,15 @@ _SEED = 20_260_101
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Size:
-    """``timeout`` is for the producers, and then again for the workers, in seconds."""
+    """``timeout`` is for the producers, and then again for the workers, in seconds.
+
+    There are so many ``processes`` of producers, and as many of workers.
+    """
 
     events: int
     backlog: int
     timeout: float
+    processes: int
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -71,16 +73,16 @@ class _RolledBackError(Exception):
 
 def _run(services: Services, options: Options) -> Findings:
     rounds = options.rounds or options.choose(1, 2)
-    size = options.choose(_Size(600, 1_000, 20.0), _Size(20_000, 10_000, 90.0))
+    size = options.choose(_Size(200, 200, 20.0, 2), _Size(20_000, 10_000, 90.0, 4))
     bench = _Contention(services, size)
     steady = interleave({"steady": bench.steady}, rounds=rounds, warmup=0)["steady"]
     rates = {"steady": [one.per_s for one in steady]} | interleave(
         {
             "record_only": bench.record_only,
             "drain_1": lambda: bench.drain(1, _CHANNELS),
-            "drain_4": lambda: bench.drain(_WORKERS, _CHANNELS),
+            "drain_4": lambda: bench.drain(size.processes, _CHANNELS),
             "drain_many_1": lambda: bench.drain(1, size.backlog // 10),
-            "drain_many_4": lambda: bench.drain(_WORKERS, size.backlog // 10),
+            "drain_many_4": lambda: bench.drain(size.processes, size.backlog // 10),
         },
         rounds=rounds,
         warmup=0,
@@ -98,8 +100,8 @@ def _run(services: Services, options: Options) -> Findings:
             "events_per_round": size.events,
             "channels": _CHANNELS,
             "shards": _SHARDS,
-            "workers": _WORKERS,
-            "producers": _PRODUCERS,
+            "workers": size.processes,
+            "producers": size.processes,
             "backlog_rows": size.backlog,
             "relay_mode": "hybrid",
             "seed": _SEED,
@@ -142,7 +144,7 @@ class _Contention:
         """Producers and workers at the same time."""
         self._reset()
         with Processes() as workers, Processes() as producers:
-            workers.start(_WORKERS, _worker, self._services.database_url, self._services.redis_url)
+            workers.start(self._size.processes, _worker, self._services.database_url, self._services.redis_url)
             self._start_producers(producers, "hybrid")
             workers.receive(_START_TIMEOUT)
             producers.receive(_START_TIMEOUT)
@@ -202,8 +204,8 @@ class _Contention:
     def _start_producers(self, producers: Processes, mode: str) -> None:
         self._round += 1
         producers.start(
-            _PRODUCERS, _producer, self._services.database_url, self._services.redis_url, mode,
-            self._size.events // _PRODUCERS, self._size.timeout, _SEED + 100 * self._round,
+            self._size.processes, _producer, self._services.database_url, self._services.redis_url, mode,
+            self._size.events // self._size.processes, self._size.timeout, _SEED + 100 * self._round,
         )  # fmt: skip
 
     def _reset(self) -> None:

@@ -50,7 +50,7 @@ class _Size:
 
 
 _FULL = _Size(rows=1_000_000, dead=10_000, repeats=20, rounds=8, commit_seconds=5.0, drained=20_000)
-_QUICK = _Size(rows=2_000, dead=200, repeats=1, rounds=1, commit_seconds=0.3, drained=200)
+_QUICK = _Size(rows=2_000, dead=120, repeats=1, rounds=1, commit_seconds=0.1, drained=200)
 
 
 class _Dashboard:
@@ -180,7 +180,7 @@ def _fill(engine: Engine, tables: Tables, size: _Size) -> None:
             connection.execute(text(statement))
 
 
-def _requests(dashboard: _Dashboard) -> dict[str, Callable[[], float]]:
+def _requests(dashboard: _Dashboard, quick: bool) -> dict[str, Callable[[], float]]:
     """A function for each kind of request, which returns its milliseconds."""
     first_page = "/dead-letters?order=newest"
     event_id = re.findall(r'name="id" value="([^"]+)"', dashboard.get(first_page))[0]
@@ -212,7 +212,7 @@ def _requests(dashboard: _Dashboard) -> dict[str, Callable[[], float]]:
 
     def fresh_overview() -> float:
         # The dashboard reads its figures at most every three seconds.
-        time.sleep(3.05)
+        time.sleep(0 if quick else 3.05)
         return dashboard.time("/")
 
     form = [("do", "replay-matching"), ("error", "shard 3")]
@@ -245,7 +245,7 @@ def _run(services: Services, options: Options) -> Findings:
     with contextlib.closing(_Dashboard(services)) as dashboard, work.relay:
         for number in range(2 * size.dead):
             work.relay.publish_sync(f"room:T{number % 100}", "tap", number)
-        for name, request in _requests(dashboard).items():
+        for name, request in _requests(dashboard, options.quick).items():
             request()
             before = _rows_read(engine)
             took = [request() for _ in range(repeats)]
@@ -275,7 +275,7 @@ def _run(services: Services, options: Options) -> Findings:
                 name: what,
                 f"{name}_watched": functools.partial(with_dashboard, what),
             }
-            samples |= interleave(both, rounds=options.rounds or size.rounds)
+            samples |= interleave(both, rounds=options.rounds or size.rounds, warmup=options.choose(0, 1))
     variants |= {name: {"median_ms": statistics.median(each)} for name, each in samples.items()}
     return Findings(
         settings=dataclasses.asdict(size),

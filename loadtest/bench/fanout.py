@@ -40,8 +40,8 @@ _SERVERS: dict[str, tuple[Callable[..., None], Dialect]] = {
 
 def _run(services: Services, options: Options) -> Findings:
     rounds = options.rounds or options.choose(1, 3)
-    seconds = options.seconds or options.choose(0.5, 10.0)
-    count, rooms, messages = options.choose((50, 5, 1_000), (500, 50, 10_000))
+    seconds = options.seconds or options.choose(0.1, 10.0)
+    count, rooms, messages = options.choose((20, 5, 200), (500, 50, 10_000))
     found: dict[str, list[dict[str, float]]] = {name: [] for name in _SERVERS}
     with redis.Redis.from_url(services.redis_url) as admin:
         for _ in range(rounds):
@@ -98,7 +98,7 @@ def measure(
         players.start(1, clients, port, count, rooms, 0, dialect)
         players.receive(60.0)
         # Let the garbage of the handshakes go, because we want the memory of idle connections.
-        time.sleep(1.0)
+        time.sleep(min(seconds, 1.0))
         after = server_usage(server)
 
         def deliver(messages: int, rate: float) -> dict[str, float]:

@@ -45,8 +45,8 @@ def _polls(engine: Engine, prefix: str, published: int, waiting: int, count: int
 
 
 def _run(services: Services, options: Options) -> Findings:
-    rounds = options.rounds or options.choose(2, 20)
-    published = options.events or options.choose(2_000, 1_000_000)
+    rounds = options.rounds or options.choose(1, 20)
+    published = options.events or options.choose(500, 1_000_000)
     waiting, count = published * 3 // 10, options.choose(20, 200)
     times = interleave(
         {

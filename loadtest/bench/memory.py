@@ -28,7 +28,7 @@ _MIB = 1024 * 1024
 
 def _run(services: Services, options: Options) -> Findings:
     rounds = options.rounds or 1
-    rows = Rows(options.events or options.choose(3_000, 1_000_000), Status.PENDING)
+    rows = Rows(options.events or options.choose(1_000, 1_000_000), Status.PENDING)
     tables = create_tables(services.engine)
     found: list[dict[str, float]] = []
     with redis.Redis.from_url(services.redis_url) as admin:

@@ -111,8 +111,8 @@ def _run(services: Services, options: Options) -> Findings:
 
     The second scatters by several per cent on a machine that others use, so the aims are about the first.
     """
-    rounds = options.rounds or options.choose(2, 30)
-    commits, rows = options.choose((20, 500), (200, 5_000))
+    rounds = options.rounds or options.choose(1, 30)
+    commits, rows = options.choose((5, 50), (200, 5_000))
     work = _Work(services, services.engine, create_tables(services.engine))
     samples: dict[str, list[float]] = {}
     shares: dict[str, list[float]] = {}

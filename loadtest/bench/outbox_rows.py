@@ -47,6 +47,7 @@ def add_rows(engine: Engine, tables: Tables, rows: Rows) -> None:
     """Add these rows and their channels, in the order in which they are due."""
     outbox, prefix = tables.outbox.name, secrets.token_hex(8)
     keys = ", ".join(f"'{key}'" for key in stream_keys("zzol", "room", rows.shards))
+    places = range(len(str(min(rows.count, _TRANSACTION) - 1)))
     insert = text(
         f"INSERT INTO {outbox} (event_id, stream_key, channel, sequence, prev_sequence,"
         " event_type, schema_version, payload, occurred_at, status, retry_count, due_at, claim_token, replays,"
@@ -61,8 +62,8 @@ def add_rows(engine: Engine, tables: Tables, rows: Rows) -> None:
         " FROM (SELECT n, (n MOD (:channels * :each)) DIV :channels AS place,"
         " CONCAT(:name, LPAD(n DIV (:channels * :each) * :channels + n MOD :channels, 8, '0')) AS room,"
         " :now + INTERVAL :age SECOND + INTERVAL n MICROSECOND AS at FROM"
-        f" (SELECT :start + {' + '.join(f'{10**i} * d{i}.d' for i in range(5))} AS n FROM"
-        f" {', '.join(f'{_DIGITS} d{i}' for i in range(5))}) numbers WHERE n < :stop ORDER BY n) made"
+        f" (SELECT :start + {' + '.join(f'{10**i} * d{i}.d' for i in places)} AS n FROM"
+        f" {', '.join(f'{_DIGITS} d{i}' for i in places)}) numbers WHERE n < :stop ORDER BY n) made"
     )
     with engine.begin() as connection:
         now = connection.execute(text("SELECT UTC_TIMESTAMP(6)")).scalar_one()

@@ -82,7 +82,7 @@ async def _one_by_one(publish: Callable[[int], Awaitable[object]]) -> list[float
 
 def _run(services: Services, options: Options) -> Findings:
     """One process with one event loop publishes to one shard."""
-    rounds = options.rounds or options.choose(2, 15)
+    rounds = options.rounds or options.choose(1, 15)
     count = options.choose(400, 20_000)
     # Never started, because the database has no part in it.
     settings = Settings.load({}, redis_url=services.redis_url, source="bench")

@@ -9,6 +9,7 @@ import typer
 from typer import Option
 
 from loadtest.harness.commands import console_for, exit_on_errors, write_json
+from loadtest.harness.machine import machine_line
 from loadtest.rivals import to_clients, to_stream
 from loadtest.rivals.installed import INSTALL, require
 from loadtest.rivals.outboxes import OUTBOXES
@@ -55,4 +56,5 @@ def rivals(
             for trial, figures in found.items():
                 cells = "  ".join(f"{key}={round(value, 1):,}" for key, value in figures.items())
                 console.print(f"  {trial:28}{cells}", soft_wrap=True)
+    console.print(machine_line())
     write_json(json, results)
