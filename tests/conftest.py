@@ -6,6 +6,7 @@ may always be missing.
 
 # ruff: noqa: E402
 
+import functools
 import gc
 import os
 import sys
@@ -28,10 +29,11 @@ if _ROOT not in sys.path:
 
 from loadtest.harness.mysql9 import DEFAULT_ROOT
 from loadtest.harness.proxy import TcpProxy
+from tests.support import selection
 from tests.support.consumers import FAST as FAST_CONSUMERS
 from tests.support.consumers import ORDERS, effects, start_consumer  # noqa: F401 - fixtures
 from tests.support.dashboard import PASSWORD, READONLY, TOKEN, Visitor, served
-from tests.support.databases import FILES_ON_MARIADB_11, TABLES, Databases
+from tests.support.databases import TABLES, Databases
 from tests.support.direct import publisher  # noqa: F401 - a fixture
 from tests.support.facts import Facts
 from tests.support.outbox import STREAMS
@@ -43,6 +45,7 @@ from zzol_relay import Relay, Settings, Stream
 from zzol_relay.background import jobs as scheduler
 from zzol_relay.core.errors import EmbeddedServiceError
 from zzol_relay.database.outbox.poller.claims import ClaimStore
+from zzol_relay.database.servers import connection
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.tables import Tables
 from zzol_relay.embedded import DatabaseServer, RedisServer
@@ -66,29 +69,25 @@ FAST: dict[str, Any] = {
 # Not settings, but also too long for tests.
 poller.SHARD_RETRY = 0.2
 scheduler._RETRY_DELAY_MAX = 2.0
+# Tests make thousands of relays. The definitions of the tables never change, and are most of the work of making one.
+connection.Tables = functools.cache(Tables)
 
 # Property tests give the same result on every run, however slow the machine is.
 hypothesis.settings.register_profile(
     "seeded", deadline=None, derandomize=True, database=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
 hypothesis.settings.load_profile("seeded")
+hypothesis.settings.register_profile("quick", hypothesis.settings(), max_examples=15)
 
 
 def pytest_configure(config: pytest.Config) -> None:
     # The developer's own settings must not change the tests.
     for name in [name for name in os.environ if name.startswith(ENV_PREFIX)]:
         del os.environ[name]
+    config.addinivalue_line("markers", "slow: takes seconds, or starts programs or a browser")
+    config.addinivalue_line("markers", "variant: repeats a test on another database server, driver or Redis")
     config.addinivalue_line("markers", "third_server: runs on MariaDB 11.8 too")
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    def wanted(item: Any) -> bool:
-        if not hasattr(item, "callspec") or item.callspec.params.get("_database_kind") != "maria11":
-            return True
-        file = f"{item.path.parent.name}/{item.path.stem}"
-        return file in FILES_ON_MARIADB_11 or item.get_closest_marker("third_server") is not None
-
-    items[:] = filter(wanted, items)
+    config.pluginmanager.register(selection)
 
 
 def pytest_collection_finish() -> None:

@@ -28,7 +28,7 @@ def test_every_formatter_shows_the_extra_fields(caplog):
     """The formatters of uvicorn, gunicorn and Django print only the message."""
     caplog.handler.setFormatter(logging.Formatter("%(levelname)s %(filename)s %(message)s"))
     get_logger("zzol_relay.x").warning("a loop failed", extra={"loop": "poller", "error": "100% lost\nagain"})
-    assert caplog.text == 'WARNING test_cli_logs.py a loop failed loop=poller error="100% lost\\nagain"\n'
+    assert caplog.text == 'WARNING test_logs.py a loop failed loop=poller error="100% lost\\nagain"\n'
     (line,) = caplog.records
     assert TextFormatter().format(line).endswith(r'zzol_relay.x: a loop failed loop=poller error="100% lost\nagain"')
 

@@ -74,6 +74,7 @@ def test_each_consumer_gets_every_event(engine, redis_client, effects, make_shop
 
 
 @ON_ONE_DATABASE
+@pytest.mark.slow
 def test_members_of_a_group_share_the_shards_and_keep_the_order(engine, redis_client, effects, make_shop):
     """Each process reads some shards. If both read the same one, entries would be handled out of order."""
     stream = Stream(name="orders", shards=4, groups=True)
@@ -96,6 +97,7 @@ def test_members_of_a_group_share_the_shards_and_keep_the_order(engine, redis_cl
 
 
 @ON_ONE_DATABASE
+@pytest.mark.slow
 def test_another_process_takes_over_a_shard(engine, start_consumer, redis_client, effects):
     """One shard and three processes, of which the reading one stops: the order stays."""
     relays = [start_consumer() for _ in range(3)]

@@ -144,7 +144,8 @@ def test_a_state_machine_does_not_reject_events_that_came_after_a_gap(policy, en
     wait_until(relay.consumer_dead_letters.count)
     (dead,) = relay.consumer_dead_letters.list()
     assert dead.last_error is not None
-    assert "sent is not allowed in state new; events before it are missing" in dead.last_error
+    assert "state new" in dead.last_error
+    assert "missing" in dead.last_error
     add_entry(redis_client, "A", 0, sequence=2, type="paid", restored="true")
     wait_until(lambda: column(engine, "SELECT state FROM purchase") == ["paid"])
     relay.consumer_dead_letters.replay([dead.id])

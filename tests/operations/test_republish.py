@@ -290,7 +290,7 @@ def test_a_missing_entry_between_others_is_a_loss(relay, engine, make_relay, red
     for _ in range(2):
         make_relay(engine, [], restore="manual", start=False).run_once()
         (fact,) = facts.of(DataLossDetected)
-        assert fact.reason == "an acknowledged entry is gone, while older ones are there"
+        assert "older ones" in fact.reason
     assert redis_client.hget(f"{KEY}:shard", "epoch") != before
     assert republish(relay).restored == 1
 

@@ -13,6 +13,7 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
+from tests.support.databases import ON_ONE_DATABASE
 from tests.support.facts import Facts, circuit_closed, circuit_opened, failure_of
 from tests.support.outbox import STREAMS, before_sending, execute
 from tests.support.streams import entries, entries_in_order, outbox_rows, statuses, values
@@ -55,6 +56,7 @@ def behind_proxy(make_relay: Any, proxied_url: str) -> Callable[[Any], Relay]:
     return lambda engine: make_relay(engine, STREAMS, worker=False, **options)
 
 
+@ON_ONE_DATABASE
 def test_with_redis_down_commits_succeed_and_do_not_wait_while_the_circuit_is_open(
     engine, make_relay, own_redis, facts, caplog, own_client
 ):
@@ -78,6 +80,7 @@ def test_with_redis_down_commits_succeed_and_do_not_wait_while_the_circuit_is_op
     assert {row.retry_count for row in outbox_rows(engine)} == {0}
 
 
+@ON_ONE_DATABASE
 def test_a_stalled_redis_bounds_the_wait_and_takes_no_connection_hostage(engine, behind_proxy, redis_proxy, facts):
     """Others can use the only connection of the application's pool while a commit waits."""
     small = create_engine(engine.url, pool_size=1, max_overflow=0, pool_timeout=1)
@@ -111,6 +114,7 @@ def test_a_stalled_redis_bounds_the_wait_and_takes_no_connection_hostage(engine,
 
 
 @pytest.mark.parametrize("moment", ["in the middle of a reply", "while connecting"])
+@ON_ONE_DATABASE
 def test_commit_wait_holds_whenever_redis_stops_answering(moment, engine, behind_proxy, redis_proxy, facts):
     relay = behind_proxy(engine)
     commit(relay, engine, "A")
@@ -125,6 +129,7 @@ def test_commit_wait_holds_whenever_redis_stops_answering(moment, engine, behind
     redis_proxy.cut()
 
 
+@ON_ONE_DATABASE
 def test_while_redis_hangs_a_handful_of_commits_wait(engine, behind_proxy, redis_proxy, facts):
     relay = behind_proxy(engine)
     for thread in range(4):
@@ -143,6 +148,7 @@ def test_while_redis_hangs_a_handful_of_commits_wait(engine, behind_proxy, redis
     redis_proxy.resume()
 
 
+@ON_ONE_DATABASE
 def test_a_lost_reply_leaves_one_entry(engine, make_relay, redis_proxy, redis_client, facts, proxied_url):
     """The event is sent again, and Redis ignores it."""
     relay: Relay = make_relay(engine, STREAMS, redis_url=proxied_url, poller_delay=0.6, worker=True)
@@ -245,6 +251,7 @@ def test_events_that_overflow_the_queue_are_left_to_the_poller(
     assert waits(facts)[0] < NOT_WAITED
 
 
+@ON_ONE_DATABASE
 def test_a_relay_that_is_not_started_records_and_does_not_wait(engine, make_relay, facts):
     relay: Relay = make_relay(engine, STREAMS, worker=False, start=False)
     commit(relay, engine, "A")
@@ -253,6 +260,7 @@ def test_a_relay_that_is_not_started_records_and_does_not_wait(engine, make_rela
     assert facts.of(Deferred)[0].reason == "stopping"
 
 
+@ON_ONE_DATABASE
 def test_a_start_while_redis_is_down_succeeds_and_publishes_when_it_comes(engine, make_relay, own_redis, facts):
     own_redis.kill()
     relay: Relay = make_relay(engine, STREAMS, redis_url=own_redis.url, worker=True)
@@ -300,6 +308,7 @@ async def test_an_async_session_waits_without_blocking_the_loop(
     assert len(outbox_rows(engine)) == 3
 
 
+@ON_ONE_DATABASE
 def test_new_events_do_not_shorten_the_settlers_pause_after_an_error(engine, make_relay, facts, monkeypatch):
     monkeypatch.setattr(after_commit, "BATCH", 1)
     monkeypatch.setattr(after_commit, "GATHER_FOR", 0.0)

@@ -9,6 +9,7 @@ from sqlalchemy import event, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
+from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import KEY, execute, record, when
 from tests.support.streams import entries, statuses
 from tests.support.waiting import wait_until
@@ -41,6 +42,7 @@ def test_events_that_were_rolled_back_are_not_published(moment, engine, make_rel
     assert len(entries(redis_client)) == sum(statuses(engine).values()) == (moment != "in a listener")
 
 
+@ON_ONE_DATABASE
 def test_commit_wait_holds_if_the_reply_drips(engine, make_relay, redis_proxy, proxied_url, facts):
     relay = make_relay(engine, redis_url=proxied_url, worker=False, commit_wait=0.5)
     ends = list(redis_proxy._pairs)
@@ -66,6 +68,7 @@ def test_a_commit_of_many_small_events_is_no_outage(engine, make_relay, facts):
 
 
 @pytest.mark.parametrize("fault", ["silent", "read-only"])
+@ON_ONE_DATABASE
 def test_one_failure_ends_all_open_connections(fault, engine, make_relay, redis_client, redis_proxy, proxied_url):
     """After a failover they lead to the old primary. Each would fail another commit."""
     relay = make_relay(engine, redis_url=proxied_url, worker=False, commit_wait=0.5)

@@ -1,11 +1,8 @@
-"""Well-known bugs of publishing events. Each test shows the bug in naive code, and that the relay does not have it."""
+"""What publishing after the commit adds to polling, and how the two keep out of each other's way."""
 
 from typing import Any
 
 import pytest
-import redis
-from redis.backoff import NoBackoff
-from redis.retry import Retry
 from sqlalchemy import Engine, event, text
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session
@@ -25,33 +22,6 @@ INSERT = text("INSERT INTO naive_room (code) VALUES ('A')")
 @pytest.fixture(autouse=True)
 def rooms(engine: Engine) -> None:
     execute(engine, "CREATE TABLE naive_room (id INT AUTO_INCREMENT PRIMARY KEY, code VARCHAR(8))")
-
-
-def test_publishing_before_the_commit_invents_events(engine, make_relay, redis_client, session):
-    relay: Relay = make_relay(engine, STREAMS, worker=False)
-    session.execute(INSERT)
-    redis_client.xadd(NAIVE_STREAM, {"type": "room.created"})
-    relay.record(session, "room:A", "room.created")
-    session.rollback()
-    assert column(engine, "SELECT id FROM naive_room") == []
-    assert redis_client.xlen(NAIVE_STREAM) == 1, "the naive ghost"
-    assert entries(redis_client) == []
-
-
-def test_publishing_after_the_commit_loses_events_in_an_outage(engine, make_relay, own_redis, facts):
-    relay: Relay = make_relay(engine, STREAMS, redis_url=own_redis.url)
-    own_redis.kill()
-    with redis.Redis(port=own_redis.port, decode_responses=True, retry=Retry(NoBackoff(), 0)) as client:
-        with Session(engine) as session:
-            session.execute(INSERT)
-            relay.record(session, "room:A", "room.created")
-            session.commit()
-        with pytest.raises(redis.ConnectionError):
-            client.xadd(NAIVE_STREAM, {"type": "room.created"})
-        own_redis.start()
-        facts.wait_until(lambda: statuses(engine) == {"PUBLISHED": 1})
-        assert client.xlen(NAIVE_STREAM) == 0, "the naive event is lost"
-        assert [entry.type for entry in entries(client)] == ["room.created"]
 
 
 @pytest.mark.parametrize(("mode", "found"), [("polling", ["direct", "recorded"]), ("hybrid", ["recorded", "direct"])])

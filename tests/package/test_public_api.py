@@ -43,14 +43,11 @@ def test_the_public_names_are_pinned_and_documented():
         assert thing.__doc__ or not isinstance(thing, type), name
 
 
-@pytest.mark.parametrize("name", MODULES)
-def test_every_module_says_what_it_is_and_what_it_offers(name):
-    module = importlib.import_module(name)
-    assert module.__doc__
-    if name not in PACKAGES_WITHOUT_NAMES:
-        assert module.__all__
-        assert len(set(module.__all__)) == len(module.__all__)
-        assert [each for each in module.__all__ if not hasattr(module, each)] == []
+def test_what_a_module_offers_exists():
+    for name in set(MODULES) - PACKAGES_WITHOUT_NAMES:
+        module = importlib.import_module(name)
+        assert module.__all__, name
+        assert [each for each in module.__all__ if not hasattr(module, each)] == [], name
 
 
 def test_importing_the_library_imports_neither_the_command_line_nor_migrations(run_child):

@@ -11,7 +11,7 @@ from zzol_relay.server import run
 @pytest.mark.skipif(not gc.get_threshold()[2], reason="this Python collects in increments")
 def test_a_crowd_of_new_objects_starts_no_full_collection(request):
     thresholds, interval = gc.get_threshold(), sys.getswitchinterval()
-    request.addfinalizer(lambda: (gc.set_threshold(*thresholds), gc.unfreeze(), sys.setswitchinterval(interval)))
+    request.addfinalizer(lambda: (gc.set_threshold(*thresholds), sys.setswitchinterval(interval)))
     run._shorten_pauses()
     gc.collect()
     before = gc.get_stats()[2]["collections"]

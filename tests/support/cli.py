@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import io
 import logging
 import os
@@ -12,6 +13,7 @@ from typing import Any
 from unittest import mock
 
 import orjson
+import typer.main
 
 from tests.support.processes import ROOT
 from zzol_relay.cli import main
@@ -24,6 +26,9 @@ WORKER = """
     main()
 """
 """A script for ``run_child`` that runs ``zzol-relay`` and prints its log, so that a test can wait for a line."""
+
+# Typer reads the signatures of all commands for each run, which takes longer than most commands.
+_get_command = functools.cache(typer.main.get_command)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -59,6 +64,7 @@ def run_cli(*arguments: str, **env: str) -> Answer:
             mock.patch.dict(os.environ, env),
             mock.patch.object(sys, "argv", ["zzol-relay", *arguments]),
             mock.patch.object(sys, "stdin", io.StringIO()),
+            mock.patch.object(typer.main, "get_command", _get_command),
             contextlib.redirect_stdout(out),
             contextlib.redirect_stderr(err),
         ):
