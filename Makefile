@@ -20,14 +20,17 @@ SERVE_READY := $(VENV)/.ready-serve
 DEV_READY := $(VENV)/.ready-dev
 DOCS_READY := $(VENV)/.ready-docs
 
-# Tests wait more than they work; each process has servers of its own.
-TEST_PROCESSES ?= 3
-# In the order of the directories, because docs and e2e have the longest files.
+# A test waits about half of its time, so two processes keep a core busy. Each has servers of its own.
+TEST_PROCESSES ?= 4
+# tests/support/selection.py orders the files.
 PYTEST := -m pytest -n $(TEST_PROCESSES) --dist loadfile --no-loadscope-reorder
-# The library's unit tests, and one file for each main path of an event, without two long tests of consumers.
-QUICK_TESTS := tests/core tests/background tests/package/test_public_api.py tests/outbox/test_recording.py \
-	tests/outbox/test_poller.py tests/streams/test_publish_script.py tests/consumers/test_consumers.py tests/hub/test_commands.py \
-	-k 'not share_the_shards and not takes_over_a_shard'
+# The rules of the library, which need no server, and one file for each main path of an event.
+QUICK_TESTS := tests/core tests/background $(patsubst %,tests/%.py, \
+	app/test_first_mistakes consumers/test_delivered_entries consumers/test_lanes consumers/test_sequence_check \
+	metrics/test_values operations/test_checks operations/test_diagnosis outbox/test_circuit_breaker \
+	package/test_public_api streams/test_entry streams/test_keys streams/test_seen_events upgrades/test_surface \
+	outbox/test_recording outbox/test_poller streams/test_publish_script consumers/test_consumers hub/test_commands)
+CHECK_WHEN_IDLE := nice -n 19 $(MAKE) --no-print-directory check MYPY_NUM_WORKERS=
 BENCH_ARGS ?= --quick
 
 # mypy checks the source. ruff checks the tests too.
@@ -51,16 +54,23 @@ serve: $(SERVE_READY) ## Run the server for any language, with a private databas
 	@exec $(BIN)/zzol-relay serve --dev $(SERVE_ARGS)
 
 .PHONY: quick
-quick: $(DEV_READY) ## Lint, and run the tests that matter most, in about a minute; PYTEST_ARGS=… is passed on
-	$(BIN)/ruff check $(CODE)
-	$(BIN)/ruff format --check $(CODE)
-	$(PY) -m pytest -p tests.support.quick -q $(QUICK_TESTS) $(PYTEST_ARGS)
+quick: lint ## Lint, and run the tests that matter most, in about a minute; PYTEST_ARGS=… is passed on
+	$(PY) -m pytest -q -m 'not slow and not variant' --hypothesis-profile quick $(QUICK_TESTS) $(PYTEST_ARGS)
 
+# The servers are installed beside the Python packages, and the checks use the time in which the tests wait.
 .PHONY: test
-test: $(DEV_READY) ## Prepare the services, check, and run all tests; PYTEST_ARGS=… is passed on
+test: $(PY) ## Prepare the services, check, and run all tests; PYTEST_ARGS=… is passed on
+	@$(MAKE) --no-print-directory --jobs 2 lint servers
 	@loadtest/harness/prepare.sh
-	@$(MAKE) --no-print-directory check
-	$(PY) $(PYTEST) --durations=25 $(PYTEST_ARGS)
+	@mkdir -p build
+	@$(CHECK_WHEN_IDLE) >build/check.log 2>&1 & checks=$$!; failed=0; \
+		$(PY) $(PYTEST) --durations=25 $(PYTEST_ARGS) || failed=$$?; \
+		wait $$checks || { cat build/check.log; failed=1; }; \
+		exit $$failed
+
+.PHONY: servers
+servers:
+	@loadtest/harness/prepare.sh servers
 
 .PHONY: coverage
 coverage: $(DEV_READY) ## Run all tests and print which lines they do not reach; takes half as long again
@@ -76,10 +86,13 @@ test-oldest: ## Run all tests with the oldest dependencies that pyproject.toml a
 	@# Old versions of one package may warn of new versions of another.
 	.venv-oldest/bin/python $(PYTEST) -W ignore::DeprecationWarning $(PYTEST_ARGS)
 
-.PHONY: check
-check: $(DEV_READY) ## Lint, formatting, types, shell scripts, and the direction of imports
+.PHONY: lint
+lint: $(DEV_READY)
 	$(BIN)/ruff check $(CODE)
 	$(BIN)/ruff format --check $(CODE)
+
+.PHONY: check
+check: lint ## Lint, formatting, types, shell scripts, and the direction of imports
 	$(BIN)/mypy $(SOURCE)
 	$(BIN)/lint-imports
 	@if [ -x $(BIN)/shellcheck ]; then \

@@ -3,6 +3,7 @@
 #
 #   prepare.sh              for the tests: MariaDB, Redis, Chromium, promtool, nginx, HAProxy, Node with client
 #                           libraries, and (best effort) mysqlclient, MySQL 9 and MariaDB 11.8
+#   prepare.sh servers      only the servers and browsers of Debian, which need no virtual environment
 #   prepare.sh trees        only MySQL 9 and MariaDB 11.8
 #   prepare.sh clients      only Node and the client libraries
 #   prepare.sh demo         for the demo: Redis
@@ -171,6 +172,15 @@ need_faketime() {
     compgen -G '/usr/lib/*/faketime/libfaketime.so.1' >/dev/null || install libfaketime || lacks "libfaketime"
 }
 
+need_packages() {
+    need_mariadb
+    need_chromium
+    need_promtool
+    need_languages
+    need_load_balancers
+    need_faketime
+}
+
 need_clients() {
     local target=$venv/clients wanted=tests/support/clients
     has npm || install nodejs npm || true
@@ -246,6 +256,12 @@ if [ "${1:-}" = demo ]; then
     need_redis
     [ "${2:-}" != mysql ] || has_mysql || need_mariadb
     [ -z "$missing" ]
+elif [ "${1:-}" = servers ]; then
+    # It runs beside pip. The full run that follows says what is still missing.
+    lacks() { :; }
+    has_redis || install_redis || true
+    need_packages
+    trees
 elif [ "${1:-}" = trees ]; then
     trees
 elif [ "${1:-}" = clients ]; then
@@ -254,13 +270,8 @@ elif [ "${1:-}" = clients ]; then
     [ -z "$missing" ]
 else
     advice=", or its tests are skipped"
-    need_mariadb
     need_redis
-    need_chromium
-    need_promtool
-    need_languages
-    need_load_balancers
-    need_faketime
+    need_packages
     need_clients
     need_mysqlclient
     trees
