@@ -15,7 +15,8 @@ from zzol_relay.core.masking import mask_value
 from zzol_relay.dashboard import Access
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.operations.formatting import parse_time
-from zzol_relay.server.config import api_keys, load_config, load_settings, read_file, tokens_of
+from zzol_relay.server.config import api_keys, load_config, tokens_of
+from zzol_relay.settings_file import load_settings, read_file
 from zzol_relay.streams.servers.async_client import Connector
 
 KEY = "0123456789abcdef0123456789abcdef"

@@ -12,7 +12,8 @@ from tests.support.cli import run_cli
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.processes import ROOT
 from tests.support.server import TOKEN_KEY, Server
-from zzol_relay.server.config import load_config, load_settings, read_file
+from zzol_relay.server.config import Config, load_config
+from zzol_relay.settings_file import OF_THE_SERVER, load_settings, read_file
 
 ROOM = "\n[streams.room]\n"
 NO_DATABASE = "mysql+pymysql://app:hunter2@127.0.0.1:1/game"
@@ -126,3 +127,7 @@ def test_it_starts_without_its_servers_and_without_an_api_key(tmp_path):
         assert "zzol_api_calls_total" in requests.get(f"http://127.0.0.1:{port}/metrics", timeout=30).text
         server.kill(signal.SIGTERM)
         assert server.wait(60) == 0
+
+
+def test_the_file_may_have_each_name_that_the_server_reads():
+    assert set(OF_THE_SERVER) == set(Config.__struct_fields__)

@@ -24,7 +24,7 @@ from zzol_relay.cli.settings import settings
 from zzol_relay.cli.sql_api import app as sql_api
 from zzol_relay.cli.status import status
 from zzol_relay.cli.worker import cleanup, recover, worker
-from zzol_relay.server.config import load_settings, read_file
+from zzol_relay.settings_file import load_settings, read_file
 from zzol_relay.version import __version__
 
 __all__ = ["app", "main"]

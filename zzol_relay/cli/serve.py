@@ -20,8 +20,9 @@ from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.server_requirements import Check
 from zzol_relay.operations.formatting import format_duration
 from zzol_relay.server import schema
-from zzol_relay.server.config import Config, api_keys, has_dashboard, load_config, load_settings, read_file, tokens_of
+from zzol_relay.server.config import Config, api_keys, has_dashboard, load_config, tokens_of
 from zzol_relay.settings import Settings, server_variables
+from zzol_relay.settings_file import load_settings, read_file
 
 __all__ = ["serve"]
 

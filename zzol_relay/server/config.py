@@ -1,13 +1,9 @@
-"""The configuration file. Options override environment variables, which override the file."""
+"""What ``serve`` needs beside the settings: address, streams and limits from the file, and its keys."""
 
 from __future__ import annotations
 
 import dataclasses
-import os
-import re
-import tomllib
-from collections.abc import Collection, Mapping
-from pathlib import Path
+from collections.abc import Mapping
 from typing import Annotated, Any, Literal, get_type_hints
 
 import msgspec
@@ -15,10 +11,11 @@ from msgspec import Meta
 
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.key_forms import key_forms, unwrapped
-from zzol_relay.core.values import read, read_limit, suggestion, text_of
+from zzol_relay.core.values import read, read_limit
 from zzol_relay.hub import Limits, Tokens
 from zzol_relay.hub.origins import checked_origins
-from zzol_relay.settings import SECRETS, Settings, Stream, origins
+from zzol_relay.settings import Settings, Stream
+from zzol_relay.settings_file import check_names
 
 __all__ = [
     "Config",
@@ -26,15 +23,12 @@ __all__ = [
     "api_keys",
     "has_dashboard",
     "load_config",
-    "load_settings",
-    "read_file",
     "tokens_of",
 ]
 
 Port = Annotated[int, Meta(ge=0, le=65535)]
 
 _SHORTEST_API_KEY = 20
-_FROM_FILES = {f"{name}_file": name for name in (*SECRETS, "database_url", "redis_url")}
 _MAKE_ONE = "'openssl rand -hex 32' makes one"
 
 
@@ -59,7 +53,10 @@ class ServerLimits(Limits):
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
-    """What the file has beside the settings. docs/serve.md explains each name."""
+    """What the file has beside the settings. docs/serve.md explains each name.
+
+    Add a new name to ``settings_file.OF_THE_SERVER`` too.
+    """
 
     host: str = "127.0.0.1"
     port: Port = 8000
@@ -70,41 +67,19 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     limits: ServerLimits = ServerLimits()
 
 
-def read_file(path: Path | None) -> dict[str, Any]:
-    """The values of the file, with each ``NAME_file`` replaced by ``NAME``. Without a path there are none."""
-    if path is None:
-        return {}
-    text = _read(path).removeprefix("\ufeff")
-    try:
-        values = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigurationError(f"{path} is not TOML: {error}{_toml_hint(str(error), text)}") from None
-    _check_names(str(path), values, (*Config.__struct_fields__, *Settings.__struct_fields__, *_FROM_FILES))
-    for name in values.keys() & _FROM_FILES.keys():
-        if _FROM_FILES[name] in values:
-            raise ConfigurationError(f"{path} has both {_FROM_FILES[name]} and {name}; remove one")
-        values[_FROM_FILES[name]] = _read(path.parent / str(values.pop(name))).strip()
-    return values
-
-
-def load_settings(file: Mapping[str, Any], options: Mapping[str, Any]) -> Settings:
-    unset = {name for name, origin in origins(os.environ).items() if origin == "default"}
-    return Settings.load(**{**{name: file[name] for name in file.keys() & unset}, **options})
-
-
 def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> Config:
     """Check ``values``. ``more_streams`` are added, unless ``values`` has streams with these names."""
     streams = {}
     for name, table in {**more_streams, **_table("[streams.NAME]", values.get("streams", {}))}.items():
         where = f"[streams.{name}]"
-        _check_names(where, _table(where, table), set(ServedStream.__struct_fields__) - {"name"})
+        check_names(where, _table(where, table), set(ServedStream.__struct_fields__) - {"name"})
         stream = ServedStream(**_converted(f"{where}: ", {**table, "name": name}, ServedStream))
         streams[stream.name] = stream
     if not streams:
         raise ConfigurationError("there is no stream: add [streams.room] to the file of --config, or use --stream room")
     limits = _table("[limits]", values.get("limits", {}))
     kinds = get_type_hints(ServerLimits)
-    _check_names("[limits]", limits, kinds)
+    check_names("[limits]", limits, kinds)
     limits = {name: read_limit(name, value, whole=kinds[name] is int) for name, value in limits.items()}
     plain = {name: values[name] for name in values.keys() & set(Config.__struct_fields__) - {"streams", "limits"}}
     if isinstance(plain.get("host"), str):
@@ -152,40 +127,10 @@ def has_dashboard(settings: Settings) -> bool:
     return bool(settings.dashboard_password or settings.dashboard_readonly_password or settings.dashboard_token)
 
 
-def _toml_hint(error: str, text: str) -> str:
-    place = re.search(r"at line (\d+)", error)
-    if place and "\u00a0" in text.split("\n")[int(place[1]) - 1]:
-        return "; this line has a no-break space, as web pages do: type its spaces again"
-    if re.match("Invalid value|Expected newline", error):
-        return '; put text in straight quotes ("10m", "yes"), and write true and false in small letters'
-    if "Unescaped" in error or "hex value" in error:
-        return "; put text with a backslash in single quotes"
-    return "; write NAME = VALUE" if re.match("Expected '='|Invalid statement", error) else ""
-
-
-def _read(path: Path) -> str:
-    try:
-        return text_of(path.read_bytes())
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigurationError(f"cannot read {path}: {getattr(error, 'strerror', 'it is not UTF-8')}") from None
-
-
 def _table(where: str, value: object) -> dict[str, Any]:
     if not isinstance(value, dict):
         raise ConfigurationError(f"write {where} on a line of its own, and its values below it")
     return value
-
-
-def _check_names(where: str, names: Collection[str], known: Collection[str]) -> None:
-    for name in names:
-        if name in known:
-            continue
-        if name in (*Config.__struct_fields__, *Settings.__struct_fields__):
-            raise ConfigurationError(f"{where}: move {name!r} to the top of the file, above the first [table]")
-        hint = suggestion(name, known)
-        if where.startswith("["):
-            hint += f"{' The' if hint else '; the'} known names are {', '.join(sorted(known))}"
-        raise ConfigurationError(f"{where}: {name!r} is unknown{hint or '; zzol-relay settings lists the settings'}")
 
 
 def _converted(where: str, values: Mapping[str, Any], owner: type) -> dict[str, Any]:

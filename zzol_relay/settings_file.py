@@ -1,0 +1,74 @@
+"""The TOML file of ``--config``, which all commands read. Options override variables, which override the file."""
+
+from __future__ import annotations
+
+import os
+import re
+import tomllib
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any
+
+from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.values import suggestion, text_of
+from zzol_relay.settings import SECRETS, Settings, origins
+
+__all__ = ["OF_THE_SERVER", "check_names", "load_settings", "read_file"]
+
+OF_THE_SERVER = ("host", "port", "probe_port", "origins", "presence", "streams", "limits")
+"""What the file may have beside settings. ``server.config`` reads these."""
+_FROM_FILES = {f"{name}_file": name for name in (*SECRETS, "database_url", "redis_url")}
+
+
+def read_file(path: Path | None) -> dict[str, Any]:
+    """The values of the file, with each ``NAME_file`` replaced by ``NAME``. Without a path there are none."""
+    if path is None:
+        return {}
+    text = _read(path).removeprefix("\ufeff")
+    try:
+        values = tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        raise ConfigurationError(f"{path} is not TOML: {error}{_toml_hint(str(error), text)}") from None
+    check_names(str(path), values, (*OF_THE_SERVER, *Settings.__struct_fields__, *_FROM_FILES))
+    for name in values.keys() & _FROM_FILES.keys():
+        if _FROM_FILES[name] in values:
+            raise ConfigurationError(f"{path} has both {_FROM_FILES[name]} and {name}; remove one")
+        values[_FROM_FILES[name]] = _read(path.parent / str(values.pop(name))).strip()
+    return values
+
+
+def load_settings(file: Mapping[str, Any], options: Mapping[str, Any]) -> Settings:
+    """The settings from ``options``, the environment, and the values of ``read_file``."""
+    unset = {name for name, origin in origins(os.environ).items() if origin == "default"}
+    return Settings.load(**{**{name: file[name] for name in file.keys() & unset}, **options})
+
+
+def check_names(where: str, names: Collection[str], known: Collection[str]) -> None:
+    """Raises ``ConfigurationError`` for a name that is not ``known``. ``where`` is the file, or a table of it."""
+    for name in names:
+        if name in known:
+            continue
+        if name in (*OF_THE_SERVER, *Settings.__struct_fields__):
+            raise ConfigurationError(f"{where}: move {name!r} to the top of the file, above the first [table]")
+        hint = suggestion(name, known)
+        if where.startswith("["):
+            hint += f"{' The' if hint else '; the'} known names are {', '.join(sorted(known))}"
+        raise ConfigurationError(f"{where}: {name!r} is unknown{hint or '; zzol-relay settings lists the settings'}")
+
+
+def _toml_hint(error: str, text: str) -> str:
+    place = re.search(r"at line (\d+)", error)
+    if place and "\u00a0" in text.split("\n")[int(place[1]) - 1]:
+        return "; this line has a no-break space, as web pages do: type its spaces again"
+    if re.match("Invalid value|Expected newline", error):
+        return '; put text in straight quotes ("10m", "yes"), and write true and false in small letters'
+    if "Unescaped" in error or "hex value" in error:
+        return "; put text with a backslash in single quotes"
+    return "; write NAME = VALUE" if re.match("Expected '='|Invalid statement", error) else ""
+
+
+def _read(path: Path) -> str:
+    try:
+        return text_of(path.read_bytes())
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigurationError(f"cannot read {path}: {getattr(error, 'strerror', 'it is not UTF-8')}") from None
