@@ -1,4 +1,9 @@
-"""zzol_relay publishes the events of your database transactions to Redis Streams, right after the commit."""
+"""zzol_relay publishes the events of your database transactions to Redis Streams, right after the commit.
+
+To read the code, begin with ``app``, which makes the parts. ``outbox`` publishes events, and ``consumers``, ``hub`` and
+``projections`` read them. Only ``database`` and ``streams`` talk to the servers. Each package says in which order to
+read it.
+"""
 
 from zzol_relay.app import Relay
 from zzol_relay.consumers.state_machine import StateMachine

@@ -10,4 +10,6 @@ An entry's way from Redis to the commit of your handler, file by file:
 6. ``transaction``: checks the inbox, calls your handler and updates the inbox, all in one transaction.
 7. ``sequence_check``: decides whether an event is applied, ignored, or waits for an earlier one.
 8. ``savepoint``: undoes a handler that fails, and notices if the transaction has ended under it.
+
+``repaired`` handles entries that were sent again after a loss. ``state_machine`` is a help for your handlers.
 """

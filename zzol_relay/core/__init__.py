@@ -1,1 +1,11 @@
-"""Pure decisions: no I/O, no clock, no randomness. Everything here takes its inputs as arguments and returns values."""
+"""The words and the decisions that all other packages share. Nothing here needs a server.
+
+1. Events: ``events``, with ``data`` and ``event_defaults``. Readers get an ``inbound_event``, and compare
+   ``entry_ids``.
+2. What the relay tells you: ``errors``, ``telemetry`` and its ``observers``, and the ``log``. ``masking`` and
+   ``error_report`` keep passwords and data out of these.
+3. The decisions of the outbox: ``lifecycle``, ``ordering``, ``retry_policy``, ``pauses``, ``shard_state`` and
+   ``busy_channels``.
+4. Reading what people write: ``values``, ``urls`` and ``key_forms``.
+5. What the servers must offer: ``server_requirements`` and ``privileges``.
+"""

@@ -2,6 +2,8 @@
 
 They run the programs installed on this machine, listen on 127.0.0.1 only, keep their files in a temporary directory,
 and end with the process that started them. Do not use them in production.
+
+To read the code, begin with ``server``, the base of ``mysql`` and ``redis``. ``process`` runs their programs.
 """
 
 from zzol_relay.embedded.mysql import DatabaseServer, StartedDatabase, sqlite_url, start_database

@@ -1,4 +1,8 @@
-"""Prometheus metrics of a relay. docs/metrics.md describes each one. They need the extra ``metrics``."""
+"""Prometheus metrics of a relay. docs/metrics.md describes each one. They need the extra ``metrics``.
+
+To read the code, begin with ``families``, the list of all metrics. ``samples`` turns telemetry into their values, and
+``collector`` hands these to Prometheus.
+"""
 
 from zzol_relay.metrics.collector import Metrics
 from zzol_relay.metrics.families import BUCKETS, METRICS, Metric

@@ -1,1 +1,7 @@
-"""What the processes of a deployment tell each other: heartbeats, streams and pauses."""
+"""What the processes of a deployment tell each other.
+
+1. ``instances``: their heartbeats.
+2. ``layouts``: the shards and the retention of each stream.
+3. ``durable_streams``: the epochs of durable streams, and how long their rows are kept.
+4. ``pauses``: what is paused.
+"""

@@ -1,1 +1,6 @@
-"""The SQL of consumers: the inbox, their dead letters and their groups."""
+"""The SQL of consumers.
+
+1. ``inbox``: which events a consumer has handled.
+2. ``dead_letters``: those that it could not handle.
+3. ``groups``: which consumer groups exist, in case Redis loses them.
+"""

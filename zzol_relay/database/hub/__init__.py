@@ -1,1 +1,5 @@
-"""What hubs read from the database: the log of a channel, and snapshots."""
+"""What hubs read from the database.
+
+1. ``channel_log``: the past events of a durable channel.
+2. ``snapshots``: the application's state of a channel, and which events are in it.
+"""

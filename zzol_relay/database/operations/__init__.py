@@ -1,1 +1,7 @@
-"""The SQL of operators: the command line and the dashboard."""
+"""The SQL of operators: the command line and the dashboard.
+
+1. What they see: ``statistics``, and single events in ``find_events``.
+2. What they change: ``failures`` (retries and dead letters), ``republish`` and ``resharding``.
+3. ``audit``: the log of those changes.
+4. ``secret``: the key of the dashboard's sessions.
+"""

@@ -1,1 +1,1 @@
-"""What projections read from the database."""
+"""What projections read from the database: in ``trimmed_rows``, the events that Redis has trimmed."""

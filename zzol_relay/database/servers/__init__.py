@@ -1,1 +1,8 @@
-"""The connections to the database, and what its errors mean."""
+"""The connections to the database, and what its errors mean.
+
+1. ``connection``: ``Database``, through which the relay runs all its own transactions.
+2. ``errors``: which errors are conflicts, and which are outages.
+3. ``url`` and ``login``: from a URL to an open connection.
+4. ``one_trip``: transactions that must not hold their locks while they wait for us.
+5. ``foreign_session`` and ``pools``: working with the application's own connections.
+"""

@@ -1,1 +1,6 @@
-"""What consumers do in Redis: their groups and their leases."""
+"""What consumers do in Redis.
+
+1. ``group``: reads and acknowledges the entries of one shard.
+2. ``shard_lease.lua``: lets one member at a time read it.
+3. ``member_lease.lua``: gives each member a name of its own.
+"""

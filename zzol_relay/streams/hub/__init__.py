@@ -1,1 +1,7 @@
-"""What hubs read and keep in Redis: the history of rooms, their members, and orders to other hubs."""
+"""What hubs read and keep in Redis.
+
+1. ``history``: the past entries of a room. ``quiet_channels`` proves that a room had none.
+2. ``registry``: a hub's heartbeat and members. It writes a ``member_table`` for each shard.
+3. ``announcements``: joins, leaves, and orders to other hubs.
+4. ``member_sweeper``: removes the members of dead hubs.
+"""

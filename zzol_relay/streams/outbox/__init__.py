@@ -1,1 +1,6 @@
-"""What the outbox does in Redis: it publishes recorded events, and asks whether they are still there."""
+"""What the outbox does in Redis.
+
+1. ``publisher``: publishes recorded events. ``outcome`` is the answer for each.
+2. ``verification``: asks later whether they are still there.
+3. ``database_marks``: notes how far the database has come, to notice if it is restored.
+"""

@@ -1,4 +1,4 @@
-"""Publishes the outbox's events, through the script ``publish.lua``. Direct events have ``direct_publisher``.
+"""Publishes the outbox's events, through the script ``publish.lua``. Direct events have ``streams.direct``.
 
 This module is synchronous. It reports what Redis did with each event, finds out whether an error
 concerns one event, its shard or all of Redis, and watches the epoch of each shard.

@@ -1,1 +1,1 @@
-"""What projections keep in Redis: snapshots and leases."""
+"""What projections keep in Redis. Begin with ``store``. It runs ``lease.lua`` and ``save.lua``."""

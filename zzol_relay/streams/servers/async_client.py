@@ -54,7 +54,7 @@ class Connector:
                 return nodes.primary(key)
 
             self._locate = locate
-        # redis-py reads the URL, so that it means the same here as for the clients of ``redis_client``.
+        # redis-py reads the URL, so that it means the same here as for the clients of ``sync_client``.
         self._pool = redis.asyncio.ConnectionPool.from_url(parts.node())
 
     async def open(self) -> Connection:

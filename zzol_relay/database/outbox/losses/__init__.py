@@ -1,1 +1,9 @@
-"""The SQL that notices what Redis has lost, and has it sent again."""
+"""The SQL that notices what Redis has lost, and has it sent again.
+
+1. ``verification``: the published rows that are to be looked up in Redis.
+2. ``gap_query``: the rows before an event whose channel has a gap in Redis.
+3. ``repair``: makes lost rows pending again.
+4. ``reports``: remembers losses for operators.
+5. ``epochs``: the epoch in which a shard was last seen.
+6. ``restores``: the opposite case, a database that is older than Redis.
+"""
