@@ -53,6 +53,12 @@ def test_the_dashboard_fits_the_schema_of_grafana():
     assert all(panel["gridPos"]["x"] + panel["gridPos"]["w"] <= 24 for panel in panels)
 
 
+def test_the_figure_of_dead_letters_includes_those_of_consumers():
+    (panel,) = (each for each in DASHBOARD["panels"] if each["title"] == "Dead letters")
+    (target,) = panel["targets"]
+    assert set(re.findall(r"zzol_\w+", target["expr"])) == {"zzol_outbox_backlog", "zzol_consumer_dead_letters"}
+
+
 async def test_each_query_finds_data_with_the_labels_of_its_legend(start, prometheus, engine, redis_server):
     failures = [ValueError("only once")]
 

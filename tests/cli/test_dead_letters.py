@@ -87,6 +87,14 @@ def test_list_counts_what_matches(operator, filters, count):
     assert operator.run("list", "--count", *filters.split()).out == f"{count}\n"
 
 
+@pytest.mark.parametrize("command", ["list", "list --count", "errors"])
+def test_an_empty_outbox_points_to_consumer_dead_letters(operator, command):
+    assert operator.run(*command.split()).err == ""
+    operator.run("discard", "--all", "--yes")
+    assert "consumer dead letters: 3. Add --consumers" in operator.run(*command.split()).err
+    assert operator.run(*command.split(), "--consumers").err == ""
+
+
 def test_show_prints_the_payload_only_on_request(operator):
     event_id = operator.events[0]
     plain = operator.run("show", event_id)

@@ -5,7 +5,7 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.pool import NullPool
 
 from tests.support.cli import run_cli
-from tests.support.outbox import STREAMS, execute, record
+from tests.support.outbox import STREAMS, add_consumer_dead_letter, execute, record
 from tests.support.streams import statuses
 from zzol_relay import Relay
 
@@ -52,6 +52,20 @@ def test_status_of_an_outbox(relay, cli_env):
     assert ["pending", "3"] in plain.rows
     assert plain.rows[0] == ["critical", "The process box:1 is not ready: not started."]
     assert plain.rows[-1][0] == "box:1"
+
+
+def test_status_counts_consumer_dead_letters(relay, sqlite_engine, cli_env):
+    add_consumer_dead_letter(sqlite_engine, 1)
+    add_consumer_dead_letter(sqlite_engine, 2, consumer="mail")
+    rows = run_cli("status", **cli_env).rows
+    assert rows[rows.index(["dead_letter", "0"]) + 1] == ["consumer_dead_letters", "2"]
+
+
+def test_status_gives_the_advice_for_like_problems_once(relay, sqlite_engine, make_relay, cli_env):
+    for name in "abc":
+        make_relay(sqlite_engine, STREAMS, start=False, mode="polling", name=name).beat()
+    rows = run_cli("status", "--health", **cli_env).rows
+    assert [row[0] for row in rows] == ["critical", "critical", "critical", "what_to_do"]
 
 
 def test_recover_returns_expired_claims(relay, sqlite_engine, cli_env):

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from zzol_relay import Entry, InvalidEventError
 from zzol_relay.core.events import encode_data
 from zzol_relay.core.inbound_event import decode_event
-from zzol_relay.dashboard.formatting import pretty
+from zzol_relay.operations.formatting import format_payload
 
 FIELDS = {"id": b"0" * 32, "type": b"t", "time": b"2026-01-01T00:00:00Z"}
 
@@ -96,6 +96,6 @@ def test_what_other_programs_wrote_is_read_or_fails_with_the_documented_error():
 
 def test_operators_see_numbers_and_keys_as_they_are_and_text_without_escapes():
     text = b'{"n":100000000000000000001,"n":1.10,"s":"\\ubc29\\/\\n\\\\u0041"}'
-    assert pretty(text) == '{\n  "n": 100000000000000000001,\n  "n": 1.10,\n  "s": "방/\\n\\\\u0041"\n}'
-    assert pretty(b'"\xff') == '"\ufffd'
-    assert pretty(b"[" * 300 + b"]" * 300).count("[") == 300
+    assert format_payload(text) == '{\n  "n": 100000000000000000001,\n  "n": 1.10,\n  "s": "방/\\n\\\\u0041"\n}'
+    assert format_payload(b'"\xff') == '"\ufffd'
+    assert format_payload(b"[" * 300 + b"]" * 300).count("[") == 300

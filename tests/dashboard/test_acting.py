@@ -156,12 +156,12 @@ def test_consumer_dead_letters(start_consumer, redis_client, visit):
     page = visitor.get("/consumer-dead-letters").text
     assert "no such player" in page
     (id_,) = re.findall(r'name="id" value="(\d+)"', page)
-    assert "No consumer failures match" in visitor.get("/consumer-dead-letters?consumer=other").text
+    assert "No consumer dead letters match" in visitor.get("/consumer-dead-letters?consumer=other").text
     page = visitor.get(f"/consumer-dead-letters/{id_}").text
     assert "billing" in page
     assert "order.paid" in page
     broken = False
     preview, _ = act(visitor, "consumer-dead-letters", "replay-matching", ("consumer", "billing"))
-    assert "Replay 1 consumer failure?" in preview.text
+    assert "Replay 1 consumer dead letter?" in preview.text
     wait_until(lambda: "DONE" in visitor.get(f"/consumer-dead-letters/{id_}").text)
     assert "consumer-replay" in visitor.get("/audit").text

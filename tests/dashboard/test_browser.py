@@ -22,6 +22,7 @@ from tests.support.waiting import wait_until
 from zzol_relay import Event, InboundEvent, Relay, Stream
 from zzol_relay.cli.dashboard import under_prefix
 from zzol_relay.core.telemetry import DeadLettered
+from zzol_relay.database.app.instances import InstanceStore
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.timeout(240)]
 
@@ -121,7 +122,7 @@ def test_an_outage_of_redis_appears_and_clears(engine, make_relay, own_redis, op
     on_call.fits()
     own_redis.stop(keep_data=True)
     record(relay, engine, "B")
-    expect(page.locator("[data-finding=redis]")).to_contain_text("Bring Redis back")
+    expect(page.locator(".finding:has([data-finding=redis])")).to_contain_text("Bring Redis back")
     expect(page.locator("#tiles")).to_contain_text("down")
     expect(page.locator("#instances .pill.bad")).to_contain_text("open")
     on_call.fits()
@@ -129,6 +130,27 @@ def test_an_outage_of_redis_appears_and_clears(engine, make_relay, own_redis, op
     expect(page.locator("[data-finding=redis]")).to_have_count(0)
     expect(page.locator("#instances .pill.bad")).to_have_count(0)
     expect(page.get_by_text("All is well.")).to_be_visible()
+
+
+def test_the_figures_stay_on_the_first_screen_however_much_is_wrong(producer, database, open_page):
+    failing = {f"c{n}": {"event_id": "e", "attempts": 4, "error": "no " * 150} for n in range(9)}
+    for name in "abcde":
+        counters = {"failing": failing, "health": {"live": False, "reasons": ["a loop hangs " * 30]}}
+        InstanceStore(database).beat(name.encode() * 16, name, name, "app", "open", counters)
+    on_call: OnCall = open_page(producer)
+    on_call.log_in()
+    page = on_call.page
+    expect(page.locator("#charts")).to_be_in_viewport(ratio=1)
+    page.set_viewport_size(SIZES["phone"])  # type: ignore[arg-type]
+    expect(page.locator("#tiles")).to_be_in_viewport(ratio=1)
+    on_call.fits()
+    last = page.locator("[data-finding='failing:c8']")
+    expect(last).to_be_hidden()
+    page.get_by_text("6 more like these").click()
+    failing["c8"]["attempts"] = 77
+    InstanceStore(database).beat(b"a" * 16, "a", "a", "app", "open", counters)
+    expect(last).to_contain_text("77 times")
+    expect(last).to_be_visible()
 
 
 def test_a_poison_event_is_found_mended_replayed_and_audited(engine, make_relay, redis_client, open_page, facts):
@@ -146,7 +168,7 @@ def test_a_poison_event_is_found_mended_replayed_and_audited(engine, make_relay,
     on_call: OnCall = open_page(worker)
     on_call.log_in()
     page = on_call.page
-    finding = page.locator("[data-finding=dead-letters]")
+    finding = page.locator(".finding:has([data-finding=dead-letters])")
     expect(finding).to_contain_text("fix its cause. Then replay")
     finding.get_by_role("link", name="Show").click()
     expect(page.locator(".letters")).to_contain_text("WRONGTYPE")
@@ -279,7 +301,7 @@ def test_nothing_that_an_event_holds_is_run(engine, make_relay, open_page):
         page.get_by_label("Select all on this page").check()
         expect(page.get_by_role("button", name="Replay selected (1)")).to_be_enabled()
         page.get_by_role("button", name="Discard selected").click()
-        expect(page.get_by_role("heading", name="Discard 1 consumer failure?")).to_be_visible()
+        expect(page.get_by_role("heading", name="Discard 1 consumer dead letter?")).to_be_visible()
         page.locator("#confirm").click()
         expect(page.locator("#job .pill")).to_have_text("DISCARDED")
         assert page.url.startswith(f"{on_call.url}/jobs/")

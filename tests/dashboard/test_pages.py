@@ -130,6 +130,7 @@ def test_on_sqlite(sqlite_engine, make_relay, visit):
     visitor = visit(relay)
     visitor.log_in()
     assert "Dead letters in the outbox: 1." in visitor.get("/").text
+    assert "<title>last minute: 1</title>" in visitor.get("/").text
     for path in ("/dead-letters?error=large", f"/events/{event.event_id}", "/find?q=room:A"):
         assert str(event.event_id) in visitor.get(path).text, path
     assert visitor.get("/consumer-dead-letters").status == visitor.get("/audit").status == 200
@@ -154,6 +155,6 @@ def test_dead_letters_page_by_page(producer, engine, admin):
         for after in ("x", "7", "7@yesterday", "@", "9" * 500, "-1@2026-01-01"):
             assert seen[0] in admin.get(f"/dead-letters?order={order}&after={after}").text
     assert "refused" in admin.get("/dead-letters?error=REFUSED").text
-    assert "No dead letters match" in admin.get("/dead-letters?error=nothing").text
+    assert "No dead letters in the outbox match" in admin.get("/dead-letters?error=nothing").text
     assert admin.get("/dead-letters?older_than=soon").status == 400
     assert "is not a name" in admin.get("/dead-letters?channel=:A").text

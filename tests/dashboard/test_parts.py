@@ -1,4 +1,4 @@
-"""The parts of the dashboard that need no server: formatting, forms, login limits, shared samples."""
+"""The parts of the dashboard that need no server: charts, forms, login limits, shared samples."""
 
 import asyncio
 from contextlib import nullcontext
@@ -11,30 +11,20 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
 from tests.support.waiting import until
+from zzol_relay.dashboard.charts import charts
 from zzol_relay.dashboard.failure_lists import Query
-from zzol_relay.dashboard.formatting import charts, format_rate, format_size, pretty
 from zzol_relay.dashboard.live import Crowded, Live
 from zzol_relay.dashboard.login import local_path
 from zzol_relay.dashboard.origins import check_sender
 from zzol_relay.dashboard.rate_limit import LoginLimiter, network_of
-from zzol_relay.operations.deployment_state import Point
+from zzol_relay.operations.last_hour import LastHour
 
 
-def test_rates_sizes_and_payloads_are_shown():
-    assert [format_rate(rate) for rate in (0.0, 1.25, 12345.6)] == ["0", "1.2", "12,346"]
-    assert [format_size(size) for size in (512, 5 * 1024 * 1024)] == ["512 B", "5.0 MiB"]
-    assert [pretty(data) for data in (b'{"a":1}', b"\xffno")] == ['{\n  "a": 1\n}', "\ufffdno"]
-    assert pretty(b'"' + b"x" * 300_000 + b'"').endswith("characters more")
-
-
-def test_a_chart_has_a_gap_where_nobody_looked():
-    def point(at: float, backlog: int | None) -> Point:
-        return Point(at, backlog, 0.0, {"poller": 1.0}, (None, None, None))
-
-    assert charts([point(0.0, 1)])[0].line == ""
-    chart = charts([point(0.0, 1), point(2.0, 2), point(60.0, 4), point(62.0, None), point(64.0, 0)])[0]
-    assert chart.line.count("M") == 3
-    assert (chart.last, chart.top) == ("0", "4")
+def test_a_chart_tells_a_quiet_minute_from_an_unknown_one():
+    chart = charts(LastHour(waiting=[1000, 0, 1, *[None] * 57]).later(125.0))[0]
+    assert chart.bars == [(57, 100.0, "2 min ago: 1,000"), (55, 2.0, "4 min ago: 1")]
+    assert (chart.top, set(range(60)) - set(chart.unknown)) == ("1,000", {55, 56, 57})
+    assert [each.top for each in charts(LastHour().later(1e6))] == ["-"] * 4
 
 
 @pytest.mark.parametrize(

@@ -43,7 +43,7 @@ WELL = Sample(
     instances=(instance(),),
     settled={},
     counts={},
-    history=(Point(0.0, 3, 0.0, {}, (None, None, None)),),
+    now=Point(3, 0.0, None, (None, None, None)),
 )  # fmt: skip
 
 
@@ -159,6 +159,21 @@ def test_rates_come_from_the_last_two_heartbeats():
     assert trends.ages() == [0, 50, *zero[2:]]
     trends.feed(106.0, [])
     assert trends.rates()["after_commit"] == 0.0, "the process has ended"
+
+
+def test_a_process_that_has_died_publishes_nothing():
+    trends = Trends()
+    trends.feed(0.0, [instance(age=0.0, published_poller=0)])
+    for now in range(5, 45, 5):
+        trends.feed(now, [instance(age=now - 5.0, published_poller=500)])
+    assert trends.rates()["poller"] == 0.0
+
+
+def test_what_happened_while_nobody_looked_is_not_the_last_minute():
+    trends = Trends()
+    trends.feed(0.0, [instance(age=0.0, retried=0)])
+    trends.feed(3600.0, [instance(age=0.0, retried=900)])
+    assert trends.counts()["retried"] == (900, 0)
 
 
 def test_a_counter_that_starts_again_gives_no_negative_rate():

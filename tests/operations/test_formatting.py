@@ -5,7 +5,16 @@ from datetime import UTC, datetime
 import pytest
 
 from zzol_relay import ConfigurationError
-from zzol_relay.operations.formatting import format_count, format_duration, format_time, parse_duration, parse_time
+from zzol_relay.operations.formatting import (
+    format_count,
+    format_duration,
+    format_payload,
+    format_rate,
+    format_size,
+    format_time,
+    parse_duration,
+    parse_time,
+)
 
 
 @pytest.mark.parametrize(
@@ -21,6 +30,13 @@ def test_durations_are_shown_in_the_unit_that_fits(seconds, text):
 
 def test_counts_end_at_100_000():
     assert [format_count(number) for number in (None, 1234, 100_001)] == ["-", "1,234", "over 100,000"]
+
+
+def test_rates_sizes_and_payloads_are_shown():
+    assert [format_rate(rate) for rate in (None, 0.0, 1 / 60, 1.25, 12345.6)] == ["-", "0", "0.02", "1.2", "12,346"]
+    assert [format_size(size) for size in (512, 5 * 1024 * 1024)] == ["512 B", "5.0 MiB"]
+    assert [format_payload(data) for data in (b'{"a":1}', b"\xffno")] == ['{\n  "a": 1\n}', "\ufffdno"]
+    assert format_payload(b'"' + b"x" * 300_000 + b'"').endswith("characters more")
 
 
 def test_times_are_shown_in_utc():

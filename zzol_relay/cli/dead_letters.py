@@ -72,6 +72,8 @@ def list_(
     consumers = consumers or consumer is not None
     with open_relay(options_of(context)) as relay:
         letters = _dead_letters(relay, consumers)
+        if not consumers and not json:
+            _point_to_consumers(relay)
         if count:
             print(letters.count(wanted))
             return
@@ -89,7 +91,10 @@ def errors(
 ) -> None:
     """Group dead letters by their error. Other commands take a group's number as --group."""
     with open_relay(options_of(context)) as relay:
-        letters = _dead_letters(relay, consumers or consumer is not None)
+        consumers = consumers or consumer is not None
+        if not consumers and not json:
+            _point_to_consumers(relay)
+        letters = _dead_letters(relay, consumers)
         print_groups(letters.groups(DeadLetterFilter(consumer=consumer)), json)
 
 
@@ -193,6 +198,14 @@ def audit(
 
 def _dead_letters(relay: Relay, of_consumers: bool) -> Any:
     return relay.consumer_dead_letters if of_consumers else relay.dead_letters
+
+
+def _point_to_consumers(relay: Relay) -> None:
+    """An empty list would look as if no event were dead."""
+    every = DeadLetterFilter()
+    if not relay.dead_letters.list(every, limit=1) and (others := relay.consumer_dead_letters.count(every)):
+        note = f"the outbox has none, but there are consumer dead letters: {others:,}. Add --consumers to see them."
+        print(f"zzol-relay: {note}", file=sys.stderr)
 
 
 def _fields(letter: OutboxRecord | ConsumerDeadLetter, payload: bool = False) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from typing import Annotated
 
 import typer
@@ -9,8 +10,10 @@ import typer
 from zzol_relay.cli.context import Json, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_json, print_pairs, print_table
+from zzol_relay.core.lifecycle import Status
 from zzol_relay.database.migrate import current_revision, head_revision
-from zzol_relay.operations.diagnosis import Finding, is_well, process_state
+from zzol_relay.database.operations.statistics import Backlog
+from zzol_relay.operations.diagnosis import Finding, group_alike, is_well, process_state
 from zzol_relay.operations.formatting import format_duration, format_time
 
 __all__ = ["status"]
@@ -46,11 +49,11 @@ def status(
         )
     else:
         well: list[tuple[str, object]] = [("Health", "all is well")] if is_well(findings) else []
-        print_pairs([*well, *(pair for finding in findings for pair in _lines(finding))])
+        print_pairs([*well, *(pair for alike in group_alike(findings) for pair in _lines(alike))])
     if not json and not health:
         print_pairs(
             [
-                *backlog.by_status.items(),
+                *_counts(backlog),
                 ("Oldest unpublished", format_duration(backlog.oldest_unpublished_age)),
                 ("Last published", format_time(backlog.last_published_at)),
                 ("Schema", f"{revision} (newest known: {head_revision()})"),
@@ -70,6 +73,14 @@ def status(
         raise typer.Exit(Exit.FAILED)
 
 
-def _lines(finding: Finding) -> list[tuple[str, object]]:
-    command: list[tuple[str, object]] = [("Command", finding.command)] if finding.command else []
-    return [(finding.level.capitalize(), finding.problem), ("What to do", finding.advice), *command]
+def _counts(backlog: Backlog) -> Iterator[tuple[str, object]]:
+    for name, count in backlog.by_status.items():
+        yield name, count
+        if name == Status.DEAD_LETTER:
+            yield "Consumer dead letters", sum(backlog.consumer_dead_letters.values())
+
+
+def _lines(alike: Sequence[Finding]) -> Iterator[tuple[str, object]]:
+    yield from ((each.level.capitalize(), each.problem) for each in alike)
+    yield "What to do", alike[0].advice
+    yield from (("Command", each.command) for each in alike if each.command)

@@ -63,7 +63,7 @@ def make_dashboard(
     sessions = Sessions(
         access, lifetime=session_lifetime, secret=lambda: site.ask(operator.parts.secret, "dashboard")
     )  # fmt: skip
-    live = Live(Sampler(operator).look)
+    live = Live(Sampler(operator, hour=True).look)
     site = Site(operator, sessions, live, payloads=payloads, hidden_types=tuple(hidden_types))
     login, overview, events, pauses = Login(site), OverviewPages(site), EventPages(site), PausePages(site)
 

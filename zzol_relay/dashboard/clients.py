@@ -14,9 +14,9 @@ from zzol_relay.core.data import JsonText
 from zzol_relay.core.errors import InvalidEventError
 from zzol_relay.core.events import validate_channel
 from zzol_relay.dashboard.auth import Viewer
-from zzol_relay.dashboard.formatting import parse_number
 from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.pages import Site, root
+from zzol_relay.operations.formatting import parse_number
 
 __all__ = ["client_routes"]
 

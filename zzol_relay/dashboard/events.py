@@ -11,11 +11,10 @@ from starlette.responses import RedirectResponse, Response
 
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.dashboard.auth import Viewer
-from zzol_relay.dashboard.formatting import parse_number, pretty
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.database.outbox.writer import OutboxRecord
 from zzol_relay.operations.find import Found
-from zzol_relay.operations.formatting import parse_event_id
+from zzol_relay.operations.formatting import format_payload, parse_event_id, parse_number
 
 __all__ = ["EventPages"]
 
@@ -50,7 +49,7 @@ class EventPages:
         shown = self._site.shows_payload(record.event_type or None)
         return self._site.render(
             request, "event.html", viewer, history=history, record=record, before=before,
-            payload=pretty(record.payload) if shown else None, cause=parse_event_id(record.causation_id or ""),
+            payload=format_payload(record.payload) if shown else None, cause=parse_event_id(record.causation_id or ""),
             max_attempts=self._site.settings.max_attempts, policy=self._site.settings.on_dead_letter,
         )  # fmt: skip
 

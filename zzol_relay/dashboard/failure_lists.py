@@ -23,7 +23,6 @@ from zzol_relay.core.errors import ConfigurationError, InvalidEventError
 from zzol_relay.core.lifecycle import UNPUBLISHED, Status
 from zzol_relay.core.pauses import Pause
 from zzol_relay.dashboard.auth import Viewer
-from zzol_relay.dashboard.formatting import parse_number, pretty
 from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.jobs import Busy, first_entry
 from zzol_relay.dashboard.pages import Site, root
@@ -33,14 +32,14 @@ from zzol_relay.database.operations.failures.failed_attempts import RETRYING
 from zzol_relay.database.operations.failures.failure_list import Count, DeadLetterFilter, Order, Page, Position
 from zzol_relay.database.operations.failures.retries import Retry
 from zzol_relay.operations.diagnosis import is_silent
-from zzol_relay.operations.formatting import parse_duration, parse_time
+from zzol_relay.operations.formatting import format_payload, parse_duration, parse_number, parse_time
 
 __all__ = ["ListPages", "Query", "failure_routes"]
 
 EVENTS, CONSUMERS, RETRIES = "dead-letters", "consumer-dead-letters", "retries"
 """The three lists, and their addresses: events that could not be published, events that a consumer has given up, and
 events that will be tried again."""
-_NOUNS = {EVENTS: "dead letter", CONSUMERS: "consumer failure", RETRIES: "failing event"}
+_NOUNS = {EVENTS: "dead letter", CONSUMERS: "consumer dead letter", RETRIES: "failing event"}
 
 _PAGE = 50
 _SCANNED = 10_000
@@ -50,6 +49,8 @@ _COUNTED = 100_000
 _GROUPS = 8
 _GROUPED = 5000
 """Events that are grouped by error at most. The preview of an action counts the others too."""
+_OTHERS = 1000
+"""Dead letters of the other list that are counted at most."""
 _SELECTED = 500
 _AUDITED = 200
 """Audit entries that are searched for those of a job. Each covers up to 500 dead letters."""
@@ -121,11 +122,16 @@ class ListPages:
             page = await self._site.ask(read, wanted, order=order, after=after, limit=_PAGE, scan_limit=_SCANNED)
             if page.letters and after is None and wanted.group is None:
                 groups = await self._site.ask(self._letters.store.groups, wanted, limit=_GROUPS, scan_limit=_GROUPED)
+        others = None
+        if self._kind != RETRIES:
+            parts = self._site.parts
+            store = (parts.dead_letters if self._by_consumer else parts.consumer_dead_letters).store
+            others = await self._site.ask(store.count, DeadLetterFilter(), scan_limit=_OTHERS)
         next_ = f"{page.next.id}@{page.next.key}" if page.next else None
         return self._site.render(
             request, "failure_list.html", viewer, status=400 if error else 200, path=self._kind,
             again=self._again, page=page, query=query, order=order, error=error, scanned=_SCANNED,
-            groups=groups, grouped=_GROUPED, is_paused=_is_paused,
+            groups=groups, grouped=_GROUPED, is_paused=_is_paused, others=others,
             begins=after is None, first=query.address(order=order),
             next=query.address(order=order, after=next_) if next_ else None,
             other=query.address(order="newest" if order == "oldest" else "oldest"),
@@ -144,7 +150,7 @@ class ListPages:
         return self._site.render(
             request, "entry.html", viewer, entry=entry, fields=fields if shown else None,
             failure=next((each for each in failures if each.consumer == entry.consumer), None),
-            payload=pretty(data) if data is not None and shown else None,
+            payload=format_payload(data) if data is not None and shown else None,
         )  # fmt: skip
 
     async def preview(self, request: Request, viewer: Viewer, form: Form) -> Response:

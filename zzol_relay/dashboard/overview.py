@@ -14,12 +14,13 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response, StreamingResponse
 
 from zzol_relay.dashboard.auth import Viewer
-from zzol_relay.dashboard.formatting import charts
+from zzol_relay.dashboard.charts import charts
 from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.live import Crowded
 from zzol_relay.dashboard.pages import Site, root
+from zzol_relay.database.operations.statistics import MAX_RETRIES
 from zzol_relay.operations.deployment_state import Sample
-from zzol_relay.operations.diagnosis import diagnose, is_well, process_state
+from zzol_relay.operations.diagnosis import diagnose, group_alike, is_well, process_state
 
 __all__ = ["OverviewPages"]
 
@@ -58,6 +59,7 @@ class OverviewPages:
             "ok": not any(finding.level == "critical" for finding in findings),
             "findings": findings,
             "by_status": sample.by_status,
+            "consumer_dead_letters": sample.overview.backlog.consumer_dead_letters if sample.overview else None,
             "oldest_unpublished_age": sample.now.oldest,
         }
         return Response(orjson.dumps(body), media_type="application/json")
@@ -99,6 +101,9 @@ class OverviewPages:
             "sample": sample,
             "findings": findings,
             "well": is_well(findings),
-            "charts": charts(sample.history),
+            "groups": group_alike(findings),
+            "consumers": [group for stream in sample.redis.streams for group in stream.groups] if sample.redis else [],
+            "max_retries": MAX_RETRIES,
+            "charts": charts(sample.hour),
             "state": lambda instance: process_state(instance, settings),
         }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import fnmatch
 import hashlib
 from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
 from importlib.resources import files
 from typing import Any, ParamSpec, TypeVar
 from urllib.parse import quote
@@ -12,17 +13,17 @@ from urllib.parse import quote
 import anyio
 import anyio.to_thread
 from jinja2 import Environment, PackageLoader, StrictUndefined
+from markupsafe import Markup
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from zzol_relay.dashboard.auth import Sessions, Viewer
-from zzol_relay.dashboard.formatting import format_rate, format_size, relative_time
 from zzol_relay.dashboard.forms import Form, read_form
 from zzol_relay.dashboard.jobs import Jobs
 from zzol_relay.dashboard.live import Live
 from zzol_relay.dashboard.origins import check_sender
-from zzol_relay.operations.formatting import format_count, format_duration
+from zzol_relay.operations.formatting import format_count, format_duration, format_rate, format_relative, format_size
 from zzol_relay.operations.operator import DashboardTools, Operator
 from zzol_relay.version import __version__
 
@@ -58,7 +59,7 @@ class Site:
             trim_blocks=True, lstrip_blocks=True,
         )  # fmt: skip
         self._templates.filters.update(
-            count=format_count, seconds=format_duration, when=relative_time, rate=format_rate, size=format_size
+            count=format_count, seconds=format_duration, when=_when, rate=format_rate, size=format_size
         )
         self._templates.globals.update(version=__version__, assets=_assets_version())
 
@@ -142,6 +143,15 @@ def root(request: Request) -> str:
 
 def _path(request: Request) -> str:
     return request.url.path.removeprefix(root(request))
+
+
+def _when(moment: datetime | float | None) -> str:
+    """``3 min ago``, with the exact time as its tooltip."""
+    if moment is None:
+        return "-"
+    at = moment if isinstance(moment, datetime) else datetime.fromtimestamp(moment, UTC)
+    element = Markup('<time datetime="{0}Z" title="{0}">{1}</time>')
+    return element.format(f"{at:%Y-%m-%d %H:%M:%S}", format_relative(at))
 
 
 def _assets_version() -> str:

@@ -10,10 +10,9 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from zzol_relay.dashboard.auth import Viewer
-from zzol_relay.dashboard.formatting import parse_number
 from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.pages import Site, root
-from zzol_relay.operations.formatting import parse_event_id
+from zzol_relay.operations.formatting import parse_event_id, parse_number
 
 __all__ = ["ScheduledPages"]
 

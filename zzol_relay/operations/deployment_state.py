@@ -5,16 +5,18 @@ from __future__ import annotations
 import dataclasses
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import TypeVar
 
 from zzol_relay.core.errors import SchemaError
 from zzol_relay.core.lifecycle import UNPUBLISHED
+from zzol_relay.core.log import get_logger
 from zzol_relay.core.pauses import Pause
 from zzol_relay.database.app.instances import Instance
 from zzol_relay.database.operations.statistics import Overview
 from zzol_relay.operations.formatting import format_error
+from zzol_relay.operations.last_hour import LastHour, last_hour
 from zzol_relay.operations.operator import Operator
 from zzol_relay.operations.process_health import SingleFlight
 from zzol_relay.operations.trends import Trends, quantile
@@ -25,24 +27,25 @@ __all__ = ["Point", "Sample", "Sampler"]
 
 T = TypeVar("T")
 
-_POINTS = 300
+_log = get_logger("zzol_relay.dashboard")
+
 _SHARDS = 128
 _TIMEOUT = 3.0
 """Seconds that the database and Redis each have to answer."""
 _REFRESH = 30.0
 """Seconds between two reads of what is slow to read and changes nothing for the operator."""
+_HOUR_REFRESH = 30.0
+_HOUR_TIMEOUT = 2.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Point:
-    """One moment in the charts. ``at`` is Unix time; ``backlog`` counts rows, ``oldest`` is the age of the oldest one
-    in seconds, ``rates`` are events per second by path, ``quantiles`` the seconds from commit to publish (50, 95 and
-    99 %)."""
+    """The present figures. ``backlog`` counts rows, ``oldest`` is the age of the oldest one in seconds, ``rates`` are
+    events per second by path, ``quantiles`` the seconds from commit to publish (50, 95 and 99 %). None is unknown."""
 
-    at: float
     backlog: int | None
     oldest: float | None
-    rates: Mapping[str, float]
+    rates: Mapping[str, float] | None
     quantiles: tuple[float | None, float | None, float | None]
 
 
@@ -64,15 +67,12 @@ class Sample:
     instances: tuple[Instance, ...]
     settled: Mapping[str, int]
     counts: Mapping[str, tuple[int, int]]
-    history: tuple[Point, ...]
+    now: Point
+    hour: LastHour = dataclasses.field(default_factory=LastHour)
     hidden_shards: int = 0
     pauses: tuple[Pause, ...] = ()
     neighbours: tuple[Deployment, ...] = ()
     keeps: Mapping[str, float] = dataclasses.field(default_factory=dict)
-
-    @property
-    def now(self) -> Point:
-        return self.history[-1]
 
     @property
     def by_status(self) -> dict[str, int]:
@@ -80,16 +80,22 @@ class Sample:
 
 
 class Sampler:
-    """Takes samples, one at a time, on the thread that asks. ``groups``: also read the streams and their groups."""
+    """Takes samples, one at a time, on the thread that asks.
 
-    def __init__(self, operator: Operator, *, groups: bool = True) -> None:
+    ``groups``: also read the streams and their groups. ``hour``: also read the last hour.
+    """
+
+    def __init__(self, operator: Operator, *, groups: bool = True, hour: bool = False) -> None:
         self._groups = groups
         self._neighbours: tuple[Deployment, ...] = ()
         self._ask_neighbours = SingleFlight(lambda: operator.parts.neighbours.find(), "zzol-relay-dashboard-neighbours")
         self._operator = operator
         self._lock = threading.Lock()
-        self._trends = Trends()
-        self._history: deque[Point] = deque(maxlen=_POINTS)
+        self._trends = Trends(operator.settings.heartbeat_interval)
+        self._hour: tuple[LastHour, float] | None = None
+        self._hour_due = float("-inf" if hour else "inf")
+        self._hour_needs: tuple[Sequence[Instance], float | None] = (), None
+        self._ask_hour = SingleFlight(self._read_hour, "zzol-relay-dashboard-hour")
         self._settled: dict[str, int] = {}
         self._refresh_at = float("-inf")
         self._pauses: tuple[Pause, ...] = ()
@@ -108,13 +114,15 @@ class Sampler:
             if database is not None and redis is not None:
                 self._neighbours = tuple(_try(self._ask_neighbours)[0] or ())
             now = time.monotonic()
-            if database is not None:
+            if overview is not None:
                 self._trends.feed(now, instances)
-            self._history.append(self._point(overview))
+                if now > self._hour_due:
+                    self._refresh_hour(overview, instances)
+            hour, hour_read = self._hour or (LastHour(), now)
             schema_fault = str(database_error) if isinstance(database_error, SchemaError) else None
             return Sample(
                 at=time.time(),
-                took=now - began,
+                took=time.monotonic() - began,
                 overview=overview,
                 database_error=_text(database_error) if schema_fault is None else None,
                 schema_fault=schema_fault,
@@ -123,7 +131,8 @@ class Sampler:
                 instances=tuple(instances),
                 settled=dict(self._settled),
                 counts=self._trends.counts(),
-                history=tuple(self._history),
+                now=self._point(overview),
+                hour=hour.later(max(0.0, now - hour_read)),
                 hidden_shards=max(0, len(self._keys) - _SHARDS),
                 pauses=self._pauses,
                 neighbours=self._neighbours,
@@ -131,13 +140,30 @@ class Sampler:
             )
 
     def _point(self, overview: Overview | None) -> Point:
-        backlog = oldest = None
-        if overview is not None:
-            backlog = sum(overview.backlog.by_status.get(status.value, 0) for status in UNPUBLISHED)
-            oldest = overview.backlog.oldest_unpublished_age or 0.0
+        if overview is None:
+            return Point(None, None, None, (None, None, None))
         ages = self._trends.ages()
-        quantiles = quantile(ages, 0.5), quantile(ages, 0.95), quantile(ages, 0.99)
-        return Point(time.time(), backlog, oldest, self._trends.rates(), quantiles)
+        return Point(
+            sum(overview.backlog.by_status.get(status.value, 0) for status in UNPUBLISHED),
+            overview.backlog.oldest_unpublished_age or 0.0,
+            self._trends.rates() if self._trends.has_rates else None,
+            (quantile(ages, 0.5), quantile(ages, 0.95), quantile(ages, 0.99)),
+        )
+
+    def _refresh_hour(self, overview: Overview, instances: Sequence[Instance]) -> None:
+        """Read it in the background. Wait for it only if what we have is of no use."""
+        age, now = overview.cleanup_age, time.monotonic()
+        self._hour_needs = instances, None if age is None else age + self._operator.settings.retention
+        self._hour_due = now + _HOUR_REFRESH
+        with suppress(TimeoutError):
+            self._ask_hour(_HOUR_TIMEOUT if self._hour is None or now - self._hour[1] > 60.0 else 0.0)
+
+    def _read_hour(self) -> None:
+        began = time.monotonic()
+        try:
+            self._hour = last_hour(self._operator.parts.last_hour(), *self._hour_needs), began
+        except Exception as error:
+            _log.warning("the dashboard could not read the last hour", extra={"error": format_error(error)})
 
     def _ask_database(self) -> tuple[Overview, list[Instance]]:
         parts = self._operator.parts

@@ -18,7 +18,7 @@ from zzol_relay.operations.formatting import format_count, format_duration
 from zzol_relay.settings import Settings
 from zzol_relay.streams.keys import logical_stream
 
-__all__ = ["Finding", "Level", "ProcessState", "diagnose", "is_silent", "is_well", "process_state"]
+__all__ = ["Finding", "Level", "ProcessState", "diagnose", "group_alike", "is_silent", "is_well", "process_state"]
 
 Level = Literal["critical", "warning", "notice"]
 ProcessState = Literal["live", "not ready", "hung", "silent"]
@@ -75,6 +75,14 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
     return sorted(found, key=lambda finding: _LEVELS.index(finding.level))
 
 
+def group_alike(findings: Iterable[Finding]) -> list[list[Finding]]:
+    """Findings of one level with the same advice, which people want to read once. The order stays."""
+    groups: dict[tuple[Level, str], list[Finding]] = {}
+    for finding in findings:
+        groups.setdefault((finding.level, finding.advice), []).append(finding)
+    return list(groups.values())
+
+
 def is_well(findings: Iterable[Finding]) -> bool:
     """Whether nothing is wrong. A loss that was repaired is only news."""
     return all(finding.name == "repaired" for finding in findings)
@@ -98,7 +106,7 @@ def _servers(sample: Sample) -> Iterator[Finding]:
         yield Finding(
             "database", "critical", f"The database does not answer: {sample.database_error.rstrip('.')}.",
             "Bring MySQL back. Until then, your application cannot commit either. Committed events are safe, and the"
-            " relay continues without a restart. The figures below are the last known ones.",
+            " relay continues without a restart.",
         )  # fmt: skip
     if sample.redis_error is not None:
         yield Finding(
@@ -141,13 +149,13 @@ def _streams(sample: Sample) -> Iterator[Finding]:
 def _pauses(sample: Sample, settings: Settings) -> Iterator[Finding]:
     for pause in sample.pauses:
         age = max(0.0, sample.at - pause.since.replace(tzinfo=UTC).timestamp())
-        refused = "" if pause.kind == "consumer" else " Direct events are refused."
+        refused = "" if pause.kind == "consumer" else "Direct events are refused. "
         ending = "Resume it when the reason is gone."
         if pause.kind == "reshard":
             ending = "The change lifts this pause when it is done. If it was interrupted, run the command below."
         yield Finding(
-            f"paused:{pause.name or pause.kind}", "warning", f"{pause}.",
-            f"Events have been waiting for up to {format_duration(age)}.{refused} {ending}",
+            f"paused:{pause.name or pause.kind}", "warning",
+            f"{pause}. Events have been waiting for up to {format_duration(age)}.", f"{refused}{ending}",
             "pauses", pause.resume_command,
         )  # fmt: skip
     running = [each for each in sample.instances if not is_silent(each, settings)]
@@ -175,7 +183,8 @@ def _retries(sample: Sample) -> Iterator[Finding]:
 def _processes(sample: Sample, settings: Settings) -> Iterator[Finding]:
     if sample.overview is None:
         return
-    states = [(instance, process_state(instance, settings)) for instance in sample.instances]
+    # By name, so that the findings do not change places with every heartbeat.
+    states = [(each, process_state(each, settings)) for each in sorted(sample.instances, key=lambda each: each.name)]
     running = [instance for instance, state in states if state != "silent"]
     if not any("worker" in instance.role for instance in running):
         yield Finding(
@@ -261,7 +270,7 @@ def _layouts(sample: Sample, settings: Settings) -> Iterator[Finding]:
         yield Finding(
             f"shards:{stream}", "notice",
             f"The process {name} declares shards={declared} for the stream {stream}, and uses the deployment's {used}.",
-            f"Nothing is wrong. To keep {used}, declare that number. To get {declared}, run the command below.",
+            "Nothing is wrong. To keep the deployment's number, declare it. To change it, run the command below.",
             "#streams", f"zzol-relay reshard {stream} {declared}",
         )  # fmt: skip
     present = {stream: shards for each in running for stream, shards in each.reported("layouts").items()}
@@ -387,14 +396,14 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
     if dead:
         yield Finding(
             "consumer-dead-letters", "warning",
-            f"Events that consumers have given up: {format_count(sum(dead.values()))} ({', '.join(sorted(dead))}).",
+            f"Consumer dead letters: {format_count(sum(dead.values()))} ({', '.join(sorted(dead))}).",
             "Open them, read the error, and fix the handler or its data. Then replay them.", "consumer-dead-letters",
         )  # fmt: skip
     for name, number in sorted(dead.items()):
         if _blocks(sample, "consumers", name):
             yield Finding(
                 f"consumer-blocked:{name}", "critical",
-                f"Consumer failures that block channels: {format_count(number)} ({name}).",
+                f"Consumer dead letters that block channels: {format_count(number)} ({name}).",
                 "Replay or discard them. Later events of their channels wait because the consumer's on_dead_letter is"
                 " \"block\".",
                 "consumer-dead-letters",

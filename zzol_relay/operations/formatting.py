@@ -1,4 +1,4 @@
-"""Times, durations and counts as people read and write them. The command line and the dashboard share them."""
+"""Times, numbers and payloads as people read and write them. The command line and the dashboard share them."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import uuid
 from datetime import UTC, datetime
 
 from zzol_relay.core import values
+from zzol_relay.core.data import format_data
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.database.operations.statistics import CAP
 
@@ -13,14 +14,19 @@ __all__ = [
     "format_count",
     "format_duration",
     "format_error",
+    "format_payload",
+    "format_rate",
     "format_relative",
+    "format_size",
     "format_time",
     "parse_duration",
     "parse_event_id",
+    "parse_number",
     "parse_time",
 ]
 
 _CENTURY = 100 * 365 * 86400
+_LONGEST_PAYLOAD = 256 * 1024
 
 
 def format_count(number: int | None) -> str:
@@ -28,6 +34,21 @@ def format_count(number: int | None) -> str:
     if number is None:
         return "-"
     return f"over {CAP:,}" if number > CAP else f"{number:,}"
+
+
+def format_rate(number: float | None) -> str:
+    """``12,346``, ``1.2`` or ``0.02``. ``-`` for None."""
+    if number is None:
+        return "-"
+    return f"{number:,.0f}" if number >= 100 or not number else f"{number:.1f}" if number >= 0.1 else f"{number:.2f}"
+
+
+def format_size(value: int) -> str:
+    """Bytes, as ``5.0 MiB``."""
+    for size, unit in ((1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")):
+        if value >= size:
+            return f"{value / size:.1f} {unit}"
+    return f"{value} B"
 
 
 def format_duration(seconds: float | None) -> str:
@@ -63,6 +84,21 @@ def format_error(error: BaseException) -> str:
     cause = getattr(error, "orig", None) or error
     args: tuple[object, ...] = getattr(cause, "args", ())
     return f"{args[1]} ({args[0]})" if len(args) == 2 and isinstance(args[0], int) else str(cause)
+
+
+def format_payload(payload: bytes) -> str:
+    """Indented JSON, or the text itself if it is not JSON. At most 256 KiB."""
+    try:
+        text = format_data(payload, indent=2)
+    except ValueError:
+        text = payload.decode(errors="replace")
+    more = len(text) - _LONGEST_PAYLOAD
+    return f"{text[:_LONGEST_PAYLOAD]}\n… and {more:,} characters more" if more > 0 else text
+
+
+def parse_number(text: str) -> int | None:
+    """A number from an address or a form. None for anything else."""
+    return int(text) if text.isdecimal() and len(text) < 19 else None
 
 
 def parse_duration(text: str) -> float:

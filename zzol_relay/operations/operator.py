@@ -20,6 +20,7 @@ from zzol_relay.database.operations.audit import AuditStore
 from zzol_relay.database.operations.failures.dead_letters import ConsumerDeadLetterStore, OutboxDeadLetterStore
 from zzol_relay.database.operations.failures.retries import RetryStore
 from zzol_relay.database.operations.find_events import EventFinder
+from zzol_relay.database.operations.last_hour import read_last_hour
 from zzol_relay.database.operations.republish import RepublishStore
 from zzol_relay.database.operations.secret import read_secret
 from zzol_relay.database.operations.statistics import StatisticsStore
@@ -107,6 +108,7 @@ class DashboardTools(OperatorTools):
         self._database = Database(engine, settings)
         super().__init__(self._database, publisher, settings, wake)
         self.scheduled = ScheduledStore(self._database)
+        self.last_hour = functools.partial(read_last_hour, self._database)
         self.secret = functools.partial(read_secret, self._database)
         self.redis = Inspector(settings)
         self.neighbours = Neighbours(self._database, self.redis.servers, settings)

@@ -19,7 +19,6 @@ COUNTS = (
     "duplicates_suppressed",
     "failed",
     "consumer_failed",
-    "dead_lettered",
     "claims_lost",
     "data_losses",
     "restored",
@@ -42,13 +41,19 @@ class Trends:
     The rate of a process is the growth of its counters between its own heartbeats, so it lags by up to 5 s.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, heartbeat_interval: float = 5.0) -> None:
+        self._interval = heartbeat_interval
+        self._fed = float("-inf")
         self._heartbeats: dict[tuple[str, str], deque[_Heartbeat]] = {}
 
     def feed(self, now: float, instances: Iterable[Instance]) -> None:
-        """Add heartbeats. ``now`` is in seconds of a monotonic clock. Processes that are missing are forgotten."""
+        """Add heartbeats. ``now`` is in seconds of a monotonic clock. Missing and silent processes are forgotten."""
+        if now - self._fed > _WINDOW:
+            # The growth since then would pass for that of the last minute.
+            self._heartbeats.clear()
+        self._fed = now
         present = set()
-        for instance in list(instances)[:_INSTANCES]:
+        for instance in [each for each in instances if not each.is_silent(self._interval)][:_INSTANCES]:
             key = (instance.name, str(instance.started_at))
             present.add(key)
             kept = self._heartbeats.setdefault(key, deque(maxlen=_HEARTBEATS))
@@ -59,6 +64,11 @@ class Trends:
             while len(kept) > 2 and kept[1].at < now - _WINDOW:
                 kept.popleft()
         self._heartbeats = {key: kept for key, kept in self._heartbeats.items() if key in present}
+
+    @property
+    def has_rates(self) -> bool:
+        """Whether it has seen two heartbeats of a process."""
+        return any(len(kept) > 1 for kept in self._heartbeats.values())
 
     def rates(self) -> dict[str, float]:
         """Events published per second, by path, between the last two heartbeats of each process."""

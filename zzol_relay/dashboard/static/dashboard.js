@@ -10,21 +10,25 @@ function showConnection(text, state) {
   link.dataset.state = state;
 }
 
-// Replaces only the parts that have changed, so that viewers keep their focus, selection and scroll position.
+// Replaces only the parts that have changed, so that viewers keep their focus, selection, scroll position and
+// open lists.
 function refresh(html) {
   const fresh = new DOMParser().parseFromString(html, "text/html");
   const focused = document.activeElement;
   for (const part of fresh.body.children) {
     const old = document.getElementById(part.id);
-    if (!old || old.innerHTML === part.innerHTML) continue;
+    if (!old) continue;
+    const open = [...old.querySelectorAll("details[open]")].map((list) => list.dataset.name);
+    part.querySelectorAll("details").forEach((list) => { list.open = open.includes(list.dataset.name); });
+    if (old.innerHTML === part.innerHTML) continue;
     const scrolls = [...old.querySelectorAll(".scroll")].map((box) => box.scrollLeft);
-    const links = [...old.querySelectorAll("a, .scroll")];
+    const links = [...old.querySelectorAll("a, summary, .scroll")];
     const at = links.indexOf(focused);
     old.className = part.className;
     old.replaceChildren(...part.childNodes);
     old.querySelectorAll(".scroll").forEach((box, i) => { box.scrollLeft = scrolls[i] || 0; });
     if (at >= 0) {
-      const again = old.querySelectorAll("a, .scroll")[at];
+      const again = old.querySelectorAll("a, summary, .scroll")[at];
       if (again) again.focus({ preventScroll: true });
     }
   }

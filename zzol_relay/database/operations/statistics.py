@@ -159,7 +159,7 @@ def _read_backlog(connection: Connection, tables: Tables, statuses: Iterable[Sta
         None if age is None else max(0.0, float(age)),
         published_at,
         read_loss(connection, tables),
-        _count_by_consumer(connection, dead, dead.c.status == "DEAD_LETTER", CAP),
+        _count_by_consumer(connection, dead, dead.c.status == "DEAD_LETTER", CAP + 1),
         _read_worker_beat_age(connection, tables),
         max(0.0, float(late or 0)),
         repaired,

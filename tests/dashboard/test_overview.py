@@ -1,0 +1,131 @@
+"""The figures, problems and charts of the overview, as a dashboard shows them that has just been started."""
+
+import json
+import re
+from html import unescape
+
+import pytest
+
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.outbox import add_consumer_dead_letter, execute, make_dead, record
+from tests.support.waiting import wait_until
+from zzol_relay.database.app.instances import InstanceStore
+from zzol_relay.database.dialect import from_now
+
+pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
+
+
+def text_of(html):
+    return " ".join(unescape(re.sub(r"<[^>]+>", " ", html)).split())
+
+
+def figure(page, title):
+    found = re.search(rf'<h2>{title}</h2>\s*<p class="figure">(.*?)</p>', page, re.DOTALL)
+    assert found, f"no figure {title}"
+    return text_of(found[1])
+
+
+def bars(page, title):
+    chart = page.partition(f"<figcaption><span>{title}</span>")[2].partition("</figure>")[0]
+    return dict(bar.split(": ") for bar in re.findall(r"<title>([^<]+)</title>", chart))
+
+
+def beat(database, name, **counters):
+    InstanceStore(database).beat(name.encode().ljust(16), name, "1", "worker", "closed", counters)
+
+
+def test_dead_letters_of_consumers_count_as_dead_letters(producer, engine, visit):
+    for number in range(1, 17):
+        add_consumer_dead_letter(engine, number)
+    visitor = visit()
+    visitor.log_in()
+    page = visitor.get("/").text
+    assert figure(page, "Dead letters") == "16"
+    assert '<p class="figure"><a href="/consumer-dead-letters">' in page
+    state = json.loads(visitor.get("/state.json").text)
+    assert (state["by_status"]["DEAD_LETTER"], state["consumer_dead_letters"]) == (0, {"billing": 16})
+    record(producer, engine, count=2)
+    make_dead(engine)
+    visitor = visit()
+    visitor.log_in()
+    assert figure(visitor.get("/").text, "Dead letters") == "18"
+
+
+def test_each_list_of_dead_letters_names_the_other(producer, engine, admin):
+    assert "There are also" not in admin.get("/dead-letters").text
+    add_consumer_dead_letter(engine, 1)
+    page = text_of(admin.get("/dead-letters").text)
+    assert "No dead letters in the outbox." in page
+    assert "There are also consumer dead letters: 1" in page
+    record(producer, engine, count=2)
+    make_dead(engine)
+    assert "There are also dead letters in the outbox: 2" in text_of(admin.get("/consumer-dead-letters").text)
+
+
+def test_events_that_wait_for_a_consumer_are_counted(database, redis_client, admin):
+    beat(database, "box", declared={"streams": {"orders": 1}})
+    redis_client.xgroup_create("zzol:{orders:0}", "billing", "0", mkstream=True)
+    for _ in range(7):
+        redis_client.xadd("zzol:{orders:0}", {"data": "1"})
+    redis_client.xreadgroup("billing", "one", {"zzol:{orders:0}": ">"}, count=2)
+    page = admin.get("/").text
+    assert (figure(page, "Waiting for Redis"), figure(page, "Consumer backlog")) == ("0", "7")
+
+
+def test_like_problems_share_their_advice_and_come_after_the_figures(database, admin):
+    failing = {f"c{n}": {"event_id": "e", "attempts": 4, "error": "no"} for n in range(20)}
+    beat(database, "box", failing=failing)
+    page = admin.get("/").text
+    assert page.count("Fix the handler, its data") == 1
+    assert page.index('id="charts"') < page.index("Fix the handler, its data")
+    assert len(set(re.findall(r"The consumer (c\d+) has failed", page))) == 20
+    assert len(json.loads(admin.get("/state.json").text)["findings"]) == 20
+
+
+def test_many_pauses_take_few_lines_on_other_pages(database, engine, admin):
+    for number in range(6):
+        execute(engine, f"INSERT INTO zzol_relay_pause VALUES ('consumer', 'c{number}', 'why', 'ann', UTC_TIMESTAMP)")
+    page = admin.get("/audit").text
+    assert page.count("is paused:") == 2
+    assert "4 more" in page
+    page = admin.get("/").text
+    assert page.count("Resume it when") == 1
+    assert len(set(re.findall(r"zzol-relay resume consumer c\d", page))) == 6
+
+
+def test_every_new_dashboard_shows_the_last_hour(producer, engine, visit):
+    """120 events waited from 40 to 38 minutes ago, and 60 were published at once in the last minute."""
+    record(producer, engine, count=180)
+    published = (
+        "UPDATE zzol_outbox_event SET status = 'PUBLISHED', created_at = UTC_TIMESTAMP(6) - INTERVAL {} SECOND,"
+        " due_at = UTC_TIMESTAMP(6) - INTERVAL {} SECOND WHERE sequence {}"
+    )
+    execute(engine, published.format(2402, 2282, "<= 120"))
+    execute(engine, published.format(1, 1, "> 120"))
+    add_consumer_dead_letter(engine, 1, created_at=from_now(-601))
+    for visitor in (visit(), visit()):
+        visitor.log_in()
+        page = visitor.get("/").text
+        assert bars(page, "Published / s") == {"38 min ago": "2.0", "last minute": "1.0"}
+        assert bars(page, "Waiting for Redis") == {"40 min ago": "120", "39 min ago": "120", "38 min ago": "120"}
+        assert bars(page, "Longest wait")["38 min ago"] == "2 min"
+        assert bars(page, "New dead letters") == {"10 min ago": "1"}
+        assert figure(page, "Published / s") == "1.0", "no two heartbeats were seen yet"
+
+
+def test_the_last_hour_has_the_direct_events_of_running_processes(database, admin):
+    beat(database, "box", direct_totals=[[7200, 0], [3700, 500], [0, 500 + 3 * 3700]])
+    beat(database, "other", direct_totals=[["of", "another", "release"]])
+    found = bars(admin.get("/").text, "Published / s")
+    assert (len(found), found["30 min ago"]) == (60, "3.0")
+
+
+def test_without_the_database_nothing_is_shown_as_zero(database, admin, database_server):
+    beat(database, "box")
+    admin.get("/")
+    database_server.kill()
+    wait_until(lambda: "The database does not answer" in admin.get("/").text)
+    page = admin.get("/").text
+    assert [figure(page, title) for title in ("Dead letters", "Published / s")] == ["-", "-"]
+    assert "No process has sent a heartbeat" not in page
+    assert json.loads(admin.get("/state.json").text)["consumer_dead_letters"] is None

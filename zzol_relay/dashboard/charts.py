@@ -1,0 +1,57 @@
+"""The charts of the overview: a bar for each minute of the last hour."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from zzol_relay.operations.formatting import format_duration, format_rate
+from zzol_relay.operations.last_hour import LastHour, Minutes
+
+__all__ = ["Bar", "Chart", "charts"]
+
+_LOWEST = 2.0
+"""In per cent. A lower bar would look like none."""
+
+
+class Bar(NamedTuple):
+    """``place`` counts minutes from the left, and ``height`` is in per cent."""
+
+    place: int
+    height: float
+    label: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Chart:
+    """``top`` is the highest value. ``unknown`` are the places of minutes without data."""
+
+    title: str
+    top: str
+    bars: list[Bar]
+    unknown: list[int]
+    is_estimate: bool
+
+
+def charts(hour: LastHour) -> list[Chart]:
+    return [
+        _chart("Waiting for Redis", hour.waiting, "{:,.0f}".format, hour.is_estimate),
+        # With a smaller scale, the milliseconds of a healthy hour would look like an outage.
+        _chart("Longest wait", hour.longest_wait, format_duration, hour.is_estimate, scale=1.0),
+        _chart("New dead letters", hour.dead_letters, "{:,.0f}".format, is_estimate=False),
+        _chart("Published / s", hour.published, format_rate, hour.is_estimate),
+    ]
+
+
+def _chart(title: str, minutes: Minutes, show: Callable[[Any], str], is_estimate: bool, scale: float = 0.0) -> Chart:
+    top = max((value for value in minutes if value is not None), default=None)
+    bars, unknown = [], []
+    for ago, value in enumerate(minutes):
+        place = len(minutes) - 1 - ago
+        if value is None:
+            unknown.append(place)
+        elif value and top:
+            height = round(max(_LOWEST, 100 * value / max(top, scale)), 1)
+            bars.append(Bar(place, height, f"{f'{ago} min ago' if ago else 'last minute'}: {show(value)}"))
+    return Chart(title, "-" if top is None else show(top), bars, unknown, is_estimate)

@@ -1,0 +1,98 @@
+"""The last hour of a deployment, minute by minute, from the outbox's rows and the processes' heartbeats."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from zzol_relay.database.app.instances import Instance
+from zzol_relay.database.operations.last_hour import MINUTES, HourRows, Passage
+
+__all__ = ["LastHour", "Minutes", "last_hour"]
+
+Minutes = Sequence[float | None]
+"""A value for each minute of an hour, the last minute first. None where it is unknown."""
+
+_UNKNOWN = (None,) * MINUTES
+_MOMENT = 1.0
+"""Every event waits for a moment. Only those that wait for more seconds than this count as waiting."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class LastHour:
+    """``waiting`` is the most events that waited for Redis at once, and ``longest_wait`` is in seconds. ``published``
+    is in events per second, with direct ones. ``dead_letters`` are new ones, of the outbox and of consumers."""
+
+    waiting: Minutes = _UNKNOWN
+    longest_wait: Minutes = _UNKNOWN
+    published: Minutes = _UNKNOWN
+    dead_letters: Minutes = _UNKNOWN
+    is_estimate: bool = False
+
+    def later(self, seconds: float) -> LastHour:
+        """What is known of the hour that ends so much later."""
+        gap = _UNKNOWN[: int(seconds // 60)]
+        series = self.waiting, self.longest_wait, self.published, self.dead_letters
+        waiting, longest_wait, published, dead_letters = ((*gap, *each)[:MINUTES] for each in series)
+        return LastHour(waiting, longest_wait, published, dead_letters, self.is_estimate)
+
+
+def last_hour(rows: HourRows, instances: Iterable[Instance], kept: float | None) -> LastHour:
+    """``kept``: the cleanup has deleted rows that are older than so many seconds. None if it has never run."""
+    published = _direct_events(instances)
+    for each in rows.passages:
+        if each.published:
+            published[int(each.ended // 60)] += each.weight
+    known = MINUTES if kept is None else max(0, int(kept // 60))
+    waiting, longest_wait, rates = (
+        (*values[:known], *_UNKNOWN[known:])
+        for values in (_waiting(rows.passages), _longest_wait(rows.passages), [count / 60 for count in published])
+    )
+    return LastHour(waiting, longest_wait, rates, rows.dead_letters, rows.is_estimate)
+
+
+def _waiting(passages: Iterable[Passage]) -> list[float]:
+    changes = []
+    for recorded, ended, _, weight in passages:
+        if recorded is not None and recorded - _MOMENT > ended:
+            changes += [(recorded - _MOMENT, weight), (ended, -weight)]
+    changes.sort()
+    most, waiting = [0.0] * MINUTES, 0
+    for minute in reversed(range(MINUTES)):
+        most[minute] = waiting
+        while changes and changes[-1][0] >= minute * 60:
+            waiting += changes.pop()[1]
+            most[minute] = max(most[minute], waiting)
+    return most
+
+
+def _longest_wait(passages: Iterable[Passage]) -> list[float]:
+    longest, oldest = [0.0] * MINUTES, [0.0] * MINUTES
+    for recorded, ended, _, _ in passages:
+        if recorded is not None:
+            minute = int(ended // 60)
+            longest[minute] = max(longest[minute], recorded - ended)
+            oldest[minute] = max(oldest[minute], recorded)
+    # At the end of a minute, the events that stopped waiting in a later one had waited for a part of their time.
+    still_waiting = itertools.accumulate(oldest, max, initial=0.0)
+    return [max(longest[minute], next(still_waiting) - minute * 60) for minute in range(MINUTES)]
+
+
+def _direct_events(instances: Iterable[Instance]) -> list[float]:
+    """Direct events have no rows, so each process reports its count of about each minute."""
+    counts = [0.0] * MINUTES
+    for instance in instances:
+        try:
+            totals = msgspec.convert(instance.counters.get("direct_totals", []), list[tuple[int, int]])
+        except msgspec.ValidationError:
+            # Another release wrote it.
+            continue
+        for (began, before), (ended, after) in itertools.pairwise(totals):
+            start, end = max(began, ended + 1) + instance.beat_age, ended + instance.beat_age
+            for minute in range(max(0, int(end // 60)), min(MINUTES, int(start // 60) + 1)):
+                overlap = min(start, minute * 60 + 60) - max(end, minute * 60)
+                counts[minute] += max(0, after - before) * overlap / (start - end)
+    return counts
