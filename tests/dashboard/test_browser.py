@@ -222,7 +222,7 @@ def test_a_failing_consumer_is_paused_mended_and_retried(engine, start_consumer,
     on_call.fits()
     page.get_by_role("link", name="Retries").click()
     expect(page.locator(".paused")).to_contain_text("billing is paused: the bank is down · ann (dashboard)")
-    expect(page.locator("tbody tr").first).to_contain_text("test_browser_dashboard.py:")
+    expect(page.locator("tbody tr").first).to_contain_text("test_browser.py:")
     on_call.fits()
     broken.clear()
     page.get_by_role("button", name="Retry these").click()
