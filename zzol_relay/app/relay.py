@@ -31,6 +31,7 @@ from zzol_relay.hub.hub import Hub
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.publication import Render
 from zzol_relay.hub.recovery import Snapshot
+from zzol_relay.hub.rules import Rulebook, Rules
 from zzol_relay.hub.tokens import ClientAuthenticator, Tokens
 from zzol_relay.operations.dead_letters import process_user
 from zzol_relay.operations.deployment_state import Sampler
@@ -302,13 +303,16 @@ class Relay:
         send: OnSend | None = None,
         render: Render | None = None,
         presence: bool = False,
+        rules: Mapping[str, Rules] | None = None,
+        default_stream: str | None = None,
         limits: Limits | None = None,
     ) -> Hub:
         """Send the events of streams to WebSocket clients: ``async with relay.hub("room", tokens=tokens) as hub:``.
 
         ``tokens`` checks who connects; None lets everybody into every channel, for development. With ``anonymous``,
         clients may connect without a token. ``origins`` are the web pages that may connect. With ``presence``, clients
-        see who else is in their channels.
+        see who else is in their channels. ``rules`` sets this and more for single streams. A channel without a
+        stream's name, such as ``lobby``, belongs to ``default_stream``.
 
         The callbacks run on the event loop. Raise ``RefusedError`` in them to refuse a command.
 
@@ -325,7 +329,7 @@ class Relay:
             ClientAuthenticator(tokens, anonymous, streams),
             Callbacks(subscribe, snapshot, unsubscribe, publish, rpc, render, send),
             origins=origins,
-            presence=presence,
+            rules=Rulebook(streams, rules or {}, default_stream, presence=presence),
             limits=limits or Limits(),
             name=self.name,
             # Looked up each time: after a fork, the relay has another publisher.

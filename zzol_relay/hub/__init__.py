@@ -14,6 +14,7 @@ from zzol_relay.hub.hub import Hub
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.publication import NotRecoverableError
 from zzol_relay.hub.recovery import Snapshot
+from zzol_relay.hub.rules import Rules
 from zzol_relay.hub.tokens import Grant, TokenError, TokenExpiredError, Tokens
 from zzol_relay.streams.hub.registry import ClientInfo
 
@@ -31,6 +32,7 @@ __all__ = [
     "Member",
     "NotRecoverableError",
     "RefusedError",
+    "Rules",
     "Snapshot",
     "TokenError",
     "TokenExpiredError",

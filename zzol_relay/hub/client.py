@@ -14,6 +14,7 @@ from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.protocol import Codec, Reply, as_json
 from zzol_relay.hub.publication import Publication, pushes
 from zzol_relay.hub.repairs import State, news
+from zzol_relay.hub.rules import Rules
 from zzol_relay.hub.tokens import Grant
 from zzol_relay.hub.turns import Turns
 
@@ -26,6 +27,7 @@ _FIRST_WAIT = 0.001
 _MAX_JOINED = 64 * 1024
 """Copying more bytes than this into one write costs more than it saves."""
 _NOBODY = Grant("")
+_NO_RULES = Rules()
 
 
 class Client:
@@ -41,6 +43,8 @@ class Client:
         self.grant = _NOBODY
         self.connected = False
         self.closed_with: int | None = None
+        # Since it has last asked for a history.
+        self.has_published = False
         # The server has closed it, perhaps after it had left. Its remaining messages are ignored.
         self.dismissed = False
         # When the last ping was sent, or else when the connection was opened.
@@ -213,6 +217,7 @@ class Member:
     """A ``client`` in a ``channel``, or one that asks to enter it.
 
     ``granted`` says whether a token allows the channel. ``data`` is what the client sent with its subscription.
+    ``channel_name`` is what the client calls the channel: in the default stream, it may leave the stream out.
     """
 
     def __init__(
@@ -223,13 +228,19 @@ class Member:
         data: Any,
         wants_join_leave: bool,
         on_end: Callable[[Member], None],
+        rules: Rules = _NO_RULES,
+        channel_name: str = "",
     ) -> None:
         self.client = client
         self.channel = channel
+        self.channel_name = channel_name or channel
+        self.rules = rules
+        # Members of a room with the same form get the same bytes.
+        self.form = 2 * (self.channel_name != channel) + client.codec.binary
         self.data = data
         self.granted = grant is not None or client.grant.allows(channel)
         self.grant = grant
-        self.wants_join_leave = wants_join_leave
+        self.wants_join_leave = rules.joins == "always" or (rules.joins == "asked" and wants_join_leave)
         # Recorded events up to this one are in the client's snapshot.
         self.snapshot_sequence = 0
         self._state = State.OWN
@@ -264,14 +275,15 @@ class Member:
     def send(self, data: Any) -> None:
         """Send a publication to this member alone. It has no offset, and is never recovered."""
         if self.subscribed:
-            self.client.write(pushes(self.client.codec, self.channel, (Publication(as_json(data)),)))
+            self.client.write(pushes(self.client.codec, self.channel_name, (Publication(as_json(data)),)))
 
     def unsubscribe(self, reason: str = "", *, code: int = UnsubscribeCode.BY_SERVER) -> None:
         """Remove it from the channel. Its connection stays, and it does not subscribe again by itself."""
         if self.subscribed:
             # With Protobuf, centrifuge-python before 0.7 stops reading if the reason is empty.
             reason = reason or "server unsubscribe"
-            self.client.reply({"push": {"channel": self.channel, "unsubscribe": {"code": int(code), "reason": reason}}})
+            push = {"channel": self.channel_name, "unsubscribe": {"code": int(code), "reason": reason}}
+            self.client.reply({"push": push})
         self.end()
 
     def begin(self, state: State, sequence: int) -> None:

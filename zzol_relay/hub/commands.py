@@ -5,9 +5,11 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 import msgspec
 
+from zzol_relay.core.errors import BrokerError
 from zzol_relay.hub import durable_recovery, recovery
 from zzol_relay.hub.callbacks import Callbacks, result_of
 from zzol_relay.hub.client import Client, Member
@@ -21,6 +23,7 @@ from zzol_relay.hub.presence import Presence
 from zzol_relay.hub.protocol import Reply, Request, as_json
 from zzol_relay.hub.rooms import Rooms
 from zzol_relay.hub.roster import Roster
+from zzol_relay.hub.rules import is_among
 from zzol_relay.hub.tokens import ClientAuthenticator, Grant
 
 __all__ = ["Commands"]
@@ -50,6 +53,7 @@ class Commands:
         self._forwarder = forwarder
         self._authenticator = authenticator
         self._rooms = rooms
+        self._rules = rooms.rules
         self._membership = membership
         self._presence = presence
         self._callbacks = callbacks
@@ -72,38 +76,40 @@ class Commands:
                 self._presence.changed(member)
 
     async def subscribe(self, client: Client, request: Request, answer: Answer) -> None:
-        channel = request.channel
+        name, channel = request.channel, self._rules.channel(request.channel)
         self._rooms.shard_of(channel)
         if channel in client.members:
             raise RefusedError("already subscribed", ErrorCode.ALREADY_SUBSCRIBED)
         if request.tf is not None or request.type:
             raise RefusedError("filters, maps and shared polls are not supported", ErrorCode.NOT_AVAILABLE)
-        grant = self._authenticator.subscription(request.token, channel, client.user) if request.token else None
+        grant = self._authenticator.subscription(request.token, name, client.user) if request.token else None
         data = data_of(request, self._limits.max_data)
-        member = Member(client, channel, grant, data, request.join_leave, self._membership.leave)
+        rules = self._rules.of(channel)
+        member = Member(client, channel, grant, data, request.join_leave, self._membership.leave, rules, name)
         await self._membership.enter(member, request, lambda result: answer(result | _expiry(grant)))
 
     async def sub_refresh(self, client: Client, request: Request, answer: Answer) -> None:
-        member = _member(client, request)
-        member.grant = self._authenticator.subscription(request.token, member.channel, member.user)
+        member = self._member(client, request, "sub_refresh")
+        member.grant = self._authenticator.subscription(request.token, member.channel_name, member.user)
         self._membership.refreshed(member)
         answer(_expiry(member.grant))
 
     async def unsubscribe(self, client: Client, request: Request, answer: Answer) -> None:
-        if member := client.members.get(request.channel):
+        member = client.members.get(self._rules.channel(request.channel))
+        if member is not None and member.channel_name == request.channel:
             member.end()
         answer({})
 
     async def publish(self, client: Client, request: Request, answer: Answer) -> None:
         if not callable(self._callbacks.publish):
             raise RefusedError("permission denied: clients may not publish here")
-        member, data = _member(client, request), data_of(request, self._limits.max_data)
+        member, data = self._publisher(client, request), data_of(request, self._limits.max_data)
         await result_of(self._callbacks.publish(member, data))
         answer({})
 
     def forward(self, client: Client, request: Request, id_: int, on_end: OnEnd) -> Forwarded:
         assert self._forwarder is not None
-        return self._forwarder.forward(_member(client, request), request, id_, on_end)
+        return self._forwarder.forward(self._publisher(client, request), request, id_, on_end)
 
     async def rpc(self, client: Client, request: Request, answer: Answer) -> None:
         if self._callbacks.rpc is None:
@@ -130,22 +136,46 @@ class Commands:
     async def history(self, client: Client, request: Request, answer: Answer) -> None:
         since = None if request.since is None else (request.since.offset, request.since.epoch)
         asked = request.limit, since, request.reverse, client.wait_for_turn
-        async with self._rooms.visit(_member(client, request).channel) as room:
+        member = self._member(client, request, "history")
+        if member.rules.history == 0:
+            raise RefusedError("this stream has no history", ErrorCode.NOT_AVAILABLE)
+        async with self._rooms.visit(member.channel) as room:
             if isinstance(room, DurableRoom):
                 answer(await durable_recovery.history(room, *asked, self._limits.replay_entries))
-            else:
-                answer(await recovery.history(room, *asked))
+                return
+            if client.has_published:
+                # It expects to find its own publication, which the hub may not have read yet.
+                client.has_published = False
+                with suppress(BrokerError):
+                    await room.shard.catch_up()
+            answer(await recovery.history(room, *asked))
 
     async def _roster(self, client: Client, request: Request) -> Roster:
-        if not self._presence.public:
+        if not self._rules.of(self._rules.channel(request.channel)).presence:
             raise RefusedError("presence is not turned on", ErrorCode.NOT_AVAILABLE)
-        return await self._presence.of(_member(client, request).channel)
+        return await self._presence.of(self._member(client, request, "presence").channel)
 
+    def _publisher(self, client: Client, request: Request) -> Member:
+        member = client.members.get(request.channel) or self._member(client, request, "publish")
+        who = member.rules.publish
+        if who is not None and not is_among(who, member.user, member.granted):
+            raise RefusedError("permission denied")
+        client.has_published = True
+        return member
 
-def _member(client: Client, request: Request) -> Member:
-    if request.channel not in client.members:
-        raise RefusedError("permission denied: subscribe to the channel first")
-    return client.members[request.channel]
+    def _member(self, client: Client, request: Request, command: str) -> Member:
+        """If the stream allows the command without a subscription, this may be a member that is in no room."""
+        channel = self._rules.channel(request.channel)
+        if (member := client.members.get(channel)) is not None:
+            return member
+        rules = self._rules.of(channel)
+        if command not in rules.without_subscription:
+            raise RefusedError("permission denied: subscribe to the channel first")
+        self._rooms.shard_of(channel)
+        member = Member(client, channel, None, None, False, lambda member: None, rules, request.channel)
+        if not is_among(rules.subscribe or "token", member.user, member.granted):
+            raise RefusedError("permission denied")
+        return member
 
 
 def _expiry(grant: Grant | None) -> Reply:

@@ -14,7 +14,7 @@ from zzol_relay.core.log import get_logger
 from zzol_relay.hub.codes import ErrorCode, RefusedError, try_again
 from zzol_relay.hub.durable_room import DurableRoom
 from zzol_relay.hub.protocol import Reply
-from zzol_relay.hub.publication import Publication
+from zzol_relay.hub.publication import Publication, after_sequence
 from zzol_relay.hub.recovery import Snapshot
 from zzol_relay.hub.room_log import LogPage
 
@@ -46,6 +46,8 @@ async def missed_since(
         return "epoch"
     if not await _exists(room, offset):
         return "future"
+    if offset < _first_position(room):
+        return "far"
     page = await room.log.after(offset)
     if page.hole is not None:
         return page.hole.why
@@ -76,17 +78,23 @@ async def history(
 ) -> Reply:
     """See ``Hub.history``."""
     log, head = room.log, room.log.head
+    first, max_entries = _first_position(room), max(max_entries, room.history_size or 0)
     limit = max_entries if limit < 0 else min(limit, max_entries)
     position, epoch = since or (head + 1 if reverse else 0, "")
     if limit and since and (epoch not in ("", room.epoch) or not (reverse or await _exists(room, position))):
         raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
     # Without a position, nothing can be missing behind it.
     across_holes = not position
+    if limit and not reverse and position < first:
+        if position:
+            raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
+        position = first
     found: list[Publication] = []
     size = 0
-    while len(found) < limit and size < log.max_size and (position > 1 if reverse else position < head):
+    while len(found) < limit and size < log.max_size and (position > first + 1 if reverse else position < head):
         if reverse:
             publications, position = await log.before(position)
+            publications = after_sequence(publications, first)
         else:
             page = await log.after(position)
             publications, position = page.publications, page.until
@@ -102,6 +110,11 @@ async def history(
     await wait_for_turn(room.channel, size)
     room.check_not_lost()
     return {"publications": [each.as_reply() for each in found], "epoch": room.epoch, "offset": log.head}
+
+
+def _first_position(room: DurableRoom) -> int:
+    """The oldest position from which ``Rules.history`` lets a client go on."""
+    return 0 if room.history_size is None else max(0, room.log.head - room.history_size)
 
 
 async def _exists(room: DurableRoom, sequence: int) -> bool:

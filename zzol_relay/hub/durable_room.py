@@ -143,7 +143,7 @@ class DurableRoom(Room):
             # With what has come meanwhile. Otherwise it would never reach the head of a busy room.
             page = log.in_memory(position) or page
             if page.publications:
-                client.write(pushes(client.codec, self.channel, page.publications))
+                client.write(pushes(client.codec, member.channel_name, page.publications))
                 self._observe(HubDelivered(self.shard.stream, 0, len(page.publications)))
             position, hole = page.until, page.hole is not None
         del self._behind[member]

@@ -40,6 +40,7 @@ from zzol_relay.hub.presence import Presence, PresenceListener
 from zzol_relay.hub.protocol import JSON, Codec, as_json
 from zzol_relay.hub.publication import Publication, Renderer
 from zzol_relay.hub.rooms import Rooms
+from zzol_relay.hub.rules import Rulebook
 from zzol_relay.hub.session import Session
 from zzol_relay.hub.shard import NotedEpoch
 from zzol_relay.hub.statistics import Statistics
@@ -67,7 +68,7 @@ class Hub:
         callbacks: Callbacks,
         *,
         origins: Collection[str],
-        presence: bool,
+        rules: Rulebook,
         limits: Limits,
         name: str,
         observe: Observer,
@@ -78,15 +79,20 @@ class Hub:
     ) -> None:
         if not feeds:
             raise ConfigurationError("a hub needs at least one stream: relay.hub('room', tokens=...)")
+        if callbacks.publish is None and any(each.publish in ("user", "anyone") for each in rules.by_stream.values()):
+            raise ConfigurationError("the rules let clients publish: give the hub publish=Forward(), or a callback")
         self.limits = limits
+        self._rules = rules
         self.streams = tuple(feed.stream for feed in feeds)
         self.draining = False
         self._origins = checked_origins(origins)
         self._clients: dict[str, Client] = {}
         statistics = Statistics(name, lambda: self._rooms.shard_counts, self._clients, limits.lag_bytes, observe)
         self._observe = observe = statistics.observe
-        self._registry = HubRegistry(feeds[0].settings, announces=presence)
-        self._rooms = Rooms(feeds, Renderer(callbacks.render, observe), limits, observe, noted_epoch, log, durable)
+        silent = {stream for stream, each in rules.by_stream.items() if each.joins == "off"}
+        self._registry = HubRegistry(feeds[0].settings, announces=len(silent) < len(feeds), silent=silent)
+        renderer = Renderer(callbacks.render, observe)
+        self._rooms = Rooms(feeds, renderer, limits, observe, noted_epoch, log, durable, rules)
         self._presence = Presence(self._registry, self._clients, self._rooms, statistics.report, observe)
         membership = Membership(self._rooms, self._presence, callbacks, limits, observe)
         forwarder = Forwarder(callbacks.publish, forward, limits) if isinstance(callbacks.publish, Forward) else None
@@ -249,14 +255,14 @@ class Hub:
 
     def members(self, channel: str) -> tuple[Member, ...]:
         """The members of a channel on this server."""
-        return self._rooms.members(channel)
+        return self._rooms.members(self._rules.channel(channel))
 
     def send(self, channel: str, data: Any, *, latest: str | None = None) -> None:
         """Send a publication to the members on this server only. It has no offset, and is never recovered.
 
         Use it for what each server computes itself, such as frames of an animation. ``latest``: see ``Relay.publish``.
         """
-        if room := self._rooms.get(channel):
+        if room := self._rooms.get(self._rules.channel(channel)):
             deliveries = room.publish((Publication(as_json(data), latest=latest),))
             self._observe(HubDelivered(room.shard.stream, 0, deliveries))
 
@@ -264,11 +270,13 @@ class Hub:
 
     async def presence(self, channel: str) -> list[ClientInfo]:
         """Who is in a channel, on all servers."""
+        channel = self._rules.channel(channel)
         self._rooms.shard_of(channel)
         return list((await self._presence.of(channel)).clients.values())
 
     def watch_presence(self, listener: PresenceListener) -> None:
-        """Call ``listener(channel, joined, info)`` for each join and leave on any server. Needs ``presence=True``.
+        """Call ``listener(channel, joined, info)`` for each join and leave on any server. Needs ``presence=True``,
+        or ``Rules.joins`` for the stream.
 
         While Redis is unavailable, some may be missed or come twice. ``presence()`` is right again afterwards.
         """
@@ -281,10 +289,12 @@ class Hub:
     ) -> dict[str, Any]:
         """The ``publications``, ``offset`` and ``epoch`` of a channel, as clients get them. Encode it with msgspec.
 
-        There are at most ``Limits.replay_entries``; ``limit=-1`` gives all. ``since`` is an offset with its epoch.
+        There are at most ``Rules.history``, or else ``Limits.replay_entries``; ``limit=-1`` gives all. ``since`` is an
+        offset with its epoch.
 
         In a durable stream this is one page of all that the outbox has. Ask again ``since`` its last offset.
         """
+        channel = self._rules.channel(channel)
         epoch, turn = since[1] if since else "", self._rooms.turns.take
         try:
             async with asyncio.timeout(self.limits.command_timeout), self._rooms.visit(channel, epoch) as room:
@@ -303,6 +313,7 @@ class Hub:
 
         In a durable stream, direct events have no offset. You get the channel's last sequence.
         """
+        channel = self._rules.channel(channel)
         shard, durable = self._rooms.shard_of(channel), self._rooms.durable
         try:
             async with asyncio.timeout(self.limits.command_timeout):

@@ -27,6 +27,7 @@ from zzol_relay.hub.recovery import Missed
 from zzol_relay.hub.repairs import State
 from zzol_relay.hub.room_log import LogPage
 from zzol_relay.hub.rooms import Room, Rooms
+from zzol_relay.hub.rules import is_among
 
 __all__ = ["Membership"]
 
@@ -53,7 +54,10 @@ class Membership:
         subscribe = self._callbacks.subscribe
         await member.client.wait_for_turn(member.channel)
         self._check_space(member)
-        if not (member.granted if subscribe is None else await result_of(subscribe(member))):
+        who = member.rules.subscribe or ("token" if subscribe is None else "anyone")
+        if not is_among(who, member.user, member.granted):
+            raise RefusedError("permission denied")
+        if subscribe is not None and not await result_of(subscribe(member)):
             raise RefusedError("permission denied")
         try:
             async with self._rooms.visit(member.channel, request.epoch) as room:
@@ -121,7 +125,7 @@ class Membership:
             **start,
         })  # fmt: skip
         if following.publications and not missed.complete:
-            client.write(pushes(client.codec, room.channel, following.publications))
+            client.write(pushes(client.codec, member.channel_name, following.publications))
         member.begin(following.state, following.sequence)
         self._add(room, member, missed.how)
 
@@ -166,6 +170,9 @@ class Membership:
     def _check_still_allowed(self, member: Member) -> None:
         if member.ended or member.client.closed:
             raise RefusedError("permission denied")
+        if member.channel in member.client.members:
+            # Meanwhile, under the channel's other name.
+            raise RefusedError("already subscribed", ErrorCode.ALREADY_SUBSCRIBED)
         if member.revoked:
             raise try_again("the token has changed; try again")
         self._check_space(member)

@@ -53,7 +53,7 @@ class _Asked:
 class Presence:
     """Keeps the members of this hub in Redis, and passes on what other hubs and operators announce there.
 
-    ``public``: clients may see who is there, and joins and leaves are announced. Operators always see it.
+    ``public``: joins and leaves of some stream are announced. Operators always see who is there.
     """
 
     def __init__(
@@ -189,9 +189,9 @@ def _info(member: Member) -> ClientInfo:
     return ClientInfo(member.client.id, member.user, member.client.info, member.grant and member.grant.info)
 
 
-def _as_push(change: PresenceChange) -> Reply:
+def _as_push(change: PresenceChange, member: Member) -> Reply:
     kind = "join" if change.joined else "leave"
-    return {"push": {"channel": change.channel, kind: {"info": info_as_reply(change.info)}}}
+    return {"push": {"channel": member.channel_name, kind: {"info": info_as_reply(change.info)}}}
 
 
 def _users(client: Client) -> Collection[str]:
@@ -201,12 +201,12 @@ def _users(client: Client) -> Collection[str]:
 
 def _tell_members(room: Room, changes: list[PresenceChange]) -> None:
     """Encode once, and write once to each member: a whole room may come or go at the same time."""
-    clients = [member.client for member in room.members if member.wants_join_leave]
+    members = [member for member in room.members if member.wants_join_leave]
     encoded = {
-        codec: Frames([codec.encode(_as_push(each)) for each in changes], codec.binary)
-        for codec in {client.codec for client in clients}
+        form: Frames([one.client.codec.encode(_as_push(each, one)) for each in changes], one.client.codec.binary)
+        for form, one in {member.form: member for member in members}.items()
     }
     if encoded:
-        write = room.writer(len(clients), max(len(frames.wire) for frames in encoded.values()))
-        for client in clients:
-            write(client, encoded[client.codec])
+        write = room.writer(len(members), max(len(frames.wire) for frames in encoded.values()))
+        for member in members:
+            write(member.client, encoded[member.form])

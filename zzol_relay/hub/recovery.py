@@ -104,6 +104,8 @@ async def missed_since(room: Room, offset: int, epoch: str, max_bytes: int, stat
         return Missed("far")
     publications = missed.publications
     missed = _shorten(missed._replace(sequence=sequence, state=state), max_bytes)
+    if room.history_size is not None and len(missed.publications) > room.history_size:
+        missed = Missed("far")
     if missed.how == "far" and not any(each.former for each in publications):
         room.too_far = entry_order(after), sequence
     return missed
@@ -161,6 +163,8 @@ async def history(
         # The buffer may have given way to other rooms meanwhile.
         await room.load_history()
     found = list(buffer.publications)
+    if room.history_size is not None:
+        del found[: max(0, len(found) - room.history_size)]
     # Repaired events belong to the history. The epoch of the answer keeps them in the next pages too.
     sequence = 0 if limit and any(each.former for each in found) else None
     if since is not None and limit:
@@ -170,7 +174,7 @@ async def history(
             raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
         if reverse:
             found = [each for each in found if entry_order(each.id) < entry_order(after)]
-        elif (newer := buffer.after(after)) is not None:
+        elif (newer := buffer.after(after)) is not None and len(newer) <= len(found):
             found = newer
         elif offset:
             raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)

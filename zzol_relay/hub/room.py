@@ -15,7 +15,6 @@ from zzol_relay.core.events import MAX_SEQUENCE
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.codes import UnsubscribeCode, try_again
 from zzol_relay.hub.connection import Frames
-from zzol_relay.hub.protocol import Codec
 from zzol_relay.hub.publication import Publication, after_sequence, pushes
 from zzol_relay.hub.replay_buffer import ReplayBuffer
 from zzol_relay.hub.shard import Shard
@@ -38,6 +37,8 @@ class Room:
         self.visitors = 0
         """Callers that use the room without being members, such as clients that are about to join."""
         self.removed = False
+        self.history_size: int | None = None
+        """``Rules.history`` of its stream."""
         self.too_far: tuple[tuple[int, int], int] | None = None
         """The last entry and sequence from which a client had missed too much."""
         self.queued_bytes = 0
@@ -125,16 +126,16 @@ class Room:
             if each.sequence and each.sequence < lowest:
                 lowest = each.sequence
             size += each.size
-        encoded: dict[Codec, Frames] = {}
+        encoded: dict[int, Frames] = {}
         write = self.writer(len(self.members), size)
         for member in self.members:
             client = member.client
             if member.snapshot_sequence < lowest:
-                if (frames := encoded.get(client.codec)) is None:
-                    frames = encoded[client.codec] = pushes(client.codec, self.channel, publications)
+                if (frames := encoded.get(member.form)) is None:
+                    frames = encoded[member.form] = pushes(client.codec, member.channel_name, publications)
                 write(client, frames)
             elif later := after_sequence(publications, member.snapshot_sequence):
-                write(client, pushes(client.codec, self.channel, later))
+                write(client, pushes(client.codec, member.channel_name, later))
         return len(self.members) * len(publications)
 
     def _publish_repaired(self, publications: Sequence[Publication]) -> int:
@@ -144,7 +145,7 @@ class Room:
             if (news := member.news(publications)) is None:
                 member.unsubscribe("insufficient state", code=UnsubscribeCode.SUBSCRIBE_AGAIN)
             elif news:
-                write(member.client, pushes(member.client.codec, self.channel, news))
+                write(member.client, pushes(member.client.codec, member.channel_name, news))
                 deliveries += len(news)
         return deliveries
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import functools
 import time
 from collections.abc import AsyncIterator, Collection, Iterator, Sequence
@@ -25,6 +26,7 @@ from zzol_relay.hub.log_reader import LogReader
 from zzol_relay.hub.publication import Publication, Renderer
 from zzol_relay.hub.replay_buffer import ReplayBuffer, Total
 from zzol_relay.hub.room import Room
+from zzol_relay.hub.rules import Rulebook
 from zzol_relay.hub.shard import NotedEpoch, Shard
 from zzol_relay.hub.turns import Turns
 from zzol_relay.streams.entry import Entry
@@ -51,10 +53,17 @@ class Rooms:
         noted_epoch: NotedEpoch,
         log: ChannelLog,
         durable: Collection[str],
+        rules: Rulebook,
     ) -> None:
+        self.rules = rules
         self.turns = Turns()
         self._renderer = renderer
         self._limits = limits
+        # A history comes from the replay buffer, so that must be large enough.
+        self._buffer_limits = {
+            stream: dataclasses.replace(limits, replay_entries=max(limits.replay_entries, each.history or 0))
+            for stream, each in rules.by_stream.items()
+        }
         self._observe = observe
         self._running = False
         self._rooms: dict[str, Room] = {}
@@ -182,7 +191,7 @@ class Rooms:
             if not self._empty_since:
                 raise RefusedError("the server is full", ErrorCode.LIMIT_EXCEEDED, temporary=True)
             self._remove(next(iter(self._empty_since)))
-        limits, epoch = self._limits, self.durable.epoch(shard.stream)
+        limits, epoch = self._buffer_limits[shard.stream], self.durable.epoch(shard.stream)
         if epoch is None:
             room = Room(channel, shard, ReplayBuffer(shard.position, limits, self._total), self._reads)
         else:
@@ -192,6 +201,7 @@ class Rooms:
             )
             if not shard.position:
                 self._open_in_background(shard)
+        room.history_size = self.rules.of(channel).history
         self._rooms[channel] = room
         shard.users += 1
         return room

@@ -135,13 +135,13 @@ class Calls:
         return {"responses": responses}
 
     async def presence(self, request: Presence) -> Reply:
-        self._check(request.channel)
-        return {"presence": {info.client: info for info in await self._hub.presence(request.channel)}}
+        channel = self._channel(request.channel)
+        return {"presence": {info.client: info for info in await self._hub.presence(channel)}}
 
     async def history(self, request: History) -> Reply:
-        self._check(request.channel)
+        channel = self._channel(request.channel)
         since = (request.since.offset, request.since.epoch) if request.since is not None else None
-        return await self._hub.history(request.channel, limit=request.limit, since=since, reverse=request.reverse)
+        return await self._hub.history(channel, limit=request.limit, since=since, reverse=request.reverse)
 
     async def disconnect(self, request: Disconnect) -> Reply:
         if not request.user and not request.client:
@@ -152,8 +152,8 @@ class Calls:
         )
         return {}
 
-    async def _publish(self, channel: str, message: Message, data: JsonText) -> Reply:
-        self._check(channel)
+    async def _publish(self, name: str, message: Message, data: JsonText) -> Reply:
+        channel = self._channel(name)
         if len(data.text) > _SMALL:
             async with self._large:
                 entry_id = await self._send(channel, message, data)
@@ -182,10 +182,13 @@ class Calls:
         self._relay._process.realtime.direct.forward(channel, tags.type, data.text, entry_id)
         return entry_id
 
-    def _check(self, channel: str) -> None:
+    def _channel(self, name: str) -> str:
+        """The checked channel, with the default stream if the name has none."""
+        channel = self._hub._rules.channel(name)
         validate_channel(channel)
         stream, _, key = channel.partition(":")
         if stream not in self._streams:
             raise UnknownStreamError(stream, tuple(self._streams))
         if not key:
             raise InvalidEventError("channel", f"{channel!r} has no key; write '{channel}:KEY'")
+        return channel

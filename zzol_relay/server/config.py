@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal, get_type_hints
+from typing import Annotated, Any, get_type_hints
 
 import msgspec
 from msgspec import Meta
@@ -14,6 +14,7 @@ from zzol_relay.core.key_forms import key_forms, unwrapped
 from zzol_relay.core.values import read, read_limit
 from zzol_relay.hub import Limits, Tokens
 from zzol_relay.hub.origins import checked_origins
+from zzol_relay.hub.rules import HistorySize, Joins, Publishers, Rulebook, Rules, Subscribers
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.settings_file import check_names
 
@@ -33,13 +34,21 @@ _MAKE_ONE = "'openssl rand -hex 32' makes one"
 
 
 class ServedStream(Stream, frozen=True, kw_only=True):
-    """A stream, and what WebSocket clients may do with its channels.
+    """A stream, and what WebSocket clients may do with its channels. It has each field of ``Rules``."""
 
-    ``token``: a token names the channel or the stream. ``user``: any valid token with a user. Only subscribers publish.
-    """
+    subscribe: Subscribers = "token"
+    publish: Publishers = "nobody"
+    presence: bool | None = None
+    joins: Joins | None = None
+    history: HistorySize | None = None
+    without_subscription: tuple[str, ...] = ()
 
-    subscribe: Literal["nobody", "token", "user", "anyone"] = "token"
-    publish: Literal["nobody", "user", "anyone"] = "nobody"
+    @property
+    def rules(self) -> Rules:
+        try:
+            return Rules(**{field.name: getattr(self, field.name) for field in dataclasses.fields(Rules)})
+        except ConfigurationError as error:
+            raise ConfigurationError(f"[streams.{self.name}]: {error}") from None
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,8 +72,13 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     probe_port: Port | None = None
     origins: tuple[str, ...] = ()
     presence: bool = False
+    default_stream: str | None = None
     streams: dict[str, ServedStream] = {}
     limits: ServerLimits = ServerLimits()
+
+    @property
+    def rules(self) -> dict[str, Rules]:
+        return {name: stream.rules for name, stream in self.streams.items()}
 
 
 def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> Config:
@@ -86,6 +100,7 @@ def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> C
         plain["host"] = unwrapped(plain["host"]).strip("[]")
     config = Config(**_converted("", plain, Config), streams=streams, limits=ServerLimits(**limits))
     checked_origins(config.origins)
+    Rulebook(config.streams, config.rules, config.default_stream, presence=config.presence)
     return config
 
 

@@ -22,7 +22,7 @@ from starlette.routing import BaseRoute, Mount, Route
 from zzol_relay.app import Relay
 from zzol_relay.app.trimming import trimming
 from zzol_relay.core.log import get_logger
-from zzol_relay.hub import Forward, Hub, Member
+from zzol_relay.hub import Forward, Hub
 from zzol_relay.metrics import Metrics
 from zzol_relay.probes import serve_probes
 from zzol_relay.server.api import Api
@@ -86,24 +86,16 @@ async def _serve(settings: Settings, config: Config, dev: bool) -> None:
 
 
 def _make_hub(relay: Relay, config: Config, dev: bool) -> Hub:
-    def allows(rule: str, member: Member) -> bool:
-        return rule == "anyone" or (rule == "user" and bool(member.user)) or (rule == "token" and member.granted)
-
-    def subscribe(member: Member) -> bool:
-        return allows(config.streams[member.channel.partition(":")[0]].subscribe, member)
-
-    def publish(member: Member) -> bool:
-        return allows(config.streams[member.channel.partition(":")[0]].publish, member)
-
     return relay.hub(
         *config.streams,
         tokens=tokens_of(relay.settings, dev=dev),
         anonymous=any(stream.subscribe == "anyone" for stream in config.streams.values()),
         origins=config.origins,
-        subscribe=subscribe,
         # A fixed type, so that a client cannot pass its message off as an event of the backend.
-        publish=Forward("client", allow=publish),
+        publish=Forward("client"),
         presence=config.presence,
+        rules=config.rules,
+        default_stream=config.default_stream,
         limits=config.limits,
     )
 

@@ -11,7 +11,7 @@ import functools
 import math
 import secrets
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -76,10 +76,14 @@ class HubReport(Struct, frozen=True):
 
 
 class HubRegistry:
-    """One hub's side, for asyncio. The methods raise ``BrokerError``."""
+    """One hub's side, for asyncio. The methods raise ``BrokerError``.
 
-    def __init__(self, settings: Settings, *, announces: bool) -> None:
+    With ``announces``, it announces joins and leaves, except those of the ``silent`` streams.
+    """
+
+    def __init__(self, settings: Settings, *, announces: bool, silent: Collection[str] = ()) -> None:
         self.announces = announces
+        self._silent = silent
         self._prefix = settings.key_prefix
         # Questions of clients must not delay the heartbeat, and waiting for news occupies a connection.
         self._writer, self._reader = NodeClients(settings), NodeClients(settings)
@@ -253,7 +257,7 @@ class HubRegistry:
         return True
 
     def _announces_in(self, layout: Layout | None) -> bool:
-        return self.announces and (layout is None or layout in self._announcing)
+        return self.announces and (layout is None or (layout in self._announcing and layout.stream not in self._silent))
 
     def _tables_to_write(self, channel: str) -> list[MemberTable]:
         found = [self._main] if self._copies_to_main else []
@@ -299,7 +303,11 @@ class HubRegistry:
         else:
             self._unwatched_at = now
             if self.announces:
-                tables = {key: table.occupied_since for key, table in self._tables.items() if table.members} | tables
+                tables = {
+                    key: table.occupied_since
+                    for key, table in self._tables.items()
+                    if table.members and table.layout and table.layout.stream not in self._silent
+                } | tables
         news = await self._news.read(tables)
         if any(isinstance(each, PresenceChange) and is_earlier_release(each.info.hub) for each in news):
             # A client that hears of a join may ask who is there before our next heartbeat.

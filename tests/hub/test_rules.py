@@ -1,0 +1,140 @@
+"""What is set for each stream, and the default stream."""
+
+import asyncio
+
+import pytest
+
+from tests.support.hub import TOKENS, add
+from tests.support.waiting import until
+from tests.support.wire import Wire
+from zzol_relay import ConfigurationError
+from zzol_relay.hub import Forward, Rules
+
+
+async def history(peer, **request):
+    result = await peer.ask("history", **{"channel": "room:A", "limit": -1} | request)
+    return result.get("code") or [each["data"] for each in result["publications"]]
+
+
+async def test_presence_and_joins_are_set_for_each_stream(serve, redis_client):
+    rules = {"room": Rules(presence=False, joins="always"), "chat": Rules(joins="off")}
+    one, two = await serve(presence=True, rules=rules), await serve(presence=True, rules=rules)
+    ann, bob = await one.peer(), await two.peer(user="bob")
+    for peer in (ann, bob):
+        await peer.ask("subscribe", channel="chat:A", join_leave=True)
+        await peer.subscribe()
+    await until(lambda: len(ann.pushes) == 2)
+    await bob.leave()
+    await until(lambda: len(ann.pushes) == 3)
+    assert {push["channel"] for push in ann.pushes} == {"room:A"}
+    assert ann.pushes[2]["leave"]["info"] == {"client": bob.id, "user": "bob"}
+    assert (await ann.ask("presence", channel="room:A"))["code"] == 108
+    assert await ann.ask("presence_stats", channel="chat:A") == {"num_clients": 2, "num_users": 2}
+    assert not redis_client.keys("*chat*:news")
+
+
+async def test_rules_and_callbacks_must_both_agree(serve):
+    got = []
+    server = await serve(
+        anonymous=True, rules={"room": Rules(subscribe="user", publish="nobody"), "chat": Rules(publish="user")},
+        subscribe=lambda member: member.key != "closed", publish=lambda member, data: got.append(data),
+    )  # fmt: skip
+    ann, nobody = await server.peer("A"), await server.open()
+    await nobody.ask("connect")
+    assert [(await ann.subscribe("closed"))["code"], (await nobody.subscribe())["code"]] == [103, 103]
+    for peer in (ann, nobody):
+        await peer.ask("subscribe", channel="chat:A")
+    asked = [(ann, "room:A"), (nobody, "chat:A"), (ann, "chat:A")]
+    answers = [await peer.ask("publish", channel=channel, data=n) for n, (peer, channel) in enumerate(asked)]
+    assert ([answer.get("code") for answer in answers], got) == ([103, 103, None], [2])
+
+
+async def test_beyond_the_history_size_a_client_does_not_recover(serve, redis_client):
+    rules = {"room": Rules(history=2), "chat": Rules(history=0)}
+    server = await serve(rules=rules)
+    ann = await server.peer("A")
+    places = []
+    for number in range(3):
+        places.append(ann.positions["room:A"])
+        add(redis_client, "A", number)
+        await ann.has(*range(number + 1))
+    for each in (server, await serve(rules=rules)):
+        far, near = await each.peer(), await each.peer()
+        assert not (await far.subscribe(**places[0]))["recovered"]
+        assert (await near.subscribe(**places[1]))["recovered"]
+        assert (far.data, near.data) == ([], [1, 2])
+        assert [await history(far), await history(far, reverse=True)] == [[1, 2], [2, 1]]
+        assert [await history(far, since=place) for place in places[1:]] == [[1, 2], [2]]
+    add(redis_client, "A", 3)
+    await ann.has(0, 1, 2, 3)
+    assert await history(ann, since=places[1]) == 112
+    await ann.ask("subscribe", channel="chat:A")
+    assert await history(ann, channel="chat:A") == 108
+
+
+async def test_a_history_may_be_longer_than_those_of_other_streams(serve, redis_client):
+    add(redis_client, "A", *range(8))
+    ann = await (await serve(rules={"room": Rules(history=5)}, replay_entries=2)).peer("A")
+    assert await history(ann) == [3, 4, 5, 6, 7]
+
+
+async def test_commands_without_a_subscription_need_the_right_to_subscribe(serve):
+    rules = {"room": Rules(without_subscription=["publish", "history", "presence"])}
+    left = []
+    server = await serve(rules=rules, presence=True, publish=Forward(), unsubscribe=left.append)
+    ann, bob = await server.peer("A"), await server.open()
+    await bob.ask("connect", token=TOKENS.issue("bob", allow=["room:A", "chat"]))
+    for number in range(5):
+        assert await bob.ask("publish", channel="room:A", data=number) == {}
+        assert await history(bob) == list(range(number + 1))
+    await ann.has(*range(5))
+    assert list((await bob.ask("presence", channel="room:A"))["presence"]) == [ann.id]
+    for command in ("publish", "history", "presence", "presence_stats"):
+        answers = [await bob.ask(command, channel=channel) for channel in ("room:B", "chat:A", "room: ", "room")]
+        assert [answer["code"] for answer in answers] == [103, 103, 102, 102]
+    assert (bob.data, left) == ([], [])
+
+
+async def test_clients_of_the_default_stream_see_the_name_that_they_used(serve, redis_client):
+    server = await serve(default_stream="room", presence=True, publish=Forward())
+    ann, bob = await server.peer(), await server.peer("A", user="bob")
+    start = await ann.ask("subscribe", channel="A", join_leave=True, token=TOKENS.issue("ann", channel="A"))
+    async with Wire.open(server.url, TOKENS.issue("cy", allow=["room:A"]), True) as wire:
+        await wire.ask("subscribe", channel="A")
+        assert await ann.ask("publish", channel="A", data=1) == {}
+        await asyncio.gather(ann.has(1), bob.has(1), until(lambda: wire.live["A"]))
+    assert (list(ann.positions), list(bob.positions)) == (["A"], ["room:A"])
+    assert (await ann.push())["channel"] == "A"
+    assert await history(ann, channel="A") == [1]
+    assert "code" not in await ann.ask("sub_refresh", channel="A", token=TOKENS.issue("ann", channel="A"))
+    assert len((await server.hub.history("A", -1))["publications"]) == 1
+
+    # The other name is the same channel, and giving it up does not end the subscription.
+    assert (await ann.subscribe())["code"] == 105
+    await ann.leave()
+    (member,) = (each for each in server.hub.members("A") if each.user == "ann")
+    member.send(2)
+    member.unsubscribe()
+    await until(lambda: [push["channel"] for push in ann.pushes if "unsubscribe" in push] == ["A"])
+    again = await ann.ask("subscribe", channel="A", recover=True, epoch=start["epoch"], offset=start["offset"])
+    assert (again["recovered"], ann.data) == (True, [1, 2, 1])
+    both = await asyncio.gather(bob.ask("subscribe", channel="B"), bob.subscribe("B"))
+    assert sorted(each.get("code", 0) for each in both) == [0, 105]
+    assert [(await bob.ask("subscribe", channel=name))["code"] for name in ("other:A", "")] == [102, 102]
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        (lambda: {"rules": {"rooms": Rules()}}, "'rooms' is not one of the streams"),
+        (lambda: {"rules": {"room": {"presence": True}}}, "needs Rules"),
+        (lambda: {"default_stream": "lobby"}, "default_stream: 'lobby' is not one"),
+        (lambda: {"rules": {"room": Rules(publish="user")}}, "publish=Forward"),
+        (lambda: Rules(history=-1), "history: must be at least 0"),
+        (lambda: Rules(joins="all"), "'off', 'asked', 'always'"),
+        (lambda: Rules(without_subscription=["rpc"]), "without_subscription: 'rpc'"),
+    ],
+)
+async def test_mistakes_are_explained(serve, options, said):
+    with pytest.raises(ConfigurationError, match=said):
+        await serve(**options())

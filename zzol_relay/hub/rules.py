@@ -1,0 +1,92 @@
+"""What clients may do in each stream, and which stream a channel's name means."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection, Mapping, Set
+from typing import Annotated, Literal, get_type_hints
+
+from msgspec import Meta
+
+from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.values import choice, read
+
+__all__ = ["HistorySize", "Joins", "Publishers", "Rulebook", "Rules", "Subscribers", "is_among"]
+
+Subscribers = Literal["nobody", "token", "user", "anyone"]
+Publishers = Literal["nobody", "user", "anyone"]
+Joins = Literal["off", "asked", "always"]
+HistorySize = Annotated[int, Meta(ge=0, le=1_000_000)]
+
+_COMMANDS = ("publish", "presence", "history")
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Rules:
+    """What clients may do in the channels of one stream: ``relay.hub(..., rules={"chat": Rules(presence=True)})``.
+
+    What you leave out is as for the whole hub. Raises ``ConfigurationError`` if a value is invalid.
+    """
+
+    subscribe: Subscribers | None = None
+    """Who may subscribe. If the hub has the callback ``subscribe``, that must agree too."""
+    publish: Publishers | None = None
+    """Which members may publish. The hub's ``publish`` gets what they send, and may still refuse it."""
+    presence: bool | None = None
+    """Whether clients may ask who is there."""
+    joins: Joins | None = None
+    """Which members get joins and leaves. With ``presence`` the default is ``asked``, and otherwise ``off``."""
+    history: HistorySize | None = None
+    """The most publications that a client can recover, or find in the history."""
+    without_subscription: Collection[str] = ()
+    """Which of ``publish``, ``presence`` and ``history`` a client may use without subscribing. It must pass the rule
+    ``subscribe``, by default with its token. The callback ``subscribe`` is not asked."""
+
+    def __post_init__(self) -> None:
+        kinds = get_type_hints(Rules, include_extras=True) | {"without_subscription": tuple[str, ...]}
+        for name, kind in kinds.items():
+            value = getattr(self, name)
+            object.__setattr__(self, name, read(name, tuple(value) if isinstance(value, Set) else value, kind))
+        try:
+            commands = tuple(choice(each, _COMMANDS) for each in self.without_subscription)
+        except ConfigurationError as error:
+            raise ConfigurationError(f"without_subscription: {error}") from None
+        object.__setattr__(self, "without_subscription", commands)
+
+
+def is_among(who: Subscribers, user: str, granted: bool) -> bool:
+    """``granted``: a token allows the channel."""
+    return who == "anyone" or (who == "user" and bool(user)) or (who == "token" and granted)
+
+
+class Rulebook:
+    """The rules of all streams of a hub, with the hub's own values where a stream has none."""
+
+    def __init__(
+        self, streams: Collection[str], rules: Mapping[str, Rules], default_stream: str | None, *, presence: bool
+    ) -> None:
+        if not isinstance(rules, Mapping) or not all(isinstance(each, Rules) for each in rules.values()):
+            raise ConfigurationError("rules needs Rules for each stream: rules={'room': Rules(presence=True)}")
+        for what, name in [*(("rules", name) for name in rules), ("default_stream", default_stream)]:
+            if name is not None and name not in streams:
+                raise ConfigurationError(f"{what}: {name!r} is not one of the streams ({', '.join(streams)})")
+        self.default_stream = default_stream
+        self.by_stream = {stream: _filled(rules.get(stream) or Rules(), presence) for stream in streams}
+
+    def channel(self, name: str) -> str:
+        """``lobby`` is the channel ``STREAM:lobby`` of the default stream. Other names stay as they are."""
+        if self.default_stream is None or not name or not isinstance(name, str) or ":" in name:
+            return name
+        return f"{self.default_stream}:{name}"
+
+    def of(self, channel: str) -> Rules:
+        """A stream that the hub does not serve allows nothing."""
+        return self.by_stream.get(channel.partition(":")[0], _CLOSED)
+
+
+def _filled(rules: Rules, presence: bool) -> Rules:
+    presence = bool(presence) if rules.presence is None else rules.presence
+    return dataclasses.replace(rules, presence=presence, joins=rules.joins or ("asked" if presence else "off"))
+
+
+_CLOSED = Rules(subscribe="nobody", publish="nobody", joins="off")
