@@ -5,7 +5,17 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Literal
 
-__all__ = ["Decision", "GapPolicy", "ReplayPolicy", "decide", "has_gap", "is_done", "next_checkpoint"]
+__all__ = [
+    "Decision",
+    "GapPolicy",
+    "ReplayPolicy",
+    "checkpoint_after_ignored",
+    "decide",
+    "has_gap",
+    "is_done",
+    "must_wait",
+    "next_checkpoint",
+]
 
 GapPolicy = Literal["apply", "wait"]
 """What to do with an event if earlier sequences of its channel are missing. ``apply``: handle it at once, with
@@ -56,10 +66,12 @@ def decide(
         if not replayed:
             return Decision.STALE
         return Decision.DECLINED if on_replay == "decline" else Decision.APPLY
-    # Even the first event of a channel waits: earlier ones may arrive after it.
-    if on_gap == "wait" and not waited and sequence > checkpoint + 1:
-        return Decision.WAIT
-    return Decision.APPLY
+    return Decision.WAIT if must_wait(sequence, checkpoint, on_gap, waited=waited) else Decision.APPLY
+
+
+def must_wait(sequence: int, checkpoint: int, on_gap: GapPolicy, *, waited: bool) -> bool:
+    """Whether the event waits for earlier ones. Even the first event of a channel does: they may arrive after it."""
+    return on_gap == "wait" and not waited and sequence > checkpoint + 1
 
 
 def is_done(outcome: str | None, replayed: bool) -> bool:
@@ -84,3 +96,12 @@ def next_checkpoint(checkpoint: int, sequence: int | None, *, replayed: bool) ->
     if sequence is None or sequence <= checkpoint or (replayed and sequence > checkpoint + 1):
         return checkpoint
     return sequence
+
+
+def checkpoint_after_ignored(checkpoint: int, sequence: int, *, waited: bool) -> int:
+    """The channel's checkpoint after an event that the consumer ignores for its type or version.
+
+    It does not jump over missing events: the handler may know them, so its next event has to show the gap. But a new
+    channel begins anywhere. Otherwise each of its ignored events would wait for the earlier ones again.
+    """
+    return sequence if sequence == checkpoint + 1 or (waited and not checkpoint) else checkpoint

@@ -22,7 +22,15 @@ from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.lanes import Batch, BatchResult, channel_of, lane_of
 from zzol_relay.consumers.repaired import RepairedEntries
 from zzol_relay.consumers.savepoint import run_in_savepoint
-from zzol_relay.consumers.sequence_check import Decision, decide, has_gap, is_done, next_checkpoint
+from zzol_relay.consumers.sequence_check import (
+    Decision,
+    checkpoint_after_ignored,
+    decide,
+    has_gap,
+    is_done,
+    must_wait,
+    next_checkpoint,
+)
 from zzol_relay.core.errors import ForbiddenTransitionError, InvalidEventError, RelayError
 from zzol_relay.core.inbound_event import InboundEvent, decode_event
 from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter, DeadLetterQueue
@@ -131,17 +139,21 @@ class Transaction:
     def handle(self, batch: Batch, retry_in: float, others_wait: Callable[[], bool]) -> BatchResult:
         """Handle the entries of one lane in order. A lane that must stop waits ``retry_in`` seconds."""
         consumer, result = self._consumer, BatchResult(batch)
-        events, invalid = self._known_events(result, retry_in)
+        events, invalid = self._events(result, retry_in)
         if not events:
             self.failure = invalid
             return result
         until = time.monotonic() + _TURN
         if consumer.on_gap == "wait":
             events.sort(key=lambda pair: pair[1].sequence or 0)
-        with self._inbox.enter(self.connection, batch.lane, [_id(event) for _, event in events]) as progress:
+        known = [_id(event) for _, event in events if consumer.knows(event)]
+        with self._inbox.enter(self.connection, batch.lane, known) as progress:
             for received, sent in events:
                 if self.was_committed or (result.counts["applied"] and time.monotonic() > until and others_wait()):
                     return result
+                if not consumer.knows(sent):
+                    self._ignore(result, received, sent, progress, retry_in)
+                    continue
                 outcome = progress.outcomes.get(_id(sent))
                 event = self._repaired.mark(received, sent, outcome, progress.last)
                 decision = decide(
@@ -243,10 +255,27 @@ class Transaction:
             _advance(progress, event)
         return is_done(outcome, event.replayed)
 
-    def _known_events(
+    def _ignore(
+        self, result: BatchResult, received: Received, event: InboundEvent, progress: Progress, retry_in: float
+    ) -> None:
+        """An ignored event needs no row in the inbox. But it keeps its place, or the next event would miss it."""
+        assert event.sequence is not None
+        waited = received.id in result.batch.waited
+        if progress.blocks(event.sequence):
+            result.retry_in = retry_in
+        elif must_wait(event.sequence, progress.last, self._consumer.on_gap, waited=waited):
+            result.waiting.append(received)
+        else:
+            progress.last = checkpoint_after_ignored(progress.last, event.sequence, waited=waited)
+            result.finish(received, "unknown")
+
+    def _events(
         self, result: BatchResult, retry_in: float
     ) -> tuple[list[tuple[Received, InboundEvent]], tuple[Received, Exception] | None]:
-        """The events for the handler, up to the first entry that cannot be decoded; and that entry with its error."""
+        """The events up to the first entry that cannot be decoded; and that entry with its error.
+
+        Of those that the consumer ignores, only those with a sequence are among them.
+        """
         events: list[tuple[Received, InboundEvent]] = []
         for received in result.batch.entries:
             if received.entry is None:
@@ -263,12 +292,14 @@ class Transaction:
                 return events, (received, error)
             if self._consumer.knows(event):
                 events.append((received, event))
-                continue
-            result.counts["unknown"] += 1
-            if self._consumer.unknown == "leave":
+            elif self._consumer.unknown == "leave":
+                result.counts["unknown"] += 1
                 result.retry_in = retry_in
                 break
-            result.handled.append(received)
+            elif event.sequence is None:
+                result.finish(received, "unknown")
+            else:
+                events.append((received, event))
         return events, None
 
     def _decode(self, received: Received) -> InboundEvent:

@@ -94,7 +94,7 @@ class Inbox:
             row = connection.execute(self._lock, {"lane": lane}).one()
         last, now = row
         # Read after the lock, so that the rows of another process are committed.
-        found = connection.execute(self._outcomes, {"ids": [id_.bytes for id_ in event_ids]})
+        found = connection.execute(self._outcomes, {"ids": [id_.bytes for id_ in event_ids]}) if event_ids else ()
         outcomes = {uuid.UUID(bytes=bytes(id_)): outcome for id_, outcome in found}
         blocked_at = self._blocked_at(connection, lane) if self._blocks else None
         progress = Progress(last, dict(outcomes), blocked_at, lane, now)
