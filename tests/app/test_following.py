@@ -262,8 +262,8 @@ async def test_readers_are_told_if_a_process_has_guessed_the_wrong_number(
         epoch = redis_client.hget(note, "epoch")
         await until(lambda: redis_client.time()[0] > ends / 1000 + 0.1)
         for _ in range(2):
-            reader._following.refresh()
-            reader._following.write_notes()
+            reader._process.following.refresh()
+            reader._process.following.write_notes()
         assert (redis_client.hget(note, "epoch") != epoch) == is_told
         await until(lambda: {loss.stream_key for loss in losses} == set(stream_keys("zzol", "room", 4) * is_told))
         assert list(json.loads(redis_client.hget(note, "guesses"))) == ["4"] * (not is_told)

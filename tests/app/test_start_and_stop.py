@@ -1,8 +1,10 @@
 """A relay starts completely or not at all, and stops within ``shutdown_timeout``, whatever hangs."""
 
 import asyncio
+import gc
 import threading
 import time
+import weakref
 from typing import Any
 
 import pytest
@@ -12,12 +14,21 @@ from sqlalchemy.util import await_
 
 from tests.support.consumers import ORDERS, order
 from tests.support.databases import ON_ONE_DATABASE
-from zzol_relay import ConfigurationError
+from zzol_relay import ConfigurationError, Relay
 from zzol_relay.embedded import free_port
 
 
 def relay_threads() -> set[str]:
     return {thread.name for thread in threading.enumerate() if thread.name.startswith("zzol-relay")}
+
+
+def test_a_running_relay_needs_no_reference(sqlite_url, redis_server):
+    """Otherwise a fork would not reset its parts, and the child would close the parent's connections."""
+    found = weakref.ref(Relay(sqlite_url, redis_url=redis_server.url, worker=False).start())
+    gc.collect()
+    relay = found()
+    assert relay is not None
+    relay.stop()
 
 
 def test_a_failed_start_leaves_no_threads(make_relay):

@@ -69,8 +69,10 @@ def worker(engine: Engine, make_relay: Any) -> Relay:
 def rows_read(relay: Any, action: Callable[[], object]) -> int:
     """Rows that the only connection of a relay, or of its dashboard, reads during ``action``."""
 
+    database = relay._process.database if isinstance(relay, Relay) else relay._database
+
     def read() -> int:
-        with relay._process.database.engine.connect() as connection:
+        with database.engine.connect() as connection:
             status: dict[str, Any] = dict(connection.execute(text("SHOW SESSION STATUS")).all())
         return sum(int(status.get(name, 0)) for name in COUNTERS)
 
