@@ -3,8 +3,9 @@
 ``relay.dashboard(…)`` creates it, ``zzol-relay dashboard`` serves it. It needs the extra ``dashboard``.
 
 To read the code, begin with ``app``, which has the routes. A request passes ``headers``, and then ``auth`` and
-``origins`` on its way through ``pages``. Each page has a module: ``overview`` (with ``live``), ``failure_lists`` (with
-``jobs``), ``events``, ``scheduled``, ``pauses``, ``clients``, and ``login`` (with ``rate_limit``).
+``origins`` on its way through ``pages``. Each page has a module: ``overview`` (with ``live`` and ``charts``),
+``failure_lists`` (with ``jobs``), ``events``, ``scheduled``, ``pauses``, ``clients``, and ``login`` (with
+``rate_limit``).
 """
 
 from zzol_relay.dashboard.app import make_dashboard

@@ -12,7 +12,7 @@ from typing import Literal
 
 from zzol_relay.core.log import get_logger
 
-__all__ = ["Busy", "Job", "Jobs", "Work", "first_entry"]
+__all__ = ["BulkAction", "Busy", "Jobs", "Work", "first_entry"]
 
 _log = get_logger("zzol_relay.dashboard")
 
@@ -35,7 +35,7 @@ class _Stopped(Exception):  # noqa: N818
 
 
 @dataclasses.dataclass(slots=True)
-class Job:
+class BulkAction:
     """``moved`` of the ``expected`` rows have moved. ``id`` tags the audit entries. Times are Unix time."""
 
     id: str
@@ -54,17 +54,17 @@ class Jobs:
     """Runs one job at a time, and remembers the last 50."""
 
     def __init__(self) -> None:
-        self._jobs: OrderedDict[str, Job] = OrderedDict()
+        self._jobs: OrderedDict[str, BulkAction] = OrderedDict()
         self._lock = threading.Lock()
         self._stop = threading.Event()
 
-    def start(self, title: str, *, kind: str, actor: str, expected: int, above: int, work: Work) -> Job:
+    def start(self, title: str, *, kind: str, actor: str, expected: int, above: int, work: Work) -> BulkAction:
         """Start a job. Its audit entries have ids above ``above``. Raises ``Busy`` while another job is running."""
         with self._lock:
             for other in self._jobs.values():
                 if other.state == "running":
                     raise Busy(other.id)
-            job = Job(f"{above}-{secrets.token_hex(6)}", title, kind, actor, expected, time.time())
+            job = BulkAction(f"{above}-{secrets.token_hex(6)}", title, kind, actor, expected, time.time())
             self._jobs[job.id] = job
             while len(self._jobs) > _REMEMBERED:
                 self._jobs.popitem(last=False)
@@ -72,7 +72,7 @@ class Jobs:
         threading.Thread(target=self._run, args=(job, work), name="zzol-relay-dashboard-job", daemon=True).start()
         return job
 
-    def get(self, id: str) -> Job | None:
+    def get(self, id: str) -> BulkAction | None:
         return self._jobs.get(id)
 
     def stop(self, id: str) -> None:
@@ -81,7 +81,7 @@ class Jobs:
         if job is not None and job.state == "running":
             self._stop.set()
 
-    def _run(self, job: Job, work: Work) -> None:
+    def _run(self, job: BulkAction, work: Work) -> None:
         def progress(moved: int) -> None:
             job.moved = moved
             if self._stop.is_set():

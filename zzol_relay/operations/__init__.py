@@ -4,8 +4,8 @@
 2. The tools: ``retries``, ``dead_letters``, ``pauses``, ``republish``, ``clients``, and ``find`` with its
    ``event_history``.
 3. ``process_health``: whether this process is live and ready.
-4. ``deployment_state`` reads the state of all processes, with ``trends`` and ``neighbours``. ``diagnosis`` says what is
-   wrong with it, and ``checks`` adds to ``zzol-relay check``.
+4. ``deployment_state`` reads the state of all processes, with ``trends``, ``last_hour`` and ``neighbours``.
+   ``diagnosis`` says what is wrong with it, and ``checks`` adds to ``zzol-relay check``.
 5. ``resharding`` changes the number of a stream's shards. It begins with ``reshard_drafts``, and ends with
    ``moved_rows``.
 6. ``formatting``: times and counts for people.
