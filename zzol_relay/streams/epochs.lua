@@ -17,16 +17,8 @@
 --   restart  another process of Redis holds the shard now. It may lack entries that nobody has read.
 --   other    a process of an earlier release began it
 -- If the known entry is gone, the cause is "behind" or "hole" even if the epoch began as "restart".
-local function parse(id)
-  local ms, number = string.match(id, '^(%d+)-(%d+)$')
-  return tonumber(ms), tonumber(number)
-end
 
-local function below(a, b)
-  local a_ms, a_number = parse(a)
-  local b_ms, b_number = parse(b)
-  return a_ms < b_ms or (a_ms == b_ms and a_number < b_number)
-end
+-- include entry_ids.lua
 
 local function later(a, b)
   return below(a, b) and b or a

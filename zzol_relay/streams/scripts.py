@@ -28,9 +28,13 @@ __all__ = [
     "VERIFY_ENTRIES",
 ]
 
+_INCLUDE = "-- include "
+"""A line that begins like this stands for the file that it names. Scripts in Redis cannot call each other."""
+
 
 def _read(name: str) -> str:
     lines = files(__package__).joinpath(name).read_text(encoding="utf-8").splitlines()
+    lines = [_read(line.removeprefix(_INCLUDE)) if line.startswith(_INCLUDE) else line for line in lines]
     # Many scripts are sent with each call. Their comments need not be.
     return "\n".join(line for line in lines if not line.lstrip().startswith("--"))
 

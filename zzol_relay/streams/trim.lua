@@ -9,16 +9,8 @@
 --
 -- Redis deletes at most 10,000 entries in a call, so call again until nothing is deleted. The hash remembers the range:
 -- missing entries from trimmed_from up to trimmed_to were trimmed, not lost.
-local function parse(id)
-  local ms, number = string.match(id, '^(%d+)-(%d+)$')
-  return tonumber(ms), tonumber(number)
-end
 
-local function below(a, b)
-  local a_ms, a_number = parse(a)
-  local b_ms, b_number = parse(b)
-  return a_ms < b_ms or (a_ms == b_ms and a_number < b_number)
-end
+-- include entry_ids.lua
 
 local function fields(reply)
   local found = {}

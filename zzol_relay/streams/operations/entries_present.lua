@@ -18,12 +18,7 @@ if retention > 0 then
 end
 local is_stream = redis.call('TYPE', KEYS[1]).ok == 'stream'
 
-local function below(a, b)
-  local a_ms, a_number = string.match(a, '^(%d+)-(%d+)$')
-  local b_ms, b_number = string.match(b, '^(%d+)-(%d+)$')
-  a_ms, b_ms = tonumber(a_ms), tonumber(b_ms)
-  return a_ms < b_ms or (a_ms == b_ms and tonumber(a_number) < tonumber(b_number))
-end
+-- include entry_ids.lua
 
 local function trimmed(id)
   if tonumber(string.match(id, '^%d+')) < horizon then

@@ -14,16 +14,7 @@
 -- The description follows: the time, first id, last id, retention_ms, and {group, oldest id it needs, ...} or nil.
 local MARK = -12
 
-local function parse(id)
-  local ms, number = string.match(id, '^(%d+)-(%d+)$')
-  return tonumber(ms), tonumber(number)
-end
-
-local function below(a, b)
-  local a_ms, a_number = parse(a)
-  local b_ms, b_number = parse(b)
-  return a_ms < b_ms or (a_ms == b_ms and a_number < b_number)
-end
+-- include entry_ids.lua
 
 local function by_name(reply)
   local found = {}

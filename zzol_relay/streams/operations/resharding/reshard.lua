@@ -19,12 +19,8 @@
 --   moved        entries up to this id are history: live readers begin behind it
 --   moved_count  how many entries the stream had ever had at that id
 --   ended        the last id of its former contents. A reader that had not come so far has missed entries.
-local function below(a, b)
-  local a_ms, a_number = string.match(a, '^(%d+)-(%d+)$')
-  local b_ms, b_number = string.match(b, '^(%d+)-(%d+)$')
-  a_ms, b_ms = tonumber(a_ms), tonumber(b_ms)
-  return a_ms < b_ms or (a_ms == b_ms and tonumber(a_number) < tonumber(b_number))
-end
+
+-- include entry_ids.lua
 
 local function exists(key)
   return redis.call('TYPE', key).ok ~= 'none'
