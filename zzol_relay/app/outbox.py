@@ -110,16 +110,7 @@ class Outbox:
             complete,
         )
 
-        # The way of all other events.
-        self.holds = Holds(ParkingStore(database), claims, publisher, pauses, settings, observe)
-        self.poller = Poller(claims, delivery, publisher, circuit, pauses, self.holds, settings, observe)
-        self.poller_lease = PollerLease(
-            leases, claims, circuit, settings, process_id, observe, self._begin_polling, lambda: wake_job("recovery")
-        )
-        self.waker = Waker(database, pauses, settings, observe, self.poller_lease, wake_job)
-        self.scheduled = ScheduledEvents(database, streams, settings, observe, self.poller_lease, circuit, wake_job)
-
-        # What happens to events after they were published.
+        # Notices what Redis has lost, and gives it to the poller again.
         repairs, instances = RepairStore(database), InstanceStore(database)
         self.loss_check = LossCheck(
             VerificationStore(database),
@@ -131,6 +122,19 @@ class Outbox:
             publisher.report_loss,
             self._follow_epochs,
         )
+
+        # The way of all other events.
+        self.holds = Holds(ParkingStore(database), claims, publisher, pauses, settings, observe)
+        self.poller = Poller(
+            claims, delivery, publisher, circuit, pauses, self.holds, settings, observe, self.loss_check.note_batch
+        )
+        self.poller_lease = PollerLease(
+            leases, claims, circuit, settings, process_id, observe, self._begin_polling, lambda: wake_job("recovery")
+        )
+        self.waker = Waker(database, pauses, settings, observe, self.poller_lease, wake_job)
+        self.scheduled = ScheduledEvents(database, streams, settings, observe, self.poller_lease, circuit, wake_job)
+
+        # What happens to events after they were published.
         self.restore_check = RestoreCheck(RestoreStore(database, settings), DatabaseMarks(redis, settings.key_prefix))
         self.cleanup = Cleanup(
             CleanupStore(database, settings), leases, DeadLetterQueue(database, settings), settings, process_id, observe

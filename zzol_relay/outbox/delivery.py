@@ -53,7 +53,8 @@ class DeliveryResult:
 
     ``published``: in its stream. ``deferred``, by reason: try again, without counting an attempt. ``failed``:
     refused, with the error; count an attempt. ``hopeless``: refused for good; make it a dead letter. ``unusable``:
-    the error of each shard that refuses writes.
+    the error of each shard that refuses writes. ``proof``: while Redis has these of the published entries, it has lost
+    none of the others.
     """
 
     published: list[SentRow]
@@ -61,6 +62,7 @@ class DeliveryResult:
     failed: list[tuple[OutgoingEvent, str]]
     hopeless: list[tuple[OutgoingEvent, str]]
     unusable: dict[str, str] = dataclasses.field(default_factory=dict)
+    proof: list[SentRow] = dataclasses.field(default_factory=list)
 
 
 class Delivery:
@@ -93,6 +95,8 @@ class Delivery:
             if kind is OutcomeKind.PUBLISHED or kind is OutcomeKind.DUPLICATE:
                 (new if kind is OutcomeKind.PUBLISHED else duplicates).append(row)
                 result.published.append((row.id, outcome.detail, row.event_id, row.stream_key))
+                if not outcome.is_covered:
+                    result.proof.append(result.published[-1])
             elif kind is OutcomeKind.PAST:
                 result.hopeless.append((row, _past(row, outcome)))
             elif kind is OutcomeKind.EVENT:

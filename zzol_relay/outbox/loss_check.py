@@ -3,13 +3,20 @@
 It looks up each published row in Redis. With the same script it checks the shard's witness and takes a new one: the
 newest entry. Redis loses the end of a stream, so a loss includes the witness or a row that is still to be looked up.
 Then all rows of that shard are searched, and ``repair`` gets the missing ones.
+
+Markings can commit late, so it passes each row a second time, when none can any more. Two shortcuts keep this cheap,
+and both go by what the database says was marked:
+
+- If this process has sent a whole batch, the last entry of each call of the script stands for the others.
+- The second pass skips the markings that have the same rows as in the first.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import threading
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 
 from zzol_relay.core.entry_ids import entry_order
@@ -26,7 +33,9 @@ from zzol_relay.core.shard_state import (
 )
 from zzol_relay.database.app.layouts import Layout, LayoutStore
 from zzol_relay.database.outbox.losses.reports import LossStore
-from zzol_relay.database.outbox.losses.verification import SLOWEST_MARKING, VerificationStore
+from zzol_relay.database.outbox.losses.verification import SLOWEST_MARKING, Marking, VerificationStore
+from zzol_relay.outbox.delivery import DeliveryResult
+from zzol_relay.outbox.known_markings import KnownMarkings
 from zzol_relay.outbox.repair import Repair
 from zzol_relay.streams.keys import logical_stream, stream_keys
 from zzol_relay.streams.outbox.verification import AT_ONCE, Verifier
@@ -38,7 +47,9 @@ _log = get_logger("zzol_relay.loss_check")
 _USUAL_MARKING = timedelta(seconds=1)
 """Younger rows wait for the next round, because markings from before them may not have committed yet."""
 _PAGES = 20
-"""A round saves its progress after so many pages of new rows."""
+"""A round saves its progress after so many pages of new rows or markings."""
+_LEAST_SAVING = 20
+"""A batch is noted if that saves so many lookups. Noting it takes a query."""
 _CLOCK_STEP = timedelta(minutes=1)
 """A search begins this much earlier than it has to, in case a clock was corrected."""
 _GRACE_MS = 60_000
@@ -64,6 +75,21 @@ class LossCheck:
     def __post_init__(self) -> None:
         self._turn = threading.Lock()
         self._suspects: dict[str, datetime] = {}
+        self.sent = KnownMarkings()
+        """The batches of this process's poller, for the first pass."""
+        self.looked_up = KnownMarkings()
+        """What the first pass has found in Redis. The saved witnesses stand for it."""
+
+    def note_batch(self, batch: DeliveryResult) -> None:
+        """This process has just marked all published rows of the batch. Any thread may call this."""
+        if len(batch.published) - len(batch.proof) < _LEAST_SAVING:
+            return
+        if at := self.store.marked_at(*batch.proof[0][:2]):
+            proof = [
+                PublishedEntry(id_, key, entry_id, event_id.hex[20:], str(at))
+                for id_, entry_id, event_id, key in batch.proof
+            ]
+            self.sent.add(Marking.of(at, [row[0] for row in batch.published]), proof)
 
     def suspect(self, row: PublishedEntry) -> None:
         """Make the next round search the shard of this row, which is missing. Any thread may call this."""
@@ -120,6 +146,7 @@ class _Round:
         self._shards: dict[str, _Shard] = {}
         self._asked: set[str] = set()
         self._repair = check.make_repair()
+        self._is_in_doubt = False
 
     def run(self, at_once: bool) -> bool:
         """Returns whether more rows wait."""
@@ -130,15 +157,22 @@ class _Round:
             return False
         at_once = at_once or any(shard.cause for shard in self._shards.values())
         self._search()
-        checked, more = self._follow(old.checked, old.now if at_once else old.now - _USUAL_MARKING)
-        rechecked, more_again = self._follow(old.rechecked, min(checked.at, old.now - SLOWEST_MARKING))
+        sent, looked_up = self._check.sent, self._check.looked_up
+        checked, passed, more = self._follow(old.checked, old.now if at_once else old.now - _USUAL_MARKING, sent)
+        rechecked, _, more_again = self._follow(old.rechecked, min(checked.at, old.now - SLOWEST_MARKING), looked_up)
         self._search()
         if self._redis_is_away():
             return False
         for shard in self._shards.values():
             self._end(shard, caught_up=not (more or more_again))
         new = dataclasses.replace(old, checked=checked, rechecked=rechecked, shards=self._states)
-        return self._check.store.save(old, new) and (more or more_again)
+        if not self._check.store.save(old, new):
+            return False
+        sent.forget(checked)
+        looked_up.forget(rechecked)
+        for marking in () if self._is_in_doubt else passed:
+            looked_up.add(marking)
+        return more or more_again
 
     def _redis_is_away(self) -> bool:
         return bool(self._asked) and all(shard.failed for shard in self._shards.values())
@@ -173,6 +207,7 @@ class _Round:
             self._check.on_epoch()
 
     def _plan_search(self, shard: _Shard, at_least_from: datetime) -> None:
+        self._is_in_doubt = True
         state, now_ms = shard.state, shard.holdings.now_ms
         if not state.kept_from:
             looks_back = shard.retention_ms or SLOWEST_MARKING // timedelta(milliseconds=1)
@@ -193,21 +228,57 @@ class _Round:
                 about = {"stream_key": shard.key, "group": name, "error": error}
                 _log.warning("could not create a consumer group that Redis has lost", extra=about)
 
-    def _follow(self, cursor: Cursor, until: datetime) -> tuple[Cursor, bool]:
-        """Look up the rows behind ``cursor``. Returns the new cursor, and whether more rows wait."""
-        for number, page in enumerate(self._check.store.published(cursor, until), 1):
-            keys = {row.stream_key for row in page}
-            if keys - self._asked:
-                self._begin(keys - self._asked)
-            for key in keys - self._shards.keys():
-                self._leave_unverified(key)
-            sound = {key: shard for key, shard in self._shards.items() if shard.search_from is None}
+    def _follow(self, cursor: Cursor, until: datetime, known: KnownMarkings) -> tuple[Cursor, list[Marking], bool]:
+        """Pass the rows behind ``cursor``. Returns the new cursor, their markings, and whether more rows wait."""
+        passed: list[Marking] = []
+        for number, markings in enumerate(self._steps(cursor, until, known), 1):
+            for marking in markings:
+                if passed and passed[-1].at == marking.at:
+                    passed[-1] = passed[-1].joined(marking)
+                else:
+                    passed.append(marking)
+            cursor = passed[-1].cursor
+            if number == _PAGES or not self._may_continue():
+                return cursor, passed, True
+        return cursor, passed, False
+
+    def _steps(self, cursor: Cursor, until: datetime, known: KnownMarkings) -> Iterator[list[Marking]]:
+        """Prove known markings, and look up the rows of all others. Yields what each step has passed, in order."""
+        if not known:
+            yield from self._look_up_rows(cursor, until)
+            return
+        for page in self._check.store.markings(cursor, until):
+            proven = self._proven(page, known)
+            for is_proven, group in itertools.groupby(page, proven.__contains__):
+                markings = list(group)
+                if is_proven:
+                    yield markings
+                else:
+                    yield from self._look_up_rows(cursor, markings[-1].at)
+                cursor = markings[-1].cursor
+
+    def _proven(self, markings: Iterable[Marking], known: KnownMarkings) -> set[Marking]:
+        proofs = {marking: proof for marking in markings if (proof := known.proof(marking)) is not None}
+        rows = [row for proof in proofs.values() for row in proof]
+        found = {row for row, letter in self._letters(self._sound_shards(rows), rows) if letter in "PT"}
+        return {marking for marking, proof in proofs.items() if found.issuperset(proof)}
+
+    def _look_up_rows(self, cursor: Cursor, until: datetime) -> Iterator[list[Marking]]:
+        for page in self._check.store.published(cursor, until):
+            sound = self._sound_shards(page)
             for key, missing in self._missing(sound, page).items():
                 self._plan_search(sound[key], min(row.cursor.at for row, _ in missing))
-            cursor = page[-1].cursor
-            if number == _PAGES or not self._may_continue():
-                return cursor, True
-        return cursor, False
+            by_time = itertools.groupby(page, lambda row: row.marked_at)
+            yield [Marking.of(datetime.fromisoformat(at), [row.id for row in rows]) for at, rows in by_time]
+
+    def _sound_shards(self, rows: Iterable[PublishedEntry]) -> dict[str, _Shard]:
+        """The shards in which these rows can be looked up. The others are searched, now or in a later round."""
+        keys = {row.stream_key for row in rows}
+        if keys - self._asked:
+            self._begin(keys - self._asked)
+        for key in keys - self._shards.keys():
+            self._leave_unverified(key)
+        return {key: shard for key, shard in self._shards.items() if shard.search_from is None}
 
     def _search(self) -> None:
         """Look up all rows that the suspect shards have to hold, and repair what is missing."""
@@ -234,19 +305,27 @@ class _Round:
         self, shards: Mapping[str, _Shard], rows: Iterable[PublishedEntry]
     ) -> dict[str, list[tuple[PublishedEntry, bool]]]:
         """By shard, those of the rows that it owes and lacks, each with whether it may have been trimmed."""
+        missing: dict[str, list[tuple[PublishedEntry, bool]]] = {}
+        for row, letter in self._letters(shards, rows):
+            if letter not in "PT" and self._owes(row):
+                missing.setdefault(row.stream_key, []).append((row, letter == "O"))
+        return missing
+
+    def _letters(
+        self, shards: Mapping[str, _Shard], rows: Iterable[PublishedEntry]
+    ) -> list[tuple[PublishedEntry, str]]:
+        """The rows with their letters of ``verify_entries.lua``, except those of other shards and of failed ones."""
         waiting: dict[str, list[PublishedEntry]] = {}
         for row in rows:
             if row.entry_id and row.stream_key in shards:
                 waiting.setdefault(row.stream_key, []).append(row)
-        missing: dict[str, list[tuple[PublishedEntry, bool]]] = {}
+        found: dict[str, list[tuple[PublishedEntry, str]]] = {}
         while waiting := {key: left for key, left in waiting.items() if left and not shards[key].failed}:
             asked = {key: left[:AT_ONCE] for key, left in waiting.items()}
             for key, letters in self._look_up(asked).items():
-                for row, letter in zip(asked[key], letters, strict=True):
-                    if letter not in "PT" and self._owes(row):
-                        missing.setdefault(key, []).append((row, letter == "O"))
+                found.setdefault(key, []).extend(zip(asked[key], letters, strict=True))
             waiting = {key: left[AT_ONCE:] for key, left in waiting.items()}
-        return {key: rows for key, rows in missing.items() if not shards[key].failed}
+        return [pair for key, pairs in found.items() if not shards[key].failed for pair in pairs]
 
     def _look_up(self, rows: Mapping[str, Sequence[PublishedEntry]]) -> dict[str, str]:
         """Each lookup checks the witness of the one before it, so that no loss fits between the two."""
@@ -325,6 +404,7 @@ class _Round:
         self._states[shard.key] = state
 
     def _leave_unverified(self, key: str) -> None:
+        self._is_in_doubt = True
         state = self._states.get(key, ShardState())
         # The witness's id still says how far a loss reaches.
         witness = UNVERIFIED._replace(entry_id=state.witness.entry_id or UNVERIFIED.entry_id)

@@ -47,7 +47,10 @@ class Poller:
         holds: Holds,
         settings: Settings,
         observe: Observer,
+        on_marked: Callable[[DeliveryResult], None],
     ) -> None:
+        """``on_marked`` is called when all published rows of a batch have been marked."""
+        self._on_marked = on_marked
         self._claims = claims
         self._delivery = delivery
         self._publisher = publisher
@@ -171,7 +174,10 @@ class Poller:
                 self._give_back(token, rows, reason)
         failures = [Failure(row, error, self._retry_in(row.retry_count + 1)) for row, error in result.failed]
         self._fail(token, failures + [Failure(row, error, None) for row, error in result.hopeless])
-        return self._delivery.settle(token, result.published, "poller")
+        marked = self._delivery.settle(token, result.published, "poller")
+        if marked and len(marked) == len(result.published):
+            self._on_marked(result)
+        return marked
 
     def _hold(self, token: bytes, rows: Sequence[OutgoingEvent], broken: Mapping[str, str]) -> None:
         """Give back the rows of ``broken`` shards, and claim no more of them until their shards work again."""

@@ -45,7 +45,12 @@ class EntryState(StrEnum):
 
 @dataclasses.dataclass(slots=True)
 class Outcome:
-    """What happened to one event. ``OutcomeKind`` describes ``detail``."""
+    """What happened to one event. ``OutcomeKind`` describes ``detail``.
+
+    ``is_covered``: the same call of the script has added this entry and a later one. Redis loses the end of a stream,
+    so it cannot lose this entry and keep that one.
+    """
 
     kind: OutcomeKind
     detail: str = ""
+    is_covered: bool = dataclasses.field(default=False, compare=False)

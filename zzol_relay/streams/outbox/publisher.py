@@ -36,6 +36,7 @@ __all__ = ["OutboxPublisher"]
 _log = get_logger("zzol_relay.streams")
 
 _DECIDED = frozenset({OutcomeKind.PUBLISHED, OutcomeKind.DUPLICATE, OutcomeKind.UNAVAILABLE})
+_KINDS = {kind.value: kind for kind in OutcomeKind}
 _AT_ONCE = 100
 """Events in one call of a script. Redis serves nobody else while it runs."""
 _BYTES_AT_ONCE = 256 * 1024
@@ -143,7 +144,10 @@ class OutboxPublisher:
         When an event fails, the ones after it are sent all the same. The script keeps the order (mode ``next``).
         """
         replies = self._send(events)
-        unsent = [i for i, reply in enumerate(replies) if error_code(reply) in ("NOSCRIPT", "MOVED", "ASK")]
+        errors = [i for i, reply in enumerate(replies) if not isinstance(reply, Outcome)]
+        if not errors:
+            return replies
+        unsent = [i for i in errors if error_code(replies[i]) in ("NOSCRIPT", "MOVED", "ASK")]
         if unsent:
             # Nothing was written: Redis has forgotten the script, or a cluster has moved the slot. Send these again in
             # the same order, this time with the script itself.
@@ -350,17 +354,27 @@ def _calls(events: Sequence[OutgoingEvent]) -> list[list[int]]:
 
 
 def _by_event(calls: Sequence[Sequence[int]], replies: Sequence[Any]) -> list[Any]:
-    """The result of each event. The error of a whole call is that of all its events."""
+    """The outcome or the error of each event. The error of a whole call is that of all its events."""
     results: list[Any] = [None] * sum(map(len, calls))
     for call, reply in zip(calls, replies, strict=True):
+        added = None
         for index, result in zip(call, reply if isinstance(reply, list) else [reply] * len(call), strict=True):
-            results[index] = result
+            if not isinstance(result, str):
+                results[index] = result
+                continue
+            outcome = results[index] = _outcome(result)
+            if outcome.kind is OutcomeKind.PUBLISHED:
+                if added is not None:
+                    added.is_covered = True
+                added = outcome
     return results
 
 
 def _outcome(reply: Any) -> Outcome:
+    if isinstance(reply, Outcome):
+        return reply
     if isinstance(reply, str):
         word, _, detail = reply.partition(" ")
-        return Outcome(OutcomeKind(word), detail)
+        return Outcome(_KINDS[word], detail)
     unavailable = not error_code(reply) or is_outage(reply)
     return Outcome(OutcomeKind.UNAVAILABLE if unavailable else OutcomeKind.EVENT, describe(reply))

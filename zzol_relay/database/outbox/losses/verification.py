@@ -6,10 +6,10 @@ import dataclasses
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 import orjson
-from sqlalchemy import Connection, Row, Table, bindparam, func, select, update
+from sqlalchemy import Connection, Row, Select, Table, bindparam, func, select, update
 from sqlalchemy.exc import IntegrityError
 
 from zzol_relay.core.lifecycle import Status
@@ -17,7 +17,7 @@ from zzol_relay.core.shard_state import UNVERIFIED, Cursor, PublishedEntry, Shar
 from zzol_relay.database.dialect import utc_now
 from zzol_relay.database.servers.connection import Database
 
-__all__ = ["PAGE", "SLOWEST_MARKING", "Progress", "VerificationStore", "mark_of", "read_progress"]
+__all__ = ["PAGE", "SLOWEST_MARKING", "Marking", "Progress", "VerificationStore", "mark_of", "read_progress"]
 
 PAGE = 1000
 """Rows per query."""
@@ -25,8 +25,35 @@ SLOWEST_MARKING = timedelta(minutes=3)
 """A row gets the time of the statement that marks it. The server ends the transaction within this time, even if its
 process is frozen: ``connection`` limits how long a session may wait for locks, and how long it may be idle."""
 
+_MARKINGS = 200
+"""Markings per query."""
 _ROW = 1
 """The id of the only row of ``relay_check``."""
+
+
+class Marking(NamedTuple):
+    """The rows that were marked as published at one time, as all rows of one UPDATE are.
+
+    The other fields change when a row joins or leaves them.
+    """
+
+    at: datetime
+    rows: int
+    sum_of_ids: int
+    last_id: int
+
+    @classmethod
+    def of(cls, at: datetime, ids: Collection[int]) -> Marking:
+        return cls(at, len(ids), sum(ids), max(ids))
+
+    def joined(self, rest: Marking) -> Marking:
+        """With the rest of its rows, which were on the next page."""
+        return Marking(self.at, self.rows + rest.rows, self.sum_of_ids + rest.sum_of_ids, rest.last_id)
+
+    @property
+    def cursor(self) -> Cursor:
+        """The place of its last row."""
+        return Cursor(self.at, self.last_id)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -74,15 +101,22 @@ class VerificationStore:
         t = database.tables.outbox
         # PyMySQL decodes each column in Python. One column of JSON is much faster.
         fields = func.json_array(t.c.id, t.c.stream_key, t.c.stream_entry_id, mark_of(t), t.c.due_at)
-        # The index can only use the first half of the second condition.
-        self._page = database.tables.by_due(
-            select(fields).where(
-                t.c.status == Status.PUBLISHED.value,
-                t.c.due_at >= bindparam("at"),
-                (t.c.due_at > bindparam("at")) | (t.c.id > bindparam("row_id")),
-                t.c.due_at <= bindparam("until"),
-            )
-        ).limit(PAGE)
+        # The index cannot use the third condition, so the second repeats half of it.
+        between = (
+            t.c.status == Status.PUBLISHED.value,
+            t.c.due_at >= bindparam("at"),
+            (t.c.due_at > bindparam("at")) | (t.c.id > bindparam("row_id")),
+            t.c.due_at <= bindparam("until"),
+        )
+        self._page = database.tables.by_due(select(fields).where(*between)).limit(PAGE)
+        tally = func.json_array(t.c.due_at, func.count(), func.sum(t.c.id), func.max(t.c.id))
+        by_time = database.tables.by_due(select(tally).where(*between)).group_by(t.c.due_at)
+        self._markings = by_time.order_by(None).order_by(t.c.due_at).limit(_MARKINGS)
+        self._marked_at = select(t.c.due_at).where(
+            t.c.id == bindparam("row_id"),
+            t.c.status == Status.PUBLISHED.value,
+            t.c.stream_entry_id == bindparam("entry_id"),
+        )
 
     def read(self) -> Progress:
         return self._db.run("loss_check", lambda connection: read_progress(connection, self._db))
@@ -90,13 +124,32 @@ class VerificationStore:
     def published(self, after: Cursor, until: datetime) -> Iterator[list[PublishedEntry]]:
         """The rows that were marked behind ``after`` and up to ``until``, in pages that are not empty."""
         while after.at <= until:
-            rows = self._db.read("loss_check", self._page.params(at=after.at, row_id=after.id, until=until))
-            page = [PublishedEntry(*fields) for fields in orjson.loads(f"[{','.join(row[0] for row in rows)}]")]
+            page = [PublishedEntry(*fields) for fields in self._read_between(self._page, after, until)]
             if page:
                 yield page
             if len(page) < PAGE:
                 return
             after = page[-1].cursor
+
+    def markings(self, after: Cursor, until: datetime) -> Iterator[list[Marking]]:
+        """The same rows as those of ``published``, by marking. This reads only the index."""
+        while after.at <= until:
+            found = self._read_between(self._markings, after, until)
+            page = [Marking(datetime.fromisoformat(at), *tally) for at, *tally in found]
+            if page:
+                yield page
+            if len(page) < _MARKINGS:
+                return
+            after = page[-1].cursor
+
+    def marked_at(self, row_id: int, entry_id: str) -> datetime | None:
+        """When this row was marked as published with this entry; None if it is not."""
+        values = {"row_id": row_id, "entry_id": entry_id}
+        return self._db.run("loss_check", lambda connection: connection.execute(self._marked_at, values).scalar())
+
+    def _read_between(self, query: Select[Any], after: Cursor, until: datetime) -> Any:
+        rows = self._db.read("loss_check", query.params(at=after.at, row_id=after.id, until=until))
+        return orjson.loads(f"[{','.join(row[0] for row in rows)}]")
 
     def save(self, old: Progress, new: Progress) -> bool:
         """Write what has changed. Returns False if another process has written since ``old`` was read.

@@ -1,0 +1,49 @@
+"""What a process knows about groups of published rows, so that the loss check need not look up each of them.
+
+This only saves work. A marking that is not known here, or has other rows by now, is looked up row by row.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import OrderedDict
+from collections.abc import Sequence
+
+from zzol_relay.core.shard_state import Cursor, PublishedEntry
+from zzol_relay.database.outbox.losses.verification import Marking
+
+__all__ = ["KnownMarkings"]
+
+_ROOM = 50_000
+"""Markings and entries, counted together."""
+
+
+class KnownMarkings:
+    """Markings, each with the entries that prove it: if Redis has those, it has lost no row of the marking.
+
+    When it is full, it leaves out new markings. Any thread may use it.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._proofs: OrderedDict[Marking, Sequence[PublishedEntry]] = OrderedDict()
+        self._used = 0
+
+    def __bool__(self) -> bool:
+        return bool(self._proofs)
+
+    def add(self, marking: Marking, proof: Sequence[PublishedEntry] = ()) -> None:
+        with self._lock:
+            if marking not in self._proofs and self._used + 1 + len(proof) <= _ROOM:
+                self._proofs[marking] = proof
+                self._used += 1 + len(proof)
+
+    def proof(self, marking: Marking) -> Sequence[PublishedEntry] | None:
+        """None if the marking is not known."""
+        return self._proofs.get(marking)
+
+    def forget(self, until: Cursor) -> None:
+        """Make room: the check has come to this row."""
+        with self._lock:
+            while self._proofs and next(iter(self._proofs)).cursor <= until:
+                self._used -= 1 + len(self._proofs.popitem(last=False)[1])
