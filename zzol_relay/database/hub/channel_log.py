@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Callable, Sequence
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any, NamedTuple, TypeVar
 
+import orjson
 from sqlalchemy import Connection, select
 from sqlalchemy.exc import DBAPIError
 
@@ -31,9 +32,11 @@ _SMALL = 1024
 _IDS_AT_ONCE = 1000
 _PARTS_AT_ONCE = 100
 _UNSENT = "(status IN ('PENDING', 'IN_PROGRESS') AND stream_entry_id = '' AND replays = 0)"
+# PyMySQL decodes each column in Python. One column of JSON is much faster.
 _EVENT = (
-    f"sequence, prev_sequence, status, id, LENGTH(payload), CASE WHEN LENGTH(payload) <= {_SMALL} THEN payload END,"
-    " stream_entry_id, event_id, event_type, schema_version, correlation_id, causation_id, traceparent, occurred_at"
+    f"CASE WHEN LENGTH(payload) <= {_SMALL} THEN payload END, JSON_ARRAY(sequence, prev_sequence, status, id,"
+    " LENGTH(payload), stream_entry_id, HEX(event_id), event_type, schema_version, correlation_id, causation_id,"
+    " traceparent, occurred_at)"
 )
 
 
@@ -145,13 +148,15 @@ class ChannelLog:
             )
             for each in asked
         ]
-        found = self._union(connection, _EVENT, parts)
+        found = [
+            [(*orjson.loads(text), data) for data, text in rows] for rows in self._union(connection, _EVENT, parts)
+        ]
         chosen = [_fitting(each, rows) for each, rows in zip(asked, found, strict=True)]
-        large = self._payloads(connection, [row[3] for rows in chosen for row in rows if row[5] is None])
+        large = self._payloads(connection, [row[3] for rows in chosen for row in rows if row[-1] is None])
         answers = []
         for each, rows, all_rows in zip(asked, chosen, found, strict=True):
             # A row may have been deleted between the two steps.
-            whole = [self._log_row(each.channel, row, large) for row in rows if row[5] is not None or row[3] in large]
+            whole = [self._log_row(each.channel, row, large) for row in rows if row[-1] is not None or row[3] in large]
             answers.append(Rows(whole, len(rows) < len(all_rows) or len(rows) == each.rows))
         return answers
 
@@ -242,13 +247,12 @@ class ChannelLog:
         return found
 
     def _log_row(self, channel: str, row: Sequence[Any], large: dict[int, bytes]) -> LogRow:
-        sequence, before, status, id_, _, data, entry_id, event_id, type_, version, *causes, occurred_at = row
+        sequence, before, status, id_, _, entry_id, event_id, type_, version, *causes, occurred_at, data = row
         if status == Status.DISCARDED:
             return LogRow(sequence, before or 0)
-        occurred_at = datetime.fromisoformat(occurred_at) if isinstance(occurred_at, str) else occurred_at
-        occurred_at = occurred_at.replace(tzinfo=UTC)
+        occurred_at = datetime.fromisoformat(occurred_at + "Z")
         event = Event(
-            channel, type_, event_id=uuid.UUID(bytes=bytes(event_id)), sequence=sequence, schema_version=version,
+            channel, type_, event_id=uuid.UUID(int=int(event_id, 16)), sequence=sequence, schema_version=version,
             correlation_id=causes[0], causation_id=causes[1], traceparent=causes[2], occurred_at=occurred_at,
         )  # fmt: skip
         fields = entry_fields(event, bytes(large[id_] if data is None else data), self._settings.source)
