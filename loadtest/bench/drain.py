@@ -116,26 +116,28 @@ def _run(services: Services, options: Options) -> Findings:
         bare.drain()
         return rate_since(started)
 
-    def relay_rate(database: Engine, *, watched: bool = False) -> float:
+    watched: list[float] = []
+
+    def relay_rate(database: Engine) -> float:
         prepare()
         # Started, so that the epochs of the shards are known, but without its own poller.
         with Relay(database, [Stream(name="room", shards=_SHARDS)], settings=settings, worker=False) as relay:
             started = time.perf_counter()
             relay.run_once()
-            if watched:
-                # It begins with the check for losses, which looks up each row that the first run has published.
-                relay.run_once()
-            return rate_since(started)
+            rate = rate_since(started)
+            started = time.perf_counter()
+            # It begins with the check for losses, which passes all rows that the first run has published.
+            relay.run_once()
+            if database is engine:
+                watched.append(rows.count / (rows.count / rate + time.perf_counter() - started))
+            return rate
 
-    measured = {
-        "bare": bare_rate,
-        "relay": lambda: relay_rate(engine),
-        "watched": lambda: relay_rate(engine, watched=True),
-    }
+    measured = {"bare": bare_rate, "relay": lambda: relay_rate(engine)}
     if importlib.util.find_spec("MySQLdb"):
         mysqldb = create_engine(engine.url.set(drivername="mysql+mysqldb"))
         measured["relay_mysqldb"] = lambda: relay_rate(mysqldb)
     rates = interleave(measured, rounds=rounds, warmup=options.choose(0, 1))
+    rates["watched"] = watched[-rounds:]
     bare.close()
     admin.close()
     variants = {name: rates_of(each, "row") for name, each in rates.items()}
@@ -166,7 +168,7 @@ BENCHMARK = Benchmark(
     {
         "bare": "PyMySQL and one redis-py pipeline: claim, XADDs, mark; no order, no dedup, no token",
         "relay": "Relay.run_once(): order proven, dedup script, fenced settle",
-        "watched": "the same, and then each row is looked up in Redis to find losses",
+        "watched": "the same run, and the check for losses after it",
         "relay_mysqldb": "the relay with mysqlclient instead of PyMySQL, if it is installed",
     },
 )

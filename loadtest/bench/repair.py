@@ -93,15 +93,18 @@ def _drain_and_repair(services: Services, count: int) -> _Round:
             return _Round(drain, count / (until_sent() - began), first)
 
 
-def _hello(epoch: str, channel: bytes) -> bytes:
-    """Subscribe from the first event. ``clients`` calls a room ``r7``, and ``Rows`` calls it ``R00000007``."""
+def _hello(since: dict[str, object], channel: bytes) -> bytes:
+    """``clients`` calls a room ``r7``, and ``Rows`` calls it ``R00000007``."""
     name = f"room:R{int(channel.removeprefix(b'room:r')):08d}"
-    wish = {"id": 2, "subscribe": {"channel": name, "recover": True, "epoch": epoch}}
+    wish = {"id": 2, "subscribe": {"channel": name, **since}}
     return b'{"id":1,"connect":{}}\n' + orjson.dumps(wish)
 
 
-def _recover(services: Services, count: int, channels: int) -> tuple[float, int]:
-    """The seconds in which clients connect and get events that only the database has, and how many they lack."""
+def _connect(services: Services, count: int, channels: int, *, recover: bool) -> tuple[float, int]:
+    """The seconds in which clients connect and subscribe, and how many events they lack or have twice.
+
+    With ``recover``, they ask for the events of their channels, which only the database has.
+    """
     engine = services.engine
     with _empty_tables(services) as tables, RedisServer() as empty, Processes() as server, Processes() as players:
         rows = Rows(channels * _MISSED, Status.PUBLISHED, 3600.0, channels, _MISSED, _STREAM.shards)
@@ -114,11 +117,13 @@ def _recover(services: Services, count: int, channels: int) -> tuple[float, int]
             epoch = connection.execute(tables.layout.select()).one().durable_epoch
         server.start(1, hub_server, services.database_url, empty.url, 0, _STREAM)
         (port,) = server.receive(_PATIENCE)
+        hello = functools.partial(_hello, {"recover": True, "epoch": epoch} if recover else {})
+        wanted = count * _MISSED if recover else 0
         began = time.perf_counter()
-        players.start(1, clients, port, count, channels, 0, JSON._replace(hello=functools.partial(_hello, epoch)), 500)
+        players.start(1, clients, port, count, channels, 0, JSON._replace(hello=hello), 500)
         players.receive(_PATIENCE)
-        received = receive_all(players, count * _MISSED, 60.0)
-        return received.finished - began, abs(count * _MISSED - received.count)
+        received = receive_all(players, wanted, 60.0)
+        return received.finished - began, abs(wanted - received.count)
 
 
 def _run(services: Services, options: Options) -> Findings:
@@ -128,7 +133,8 @@ def _run(services: Services, options: Options) -> Findings:
     if most_files != resource.RLIM_INFINITY:
         resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
     done = [_drain_and_repair(services, count) for _ in range(rounds)]
-    recoveries = [_recover(services, players, channels) for _ in range(rounds)]
+    crowds = [_connect(services, players, channels, recover=recover) for recover in (True, False) * rounds]
+    recoveries, joins = crowds[::2], crowds[1::2]
     drains, repairs = [each.drain for each in done], [each.repair for each in done]
     seconds = statistics.median(seconds for seconds, _ in recoveries)
     return Findings(
@@ -142,9 +148,12 @@ def _run(services: Services, options: Options) -> Findings:
             "ratio_to_drain": Aim(median_ratio(repairs, drains), "at least", 0.5),
             "first_event_s": Aim(statistics.median(each.first for each in done), "at most", 2.0),
             "clients_recovered_s": Aim(seconds, "at most", 10.0),
-            "lost_or_doubled": Aim(sum(wrong for _, wrong in recoveries), "at most", 0),
+            "lost_or_doubled": Aim(sum(wrong for _, wrong in crowds), "at most", 0),
         },
-        figures={"per_s": statistics.median(repairs)},
+        figures={
+            "per_s": statistics.median(repairs),
+            "clients_joined_s": statistics.median(seconds for seconds, _ in joins),
+        },
     )
 
 
