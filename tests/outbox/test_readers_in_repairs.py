@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import logging
 import time
 
 import pytest
@@ -96,6 +97,20 @@ async def test_a_repair_repeats_nothing_and_brings_what_was_missed(losses, memor
         await one.has(last)
     assert one.heard == one.states == {"A": numbers(last)}
     await until(lambda: saved(here.redis) == numbers(last))
+
+
+@pytest.mark.parametrize("loss", ["empty", "older"])
+async def test_a_loss_that_is_repaired_logs_no_error(loss, deploy, start, caplog):  # noqa: F811
+    here = deploy()
+    one = await start(process(here))
+    here.older.save()
+    here.publish("A", 3)
+    await one.has(3)
+    here.redis.flushall() if loss == "empty" else here.older.come_back()
+    here.publish("A")
+    await one.has(4)
+    assert "Redis lost events; sending them again" in caplog.text
+    assert [each.getMessage() for each in caplog.records if each.levelno >= logging.ERROR] == []
 
 
 async def test_an_event_that_was_sent_and_lost_but_never_marked_comes_once(deploy, start):  # noqa: F811
