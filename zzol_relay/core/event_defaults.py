@@ -31,7 +31,8 @@ def complete(event: Event) -> Event:
     return Event(
         event.channel, event.type, event.data, sequence=event.sequence, schema_version=event.schema_version,
         event_id=event_id, occurred_at=occurred_at, correlation_id=event.correlation_id,
-        causation_id=event.causation_id, traceparent=event.traceparent, latest=event.latest,
+        causation_id=event.causation_id, traceparent=event.traceparent, latest=event.latest, sender=event.sender,
+        tags=event.tags,
     )  # fmt: skip
 
 

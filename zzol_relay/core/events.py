@@ -5,9 +5,11 @@ from __future__ import annotations
 import dataclasses
 import re
 import uuid
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
 
+from zzol_relay.core.client_info import ClientInfo, Sends
 from zzol_relay.core.data import encode_data
 from zzol_relay.core.errors import InvalidEventError
 
@@ -65,7 +67,9 @@ class Event:
 
     ``record()`` and ``publish()`` return the event with the fields that you left out: ``event_id``, ``occurred_at``
     (now), and for ``record()`` the next ``sequence`` of the channel. Set ``event_id`` if you may send the event twice.
-    ``Relay.publish`` explains ``latest``.
+
+    Only direct events can have ``bytes`` as data, ``latest``, a ``sender``, and ``tags``, which WebSocket clients get
+    with the event. ``Relay.publish`` explains the first three.
     """
 
     channel: str
@@ -80,6 +84,8 @@ class Event:
     causation_id: str | None = None
     traceparent: str | None = None
     latest: str | None = None
+    sender: ClientInfo | None = None
+    tags: Mapping[str, str] | None = None
 
     @property
     def stream(self) -> str:
@@ -119,13 +125,16 @@ class Event:
         return Event(type=type, data=data, **(fields | changes))
 
 
-def event_of(channel: Event | str, type: str, data: Any, latest: str | None = None) -> Event:
+def event_of(
+    channel: Event | str, type: str, data: Any, latest: str | None = None, sender: Sends | ClientInfo | None = None
+) -> Event:
     """Make an event of a channel, a type and data, or return the ``Event`` that was passed instead of them."""
+    info: Any = getattr(sender, "sender", sender)
     if isinstance(channel, str):
-        return Event(channel, type, data, latest=latest)
+        return Event(channel, type, data, latest=latest, sender=info)
     if type or data is not None or latest is not None:
         raise InvalidEventError("event", "give an Event, or channel, type and data, but not both")
-    return channel
+    return channel if info is None or not isinstance(channel, Event) else dataclasses.replace(channel, sender=info)
 
 
 def validate_name(field: str, value: object, limit: int = MAX_NAME) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from datetime import datetime
 
 from zzol_relay.core.data import decode_data
+from zzol_relay.core.direct_fields import bytes_of, sender_of, tags_of
 from zzol_relay.core.errors import InvalidEventError
 from zzol_relay.core.events import Event, validate
 
@@ -20,7 +21,8 @@ class InboundEvent(Event):
 
     ``deliveries`` counts how often this consumer has received it, including this time. ``gap`` is true if events before
     it are missing. ``replayed`` is true if an operator sent it again: the consumer may have handled later events of the
-    channel already. ``raw_data`` is the JSON as it was sent, with all digits of its numbers.
+    channel already. ``raw_data`` is the JSON as it was sent, with all digits of its numbers. ``data_bytes`` is
+    the same, except for binary data: then it has the bytes, and the JSON is ``{"b64data": "..."}``.
     """
 
     entry_id: str
@@ -28,6 +30,7 @@ class InboundEvent(Event):
     gap: bool = False
     replayed: bool = False
     raw_data: bytes = dataclasses.field(default=b"", repr=False, compare=False)
+    data_bytes: bytes = dataclasses.field(default=b"", repr=False, compare=False)
 
 
 def decode_event(stream: str, entry_id: str, fields: Mapping[str, bytes], deliveries: int) -> InboundEvent:
@@ -50,6 +53,9 @@ def decode_event(stream: str, entry_id: str, fields: Mapping[str, bytes], delive
             deliveries=deliveries,
             replayed="replay" in fields or "restored" in fields,
             raw_data=data,
+            data_bytes=bytes_of(data, get),
+            sender=sender_of(get),
+            tags=tags_of(get),
         )
         validate(event)
         if event.stream != stream:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -16,6 +17,7 @@ from sqlalchemy.orm import Session, scoped_session
 
 from zzol_relay.core.errors import InvalidEventError, RecordingError, UnknownStreamError
 from zzol_relay.core.events import Event, encode_data, validate
+from zzol_relay.core.inbound_event import InboundEvent
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.masking import mask_url
 from zzol_relay.core.ordering import Mode, OutgoingEvent
@@ -207,6 +209,12 @@ class Recorder:
         validate(event)
         if event.latest is not None:
             raise InvalidEventError("latest", "a recorded event is never left out; use publish() for this one")
+        if event.sender is not None or event.tags:
+            # A handler may record the event that it got, and has not set them itself.
+            if not isinstance(event, InboundEvent):
+                field = "tags" if event.tags else "sender"
+                raise InvalidEventError(field, "the outbox does not store this; put it into the data, or use publish()")
+            event = dataclasses.replace(event, sender=None, tags=None)
         if event.stream not in self._streams:
             raise UnknownStreamError(event.stream, tuple(self._streams))
         data = encode_data(event.data, self._settings.max_payload_bytes)

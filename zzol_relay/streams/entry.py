@@ -8,11 +8,13 @@ import uuid
 from collections.abc import Sequence
 from typing import Any
 
+from zzol_relay.core.client_info import ClientInfo
 from zzol_relay.core.data import decode_data
+from zzol_relay.core.direct_fields import bytes_of, sender_of, tags_of
 from zzol_relay.core.errors import InvalidEventError
 from zzol_relay.core.events import Event
 
-__all__ = ["Entry", "former_ids", "is_repeat", "previous_sequence"]
+__all__ = ["Entry", "former_ids", "has_tags_or_bytes", "is_repeat", "previous_sequence"]
 
 _ENTRY_ID = re.compile(r"\b[0-9]{1,20}-[0-9]{1,20}\b")
 
@@ -82,6 +84,21 @@ class Entry:
         return self._text(b"latest") or None
 
     @property
+    def sender(self) -> ClientInfo | None:
+        """The WebSocket client that has sent the event, with its ``user``. None for events of the backend."""
+        return sender_of(self._get)
+
+    @property
+    def tags(self) -> dict[str, str] | None:
+        """The tags that its publisher gave it for WebSocket clients, if there are any."""
+        return tags_of(self._get)
+
+    @property
+    def data_bytes(self) -> bytes:
+        """The bytes that were sent. For binary data, ``data`` is ``{"b64data": "..."}``; otherwise it is the same."""
+        return bytes_of(self.data, self._get)
+
+    @property
     def replayed(self) -> bool:
         """Whether an operator sent the event again: a dead letter, or an event that Redis had lost."""
         return b"replay" in self._by_name or b"restored" in self._by_name
@@ -122,6 +139,9 @@ class Entry:
     def __repr__(self) -> str:
         return f"Entry({self.id}, {self.channel}, {self.type})"
 
+    def _get(self, name: str) -> bytes | None:
+        return self._by_name.get(name.encode())
+
     def _text(self, name: bytes) -> str:
         return self._by_name.get(name, b"").decode("utf-8", "replace")
 
@@ -137,6 +157,11 @@ class Entry:
 def former_ids(entry: Entry) -> list[str]:
     """The entries of this event that Redis has lost, the newest first. Empty unless a repair has added the entry."""
     return _ENTRY_ID.findall(entry._text(b"formerids")) if b"formerids" in entry._by_name else []
+
+
+def has_tags_or_bytes(entry: Entry) -> bool:
+    """Much quicker than reading them."""
+    return b"publicationtags" in entry._by_name or b"dataencoding" in entry._by_name
 
 
 def previous_sequence(entry: Entry) -> int | None:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from zzol_relay.core.data import JsonText
+from zzol_relay.core.direct_fields import Fields, sender_fields, stored_form, tag_fields
 from zzol_relay.core.errors import (
     BrokerError,
     BrokerUnavailableError,
@@ -53,6 +54,12 @@ class Prepared:
     answer: Answer | None = None
     since: float = 0.0
 
+    def add_fields(self, more: Fields) -> Prepared:
+        """They stand before ``data``, which comes last. Tags and the infos of a sender can be large, so they count."""
+        self.fields[-2:-2] = more
+        self.size += sum(map(len, more[1::2]))
+        return self
+
     @property
     def cancelled(self) -> bool:
         return self.answer is not None and self.answer.done()
@@ -88,27 +95,40 @@ class DirectCommands:
                 "event_id", "once=True needs an event_id, to recognise the event when you repeat it"
             )
         stream = self._stream(event.stream)
-        data = encode_data(event.data, self._settings.max_payload_bytes)
+        more: Fields = ()
+        value = event.data
+        if isinstance(value, bytes | bytearray | memoryview):
+            text, more = stored_form(bytes(value))
+            value = JsonText(text)
+        data = encode_data(value, self._settings.max_payload_bytes)
+        if event.sender is not None:
+            more += sender_fields(event.sender)
+        if event.tags is not None:
+            more += tag_fields(event.tags)
         self._admit(stream.name)
         event = self._complete(event)
         partition, fields = event.partition, entry_fields(event, data, self._settings.source)
         key = key_among(self.keys.by_stream[stream.name], partition)
-        return event, Prepared(stream, partition, key, fields, len(data), str(event.event_id) if once else "")
+        prepared = Prepared(stream, partition, key, fields, len(data), str(event.event_id) if once else "")
+        return event, prepared.add_fields(more) if more else prepared
 
-    def prepare_json(self, channel: str, type: str, data: bytes) -> Prepared:
+    def prepare_json(self, channel: str, type: str, data: bytes, more: Fields = ()) -> Prepared:
         """Like ``prepare``, without the cost of an ``Event``. The caller has checked that the channel is valid and has
-        a key, that the type is a name, and that the data is JSON."""
+        a key, that the type is a name, and that the data is JSON. ``more`` are further fields of its entry."""
         settings = self._settings
         if settings.tracing:
-            return self.prepare(Event(channel, type, JsonText(data)))[1]
+            return self.prepare(Event(channel, type, JsonText(data)))[1].add_fields(more)
         stream = self._stream(channel.partition(":")[0])
         if len(data) > settings.max_payload_bytes:
             raise PayloadTooLargeError(len(data), settings.max_payload_bytes)
         self._admit(stream.name)
         id_, time = id_and_time()
         fields = attribute_fields(id_, time, channel, type, settings.source)
+        fields += more
         fields += ("data", data)
-        return Prepared(stream, channel, key_among(self.keys.by_stream[stream.name], channel), fields, len(data))
+        # A client and a user are short. What may come behind them is not.
+        size = len(data) if len(more) <= 4 else len(data) + sum(map(len, more))
+        return Prepared(stream, channel, key_among(self.keys.by_stream[stream.name], channel), fields, size)
 
     def locate(self, prepared: Prepared) -> None:
         """Choose its shard again, because their number may have changed."""

@@ -15,6 +15,7 @@ from typing import Any
 
 from redis.exceptions import RedisError
 
+from zzol_relay.core.direct_fields import Fields
 from zzol_relay.core.errors import BrokerUnavailableError, PublishUncertainError
 from zzol_relay.core.events import Event
 from zzol_relay.core.telemetry import DirectFailed, DirectPublished, Observer
@@ -72,13 +73,15 @@ class DirectPublisher:
         self._pipeline(prepared).put(prepared)
         return event
 
-    def forward(self, channel: str, type: str, data: bytes, answer: Answer, *, gather: bool = False) -> None:
+    def forward(
+        self, channel: str, type: str, data: bytes, answer: Answer, more: Fields = (), *, gather: bool = False
+    ) -> None:
         """Queue an event whose parts the caller has checked: see ``DirectCommands.prepare_json``.
 
         Raises ``EventError`` or ``BrokerUnavailableError`` if it is refused at once. Otherwise ``answer`` is told.
         With ``gather``, the event may wait a few milliseconds to share its round trip.
         """
-        prepared = self._commands.prepare_json(channel, type, data)
+        prepared = self._commands.prepare_json(channel, type, data, more)
         prepared.answer = answer
         self._pipeline(prepared).put(prepared, gather=gather)
 

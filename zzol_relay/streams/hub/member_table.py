@@ -16,8 +16,8 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
-from msgspec import Struct
 
+from zzol_relay.core.client_info import ClientInfo
 from zzol_relay.streams import scripts
 from zzol_relay.streams.keys import shard_of, stream_key
 from zzol_relay.streams.servers.async_client import Command
@@ -53,20 +53,6 @@ _MARK = "s"
 """The id of a hub begins with it. Those of earlier releases have only hexadecimal digits."""
 
 _versions = itertools.count(1)
-
-
-class ClientInfo(Struct, frozen=True):
-    """A client in a channel. ``conn_info`` and ``chan_info`` are the ``info`` of its two tokens."""
-
-    client: str
-    user: str
-    conn_info: Any = None
-    chan_info: Any = None
-
-    @property
-    def hub(self) -> str:
-        """The id of the hub that it is connected to."""
-        return self.client.partition("-")[0]
 
 
 class Layout(NamedTuple):

@@ -1,0 +1,33 @@
+"""Who a WebSocket client is: in presence, and as the sender of an event."""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+from msgspec import Struct
+
+__all__ = ["ClientInfo", "Sends"]
+
+
+class ClientInfo(Struct, frozen=True):
+    """A client in a channel. ``client`` is the id of its connection, and ``user`` is '' if it is anonymous.
+
+    ``conn_info`` and ``chan_info`` are the ``info`` of its two tokens.
+    """
+
+    client: str
+    user: str
+    conn_info: Any = None
+    chan_info: Any = None
+
+    @property
+    def hub(self) -> str:
+        """The id of the hub that it is connected to."""
+        return self.client.partition("-")[0]
+
+
+class Sends(Protocol):
+    """A ``Member`` or a ``Client`` of a hub."""
+
+    @property
+    def sender(self) -> ClientInfo: ...
