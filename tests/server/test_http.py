@@ -6,7 +6,9 @@ import json
 import socket
 
 import pytest
+import uvloop
 
+from tests.support.waiting import until
 from zzol_relay.server.listener import Listener
 
 
@@ -83,3 +85,46 @@ async def test_requests_in_a_row_are_not_read_faster_than_they_are_answered(talk
     for number in range(600):
         assert (await reader.readuntil(b"]")).endswith(b"[%d]" % number)
     assert max(waiting_at_reads) == 0
+
+
+async def test_a_bare_line_feed_ends_a_header_but_no_chunk(talk):
+    """Proxies disagree about the second, so it could smuggle a request past them."""
+    reader, writer = await talk()
+    for number in range(2):
+        writer.write(post(number).replace(b"\r\n", b"\n"))
+        assert (await reader.readuntil(b"]")).endswith(b"[%d]" % number)
+    writer.write(b"POST / HTTP/1.1\nHost: x\nTransfer-Encoding: chunked\n\n3\n[1]\r\n0\r\n\r\n")
+    assert await reader.read(12) == b"HTTP/1.1 400"
+
+
+@pytest.mark.parametrize("end", [b"\n", b"\r\n"])
+async def test_line_ends_may_be_split_between_reads_and_the_body_keeps_its_own(talk, end):
+    reader, _ = await talk()
+    await until(lambda: talk.listener.server_state.connections)
+    (connection,) = talk.listener.server_state.connections
+    request = end.join((b"POST / HTTP/1.1", b"Host: x", b"Content-Length: 6", b"", b"\n[\n\n1]"))
+    for cut in range(1, len(request)):
+        for part in filter(None, (request[:cut], request[cut : cut + 1], request[cut + 1 :])):
+            connection.data_received(part)
+        assert (await reader.readuntil(b"]")).endswith(b"\r\n\r\n\n[\n\n1]")
+
+
+def test_a_turn_of_the_loop_accepts_several_connections():
+    """uvloop takes one from each listening socket. With long turns, probes would wait behind all who knock."""
+
+    async def turns_for(count):
+        listener, turns = Listener(None, NoHub(), http_timeout=600, local_pages=False), 0
+        with contextlib.ExitStack() as stack:
+            bound = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+            serving = asyncio.create_task(listener.serve([bound]))
+            await until(lambda: listener.started)
+            for _ in range(count):
+                stack.enter_context(socket.create_connection(bound.getsockname()))
+            while len(listener.server_state.connections) < count:
+                turns += 1
+                await asyncio.sleep(0)
+            listener.should_exit = True
+            await serving
+        return turns
+
+    assert uvloop.run(turns_for(80)) < 20

@@ -38,10 +38,12 @@ _log = get_logger("zzol_relay.server")
 SOCKET_PATH = "/connection/websocket"
 
 _LOCAL_ORIGIN = re.compile(r"https?://(localhost|127\.0\.0\.1|\[::1\])(:\d+)?")
+_BLANK_LINE = re.compile(rb"\n\r?\n")
 _LOG_INTERVAL = 10.0
 _KEEP_ALIVE = 75
 """Longer than the 60 s of most load balancers, so that they do not send a call into a closing connection."""
 _MAX_HEAD = 64 * 1024
+_ACCEPTS_PER_TURN = 8
 
 
 def listen(host: str, port: int) -> socket.socket:
@@ -64,6 +66,13 @@ class Listener(uvicorn.Server):
         )  # fmt: skip
         super().__init__(config)
 
+    async def serve(self, sockets: list[socket.socket] | None = None) -> None:
+        # In each turn, uvloop accepts one connection from each socket. In the long turns of an overload, calls and
+        # probes would wait for seconds behind the clients that are to be refused.
+        with contextlib.ExitStack() as stack:
+            copies = [stack.enter_context(each.dup()) for each in sockets or () for _ in range(_ACCEPTS_PER_TURN - 1)]
+            await super().serve(sockets and sockets + copies)
+
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
         """Leave the signals to the caller, which drains the hub first."""
@@ -74,7 +83,8 @@ class _Http(HttpToolsProtocol):
     """uvicorn's protocol with the parser in C, and what that lacks.
 
     It closes a connection that takes longer than ``timeout`` to send its request, or whose headers do not end. It also
-    ignores an offer of HTTP/2, which Java's HttpClient makes with every call: the parser would drop the body.
+    ignores an offer of HTTP/2, which Java's HttpClient makes with every call: the parser would drop the body. A bare
+    line feed ends a header, as in scripts that write requests by hand, but not the size of a chunk.
     """
 
     def __init__(self, timeout: float, **options: Any) -> None:
@@ -84,6 +94,8 @@ class _Http(HttpToolsProtocol):
         self._incomplete = True
         self._head = 0
         """Bytes that have come since the last piece of a body, or the end of a request."""
+        self._in_head = True
+        self._head_ends_with = b""
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
@@ -94,6 +106,9 @@ class _Http(HttpToolsProtocol):
         self._unset_keepalive_if_required()
         self._incomplete = True
         self._head += len(data)
+        if self._in_head:
+            data = _with_crlf(self._head_ends_with, data)
+        end = data[-2:]
         try:
             while data:
                 data = self._parse(data)
@@ -102,6 +117,7 @@ class _Http(HttpToolsProtocol):
             return
         if self._head > _MAX_HEAD:
             self.send_400_response(f"The headers have over {_MAX_HEAD} bytes.")
+        self._head_ends_with = (self._head_ends_with + end)[-2:] if self._incomplete and self._in_head else b""
         self._watch(self._incomplete)
 
     def _parse(self, data: bytes) -> bytes:
@@ -117,6 +133,7 @@ class _Http(HttpToolsProtocol):
             if method == b"CONNECT":
                 raise httptools.HttpParserError from None
             self.parser = httptools.HttpRequestParser(self)
+            self.parser.set_dangerous_leniencies(lenient_data_after_close=True)
             headers = b"".join(b"%b: %b\r\n" % each for each in self.headers if each[0] != b"upgrade")
             return b"%b %b HTTP/%b\r\n%b\r\n%b" % (method, self.url, version, headers, data[upgrade.args[0] :])
         return b""
@@ -128,6 +145,7 @@ class _Http(HttpToolsProtocol):
     def on_headers_complete(self) -> None:
         self._head = 0
         if not self.parser.should_upgrade():
+            self._in_head = False
             super().on_headers_complete()
         else:
             self.scope["method"] = self.parser.get_method().decode()
@@ -139,7 +157,7 @@ class _Http(HttpToolsProtocol):
     def on_message_complete(self) -> None:
         if self.parser.should_upgrade():
             return
-        self._incomplete, self._head = False, 0
+        self._incomplete, self._head, self._in_head = False, 0, True
         self._watch(False)
         if self.cycle.response_complete:
             # It was refused before its body had come, and the rest of the body has stopped this timer.
@@ -164,6 +182,14 @@ class _Http(HttpToolsProtocol):
         elif not incomplete and self._deadline is not None:
             self._deadline.cancel()
             self._deadline = None
+
+
+def _with_crlf(before: bytes, data: bytes) -> bytes:
+    """Give each line of a request's head its carriage return. ``before`` are the last bytes of the head so far."""
+    blank_line = _BLANK_LINE.search(before + data)
+    end = max(0, blank_line.end() - len(before)) if blank_line else len(data)
+    begin = int(before.endswith(b"\r") and data.startswith(b"\n") and end > 0)
+    return data[:begin] + data[begin:end].replace(b"\r\n", b"\n").replace(b"\n", b"\r\n") + data[end:]
 
 
 class _Flow(FlowControl):

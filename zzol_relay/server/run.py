@@ -111,13 +111,13 @@ def _make_hub(relay: Relay, config: Config, dev: bool) -> Hub:
 def _routes(relay: Relay, hub: Hub, api: Api, dev: bool) -> list[BaseRoute]:
     async def live(request: Request) -> Response:
         health = relay.health()
-        return _probe("live", health.live, health.reasons)
+        return _probe("live", health.live, () if health.live else health.reasons)
 
     async def ready(request: Request) -> Response:
         if hub.draining:
             return _probe("ready", False, ("the server is stopping",))
         health = relay.health()
-        return _probe("ready", health.ready, health.reasons)
+        return _probe("ready", health.ready, health.problems if health.ready else health.reasons)
 
     async def metrics(request: Request) -> Response:
         if not dev:
@@ -137,7 +137,7 @@ def _routes(relay: Relay, hub: Hub, api: Api, dev: bool) -> list[BaseRoute]:
 
 
 def _probe(name: str, good: bool, reasons: tuple[str, ...]) -> Response:
-    return JSONResponse({name: good, "reasons": () if good else reasons}, 200 if good else 503)
+    return JSONResponse({name: good, "reasons": reasons}, 200 if good else 503)
 
 
 def _stop_on_signal() -> asyncio.Event:
