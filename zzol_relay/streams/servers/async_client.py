@@ -1,7 +1,8 @@
 """asyncio connections to Redis. They never repeat a command.
 
-A read through redis-py takes several turns of the event loop. These connections parse replies in the callback that
-receives them, which is faster where every event counts: publishing, and reading live. hiredis does the parsing.
+They do not use the asyncio client of redis-py, because each input of a player takes two round trips. With redis-py 8.1,
+a pipeline of four XADDs costs six times as much CPU time as here, and a read of four entries four times as much. These
+connections take replies in the callback that receives them. hiredis packs and parses, and redis-py reads the URL.
 """
 
 from __future__ import annotations
@@ -24,10 +25,13 @@ from zzol_relay.streams.servers.failovers import FailoverWatch
 from zzol_relay.streams.servers.sentinel import Primary, primary_of
 from zzol_relay.streams.servers.url import Address, read_url
 
-__all__ = ["AsyncClient", "Command", "Connection", "Connector", "checked", "pack"]
+__all__ = ["LAST_CHANCE", "AsyncClient", "Command", "Connection", "Connector", "checked", "pack"]
 
 Command = tuple[Any, ...]
 """The words of a Redis command: str, bytes or int."""
+LAST_CHANCE = 0.01
+"""Seconds between a timeout and giving up. If the event loop was blocked, the reply may be waiting in the socket, and
+uvloop runs timers before it reads."""
 
 
 class Connector:
@@ -145,8 +149,15 @@ class Connection(asyncio.Protocol):
             if len(replies) == count:
                 self._finish(None)
 
+        timer: asyncio.TimerHandle
+
+        def overdue() -> None:
+            nonlocal timer
+            timer = loop.call_later(LAST_CHANCE, self._finish, TimeoutError())
+
         # asyncio.timeout() would cost more.
-        timer = asyncio.get_running_loop().call_later(timeout, lambda: self._finish(TimeoutError()))
+        loop = asyncio.get_running_loop()
+        timer = loop.call_later(timeout, overdue)
         try:
             await self._run(on_reply, packed)
         finally:
@@ -180,9 +191,15 @@ class Connection(asyncio.Protocol):
             nonlocal timer
             left = last_reply + silence - loop.time()
             if left <= 0:
-                self._finish(TimeoutError(f"no answer for {silence:g} s"))
+                timer = loop.call_later(LAST_CHANCE, give_up_if_silent)
             else:
                 timer = loop.call_later(left, check_silence)
+
+        def give_up_if_silent() -> None:
+            if loop.time() < last_reply + silence:
+                check_silence()
+            else:
+                self._finish(TimeoutError(f"no answer for {silence:g} s"))
 
         # One timer that looks now and then costs less than one for each reply.
         timer = loop.call_later(silence, check_silence)

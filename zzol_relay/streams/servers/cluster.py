@@ -1,6 +1,7 @@
 """The Redis servers that hold the keys: one server, or the primaries of a Redis Cluster.
 
-redis-py's own cluster client repeats commands after an error and refuses EVALSHA in pipelines, so it is not used.
+The cluster client of redis-py 8.1 is not used, because it sends a pipeline again when a reply is lost, even with its
+retries turned off: three XADDs then leave six entries. Its pipelines also refuse ``evalsha()``.
 """
 
 from __future__ import annotations

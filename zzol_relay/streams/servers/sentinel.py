@@ -1,7 +1,8 @@
 """Follows the primary that Sentinel names.
 
 After a failover, the old primary may accept writes for ten more seconds, or for as long as the Sentinels cannot reach
-it. All of them are lost. redis-py's client stays there until it is thrown out. We keep asking the Sentinels instead.
+it. All of them are lost. The Sentinel client of redis-py 8.1 stays there until it is thrown out: after SENTINEL
+FAILOVER, it loses 10 s of acknowledged writes. We ask the Sentinels twice a second instead.
 """
 
 from __future__ import annotations
