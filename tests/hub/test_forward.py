@@ -2,15 +2,20 @@
 
 import asyncio
 import json
+import socket
+import subprocess
+import sys
+import time
 import uuid
 from datetime import UTC, datetime, timedelta
 
 import pytest
+import uvloop
 from opentelemetry.sdk.trace import TracerProvider
 
 from tests.hub.test_crowds import connect  # noqa: F401
 from tests.support.hub import add, key
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_until
 from zzol_relay import ConfigurationError
 from zzol_relay.core.inbound_event import decode_event
 from zzol_relay.core.pauses import Pause
@@ -293,3 +298,43 @@ async def test_errors_say_whether_a_retry_is_safe(first, serve, players, redis_s
     await server.relay.publish("room:A", "t", 3)
     assert [data for data in stored(redis_client) if data != 1] == [3]
     assert len(answers(wire)) == 2
+
+
+def test_a_callback_that_blocks_the_loop_is_no_outage_of_redis(sqlite_engine, make_relay, redis_server, redis_client):
+    """After the callback of a socket, uvloop runs the timers that are due. Only then does it read the replies."""
+
+    async def publish_and_block():
+        relay = make_relay(sqlite_engine, start=False, worker=False, redis_timeout=10, heartbeat_interval=300)
+        loop, (one, other) = asyncio.get_running_loop(), socket.socketpair()
+
+        def block():
+            loop.remove_reader(one)
+            pipeline._watchdog.cancel()
+            pipeline._timeout = time.monotonic() - pipeline._sent[0].at + 0.05
+            pipeline._watch()
+            redis_server.resume()
+            wait_until(lambda: redis_client.xlen("zzol:{room:0}") == 2)
+            time.sleep(0.06)
+
+        async with relay:
+            await relay.publish("room:A", "t", 1)
+            (pipeline,) = relay._process.realtime.direct._pipelines.values()
+            redis_server.pause()
+            publishing = asyncio.create_task(relay.publish("room:A", "t", 2))
+            await until(lambda: pipeline._sent)
+            with one, other:
+                loop.add_reader(one, block)
+                other.send(b"x")
+                await publishing
+        assert not relay.facts.of(DirectCircuitChanged)
+
+    uvloop.run(publish_and_block())
+
+
+def test_a_forked_child_does_not_repeat_the_ids_of_its_parent():
+    program = (
+        "import os; from zzol_relay.core.event_defaults import id_and_time\n"
+        "id_and_time(); child = os.fork()\n"
+        "child and os.wait(); print(*(id_and_time()[0][14:] for _ in range(300)))"
+    )
+    assert len(set(subprocess.check_output([sys.executable, "-c", program], text=True).split())) == 600

@@ -53,6 +53,40 @@ async def test_whole_messages_do_not_overtake_one_that_came_in_parts(serve):
     assert got == [1, 2, 3, 4, 5, 6]
 
 
+async def test_a_read_with_one_whole_message_needs_no_parser_and_a_part_of_a_frame_is_none(serve, monkeypatch):
+    got: list[object] = []
+    server = await serve(send=lambda client, data: got.append(data))
+    await server.peer()
+    websocket, parsed = server.hub.clients[0].connection.websocket, []
+    parse = websocket.protocol.receive_data
+    monkeypatch.setattr(websocket.protocol, "receive_data", lambda data: (parsed.append(data), parse(data)))
+
+    def frame(data, opcode=Opcode.TEXT):
+        return Frame(opcode, b'{"send":{"data":"%b"}}' % data.encode()).serialize(mask=True)
+
+    texts = ["ü", "x" * 105, "x" * 106, "x" * 5000]
+    for text in texts:
+        websocket.data_received(frame(text))
+    assert (got, parsed) == (texts, [])
+
+    # The content of this ping is a frame too. The library has taken the header, so its buffer is empty.
+    inner = frame("smuggled")
+    for part in (bytes((0x89, 0x80 | len(inner), 0, 0, 0, 0)), inner, frame("a") + frame("b"), frame("c")[:2]):
+        websocket.data_received(part)
+    websocket.data_received(frame("c")[2:])
+    parsed.clear()
+    websocket.data_received(frame("d", Opcode.BINARY))
+    assert (got, parsed) == ([*texts, "a", "b", "c", "d"], [])
+
+
+async def test_single_messages_count_as_frames(serve):
+    server = await serve(frames_burst=10, frames_per_second=0.001)
+    peer = await server.peer()
+    for _ in range(10):
+        server.hub.clients[0].connection.websocket.data_received(Frame(Opcode.TEXT, b"{}").serialize(mask=True))
+    assert (await peer.closed(), server.refused()) == (CloseCode.FLOOD, ["frames"])
+
+
 @pytest.mark.parametrize("with_options", [True, False])
 async def test_a_handler_may_read_first_and_its_context_reaches_the_callbacks(with_options, serve):
     tenant = contextvars.ContextVar[object]("tenant")

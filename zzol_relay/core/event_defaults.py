@@ -17,6 +17,10 @@ __all__ = ["RANDOM_BITS", "complete", "id_and_time", "uuid7"]
 RANDOM_BITS = 74
 _VARIANTS = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
 """The first digit of a UUID's fourth group has only two random bits."""
+_unused_digits: list[str] = []
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_unused_digits.clear)
 
 
 def complete(event: Event) -> Event:
@@ -37,10 +41,19 @@ def complete(event: Event) -> Event:
 
 def id_and_time() -> tuple[str, str]:
     """The id and the time of a new event as its entry has them, for events that never become an ``Event``."""
-    micros, random = time.time_ns() // 1000, os.urandom(10).hex()
+    micros, random = time.time_ns() // 1000, _random_digits()
     ms = f"{micros // 1000:012x}"
     id_ = f"{ms[:8]}-{ms[8:]}-7{random[:3]}-{_VARIANTS[random[3]]}{random[4:7]}-{random[8:]}"
     return id_, f"{_second(micros // 1_000_000)}.{micros % 1_000_000:06d}Z"
+
+
+def _random_digits() -> str:
+    """A system call for each event would cost more than all the rest of its id."""
+    while True:
+        try:
+            return _unused_digits.pop()
+        except IndexError:
+            _unused_digits.extend(os.urandom(2560).hex(" ", 10).split())
 
 
 @functools.lru_cache(1)

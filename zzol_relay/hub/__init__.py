@@ -1,6 +1,22 @@
 """WebSocket clients in rooms, with the official Centrifugo SDKs. ``Relay.hub()`` creates a ``Hub``.
 
-``docs/websockets.md`` shows how to use it.
+``docs/websockets.md`` shows how to use it. ``hub`` wires the parts. A client's command, file by file:
+
+1. ``websockets`` or ``asgi``: adapts the web server's socket to a ``connection``. ``origins`` checks the handshake.
+2. ``protocol`` or ``protobuf``: decodes the message. ``codes`` has the errors and close codes.
+3. ``session``: applies ``limits``, asks ``overload``, and turns errors into answers.
+4. ``commands``: checks ``tokens`` and ``client_data``, and calls your ``callbacks``. ``forwarding`` passes inputs on.
+5. ``membership``: lets the client into a room, with what ``recovery`` finds by its ``positions``.
+
+An entry's way from Redis to the clients:
+
+1. ``shard``: how far the hub has read a shard, and what came before.
+2. ``rooms``: finds the room of each entry, and has it rendered as a ``publication``.
+3. ``room``: encodes it once for all members, and keeps it in the ``replay_buffer``. ``repairs`` leaves out repeats.
+4. ``client``: writes all that it gets in one of the loop's ``turns`` at once, and closes a client that is too slow.
+
+Rooms of durable streams also read the database: ``durable_streams``, ``durable_room``, ``room_log``, ``log_reader`` and
+``durable_recovery``. Beside all this run ``presence`` with its ``roster``, ``keepalive``, ``statistics`` and ``drain``.
 """
 
 from __future__ import annotations

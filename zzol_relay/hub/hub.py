@@ -304,6 +304,9 @@ class Hub:
         In a durable stream, direct events have no offset. You get the channel's last sequence.
         """
         shard, durable = self._rooms.shard_of(channel), self._rooms.durable
+        if durable.reader.epochs is not None and durable.epoch(shard.stream) is None and (known := shard.known_epoch):
+            # Each publication of the HTTP API asks. This way needs no timer.
+            return offset_of(entry_id), known
         try:
             async with asyncio.timeout(self.limits.command_timeout):
                 await durable.confirm(shard.stream)

@@ -1,4 +1,9 @@
-"""The Protobuf form of the protocol: binary messages, each behind its length. Data of the application stays JSON."""
+"""The Protobuf form of the protocol: binary messages, each behind its length. Data of the application stays JSON.
+
+The protobuf package encodes and decodes, but its classes are built from the schema below. Generated code for the
+protocol has two faults here. It cannot be imported beside that of centrifuge-python ("duplicate symbol"). And it fails
+on a whole message if one string is not UTF-8, so the hub could not answer that command by its id.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +20,7 @@ from zzol_relay.hub.protocol import Codec, Command, Reply, UnreadableCommand
 
 __all__ = ["PROTOBUF"]
 
-# The messages and fields that the hub uses. Generated code would tie us to one version of the protobuf package.
-# A map is sent as a list of pairs. Strings of requests are read as bytes: an invalid one would fail the whole message.
+# The messages and fields that the hub uses. A map is sent as a list of pairs. Strings of requests are read as bytes.
 _SCHEMA = {
     "Command": "uint32 id 1, Token connect 4, Subscribe subscribe 5, Channel unsubscribe 6, Publish publish 7,"
     " Channel presence 8, Channel presence_stats 9, History history 10, Rpc send 12, Rpc rpc 13, Token refresh 14,"

@@ -78,6 +78,11 @@ class Shard:
         return self._subscription.epoch(self.key)
 
     @property
+    def known_epoch(self) -> str:
+        """What ``ask_epoch`` would answer without asking Redis, or ''."""
+        return self.epoch or self._asked_epoch
+
+    @property
     def may_apply_repeats(self) -> bool:
         """Whether this process has a projection of the stream. Unlike listeners, it may need repeats."""
         return self._subscription._feed.has_projection
@@ -85,9 +90,9 @@ class Shard:
     async def ask_epoch(self) -> str:
         """Like ``epoch``, also if the shard is not read. Then an answer of Redis serves until ``close_if_unused``."""
         async with self._asking:
-            if not self.epoch and not self._asked_epoch:
+            if not self.known_epoch:
                 self._asked_epoch = await self._history.epoch()
-            return self.epoch or self._asked_epoch
+            return self.known_epoch
 
     async def first_epoch(self) -> str:
         """The present epoch if the shard never had another, or else ''. Raises ``BrokerError`` or ``RefusedError``."""

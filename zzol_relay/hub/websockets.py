@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from websockets.asyncio.server import Server, ServerConnection
 from websockets.exceptions import ConnectionClosed
-from websockets.frames import DATA_OPCODES, Frame
+from websockets.frames import DATA_OPCODES, Frame, apply_mask  # type: ignore[attr-defined]
 from websockets.http11 import Request, Response
 from websockets.protocol import OPEN, Event
 from websockets.server import ServerProtocol
@@ -97,13 +97,23 @@ class BoundedServerConnection(ServerConnection):
         self._flooded = False
         self.on_message: Callable[[bytes], None] | None = None
         """While this is set, it gets the messages instead of ``recv()``. That saves waking a task for each."""
+        self._between_frames = False
 
     def data_received(self, data: bytes) -> None:
+        # Most reads are one small message. The library's parser takes a tenth of all the time that such an input costs.
+        if self._between_frames and self.on_message is not None and (message := _whole_message(data)) is not None:
+            if self._frames.take(time.monotonic()):
+                self.on_message(message)
+            else:
+                self._close_for_flood()
+            return
+        self._between_frames = False
         # One read can contain 40,000 frames. Pass it on in pieces, to stop in time.
         for begin in range(0, len(data), _MAX_PIECE):
             if self._flooded:
                 return
             super().data_received(data[begin : begin + _MAX_PIECE])
+        self._between_frames = not self._flooded and _expects_a_frame(self.protocol)
 
     def process_event(self, event: Event) -> None:
         if self._flooded:
@@ -130,12 +140,32 @@ class BoundedServerConnection(ServerConnection):
                 error.__traceback__ = None
 
     def _close_for_flood(self) -> None:
-        self._flooded = True
+        self._flooded, self._between_frames = True, False
         self._refused("frames")
         if self.protocol.state is OPEN:
             self.protocol.send_close(CloseCode.FLOOD, "far too many frames")
             self.send_data()
         self.loop.call_later(_FLOOD_CLOSE_TIMEOUT, self.transport.abort)
+
+
+def _expects_a_frame(protocol: ServerProtocol) -> bool:
+    """Whether the library's parser, a chain of generators, waits for the first byte of a frame."""
+    step: Any = protocol.parser
+    while step.gi_yieldfrom is not None:
+        step = step.gi_yieldfrom
+    return step.__name__ == "at_eof" and protocol.state is OPEN
+
+
+def _whole_message(data: bytes) -> bytes | None:
+    """The message, if ``data`` is exactly one masked, uncompressed frame with all of it (RFC 6455, section 5.2)."""
+    size = len(data)
+    if size < 8 or data[0] not in (0x81, 0x82):
+        return None
+    if size < 132:
+        return apply_mask(data[6:], data[2:6]) if data[1] == 0x80 + size - 6 else None
+    if data[1] == 0xFE and int.from_bytes(data[2:4], "big") == size - 8:
+        return apply_mask(data[8:], data[4:8])
+    return None
 
 
 class WebSocketConnection:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hmac
 import math
 import time
@@ -37,7 +38,8 @@ class Api:
         self._limits = limits
         self._running = 0
         self._logged: dict[int, float] = {}
-        self._answers = Counter("zzol_api_calls", "Calls of the HTTP API, by error code or 0.", ("method", "code"))
+        answers = Counter("zzol_api_calls", "Calls of the HTTP API, by error code or 0.", ("method", "code"))
+        self._answers = functools.cache(answers.labels)
 
     def before(self, app: ASGIApp) -> ASGIApp:
         """An application that answers the calls itself, to save the time of the router. ``app`` gets the rest."""
@@ -94,7 +96,7 @@ class Api:
         """A broadcast counts with the first error of its channels."""
         replies = reply.get("result", {}).get("responses", (reply,))
         code = next((each["error"]["code"] for each in replies if "error" in each), 0)
-        self._answers.labels(method, code).inc()
+        self._answers(method, code).inc()
         # Not each one: everybody who can reach the port could fill the log.
         if code and time.monotonic() - self._logged.get(code, -math.inf) > _LOG_INTERVAL:
             self._logged[code] = time.monotonic()
