@@ -22,6 +22,7 @@ import uvicorn
 import uvloop
 from picows import WSFrame, WSListener, WSMsgType, WSTransport, ws_create_server
 
+_pack: Callable[[Any], bytes] = hiredis.pack_command
 _KEY = "baseline:{room:0}"
 _PUSH = b'{"push":{"channel":"%b","pub":{"data":%b,"offset":%d,"tags":{"type":"%b","id":"%b"}}}}'
 
@@ -109,7 +110,7 @@ class _Floor:
             "time", f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(seconds))}.{micros:06d}Z",
             "datacontenttype", "application/json", "schemaversion", "1", "data", bytes(request.data),
         )  # fmt: skip
-        self._adds.append(hiredis.pack_command(command))
+        self._adds.append(_pack(command))
         self._waiting.append((player, id_))
 
     def _send_adds(self) -> None:
@@ -122,8 +123,8 @@ class _Floor:
         self._queue(player, b'{"id":%d,"publish":{}}' % id_)
 
     def _read(self) -> None:
-        read = hiredis.pack_command(("XREAD", "COUNT", 500, "BLOCK", 2000, "STREAMS", _KEY, self._position))
-        self._reader.write(read + hiredis.pack_command(("HGET", f"{_KEY}:shard", "epoch")))
+        read = _pack(("XREAD", "COUNT", 500, "BLOCK", 2000, "STREAMS", _KEY, self._position))
+        self._reader.write(read + _pack(("HGET", f"{_KEY}:shard", "epoch")))
 
     def _on_read(self, reply: Any) -> None:
         """The entries come first, and then the epoch."""
@@ -161,10 +162,10 @@ async def _floor(port: int, redis_url: str) -> None:
 
 async def _asgi(port: int, redis_url: str) -> None:
     """A bare ASGI function under uvicorn with httptools. It adds the body to a stream with redis-py."""
-    client = redis.asyncio.Redis.from_url(redis_url)
+    client: Any = redis.asyncio.Redis.from_url(redis_url)
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
-        body = b'{"result":{"id":"%b"}}' % await client.xadd(_KEY, {"data": (await receive())["body"]})
+        body = b'{"result":{"id":"%b"}}' % await client.xadd("calls", {"data": (await receive())["body"]})
         await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"%d" % len(body))]})
         await send({"type": "http.response.body", "body": body})
 

@@ -60,17 +60,26 @@ CENTRIFUGE = Dialect(
 
 @dataclasses.dataclass(slots=True)
 class Taps:
-    """What happened, by ``time.monotonic()``. ``seen`` and ``recorded`` have when it was due and how long it took."""
+    """What happened, by ``time.monotonic()``. ``seen`` and ``recorded`` have when it was due and how long it took.
+
+    A tap is ``uncertain`` if its error is not temporary. It may have been published all the same.
+    """
 
     sent: list[float] = dataclasses.field(default_factory=list)
     refused: list[float] = dataclasses.field(default_factory=list)
+    uncertain: int = 0
     seen: list[tuple[float, float]] = dataclasses.field(default_factory=list)
     recorded: list[tuple[float, float]] = dataclasses.field(default_factory=list)
 
     @property
     def missing(self) -> int:
         """Deliveries of accepted taps that have not come."""
-        return ROOM * (len(self.sent) - len(self.refused)) - len(self.seen)
+        return max(0, ROOM * (len(self.sent) - len(self.refused) - self.uncertain) - len(self.seen))
+
+    @property
+    def surplus(self) -> int:
+        """Deliveries that came twice, or belong to a refused tap."""
+        return max(0, len(self.seen) - ROOM * (len(self.sent) - len(self.refused)))
 
 
 class _Player(WSListener):
@@ -103,7 +112,10 @@ class _Player(WSListener):
         for kind, text in _DUE.findall(message):
             if (due := float(text)) >= self._crowd.began:
                 (taps.seen if kind == b"due" else taps.recorded).append((due, now - due))
-        taps.refused += [now] * message.count(b'"error"')
+        if errors := message.count(b'"error"'):
+            temporary = message.count(b'"temporary":true')
+            taps.refused += [now] * temporary
+            taps.uncertain += errors - temporary
 
     def tap(self, due: float) -> None:
         self._commands += 1
@@ -135,7 +147,7 @@ class _Crowd:
         while True:
             player = _Player(self, channel)
             with contextlib.suppress(WSError, OSError):
-                await ws_connect(lambda player=player: player, url, websocket_handshake_timeout=30)  # type: ignore[misc]
+                await ws_connect(lambda player=player: player, url, websocket_handshake_timeout=30)
                 if await player.joined:
                     return player
                 player.transport.disconnect()
@@ -158,7 +170,7 @@ class _Crowd:
                 taps.sent.append(now if now - due < _TIMER_STEP else due)
                 self._chance.choice(players).tap(taps.sent[-1])
         deadline = time.monotonic() + patience
-        while taps.missing > 0 and time.monotonic() < deadline:
+        while taps.missing and time.monotonic() < deadline:
             await asyncio.sleep(0.02)
         self.taps = Taps()
         return taps

@@ -4,50 +4,68 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import math
 import os
+import signal
 import socket
+import statistics
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from subprocess import STDOUT
-from typing import Self
+from typing import NamedTuple, Self, TypeVar
 
 import psutil
 import redis
 
 from loadtest.bench.tap_players import API_KEY, CENTRIFUGE, ROOM, Dialect, Taps, players
-from loadtest.harness.measuring import percentile
+from loadtest.harness.measuring import interleave, percentile
 from loadtest.harness.processes import Processes
 from loadtest.harness.servers import Services
 from zzol_relay.embedded import free_port
 from zzol_relay.embedded.process import ChildProcess, tail
 
-__all__ = ["ASGI", "FLOOR", "FULL", "QUICK", "SERVE", "Plan", "Program", "Table", "ms_at"]
+__all__ = [
+    "ASGI", "BEARABLE_MS", "FLOOR", "FULL", "QUICK", "QUICK_MS", "SERVE", "Curve", "Figures", "Plan", "Program",
+    "Table", "highest_rate", "in_turns", "median_curve", "medians", "ms_at", "ratio",
+]  # fmt: skip
 
+QUICK_MS, BEARABLE_MS = 25.0, 250.0
+_T = TypeVar("_T")
 _PATIENCE = 120.0
 _CONFIG = 'limits = {connections = 20000}\nstreams = {room = {subscribe = "anyone", publish = "anyone"}}\n'
 
 
+class Latency(NamedTuple):
+    p50_ms: float
+    p99_ms: float
+
+
+Curve = dict[int, Latency]
+"""By taps a second."""
+Figures = dict[str, float]
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class Plan:
-    """``rate`` is the taps a second at which CPU is measured. A ``step`` of the search for the highest rate takes so
-    many seconds. The search stops at ``most_rate``, and narrows its result ``halvings`` times."""
+    """``rate`` is the taps a second at which CPU is measured, for ``seconds`` in each turn. Latency is measured for
+    half as long at each of the ``rates``. ``lead`` are the seconds before each measurement, and ``warm_up`` those
+    before the first: Node.js compiles its code meanwhile. ``storm`` clients connect at once."""
 
-    rate: float
+    rate: int
+    rates: tuple[int, ...]
     seconds: float
+    lead: float
     warm_up: float
-    step: float
-    halvings: int
-    most_rate: float
     most_players: int
     storm: int
 
 
-FULL = Plan(1000, 5.0, 1.0, 2.0, 3, 30_000, 5000, 10_000)
-QUICK = Plan(100, 0.3, 0.1, 0.2, 0, 150, 50, 20)
+FULL = Plan(1000, (*range(1000, 6000, 500), *range(6000, 30_000, 1000)), 2.0, 0.25, 5.0, 5000, 10_000)
+QUICK = Plan(100, (100,), 0.3, 0.05, 0.05, 50, 20)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -83,10 +101,10 @@ class Table(contextlib.ExitStack):
         self._program = program
 
     def start(self) -> Self:
+        """The server is frozen afterwards; see ``in_turns``."""
         home = Path(self.enter_context(tempfile.TemporaryDirectory()))
         (home / "relay.toml").write_text(_CONFIG)
         with redis.Redis.from_url(self.services.redis_url) as admin:
-            admin.flushall()
             _pin(admin.info("server")["process_id"], alone=False)
         environment = {
             **{name: value for name, value in os.environ.items() if not name.startswith("ZZOL_")},
@@ -98,6 +116,7 @@ class Table(contextlib.ExitStack):
         child = ChildProcess(command, env=environment, stdout=log, stderr=STDOUT)
         self.callback(child.end, 15.0)
         self.server = psutil.Process(child.pid)
+        self.callback(child.process.send_signal, signal.SIGCONT)
         _pin(child.pid, alone=True)
         self.crowd = self.another_crowd("R")
         deadline = time.monotonic() + _PATIENCE
@@ -105,6 +124,7 @@ class Table(contextlib.ExitStack):
             if child.process.poll() is not None or time.monotonic() > deadline:
                 raise RuntimeError(f"the server did not start:\n{tail(home / 'log')}")
             time.sleep(0.05)
+        self.server.suspend()
         return self
 
     def another_crowd(self, name: str) -> Processes:
@@ -130,10 +150,14 @@ class Table(contextlib.ExitStack):
         taps: Taps = self.crowd.receive(_PATIENCE)[0]
         return taps
 
-    def cost(self) -> dict[str, float]:
+    def warm_up(self) -> None:
+        self.begin((self.plan.rate, self.plan.warm_up))
+        self.end()
+
+    def cost(self) -> Figures:
         """CPU and latency at the plan's rate."""
         plan = self.plan
-        _sleep_until(self.begin((plan.rate, plan.warm_up + plan.seconds)) + plan.warm_up)
+        _sleep_until(self.begin((plan.rate, plan.lead + plan.seconds)) + plan.lead)
         since, before = time.monotonic(), self.cpu()
         _sleep_until(since + plan.seconds)
         cpu, taps = self.cpu() - before, self.end()
@@ -141,35 +165,67 @@ class Table(contextlib.ExitStack):
             "cpu_us_per_tap": 1e6 * cpu / max(1, sum(due >= since for due in taps.sent)),
             "p50_ms": ms_at(0.5, taps.seen, since),
             "p99_ms": ms_at(0.99, taps.seen, since),
-            "missing": abs(taps.missing),
+            "missing": taps.missing + taps.surplus,
         }
 
-    def highest_rate(self, p99_ms: float, known: float = 0.0) -> float:
-        """The most taps a second that all arrive with this p99. ``known`` is a rate that does."""
-        plan = self.plan
-
-        def holds(rate: float) -> bool:
-            since = self.begin((rate, plan.warm_up + plan.step)) + plan.warm_up
+    def ladder(self) -> Curve:
+        """The latencies at one rate after the other, until the server refuses taps or is far behind."""
+        plan, found = self.plan, {}
+        for rate in plan.rates:
+            since = self.begin((rate, plan.lead + plan.seconds / 2)) + plan.lead
             taps = self.end()
-            if taps.refused:
-                time.sleep(plan.step)
-            return not taps.refused and not taps.missing and ms_at(0.99, taps.seen, since) <= p99_ms
+            if taps.refused or taps.uncertain or taps.missing:
+                break
+            found[rate] = Latency(ms_at(0.5, taps.seen, since), ms_at(0.99, taps.seen, since))
+            if found[rate].p99_ms > BEARABLE_MS:
+                break
+        return found
 
-        good, bad = known, 1.5 * known or plan.rate
-        # One hiccup of the machine must not end the search early.
-        while bad <= plan.most_rate and (holds(bad) or holds(bad)):
-            good, bad = bad, 1.5 * bad
-        for _ in range(plan.halvings):
-            middle = (good + bad) / 2
-            good, bad = (middle, bad) if holds(middle) else (good, middle)
-        return good
-
-    def calls(self) -> dict[str, float]:
+    def calls(self) -> Figures:
         """Calls of ``/api/publish``, as fast as they are answered."""
-        self.crowd.ask(("call", self.plan.warm_up), _PATIENCE)
+        self.crowd.ask(("call", self.plan.lead), _PATIENCE)
         before = self.cpu()
-        calls, seconds = self.crowd.ask(("call", self.plan.seconds), _PATIENCE)[0]
+        calls, seconds = self.crowd.ask(("call", self.plan.seconds / 2), _PATIENCE)[0]
         return {"calls_per_s": calls / seconds, "cpu_us_per_call": 1e6 * (self.cpu() - before) / calls}
+
+
+def in_turns(tables: Mapping[str, Table], measure: Callable[[Table], _T], rounds: int = 1) -> dict[str, list[_T]]:
+    """Let the servers take turns. They share a core, so each is frozen until its next turn."""
+
+    def turn(table: Table) -> _T:
+        table.server.resume()
+        try:
+            # It makes up for its timers first.
+            time.sleep(2 * table.plan.lead)
+            return measure(table)
+        finally:
+            table.server.suspend()
+
+    return interleave({name: functools.partial(turn, table) for name, table in tables.items()}, rounds=rounds, warmup=0)
+
+
+def medians(turns: Sequence[Mapping[str, float]]) -> Figures:
+    return {key: statistics.median(each[key] for each in turns) for key in turns[0]}
+
+
+def ratio(over: Sequence[Figures], under: Sequence[Figures], key: str) -> float:
+    """The median of the ratios, turn by turn. Turns that were too short to measure are left out."""
+    return statistics.median([a[key] / b[key] for a, b in zip(over, under, strict=True) if b[key]] or [0.0])
+
+
+def median_curve(turns: Sequence[Curve]) -> Curve:
+    """The medians at each rate that most turns have reached. The other turns count as slower."""
+    never = Latency(math.inf, math.inf)
+    found = {
+        rate: Latency(*map(statistics.median, zip(*(turn.get(rate, never) for turn in turns), strict=True)))
+        for rate in max(turns, key=len)
+    }
+    return {rate: latency for rate, latency in found.items() if latency.p99_ms < math.inf}
+
+
+def highest_rate(curve: Curve, p99_ms: float) -> int:
+    """The highest rate with at most this p99."""
+    return max((rate for rate, latency in curve.items() if latency.p99_ms <= p99_ms), default=0)
 
 
 def _sleep_until(moment: float) -> None:

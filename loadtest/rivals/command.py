@@ -13,7 +13,7 @@ from loadtest.harness.machine import machine_line
 from loadtest.rivals import to_clients, to_stream
 from loadtest.rivals.installed import INSTALL, require
 from loadtest.rivals.outboxes import OUTBOXES
-from loadtest.rivals.taps import compare_taps
+from loadtest.rivals.taps import compare_taps, plot
 
 __all__ = ["rivals"]
 
@@ -30,6 +30,7 @@ def rivals(
     poll_ms: Annotated[int, Option(min=1, help="The poll interval of pactix and Debezium.")] = 10,
     backlog: Annotated[int, Option(min=2000, help="Events that wait when the publisher starts.")] = 20_000,
     json: Annotated[Path | None, Option(help="Write the figures to this file; - for standard output.")] = None,
+    svg: Annotated[Path | None, Option(help="Plot the latency of taps against their rate, in this file.")] = None,
 ) -> None:
     """Put the same work and the same faults on zzol_relay (embedded, worker, hub) and on its alternatives.
 
@@ -38,6 +39,8 @@ def rivals(
     names = names or _NAMES
     if unknown := set(names) - set(_NAMES):
         raise typer.BadParameter(f"{min(unknown)} is none of {', '.join(_NAMES)}")
+    if svg is not None and not ((speed if taps is None else taps) and {"hub", "socket.io"} & set(names)):
+        raise typer.BadParameter("it needs --taps, and hub or socket.io", param_hint="--svg")
     console = console_for(json)
     results: dict[str, dict[str, dict[str, float]]] = {name: {} for name in names}
     with exit_on_errors():
@@ -45,6 +48,8 @@ def rivals(
         for name in sorted(INSTALL.keys() & {"socket.io" if name == "hub" else name for name in names}):
             require(name)
         tapped = compare_taps(names) if (speed if taps is None else taps) else {}
+        if svg is not None:
+            svg.write_text(plot(tapped), encoding="utf-8")
         for name, found in results.items():
             console.print(name, style="bold")
             if name in tapped:
