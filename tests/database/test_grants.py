@@ -157,7 +157,7 @@ def make_user(engine, producer, redis_server, redis_client, caplog, monkeypatch)
                 user.listen(connection, None, each.text)
         return in_one_trip(connection, statements)
 
-    for module in ("one_trip", "due_events"):
+    for module in ("servers.one_trip", "outbox.due_events"):
         monkeypatch.setattr(f"zzol_relay.database.{module}.in_one_trip", listen_and_run)
     with redis_client.monitor() as monitor:
         yield make
