@@ -284,6 +284,8 @@ def test_an_operator(make_user, engine, producer, make_relay, redis_client):
     # A worker has left a loss to the operator.
     execute(engine, "INSERT INTO zzol_relay_shard (stream_key, epoch, lost_since, lost_at)"
                     " VALUES (:key, '', UTC_TIMESTAMP(), UTC_TIMESTAMP())", key=KEY)  # fmt: skip
+    # A hub is alive. Without one, the dashboard does not count channels.
+    redis_client.zadd("zzol:{hubs}", {"a-hub": 2**50})
     user = make_user("operator")
     relay = make_relay(user.engine, [], redis_url=user.redis_url, start=False)
     relay.ping_redis()
