@@ -85,7 +85,7 @@ class _BarePoller:
 
 def _run(services: Services, options: Options) -> Findings:
     rounds = options.rounds or options.choose(1, 7)
-    rows = Rows(options.choose(2_000, 50_000), Status.PENDING, shards=_SHARDS)
+    rows = Rows(options.choose(300, 50_000), Status.PENDING, shards=_SHARDS)
     engine = services.engine
     tables = create_tables(engine)
     bare = _BarePoller(services.database_url, services.redis_url, tables.outbox.name)

@@ -128,7 +128,7 @@ def _connect(services: Services, count: int, channels: int, *, recover: bool) ->
 
 def _run(services: Services, options: Options) -> Findings:
     rounds = options.rounds or options.choose(1, 3)
-    count, players, channels = options.choose((1_000, 50, 10), (50_000, 5_000, 1_000))
+    count, players, channels = options.choose((300, 20, 5), (50_000, 5_000, 1_000))
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     if most_files != resource.RLIM_INFINITY:
         resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
