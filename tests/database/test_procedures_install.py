@@ -27,9 +27,11 @@ def owner(engine: Engine, relay_tables: Any) -> str:
 
 def test_a_changed_procedure_needs_a_new_version():
     """What the public procedures do must never change: installations on MySQL keep their first ones."""
-    source = (ROOT / "zzol_relay" / "database" / "procedures.sql").read_text(encoding="utf-8")
+    source = (ROOT / "zzol_relay" / "database" / "schema" / "procedures.sql").read_text(encoding="utf-8")
     public, inner = " ".join(re.sub("--.*", "", source).split()).encode().split(b"CREATE PROCEDURE $copy")
     inner, position = inner.split(b" CREATE PROCEDURE $position")
+    position, after = position.split(b" CREATE PROCEDURE $record_after")
+    assert zlib.crc32(after) == 3784609006
     assert zlib.crc32(position) == 3773752658
     assert zlib.crc32(public.replace(b"$latest ", b"")) == 2681151700
     assert (procedures.VERSION, zlib.crc32(inner)) == (4, 2150142890)
@@ -40,7 +42,7 @@ def test_callers_do_not_notice_upgrades_and_older_releases_change_nothing(engine
     migrate(engine)
     owner = create_user(engine, "procedures").render_as_string(hide_password=False)
     with ThreadPoolExecutor(3) as pool:
-        assert sorted(pool.map(lambda _: len(sql_api.install(owner, STREAMS)), range(3))) == [0, 0, 7]
+        assert sorted(pool.map(lambda _: len(sql_api.install(owner, STREAMS)), range(3))) == [0, 0, 8]
     caller, done = create_user(engine, "caller"), threading.Event()
     execute_step = procedures.Procedures._execute
 

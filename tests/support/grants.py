@@ -18,11 +18,11 @@ def sql_statements(user: str) -> list[str]:
     return [line for line in lines if f"'zzol_{user}'@" in line]
 
 
-def create_user(engine: Engine, user: str, *, without: str | None = None) -> URL:
+def create_user(engine: Engine, user: str, *, without: str | tuple[str, ...] | None = None) -> URL:
     """Create a user of the database as the page says, with a new name. Leaves out lines that contain ``without``."""
     name, password = f"{user}_{uuid.uuid4().hex[:8]}", "Only-4-tests"
     for line in sql_statements(user):
-        if without and without in line:
+        if without and any(each in line for each in ((without,) if isinstance(without, str) else without)):
             continue
         line = line.replace("`game`", f"`{engine.url.database}`").replace("change-me", password)
         execute(engine, line.replace(f"'zzol_{user}'@'%'", f"'{name}'@'127.0.0.1'"))

@@ -25,11 +25,11 @@ __all__ = ["TOKEN", "VERSION", "Fault", "Procedures", "StreamRow"]
 _log = get_logger("zzol_relay.database")
 
 VERSION = 4
-"""Raise it when ``procedures.sql`` changes. The release before must be able to publish its rows."""
+"""Raise it when a procedure of ``procedures.sql`` changes. The release before must be able to publish its rows."""
 TOKEN = b"zzol_record(sql)"
 """The ``claim_token`` of the procedure's rows. No process has it. The reader of the binary log searches for it."""
 
-_PUBLIC = ("record", "record_at", "cancel", "position")
+_PUBLIC = ("record", "record_at", "cancel", "position", "record_after")
 _COPIES = ("write_spare", "write")
 _EXISTS = 1304
 _MAY_NOT_CALL = 1370
@@ -107,8 +107,8 @@ class Procedures:
                 raise ConfigurationError(f"the procedure {self._name(name)} is not the relay's; rename it")
         # The procedures of one user could not call those of the other.
         if wanted and (owner := next((each.definer for each in found.values() if each.definer != user), None)):
-            # Events are recorded without the position, and installations of version 3 lack it.
-            if not found.keys() >= {*wanted} - {"position"}:
+            # Older installations lack these, and their callers do not need them.
+            if not found.keys() >= {*wanted} - {"position", "record_after"}:
                 raise self._not_ours(owner)
             _log.warning("did not update the procedures; install them as their owner", extra={"owner": owner})
             return []
@@ -176,7 +176,7 @@ class Procedures:
     def weaknesses(self) -> list[Fault]:
         """What should be changed in procedures that work."""
         found = self._installed()
-        if self._outdated(found):
+        if self._outdated(found) or ("write" in found and "record_after" not in found):
             return [Fault("the procedures are of an older release, or were installed on an older server")]
         if any(each.named_database for each in found.values()):
             return [Fault("the procedures name their database, so a restored copy would write to this one", self._anew)]

@@ -1,6 +1,6 @@
 -- The stored procedures. procedures.py fills in the names that begin with a dollar sign.
 --
--- MySQL cannot replace a procedure, and DROP PROCEDURE also drops its grants. So on MySQL the four that applications
+-- MySQL cannot replace a procedure, and DROP PROCEDURE also drops its grants. So on MySQL the five that applications
 -- call are created once, and what they do must NEVER CHANGE. Events are written by $write, on which nobody needs a grant.
 -- Its parameters never change either.
 --
@@ -202,4 +202,25 @@ BEGIN
     SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = v_wrong;
   END IF;
   SELECT v_offset AS `offset`, v_epoch AS epoch;
+END
+
+CREATE PROCEDURE $record_after(channel $text, type $text, data $text, seconds $text, OUT event_id CHAR(36))
+$traits
+BEGIN
+  DECLARE v_at DATETIME(6);
+  DECLARE EXIT HANDLER FOR 1305, 1370 CALL $write_spare(channel, type, data, v_at, event_id);
+  -- Without strict mode, a parameter of a numeric type would take '2 minutes' for 2.
+  IF seconds REGEXP '^[-+]?([0-9]{1,30}([.][0-9]*)?|[.][0-9]+)([eE][-+]?[0-9]{1,2})?\\z' THEN
+    IF seconds + 0 <= 100 * 365 * 86400 THEN
+      SET v_at = UTC_TIMESTAMP(6) + INTERVAL ROUND(GREATEST(seconds + 0, 0) * 1000000) MICROSECOND;
+    END IF;
+  END IF;
+  IF v_at IS NULL THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'zzol-relay: seconds: pass a number such as 30 or 0.5, up to 100 years';
+  END IF;
+  IF IS_FREE_LOCK($detour) THEN
+    CALL $write(channel, type, data, v_at, event_id);
+  ELSE
+    CALL $write_spare(channel, type, data, v_at, event_id);
+  END IF;
 END
