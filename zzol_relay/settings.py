@@ -279,6 +279,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """How many entries of one channel a consumer handles in one transaction."""
     consumer_gap_wait: Seconds = 10.0
     """How long an event waits for missing earlier ones, if the consumer has ``on_gap="wait"``."""
+    webhook_secret: Secret = ""
+    """Signs the requests of webhooks: at least 24 bytes in Base64, with or without ``whsec_`` before them."""
+    second_webhook_secret: Secret = ""
+    """It signs them too, while you change ``webhook_secret``."""
     inbox_retention: Seconds = 7 * 24 * 3600.0
     """Consumers remember for this long which events they have handled. Keep it longer than events stay in a stream."""
     checkpoint_retention: Seconds = 90 * 24 * 3600.0

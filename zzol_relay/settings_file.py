@@ -15,7 +15,7 @@ from zzol_relay.settings import SECRETS, Settings, origins
 
 __all__ = ["OF_THE_SERVER", "check_names", "load_settings", "read_file"]
 
-OF_THE_SERVER = ("host", "port", "probe_port", "origins", "presence", "default_stream", "streams", "limits")
+OF_THE_SERVER = ("host", "port", "probe_port", "origins", "presence", "default_stream", "streams", "webhooks", "limits")
 """What the file may have beside settings. ``server.config`` reads these."""
 _FROM_FILES = {f"{name}_file": name for name in (*SECRETS, "database_url", "redis_url")}
 
@@ -30,10 +30,10 @@ def read_file(path: Path | None) -> dict[str, Any]:
     except tomllib.TOMLDecodeError as error:
         raise ConfigurationError(f"{path} is not TOML: {error}{_toml_hint(str(error), text)}") from None
     check_names(str(path), values, (*OF_THE_SERVER, *Settings.__struct_fields__, *_FROM_FILES))
-    for name in values.keys() & _FROM_FILES.keys():
-        if _FROM_FILES[name] in values:
-            raise ConfigurationError(f"{path} has both {_FROM_FILES[name]} and {name}; remove one")
-        values[_FROM_FILES[name]] = _read(path.parent / str(values.pop(name))).strip()
+    _read_named_files(path, values, _FROM_FILES)
+    for table in values["webhooks"].values() if isinstance(values.get("webhooks"), dict) else ():
+        if isinstance(table, dict):
+            _read_named_files(path, table, {"secret_file": "secret", "url_file": "url"})
     return values
 
 
@@ -54,6 +54,13 @@ def check_names(where: str, names: Collection[str], known: Collection[str]) -> N
         if where.startswith("["):
             hint += f"{' The' if hint else '; the'} known names are {', '.join(sorted(known))}"
         raise ConfigurationError(f"{where}: {name!r} is unknown{hint or '; zzol-relay settings lists the settings'}")
+
+
+def _read_named_files(path: Path, values: dict[str, Any], from_files: Mapping[str, str]) -> None:
+    for name in values.keys() & from_files.keys():
+        if from_files[name] in values:
+            raise ConfigurationError(f"{path} has both {from_files[name]} and {name}; remove one")
+        values[from_files[name]] = _read(path.parent / str(values.pop(name))).strip()
 
 
 def _toml_hint(error: str, text: str) -> str:

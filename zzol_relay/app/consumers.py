@@ -17,6 +17,7 @@ from zzol_relay.consumers.execution import Execution
 from zzol_relay.consumers.lanes import Lanes
 from zzol_relay.consumers.repaired import RepairedEntries
 from zzol_relay.consumers.runner import ConsumerRunner
+from zzol_relay.consumers.webhook_execution import WebhookExecution
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.pauses import KnownPauses
@@ -84,7 +85,10 @@ class Consumers:
             raise ConfigurationError(
                 f"consumer {consumer.name!r}: an async def handler needs an AsyncEngine; this relay was given a URL"
             )
-        if not isinstance(self._engine, str):
+        if consumer.webhook is not None:
+            # Raises now if aiohttp is missing.
+            self._make_runner(consumer, self._database.engine)
+        elif not isinstance(self._engine, str):
             # Raises now, and not only at the start, if the handler does not fit the engine.
             self._make_runner(consumer, self._engine)
         self.declared[consumer.name] = consumer
@@ -189,7 +193,12 @@ class Consumers:
         failures = FailedAttempts(self._database)
         store = GroupStore(self._database, consumer.stream.name)
         repaired = RepairedEntries(consumer, store, max(settings.inbox_retention, settings.retention))
-        execution = Execution(consumer, engine, lanes, inbox, dead, failures, repaired, settings)
+        parts = lanes, inbox, dead, failures, repaired, settings
+        execution = (
+            WebhookExecution(consumer, self._database, *parts)
+            if consumer.webhook
+            else Execution(consumer, engine, *parts)
+        )
         keys = stream_keys(settings.key_prefix, consumer.stream.name, self._shards(consumer))
         groups = [Group(settings, key, consumer.name) for key in keys]
         return ConsumerRunner(

@@ -13,17 +13,20 @@ from zzol_relay.core.events import Event
 from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.telemetry import Observer
 from zzol_relay.database.hub.channel_log import ChannelLog
+from zzol_relay.database.hub.visits import VisitStore
 from zzol_relay.database.outbox.losses.epochs import noted_epoch
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.hub.callbacks import Callbacks
 from zzol_relay.hub.hub import Hub
 from zzol_relay.hub.tokens import ClientAuthenticator
+from zzol_relay.hub.visits import Visits
 from zzol_relay.projections import Projection
 from zzol_relay.projections.state_type import Misfits
 from zzol_relay.settings import Settings
 from zzol_relay.streams.direct.guard import Guards
 from zzol_relay.streams.direct.publisher import DirectPublisher, SyncDirectPublisher
 from zzol_relay.streams.direct.requests import Requests
+from zzol_relay.streams.keys import key_among
 from zzol_relay.streams.layouts import KnownLayouts
 from zzol_relay.streams.live.reader import LiveReaders
 from zzol_relay.streams.live.subscription import Feed, Listener, Loss, Subscription, SubscriptionState
@@ -103,12 +106,13 @@ class RealTime:
     def hub(self, authenticator: ClientAuthenticator, callbacks: Callbacks, **options: Any) -> Hub:
         feeds = [self._feed(stream) for stream in dict.fromkeys(authenticator.streams)]
         durable = [feed.stream for feed in feeds if self._streams[feed.stream].durable]
+        options["rules"].check_record_joins(self._streams)
         hub = Hub(
             feeds, authenticator, callbacks, observe=self._observe,
             noted_epoch=functools.partial(noted_epoch, self._database),
             # A hub may start before its relay.
             log=ChannelLog(self._database, self._settings, self._declare if durable else lambda: None),
-            durable=durable, **options,
+            durable=durable, visits=Visits(VisitStore(self._database, self._key_of)), **options,
         )  # fmt: skip
         self._hubs.add(hub)
         return hub
@@ -127,6 +131,9 @@ class RealTime:
             await subscription.stop()
         await self.direct.close()
         await self.guards.close(deadline)
+
+    def _key_of(self, channel: str) -> str:
+        return key_among(self._streams.keys_of(channel.partition(":")[0]), channel)
 
     def _feed(self, stream: str) -> Feed:
         if stream not in self._feeds:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
@@ -17,11 +17,13 @@ from zzol_relay.app.process import Process
 from zzol_relay.app.snapshots import take_snapshot
 from zzol_relay.consumers.consumer import Consumer, Handler, UnknownPolicy, known_types
 from zzol_relay.consumers.sequence_check import GapPolicy, ReplayPolicy
+from zzol_relay.consumers.webhook import Webhook
 from zzol_relay.core.errors import ConfigurationError, UnknownStreamError
 from zzol_relay.core.events import Event, event_of
 from zzol_relay.core.inbound_event import InboundEvent
 from zzol_relay.core.pauses import Pause
 from zzol_relay.core.telemetry import Observer
+from zzol_relay.core.values import read
 from zzol_relay.database.app.instances import Failing
 from zzol_relay.database.operations.statistics import Backlog, StatisticsStore
 from zzol_relay.database.outbox.positions import Position, read_position
@@ -416,6 +418,40 @@ class Relay:
             return handler
 
         return declare
+
+    def webhook(
+        self,
+        name: str,
+        *,
+        stream: str,
+        url: str,
+        secret: str | Sequence[str] | None = None,
+        types: Collection[str] | None = None,
+        timeout: float | str = 10.0,
+        on_dead_letter: Literal["skip", "block"] = "skip",
+        start: Literal["begin", "end"] = "begin",
+    ) -> None:
+        """Send the events of a stream to ``url``: at least once, in batches, and each channel in order.
+
+        It is a consumer with this ``name``, so declare it before the relay starts. ``consumer`` explains ``types``,
+        ``on_dead_letter`` and ``start``. The backend has ``timeout`` seconds to answer with a status from 200 to 299.
+
+        Requests are signed as Standard Webhooks describes: with ``secret``, with each of a list, or else with the
+        settings ``webhook_secret`` and ``second_webhook_secret``. docs/webhooks.md has their format.
+        """
+        if secret is None:
+            secret = self.settings.webhook_secret, self.settings.second_webhook_secret
+        self._process.consumers.declare(
+            Consumer(
+                name=name,
+                stream=self._stream(stream),
+                handler=lambda session, event: None,
+                types=known_types(types),
+                on_dead_letter=read(f"webhook {name!r}: on_dead_letter", on_dead_letter, Literal["skip", "block"]),
+                start=read(f"webhook {name!r}: start", start, Literal["begin", "end"]),
+                webhook=Webhook.checked(name, url, secret, timeout),
+            )
+        )
 
     def projection(
         self,

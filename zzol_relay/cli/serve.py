@@ -16,6 +16,7 @@ from zzol_relay.cli.check import check_servers
 from zzol_relay.cli.context import make_relay, options_of
 from zzol_relay.cli.failures import Exit, explain
 from zzol_relay.cli.output import print_table
+from zzol_relay.consumers.webhook import Webhook
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.server_requirements import Check
 from zzol_relay.operations.formatting import format_duration
@@ -68,7 +69,7 @@ def serve(
     more = {name: _OPEN_STREAM if dev else {} for name in names}
     config = load_config(values, {"room": _OPEN_STREAM | {"durable": True}, **more} if dev else more)
     with private_servers(settings, config) if dev else contextlib.nullcontext(settings) as settings:
-        _validate(settings, dev)
+        _validate(settings, config, dev)
         options.start_logging("warning" if check or dev else "info")
         if dev or migrate:
             schema.install(settings, config)
@@ -84,7 +85,7 @@ def _given(**options: Any) -> dict[str, Any]:
     return {name: value for name, value in options.items() if value is not None}
 
 
-def _validate(settings: Settings, dev: bool) -> None:
+def _validate(settings: Settings, config: Config, dev: bool) -> None:
     """Raise one ``ConfigurationError`` that names all wrong keys, passwords and URLs."""
 
     def relay() -> None:
@@ -95,8 +96,14 @@ def _validate(settings: Settings, dev: bool) -> None:
         finally:
             made.stop()
 
+    def webhooks() -> None:
+        for name, each in config.webhooks.items():
+            own = settings.webhook_secret, settings.second_webhook_secret
+            Webhook.checked(name, each.url, own if each.secret is None else each.secret, each.timeout)
+
     parts: list[Callable[[], object]] = [
         relay,
+        webhooks,
         lambda: tokens_of(settings, dev=dev),
         lambda: api_keys(settings, dev=dev),
     ]
@@ -117,6 +124,7 @@ def _report(settings: Settings, config: Config) -> None:
         if stream.durable:
             rules += f", durable for {format_duration(max(stream.keep or 0, settings.retention))}"
         checks.append(Check(f"stream {name}", "ok", rules))
+    checks += [Check(f"webhook {name}", "ok", f"sends {each.stream}") for name, each in config.webhooks.items()]
     for name, on, without, fix in (
         ("origins", config.origins, "no web page may connect", 'set origins = ["https://your.site"]'),
         ("HTTP API", settings.api_key, "refuses every call", "set ZZOL_API_KEY"),

@@ -11,5 +11,8 @@ An entry's way from Redis to the commit of your handler, file by file:
 7. ``sequence_check``: decides whether an event is applied, ignored, or waits for an earlier one.
 8. ``savepoint``: undoes a handler that fails, and notices if the transaction has ended under it.
 
+A webhook is a consumer without a handler. ``webhook_execution`` takes the place of steps 5 and 8 for it.
+``webhook`` makes its requests.
+
 ``repaired`` handles entries that were sent again after a loss. ``state_machine`` is a help for your handlers.
 """

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any, Literal
 
 from zzol_relay.consumers.sequence_check import GapPolicy, ReplayPolicy
+from zzol_relay.consumers.webhook import Webhook
 from zzol_relay.core.errors import ConfigurationError, InvalidEventError
 from zzol_relay.core.events import validate_name
 from zzol_relay.core.inbound_event import InboundEvent
@@ -38,6 +39,8 @@ class Consumer:
     on_replay: ReplayPolicy = "apply"
     upcast: Callable[[InboundEvent], InboundEvent] | None = None
     start: Literal["begin", "end"] = "begin"
+    webhook: Webhook | None = None
+    """If it is set, the events go there, and not to ``handler``."""
 
     def __post_init__(self) -> None:
         try:

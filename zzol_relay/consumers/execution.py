@@ -75,6 +75,9 @@ class _NothingToCommitError(Exception):
 class Execution:
     """Runs the transactions of one consumer on the application's ``engine``."""
 
+    locks_replays = True
+    """Whether a replayed dead letter is locked while it is handled, so that each process may look for one."""
+
     def __init__(
         self,
         consumer: Consumer,
@@ -117,7 +120,7 @@ class Execution:
         if not self._consumer.is_async:
             self._threads = ThreadPoolExecutor(self.concurrency + 1, f"zzol-relay-consumer-{self._consumer.name}")
 
-    def stop(self) -> None:
+    async def stop(self) -> None:
         """End the threads. Transactions that still run are not interrupted."""
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)

@@ -127,7 +127,7 @@ class ConsumerRunner:
             self._batch_done.clear()
             await _wait(self._batch_done, deadline - time.monotonic())
         await end_tasks(self._others)
-        self._execution.stop()
+        await self._execution.stop()
         for shard in self._shards:
             try:
                 async with asyncio.timeout(max(0.1, deadline - time.monotonic())):
@@ -213,7 +213,7 @@ class ConsumerRunner:
                 self._observe(LoopFailed(self._outages.name, result.outage, result.retry_in))
                 if attempts == 1:
                     about = {"consumer": self.name, "error": result.outage}
-                    _log.warning("the database or Redis is unavailable; entries wait", extra=about)
+                    _log.warning("something that the consumer needs is unavailable; entries wait", extra=about)
         if result.failed:
             self._note_failure(result.batch, result.error)
             self._observe(ConsumerFailed(self.name, first.id, result.error, first.deliveries))
@@ -271,7 +271,8 @@ class ConsumerRunner:
             # So that stop() waits for it. A cancelled transaction may never give its connection back to the pool.
             self._busy += 1
             try:
-                replayed = not self._stopping and await self._execution.replay_next()
+                is_ours = self._execution.locks_replays or self._shards[0].has_lease
+                replayed = is_ours and not self._stopping and await self._execution.replay_next()
             finally:
                 self._busy -= 1
                 self._batch_done.set()

@@ -83,6 +83,10 @@ class ShardReader:
         """The end at which this process has created the group, until the database has it."""
         self._trimmed_after = 0.0
 
+    @property
+    def has_lease(self) -> bool:
+        return self._has_lease
+
     async def read(self) -> None:
         """Read entries until another process takes over the shard, or something fails."""
         await self._ensure_group()

@@ -12,7 +12,7 @@ import dataclasses
 import time
 import uuid
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from sqlalchemy import Connection
@@ -147,7 +147,7 @@ class Transaction:
         if consumer.on_gap == "wait":
             events.sort(key=lambda pair: pair[1].sequence or 0)
         known = [_id(event) for _, event in events if consumer.knows(event)]
-        with self._inbox.enter(self.connection, batch.lane, known) as progress:
+        with self._enter(batch.lane, known) as progress:
             for received, sent in events:
                 if self.was_committed or (result.counts["applied"] and time.monotonic() > until and others_wait()):
                     return result
@@ -194,7 +194,7 @@ class Transaction:
     def reject(self, batch: Batch, reason: str) -> BatchResult:
         """Record that the handler rejected the only entry for good."""
         event = self._decode(batch.entries[0])
-        with self._inbox.enter(self.connection, batch.lane, [_id(event)]) as progress:
+        with self._enter(batch.lane, [_id(event)]) as progress:
             if self._skip(event, progress):
                 return _finished(batch, "duplicates")
             progress.note(event, "rejected", reason)
@@ -206,7 +206,7 @@ class Transaction:
         consumer, received = self._consumer, batch.entries[0]
         event = decode_or_none(consumer, received)
         if event is not None:
-            with self._inbox.enter(self.connection, batch.lane, [_id(event)]) as progress:
+            with self._enter(batch.lane, [_id(event)]) as progress:
                 if self._skip(event, progress):
                     return _finished(batch, "duplicates")
                 progress.note(event, "dead")
@@ -234,7 +234,7 @@ class Transaction:
         consumer = self._consumer
         received = received_again(dead)
         event = dataclasses.replace(self._decode(received), replayed=True)
-        with self._inbox.enter(self.connection, lane_of(consumer.stream.name, received), [_id(event)]) as progress:
+        with self._enter(lane_of(consumer.stream.name, received), [_id(event)]) as progress:
             outcome, policy = progress.outcomes.get(_id(event)), consumer.on_replay
             decision = decide(event.sequence, progress.last, outcome, "apply", replayed=True, on_replay=policy)
             if decision is Decision.APPLY:
@@ -247,6 +247,9 @@ class Transaction:
             self._dead_letters.put_back(self.connection, dead.id, text)
         else:
             self._dead_letters.finish(self.connection, dead.id)
+
+    def _enter(self, lane: str, event_ids: Sequence[uuid.UUID]) -> contextlib.AbstractContextManager[Progress]:
+        return self._inbox.enter(self.connection, lane, event_ids)
 
     def _skip(self, event: InboundEvent, progress: Progress) -> bool:
         """Skip the event and return True if the inbox has it. Later events need not wait for a discarded one."""

@@ -45,6 +45,7 @@ from zzol_relay.hub.session import Session
 from zzol_relay.hub.shard import NotedEpoch
 from zzol_relay.hub.statistics import Statistics
 from zzol_relay.hub.tokens import ClientAuthenticator
+from zzol_relay.hub.visits import Visits
 from zzol_relay.hub.websockets import WebSocketConnection, server_options
 from zzol_relay.streams.hub.registry import ClientInfo, Disconnect, HubRegistry
 from zzol_relay.streams.live.subscription import Feed
@@ -76,6 +77,7 @@ class Hub:
         noted_epoch: NotedEpoch,
         log: ChannelLog,
         durable: Collection[str],
+        visits: Visits,
     ) -> None:
         if not feeds:
             raise ConfigurationError("a hub needs at least one stream: relay.hub('room', tokens=...)")
@@ -94,7 +96,8 @@ class Hub:
         renderer = Renderer(callbacks.render, observe)
         self._rooms = Rooms(feeds, renderer, limits, observe, noted_epoch, log, durable, rules)
         self._presence = Presence(self._registry, self._clients, self._rooms, statistics.report, observe)
-        membership = Membership(self._rooms, self._presence, callbacks, limits, observe)
+        self._visits = visits
+        membership = Membership(self._rooms, self._presence, visits, callbacks, limits, observe)
         forwarder = Forwarder(callbacks.publish, forward, limits) if isinstance(callbacks.publish, Forward) else None
         self._commands = Commands(authenticator, self._rooms, membership, self._presence, callbacks, limits, forwarder)
         self._forwarder = forwarder
@@ -123,6 +126,8 @@ class Hub:
         ]
         if self._forwarder is not None:
             loops.append(("hub inputs", self._forwarder.end_overdue, self.limits.command_timeout / 10))
+        if any(each.record_joins for each in self._rules.by_stream.values()):
+            loops.append(("hub joins", self._visits.step, 0.0))
         for name, step, interval in loops:
             loop = repeat(step, interval, LoopHealth(name, _log, self._observe, pauses=(0.5, 0.5), explain=outage_text))
             self._tasks.append(asyncio.create_task(loop, name=f"zzol-relay-{name}"))
@@ -142,6 +147,7 @@ class Hub:
         for client in self.clients:
             client.close(CloseCode.SHUTDOWN, "the server restarts")
         await self._rooms.stop()
+        await self._visits.stop()
         await self._presence.stop()
         await _try_to("sign the hub off", self._registry.sign_off)
         self._registry.close()

@@ -28,6 +28,7 @@ from zzol_relay.hub.repairs import State
 from zzol_relay.hub.room_log import LogPage
 from zzol_relay.hub.rooms import Room, Rooms
 from zzol_relay.hub.rules import is_among
+from zzol_relay.hub.visits import Visits
 
 __all__ = ["Membership"]
 
@@ -39,10 +40,11 @@ _REFUSE_IF_NOT_RECOVERED = 2
 
 class Membership:
     def __init__(
-        self, rooms: Rooms, presence: Presence, callbacks: Callbacks, limits: Limits, observe: Observer
+        self, rooms: Rooms, presence: Presence, visits: Visits, callbacks: Callbacks, limits: Limits, observe: Observer
     ) -> None:
         self._rooms = rooms
         self._presence = presence
+        self._visits = visits
         self._callbacks = callbacks
         self._limits = limits
         self._observe = observe
@@ -73,7 +75,7 @@ class Membership:
         if member.subscribed:
             del member.client.members[member.channel]
             self._rooms.leave(member)
-            self._presence.changed(member)
+            self._changed(member)
             self._observe(HubUnsubscribed(member.channel.partition(":")[0]))
         if self._callbacks.unsubscribe is not None:
             try:
@@ -89,7 +91,12 @@ class Membership:
             room.discard(member)
             room.add(member)
             self._limit_connections_of_user(room, member.user)
+        self._changed(member)
+
+    def _changed(self, member: Member) -> None:
         self._presence.changed(member)
+        if member.rules.record_joins:
+            self._visits.changed(member)
 
     async def _catch_up_and_join(
         self, room: Room, member: Member, request: Request, answer: Callable[[Reply], None]
@@ -180,7 +187,7 @@ class Membership:
     def _add(self, room: Room, member: Member, how: str) -> None:
         room.add(member)
         member.client.members[room.channel] = member
-        self._presence.changed(member)
+        self._changed(member)
         self._observe(HubSubscribed(room.shard.stream, how))
         self._limit_connections_of_user(room, member.user)
 

@@ -36,6 +36,8 @@ class Rules:
     """Whether clients may ask who is there."""
     joins: Joins | None = None
     """Which members get joins and leaves. With ``presence`` the default is ``asked``, and otherwise ``off``."""
+    record_joins: str | None = None
+    """The stream in which joins and leaves are recorded as events, also if this server is killed."""
     history: HistorySize | None = None
     """The most publications that a client can recover, or find in the history."""
     without_subscription: Collection[str] = ()
@@ -78,6 +80,12 @@ class Rulebook:
         if self.default_stream is None or not name or not isinstance(name, str) or ":" in name:
             return name
         return f"{self.default_stream}:{name}"
+
+    def check_record_joins(self, streams: Collection[str]) -> None:
+        """``streams`` are those of the relay. The hub need not serve the one that has the joins."""
+        for name in (each.record_joins for each in self.by_stream.values()):
+            if name is not None and name not in streams:
+                raise ConfigurationError(f"record_joins: {name!r} is not one of the streams ({', '.join(streams)})")
 
     def of(self, channel: str) -> Rules:
         """A stream that the hub does not serve allows nothing."""

@@ -15,6 +15,7 @@ from zzol_relay.core.values import read, read_limit
 from zzol_relay.hub import Limits, Tokens
 from zzol_relay.hub.origins import checked_origins
 from zzol_relay.hub.rules import HistorySize, Joins, Publishers, Rulebook, Rules, Subscribers
+from zzol_relay.server.webhooks import ServedWebhook, load_webhook
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.settings_file import check_names
 
@@ -40,6 +41,7 @@ class ServedStream(Stream, frozen=True, kw_only=True):
     publish: Publishers = "nobody"
     presence: bool | None = None
     joins: Joins | None = None
+    record_joins: str | None = None
     history: HistorySize | None = None
     without_subscription: tuple[str, ...] = ()
 
@@ -74,6 +76,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     presence: bool = False
     default_stream: str | None = None
     streams: dict[str, ServedStream] = {}
+    webhooks: dict[str, ServedWebhook] = {}
     limits: ServerLimits = ServerLimits()
 
     @property
@@ -91,16 +94,24 @@ def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> C
         streams[stream.name] = stream
     if not streams:
         raise ConfigurationError("there is no stream: add [streams.room] to the file of --config, or use --stream room")
+    webhooks = {}
+    for name, table in _table("[webhooks.NAME]", values.get("webhooks", {})).items():
+        webhooks[name] = load_webhook(f"[webhooks.{name}]", _table("[webhooks.NAME]", table), streams)
+        stream = streams[webhooks[name].stream]
+        if not stream.groups and "groups" in values.get("streams", {}).get(stream.name, {}):
+            raise ConfigurationError(f"[streams.{stream.name}]: remove groups = false, because a webhook reads it")
+        streams[stream.name] = msgspec.structs.replace(stream, groups=True)
     limits = _table("[limits]", values.get("limits", {}))
     kinds = get_type_hints(ServerLimits)
     check_names("[limits]", limits, kinds)
     limits = {name: read_limit(name, value, whole=kinds[name] is int) for name, value in limits.items()}
-    plain = {name: values[name] for name in values.keys() & set(Config.__struct_fields__) - {"streams", "limits"}}
+    tables = {"streams", "webhooks", "limits"}
+    plain = {name: values[name] for name in values.keys() & set(Config.__struct_fields__) - tables}
     if isinstance(plain.get("host"), str):
         plain["host"] = unwrapped(plain["host"]).strip("[]")
-    config = Config(**_converted("", plain, Config), streams=streams, limits=ServerLimits(**limits))
+    config = Config(**_converted("", plain, Config), streams=streams, webhooks=webhooks, limits=ServerLimits(**limits))
     checked_origins(config.origins)
-    Rulebook(config.streams, config.rules, config.default_stream, presence=config.presence)
+    Rulebook(config.streams, config.rules, config.default_stream, presence=config.presence).check_record_joins(streams)
     return config
 
 

@@ -30,6 +30,7 @@ from zzol_relay.server.calls import Calls
 from zzol_relay.server.config import Config, api_keys, has_dashboard, tokens_of
 from zzol_relay.server.dev import DevPage
 from zzol_relay.server.listener import Listener, listen
+from zzol_relay.server.webhooks import declare_webhooks
 from zzol_relay.settings import Settings
 
 __all__ = ["run"]
@@ -57,6 +58,7 @@ def run(settings: Settings, config: Config, *, dev: bool) -> None:
 async def _serve(settings: Settings, config: Config, dev: bool) -> None:
     stopping = _stop_on_signal()
     relay = Relay(settings.database_url, config.streams.values(), settings=settings)
+    declare_webhooks(relay, config.webhooks)
     metrics = Metrics().attach(relay)
     hub = _make_hub(relay, config, dev)
     api = Api(Calls(relay, hub, config), api_keys(settings, dev=dev), config.limits)

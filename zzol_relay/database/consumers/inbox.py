@@ -5,18 +5,20 @@ A lane is what a consumer handles in order: one channel, or a part of a stream's
 All statements run on the handler's connection. The inbox row, the checkpoint and the handler's own writes therefore
 commit together or not at all. The checkpoint's row is also a lock: if two processes hold events of one lane, because
 one of them seemed dead, they take turns.
+
+A webhook holds no transaction while its backend works. It uses ``peek`` before a request, and ``write`` after it.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import BindParameter, Connection, bindparam, delete, func, select
+from sqlalchemy import BindParameter, Connection, bindparam, case, delete, func, select
 from sqlalchemy.dialects import mysql, sqlite
 
 from zzol_relay.core.error_report import MAX_ERROR
@@ -111,6 +113,48 @@ class Inbox:
             connection.execute(self._insert, list(progress.rows.values()))
         if progress.last != last:
             connection.execute(self._advance, {"lane": lane, "last_sequence": progress.last})
+
+    def peek(self, connection: Connection, lanes: Collection[str], ids: Sequence[uuid.UUID]) -> dict[str, Progress]:
+        """What was done in these lanes, without a lock."""
+        c = self._checkpoint.c
+        chosen = select(c.channel, c.last_sequence).where(c.consumer == self._consumer, c.channel.in_(lanes))
+        last = {row.channel: row.last_sequence for row in connection.execute(chosen)}
+        # After the checkpoints: an event that another process notes in between must not look stale.
+        found = connection.execute(self._outcomes, {"ids": [id_.bytes for id_ in ids]})
+        outcomes = {uuid.UUID(bytes=bytes(id_)): outcome for id_, outcome in found}
+        blocked = {lane: self._blocked_at(connection, lane) for lane in lanes if self._blocks}
+        return {lane: Progress(last.get(lane, 0), outcomes, blocked.get(lane), lane, datetime.min) for lane in lanes}
+
+    def write(self, connection: Connection, peeked: Sequence[Progress]) -> None:
+        """Write what was added since ``peek``. What another process or an operator has finished meanwhile stays."""
+        t, i, is_sqlite = self._checkpoint, self._inbox.c, connection.dialect.name == "sqlite"
+        lanes = [
+            {"consumer": self._consumer, "channel": each.lane, "last_sequence": each.last, "updated_at": utc_now()}
+            for each in sorted(peeked, key=lambda each: each.lane)
+        ]
+        # This locks the lanes.
+        upsert: Any = (sqlite if is_sqlite else mysql).insert(t).values(lanes)
+        new = (upsert.excluded if is_sqlite else upsert.inserted).last_sequence
+        values = {
+            "last_sequence": case((new > t.c.last_sequence, new), else_=t.c.last_sequence),
+            "updated_at": utc_now(),
+        }
+        if is_sqlite:
+            connection.execute(upsert.on_conflict_do_update(index_elements=t.primary_key.columns, set_=values))
+        else:
+            connection.execute(upsert.on_duplicate_key_update(values))
+        rows = {row["event_id"]: row for each in peeked for row in each.rows.values()}
+        replaced = []
+        for id_, outcome in connection.execute(self._outcomes, {"ids": list(rows)}):
+            if outcome in ("applied", "discarded"):
+                del rows[bytes(id_)]
+            else:
+                replaced.append(bytes(id_))
+        if replaced:
+            connection.execute(delete(self._inbox).where(i.consumer == self._consumer, i.event_id.in_(replaced)))
+        if rows:
+            processed = {"consumer": self._consumer, "processed_at": utc_now()}
+            connection.execute(self._inbox.insert().values([row | processed for row in rows.values()]))
 
     def mark(self, connection: Connection, progress: Progress) -> None:
         """Write to the checkpoint, so that ``has_mark`` can tell how the transaction has ended."""

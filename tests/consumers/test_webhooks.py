@@ -1,0 +1,228 @@
+"""A webhook delivers at least once and in order, and blames an event only if the backend works."""
+
+import threading
+import time
+from contextlib import closing
+
+import pytest
+
+from tests.support.backend import SECRET, Backend
+from tests.support.consumers import FAST, KEY, ORDERS, add_entry, add_numbers, group_is_done, inbox, order, record
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.grants import create_user
+from tests.support.outbox import column
+from tests.support.waiting import wait_until
+from zzol_relay import ConfigurationError, DeadLetterFilter, Stream
+from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed, LoopFailed
+
+
+@pytest.fixture
+def backend():
+    with closing(Backend()) as backend:
+        yield backend
+
+
+@pytest.fixture
+def start(engine, make_relay, backend, start_consumer):
+    """Starts a relay with the webhook ``billing``. ``start_consumer`` shortens the pauses."""
+
+    def start(on=engine, stream=ORDERS, declare=None, **settings):
+        short = {"consumer_lease": 10.0, "reconnect_delay": 0.01, "reconnect_delay_max": 0.02, "max_attempts": 2}
+        relay = make_relay(on, [stream], start=False, webhook_secret=SECRET, **(FAST | short | settings))
+        relay.webhook("billing", stream="orders", url=backend.url, **(declare or {}))
+        return relay.start()
+
+    return start
+
+
+def refusing(bad, status):
+    return lambda events: status if any(event["data"] == bad for event in events) else 200
+
+
+def test_signed_batches_in_order_with_the_least_privileges(engine, relay_tables, start, backend, redis_client):
+    backend.start()
+    for channel in "ABC":
+        add_numbers(redis_client, channel, range(1, 41))
+    again = redis_client.xrange(KEY)[0][1]
+    start(create_user(engine, "app", without="alembic_version").render_as_string(hide_password=False))
+    wait_until(lambda: group_is_done(redis_client))
+    assert [backend.of(f"orders:{channel}") for channel in "ABC"] == [list(range(1, 41))] * 3
+    assert 1 < max(len(events) for _, events in backend.requests) <= 50
+    assert next(event for event in backend.accepted if event["id"] == again["id"]) == {
+        "id": again["id"], "channel": "orders:A", "type": "order.paid", "timestamp": "2026-01-01T00:00:00Z",
+        "data": 1, "sequence": 1,
+    }  # fmt: skip
+    redis_client.xadd(KEY, again)
+    add_numbers(redis_client, "A", [7])
+    add_entry(redis_client, None, b"[123456789012345678901234567890]")
+    wait_until(lambda: group_is_done(redis_client))
+    assert [event["data"] for event in backend.accepted[120:]] == [[123456789012345678901234567890]]
+    assert inbox(engine) == {"applied": 121, "stale": 1}
+
+
+def test_channels_share_a_request_up_to_its_size_and_other_types_stay_out(sqlite_engine, start, backend, redis_client):
+    backend.start()
+    for channel in range(30):
+        add_entry(redis_client, str(channel), b'"%s"' % (b"x" * (100_000 if channel == 20 else 5000)), sequence=1)
+        add_entry(redis_client, str(channel), 0, type="other")
+    start(sqlite_engine, declare={"types": ["order.paid"]})
+    wait_until(lambda: group_is_done(redis_client))
+    assert sorted(event["channel"] for event in backend.accepted) == sorted(f"orders:{n}" for n in range(30))
+    assert max(len(events) for _, events in backend.requests) > 5
+    assert all(len(events) == 1 or len(str(events)) < 65_536 for _, events in backend.requests)
+
+
+@ON_ONE_DATABASE
+def test_a_backend_that_is_down_costs_no_attempts(relay_tables, start, backend, redis_client):
+    add_numbers(redis_client, "A", [1, 2, 3])
+    relay = start(max_attempts=1, declare={"secret": [SECRET, "A" * 32]})
+
+    def fails_with(text):
+        wait_until(lambda: sum(text in fact.error for fact in relay.facts.of(LoopFailed)) >= 3)
+
+    fails_with("Connection refused")
+    assert "Connection refused" in relay.failing()["billing"].error
+    backend.secret = "B" * 32
+    backend.start()
+    fails_with("HTTP 400")
+    for status in (500, 502, 404, 429, (307, {"Location": "/elsewhere"}), None):
+        backend.answer, backend.secret = lambda events, status=status: status, SECRET
+        fails_with("failed" if status is None else f"HTTP {status[0] if isinstance(status, tuple) else status}")
+    # An empty batch must not be the first that it accepts: that would blame the event before it.
+    backend.answer, backend.secret = lambda events: 200 if events else 500, "A" * 32
+    wait_until(lambda: group_is_done(redis_client))
+    assert backend.of("orders:A") == [1, 2, 3]
+    assert not relay.facts.of(ConsumerFailed) + relay.facts.of(ConsumerDeadLettered)
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("status", [500, None])
+def test_a_rejected_event_alone_becomes_a_dead_letter_and_is_replayed(
+    relay_tables, start, backend, redis_client, status
+):
+    backend.start().answer = refusing(2, status)
+    add_numbers(redis_client, "A", [1, 2, 3])
+    add_numbers(redis_client, "B", [4, 5])
+    redis_client.xadd(KEY, {"no": "event"})
+    relay = start()
+    wait_until(lambda: group_is_done(redis_client))
+    assert (backend.of("orders:A"), backend.of("orders:B")) == ([1, 3], [4, 5])
+    letters = relay.consumer_dead_letters
+    invalid, dead = sorted(letters.list(), key=lambda each: each.sequence or 0)
+    assert (invalid.event_id, dead.sequence, dead.deliveries) == (None, 2, 2)
+    assert ("HTTP 500" if status else "failed") in dead.last_error
+    attempts = [id_ for id_, events in backend.requests if [event["data"] for event in events] == [2]]
+    assert len(attempts) == 2
+    assert len(set(attempts)) == 1
+
+    assert letters.replay(DeadLetterFilter()) == 2
+    wait_until(lambda: letters.count() == 2)
+    backend.answer = lambda events: 200
+    letters.replay([dead.id])
+    wait_until(lambda: column(relay._process.database.engine, DONE) == [2])
+    assert (backend.of("orders:A"), backend.accepted[-1]["replayed"]) == ([1, 3, 2], True)
+
+
+DONE = "SELECT sequence FROM zzol_inbox_dead_letter WHERE status = 'DONE'"
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("how", ["fails", "later", "crashes"])
+def test_an_event_that_waits_holds_up_only_its_channel_and_can_be_discarded(
+    relay_tables, start, backend, redis_client, how
+):
+    def crashing(events):
+        return None if not events or any(event["data"] == 1 for event in events) else 200
+
+    backend.start().answer = {"fails": refusing(1, 422), "later": refusing(1, 503), "crashes": crashing}[how]
+    add_numbers(redis_client, "A", [1, 2])
+    add_numbers(redis_client, "B", [3, 4])
+    relay = start(retry_delay=60, retry_delay_max=60, max_attempts=10 if how == "fails" else 1)
+    wait_until(lambda: backend.of("orders:B") == [3, 4] and relay.retries.list())
+    (retry,) = relay.retries.list()
+    assert (retry.consumer, retry.sequence, backend.of("orders:A")) == ("billing", 1, [])
+    relay.retries.discard([retry.id])
+    wait_until(lambda: group_is_done(redis_client))
+    assert (backend.of("orders:A"), relay.consumer_dead_letters.count()) == ([2], 0)
+
+
+@ON_ONE_DATABASE
+def test_a_dead_letter_can_block_its_channel(relay_tables, start, backend, redis_client, monkeypatch):
+    monkeypatch.setattr("zzol_relay.consumers.webhook_execution._RETRY_BLOCKED", 0.02)
+    backend.start().answer = refusing(1, 500)
+    add_numbers(redis_client, "A", [1, 2])
+    relay = start(declare={"on_dead_letter": "block"})
+    relay.facts.wait_for(ConsumerDeadLettered)
+    backend.answer = lambda events: 200
+    add_numbers(redis_client, "B", [3])
+    wait_until(lambda: backend.accepted)
+    relay.consumer_dead_letters.replay(DeadLetterFilter())
+    wait_until(lambda: group_is_done(redis_client))
+    assert [event["data"] for event in backend.accepted] == [3, 1, 2]
+
+
+@ON_ONE_DATABASE
+def test_a_slow_backend_holds_no_connection_and_no_thread(relay_tables, start, backend, redis_client):
+    go_on = threading.Event()
+    backend.start().answer = lambda events: go_on.wait(60) and 200
+    relay = start(database_pool=1, consumer_concurrency=8, declare={"timeout": "1m"})
+    for count in range(1, 9):
+        # Each needs the only connection, and one of two threads, while all before it wait.
+        add_entry(redis_client, str(count), count)
+        wait_until(lambda: len(backend.requests) == count)  # noqa: B023
+    assert relay.status().backlog
+    go_on.set()
+    wait_until(lambda: group_is_done(redis_client))
+    assert len(backend.requests) == len(backend.accepted) == 8
+
+
+@ON_ONE_DATABASE
+def test_retry_after_is_respected(relay_tables, start, backend, redis_client):
+    times = []
+    backend.start().answer = lambda _: times.append(time.monotonic()) or 200 * len(times[1:]) or (429, WAIT)
+    add_numbers(redis_client, "A", [1])
+    start()
+    wait_until(lambda: backend.accepted)
+    assert times[1] - times[0] >= 1
+
+
+WAIT = {"Retry-After": "1"}
+
+
+@ON_ONE_DATABASE
+def test_a_pause_a_loss_in_redis_and_two_processes(engine, relay_tables, start, backend, redis_client):
+    backend.start()
+    stream = Stream(name="orders", shards=3, groups=True)
+    relay, other = (start(stream=stream, worker=True, heartbeat_interval=0.2) for _ in range(2))
+    record(relay, engine, [order(channel, 1) for channel in "ABCD"])
+    wait_until(lambda: inbox(engine) == {"applied": 4})
+    relay.pauses.pause("consumer", "billing", reason="test", force=True)
+    wait_until(lambda: relay.paused() and other.paused())
+    record(relay, engine, [order(channel, 2) for channel in "ABCD"])
+    redis_client.flushall()
+    record(relay, engine, [order(channel, 3) for channel in "ABCD"])
+    assert len(backend.accepted) == 4
+    relay.pauses.resume("consumer", "billing")
+    wait_until(lambda: inbox(engine) == {"applied": 12}, timeout=60)
+    for channel in "ABCD":
+        assert list(dict.fromkeys(backend.of(f"orders:{channel}"))) == [1, 2, 3]
+        assert backend.of(f"orders:{channel}").count(1) == 1
+
+
+@pytest.mark.parametrize(
+    ("wrong", "message"),
+    [
+        ({"secret": None}, "has no secret"),
+        ({"secret": "whsec_c2hvcnQ="}, "at least 24 bytes"),
+        ({"secret": "not base64, but long enough to be a password"}, "in Base64"),
+        ({"url": "backend:3000"}, "url is not an HTTP address"),
+        ({"timeout": 0}, "timeout: must be above 0"),
+        ({"on_dead_letter": "drop"}, "use one of"),
+        ({"types": "paid"}, "give a collection"),
+        ({"stream": "room"}, "groups=True"),
+    ],
+)
+def test_a_wrong_declaration_is_refused(sqlite_engine, make_relay, wrong, message):
+    relay = make_relay(sqlite_engine, [ORDERS, Stream(name="room")], start=False)
+    with pytest.raises(ConfigurationError, match=message):
+        relay.webhook("billing", **{"stream": "orders", "url": "http://127.0.0.1:1", "secret": SECRET} | wrong)

@@ -1,0 +1,148 @@
+"""Records the joins and leaves of streams with ``Rules.record_joins``. No client waits for that.
+
+``database.hub.visits`` explains how the members of a killed hub get their leaves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import itertools
+import json
+import math
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import TypeVar
+
+from zzol_relay.core.log import get_logger
+from zzol_relay.database.hub.visits import BATCH, Visit, VisitStore, new_holder
+from zzol_relay.database.servers.errors import log_failure
+from zzol_relay.hub.client import Member
+
+__all__ = ["Visits"]
+
+T = TypeVar("T")
+
+_log = get_logger("zzol_relay.hub")
+
+_HEARTBEAT = 1.0
+_LIFETIME = 6.0
+"""A hub that has not renewed its lease for so many seconds is dead."""
+_PATIENCE = 3.0
+"""After an outage of the database all hubs look dead. They have so many seconds to come back."""
+_GATHER = 0.02
+"""The pause after a write. Changes meanwhile are written together."""
+_MAX_WAITING = 10_000
+"""With more changes waiting, a member that leaves before its join is written gets neither. So beyond these, at most the
+present members wait, and those that the database has."""
+_SIGN_OFF = 2.0
+
+
+class Visits:
+    """Call ``changed`` for each member, and ``step`` in a loop."""
+
+    def __init__(self, store: VisitStore) -> None:
+        self._store = store
+        self._present: dict[Member, Visit] = {}
+        self._waiting: dict[tuple[Visit, bool], bool] = {}
+        """Joins (True) and leaves in their order, with whether the database may have them already."""
+        self._wake = asyncio.Event()
+        self._thread: ThreadPoolExecutor | None = None
+        self._holder = b""
+        self._lease = ""
+        self._is_lost = False
+        self._written_at = self._healthy_since = self._looked_at = -math.inf
+
+    def changed(self, member: Member) -> None:
+        """It has come, has gone, or has a new token, which may give an anonymous member a user."""
+        before, now = self._present.get(member), _visit(member) if member.subscribed else None
+        if before is not None and now is not None and before.data == now.data:
+            return
+        if before is not None:
+            del self._present[member]
+            if len(self._waiting) >= _MAX_WAITING and self._waiting.get((before, True)) is False:
+                del self._waiting[before, True]
+            else:
+                self._waiting[before, False] = False
+        if now is not None:
+            self._present[member] = now
+            self._waiting[now, True] = False
+        self._wake.set()
+
+    async def step(self) -> None:
+        """Write as soon as something changes, or when the heartbeat is due. Raises the errors of the database."""
+        if not self._waiting:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._written_at + _HEARTBEAT - time.monotonic()):
+                    await self._wake.wait()
+        self._wake.clear()
+        await self._write()
+        now = time.monotonic()
+        if now - self._healthy_since >= _PATIENCE and now - self._looked_at >= _HEARTBEAT:
+            self._looked_at = now
+            for lease, holder in await self._run(self._store.overdue):
+                # One batch, so that this hub's own heartbeat is in time.
+                if await self._run(functools.partial(self._store.end, lease, holder, own=False)):
+                    self._looked_at = -math.inf
+                    self._wake.set()
+                    break
+        if len(self._waiting) < BATCH:
+            await asyncio.sleep(_GATHER)
+
+    async def stop(self) -> None:
+        """Let all members leave. If that fails, another hub does it."""
+        try:
+            async with asyncio.timeout(_SIGN_OFF):
+                while self._waiting:
+                    await self._write()
+                await self._end()
+        except Exception as error:
+            log_failure(_log, "could not record the last leaves; the next hub does it", error)
+        finally:
+            self._present, self._waiting, self._holder, self._lease, self._is_lost = {}, {}, b"", "", False
+            if self._thread is not None:
+                self._thread.shutdown(wait=False, cancel_futures=True)
+                self._thread = None
+
+    async def _write(self) -> None:
+        if self._is_lost:
+            # All members leave before they join again.
+            await self._end()
+            self._holder, self._lease, self._is_lost = b"", "", False
+            self._waiting = {(visit, True): False for visit in self._present.values()}
+        if not self._lease:
+            self._holder = self._holder or new_holder()
+            self._lease = await self._run(functools.partial(self._store.begin, self._holder, _LIFETIME))
+        changes = list(itertools.islice(self._waiting, BATCH))
+        self._waiting |= dict.fromkeys(changes, True)
+        in_time = await self._run(functools.partial(self._store.write, self._lease, self._holder, _LIFETIME, changes))
+        now = time.monotonic()
+        if not in_time or now - self._written_at >= _PATIENCE:
+            self._healthy_since = now
+        if in_time is None:
+            _log.warning("another hub took this one for dead; its members leave and join again")
+            self._is_lost = True
+            self._wake.set()
+            return
+        self._written_at = now
+        for change in changes:
+            del self._waiting[change]
+
+    async def _end(self) -> None:
+        while self._lease and await self._run(functools.partial(self._store.end, self._lease, self._holder, own=True)):
+            pass
+
+    async def _run(self, work: Callable[[], T]) -> T:
+        # A thread of its own: the heartbeat must not wait for the work of others.
+        self._thread = self._thread or ThreadPoolExecutor(1, "zzol-relay-joins")
+        return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+
+
+def _visit(member: Member) -> Visit:
+    stream, _, key = member.channel.partition(":")
+    data = {"channel": member.channel, "user": member.user, "client": member.client.id}
+    text = json.dumps(data, ensure_ascii=False, separators=(",", ":"))
+    # Only a channel with a key keeps its events in order.
+    return Visit(f"{member.rules.record_joins}:{key or stream}", text.encode(errors="replace"))
