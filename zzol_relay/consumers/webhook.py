@@ -133,6 +133,10 @@ def _key(where: str, secret: object) -> bytes:
 def _as_json(event: InboundEvent) -> dict[str, Any]:
     optional = {
         "sequence": event.sequence,
+        "sender": event.sender and _without_none(msgspec.structs.asdict(event.sender)),
+        "tags": event.tags,
+        # Then ``data`` is ``{"b64data": ...}``. A client could write that as JSON too.
+        "binary": event.data_bytes != event.raw_data or None,
         "schema_version": event.schema_version if event.schema_version != 1 else None,
         "correlation_id": event.correlation_id,
         "causation_id": event.causation_id,
@@ -145,5 +149,9 @@ def _as_json(event: InboundEvent) -> dict[str, Any]:
         "type": event.type,
         "timestamp": event.occurred_at,
         "data": msgspec.Raw(event.raw_data),
-        **{name: value for name, value in optional.items() if value is not None},
+        **_without_none(optional),
     }
+
+
+def _without_none(values: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in values.items() if value is not None}
