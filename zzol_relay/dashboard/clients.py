@@ -31,6 +31,7 @@ _REASONS = {
     "flood": "It sent far too much",
     "force_disconnect": "Disconnected by an operator or your code",
     "force_reconnect": "Asked to reconnect",
+    "insufficient_state": "Events were lost, so it had to subscribe again",
     "invalid_token": "Its token was invalid",
     "no_pong": "It did not answer a ping",
     "server_error": "The server failed",

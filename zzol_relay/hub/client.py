@@ -218,6 +218,7 @@ class Member:
 
     ``granted`` says whether a token allows the channel. ``data`` is what the client sent with its subscription.
     ``channel_name`` is what the client calls the channel: in the default stream, it may leave the stream out.
+    ``by_server`` says that the server has made the subscription. Then ``granted`` is true.
     """
 
     def __init__(
@@ -238,7 +239,8 @@ class Member:
         # Members of a room with the same form get the same bytes.
         self.form = 2 * (self.channel_name != channel) + client.codec.binary
         self.data = data
-        self.granted = grant is not None or client.grant.allows(channel)
+        self.by_server = False
+        self.granted = grant is not None or client.grant.allows(channel) or self._is_own_channel(client.user)
         self.grant = grant
         self.wants_join_leave = rules.joins == "always" or (rules.joins == "asked" and wants_join_leave)
         # Recorded events up to this one are in the client's snapshot.
@@ -270,7 +272,12 @@ class Member:
     @property
     def revoked(self) -> bool:
         """Whether the connection's token allowed the channel, and its new token does not."""
-        return self.granted and self.grant is None and not self.client.grant.allows(self.channel)
+        if not self.granted or self.grant is not None:
+            return False
+        return not self.client.grant.allows(self.channel) and not self._is_own_channel(self.user)
+
+    def _is_own_channel(self, user: str) -> bool:
+        return bool(user) and self.rules.owner(self.channel) == user
 
     def send(self, data: Any) -> None:
         """Send a publication to this member alone. It has no offset, and is never recovered."""
@@ -279,7 +286,10 @@ class Member:
 
     def unsubscribe(self, reason: str = "", *, code: int = UnsubscribeCode.BY_SERVER) -> None:
         """Remove it from the channel. Its connection stays, and it does not subscribe again by itself."""
-        if self.subscribed:
+        if self.subscribed and self.by_server and code == UnsubscribeCode.SUBSCRIBE_AGAIN:
+            # Only a new connection makes a client ask again for such a subscription.
+            self.client.close(CloseCode.INSUFFICIENT_STATE, "insufficient state")
+        elif self.subscribed:
             # With Protobuf, centrifuge-python before 0.7 stops reading if the reason is empty.
             reason = reason or "server unsubscribe"
             push = {"channel": self.channel_name, "unsubscribe": {"code": int(code), "reason": reason}}

@@ -23,6 +23,7 @@ class CloseCode(IntEnum):
     EXPIRED = 3005
     SLOW = 3008
     WRITE_ERROR = 3009
+    INSUFFICIENT_STATE = 3010
     FORCE_RECONNECT = 3011
     NO_PONG = 3012
     # A good client looks the same when its network delivers the messages of several seconds at once.

@@ -24,6 +24,7 @@ from zzol_relay.hub.protocol import Reply, Request, as_json
 from zzol_relay.hub.rooms import Rooms
 from zzol_relay.hub.roster import Roster
 from zzol_relay.hub.rules import is_among
+from zzol_relay.hub.server_subscriptions import Connecting, ServerSubscriptions
 from zzol_relay.hub.tokens import ClientAuthenticator, Grant
 
 __all__ = ["Commands"]
@@ -47,10 +48,12 @@ class Commands:
         callbacks: Callbacks,
         limits: Limits,
         forwarder: Forwarder | None,
+        server_subscriptions: ServerSubscriptions,
     ) -> None:
         self.forwards = forwarder is not None
         """Whether ``forward`` takes the place of ``publish``."""
         self._forwarder = forwarder
+        self._server_subscriptions = server_subscriptions
         self._authenticator = authenticator
         self._rooms = rooms
         self._rules = rooms.rules
@@ -59,11 +62,19 @@ class Commands:
         self._callbacks = callbacks
         self._limits = limits
 
-    def connect(self, client: Client, request: Request, answer: Answer) -> None:
-        client.grant = self._authenticator.connection(request.token)
-        client.connected = True
-        ping = math.ceil(self._limits.ping_interval)
-        answer({"client": client.id, "version": "zzol-relay", "ping": ping, "pong": True, **_expiry(client.grant)})
+    def connect(self, client: Client, request: Request, answer: Answer) -> Connecting | None:
+        return self._admit(client, self._authenticator.connection(request.token), request, answer)
+
+    def _admit(self, client: Client, grant: Grant, request: Request, answer: Answer) -> Connecting | None:
+        result = {
+            "client": client.id,
+            "version": "zzol-relay",
+            "ping": math.ceil(self._limits.ping_interval),
+            "pong": True,
+        }
+        return self._server_subscriptions.connect(
+            client, grant, request, lambda subs: answer(result | _expiry(client.grant) | subs)
+        )
 
     async def refresh(self, client: Client, request: Request, answer: Answer) -> None:
         old_info = client.info
@@ -175,6 +186,7 @@ class Commands:
         member = Member(client, channel, None, None, False, lambda member: None, rules, request.channel)
         if not is_among(rules.subscribe or "token", member.user, member.granted):
             raise RefusedError("permission denied")
+        self._membership.check_not_barred(member)
         return member
 
 

@@ -6,6 +6,7 @@ import asyncio
 import functools
 import math
 import signal
+import urllib.parse
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from http import HTTPStatus
 from typing import Any, Self
@@ -20,7 +21,7 @@ from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubClosed, HubConnected, HubDelivered, HubRefused, Observer
 from zzol_relay.database.hub.channel_log import ChannelLog
 from zzol_relay.database.servers.errors import outage_text
-from zzol_relay.hub import asgi, durable_recovery, recovery
+from zzol_relay.hub import asgi, durable_recovery, orders, recovery
 from zzol_relay.hub.callbacks import Callbacks
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.codes import CloseCode, check_close_code, name_of
@@ -41,13 +42,14 @@ from zzol_relay.hub.protocol import JSON, Codec, as_json
 from zzol_relay.hub.publication import Publication, Renderer
 from zzol_relay.hub.rooms import Rooms
 from zzol_relay.hub.rules import Rulebook
+from zzol_relay.hub.server_subscriptions import Options, ServerSubscriptions
 from zzol_relay.hub.session import Session
 from zzol_relay.hub.shard import NotedEpoch
 from zzol_relay.hub.statistics import Statistics
 from zzol_relay.hub.tokens import ClientAuthenticator
 from zzol_relay.hub.visits import Visits
 from zzol_relay.hub.websockets import WebSocketConnection, server_options
-from zzol_relay.streams.hub.registry import ClientInfo, Disconnect, HubRegistry
+from zzol_relay.streams.hub.registry import ClientInfo, HubRegistry
 from zzol_relay.streams.live.subscription import Feed
 
 __all__ = ["Hub"]
@@ -89,7 +91,9 @@ class Hub:
         self.draining = False
         self._origins = checked_origins(origins)
         self._clients: dict[str, Client] = {}
-        statistics = Statistics(name, lambda: self._rooms.shard_counts, self._clients, limits.lag_bytes, observe)
+        statistics = Statistics(
+            name, lambda: self._rooms.shard_counts, self._counts, self._clients, limits.lag_bytes, observe
+        )
         self._observe = observe = statistics.observe
         silent = {stream for stream, each in rules.by_stream.items() if each.joins == "off"}
         self._registry = HubRegistry(feeds[0].settings, announces=len(silent) < len(feeds), silent=silent)
@@ -97,9 +101,13 @@ class Hub:
         self._rooms = Rooms(feeds, renderer, limits, observe, noted_epoch, log, durable, rules)
         self._presence = Presence(self._registry, self._clients, self._rooms, statistics.report, observe)
         self._visits = visits
-        membership = Membership(self._rooms, self._presence, visits, callbacks, limits, observe)
+        membership = Membership(self._rooms, self._presence, visits, callbacks, limits, observe, self._registry.blocks)
+        self._by_server = ServerSubscriptions(self._rooms, membership, self._registry.subscriptions, limits, observe)
+        self._orders = orders.Orders(self._registry, self._clients, self._rooms, self._by_server, limits, observe)
         forwarder = Forwarder(callbacks.publish, forward, limits) if isinstance(callbacks.publish, Forward) else None
-        self._commands = Commands(authenticator, self._rooms, membership, self._presence, callbacks, limits, forwarder)
+        self._commands = Commands(
+            authenticator, self._rooms, membership, self._presence, callbacks, limits, forwarder, self._by_server
+        )
         self._forwarder = forwarder
         self._maintenance = Maintenance(self._clients, self._rooms, limits)
         self._overload = Overload(limits.max_delay, self._rooms.reader_is_behind)
@@ -116,13 +124,14 @@ class Hub:
         self._registry.begin()
         self._running, self.draining = True, False
         await self._rooms.start()
-        await _try_to("register the hub", self._presence.write)
+        await _try_to("register the hub", self._register)
         loops: list[tuple[str, Callable[[], Awaitable[None]], float]] = [
             ("hub", self._maintenance.check, self._maintenance.interval),
             ("hub positions", self._maintenance.note_quiet_rooms, self.limits.position_interval),
             ("hub outbox", self._rooms.durable.check, CHECK_INTERVAL),
             ("hub presence", self._presence.wait_and_write, 0.0),
-            ("hub announcements", self._presence.follow, 0.0),
+            ("hub announcements", functools.partial(self._presence.follow, self._orders.heard), 0.0),
+            ("hub orders", self._orders.check, orders.CHECK_INTERVAL),
         ]
         if self._forwarder is not None:
             loops.append(("hub inputs", self._forwarder.end_overdue, self.limits.command_timeout / 10))
@@ -132,6 +141,10 @@ class Hub:
             loop = repeat(step, interval, LoopHealth(name, _log, self._observe, pauses=(0.5, 0.5), explain=outage_text))
             self._tasks.append(asyncio.create_task(loop, name=f"zzol-relay-{name}"))
         return self
+
+    async def _register(self) -> None:
+        await self._presence.write()
+        await self._orders.check()
 
     async def stop(self) -> None:
         """Close all clients at once, so that they go to another server. ``drain`` closes them in batches."""
@@ -143,6 +156,7 @@ class Hub:
         self._overload.stop()
         tasks, self._tasks = self._tasks, []
         await end_tasks(tasks)
+        await self._orders.stop()
         await _try_to("note the quiet rooms", self._maintenance.note_quiet_rooms)
         for client in self.clients:
             client.close(CloseCode.SHUTDOWN, "the server restarts")
@@ -188,7 +202,8 @@ class Hub:
         It drops the headers of the handshake to save memory. If you need them, read them before.
         """
         connection = WebSocketConnection(websocket)
-        await self.serve(connection, websocket.subprotocol)
+        query = websocket.request.path.partition("?")[2] if websocket.request else ""
+        await self.serve(connection, websocket.subprotocol or _asked_in(query))
         await connection.finish()
 
     @property
@@ -208,7 +223,9 @@ class Hub:
         await socket.send({"type": "websocket.accept", "subprotocol": subprotocol})
         connection = asgi.AsgiConnection(socket)
         try:
-            await self.serve(connection, subprotocol)
+            await self.serve(
+                connection, subprotocol or _asked_in(socket.scope.get("query_string", b"").decode("latin-1"))
+            )
         finally:
             await connection.finish()
 
@@ -227,6 +244,7 @@ class Hub:
             client.close(CloseCode.SERVER_ERROR, "the server failed")
         finally:
             del self._clients[client.id]
+            self._by_server.forget(client)
             self._observe(HubClosed("left" if client.closed_with is None else name_of(CloseCode, client.closed_with)))
 
     def admission(self, origin: str | None, host: str) -> tuple[int, str] | None:
@@ -248,6 +266,9 @@ class Hub:
 
     def _refused(self, reason: str) -> None:
         self._observe(HubRefused(reason))
+
+    def _counts(self) -> tuple[int, int]:
+        return len(self._by_server.by_user), self._rooms.occupied
 
     # The clients of this server
 
@@ -344,10 +365,68 @@ class Hub:
         client: str | None = None,
         code: int = CloseCode.FORCE_DISCONNECT,
         reason: str = "",
+        *,
+        keep: Collection[str] = (),
     ) -> None:
-        """Close the connections of a ``user``, or the one of a ``client``, on all servers. Their tokens stay valid."""
+        """Close the connections of a ``user``, or the one of a ``client``, on all servers, except the clients ``keep``.
+
+        They first get the events that were committed before. They may connect again; ``block`` prevents that.
+        """
         check_close_code(code, reason)
-        await self._registry.announce(Disconnect(user, client, int(code), reason))
+        await self._orders.disconnect(user or "", client or "", int(code), reason, keep)
+
+    async def subscribe(
+        self,
+        channel: str,
+        user: str | None = None,
+        client: str | None = None,
+        *,
+        info: Any = None,
+        data: Any = None,
+        since: tuple[int, str] | None = None,
+        until: float | None = None,
+    ) -> None:
+        """Subscribe the present connections of a ``user``, or one ``client``, on all servers.
+
+        They get ``data``, and then a snapshot or else every event after this call, or after the offset and epoch
+        ``since``. Presence shows ``info``. The subscription ends at the Unix time ``until``. If you name the user, a
+        client that reconnects within a day keeps it, and recovers.
+        """
+
+        async def position() -> tuple[int, str]:
+            now = await self.history(channel)
+            return (since[0], since[1] or now["epoch"]) if since else (now["offset"], now["epoch"])
+
+        await self._orders.subscribe(channel, user or "", client or "", Options(info, data, until or 0.0), position)
+
+    async def unsubscribe(self, channel: str, user: str | None = None, client: str | None = None) -> None:
+        """Remove a ``user``, or one ``client``, from a channel on all servers.
+
+        They first get the events that were committed before. They may subscribe again; ``block`` prevents that.
+        """
+        await self._orders.unsubscribe(channel, user or "", client or "")
+
+    async def block(self, user: str, channel: str | None = None, *, until: float | None = None) -> None:
+        """Kick a user from a ``channel``, or else from all servers, and keep the user out.
+
+        Its clients first get the events that were committed before. The block ends at the Unix time ``until``, by
+        default after a day, or with ``unblock``.
+        """
+        await self._orders.block(user, channel, until)
+
+    async def unblock(self, user: str, channel: str | None = None) -> None:
+        """End the block that was made with the same ``user`` and ``channel``."""
+        await self._orders.unblock(user, channel)
+
+    async def refresh(self, user: str | None = None, client: str | None = None, *, until: float | None = None) -> None:
+        """Let the connections of a ``user``, or one ``client``, expire at the Unix time ``until``, or else never."""
+        await self._orders.refresh(user or "", client or "", until or 0.0)
+
+
+def _asked_in(query: str) -> str | None:
+    """Older clients ask for Protobuf in the address."""
+    asked = urllib.parse.parse_qsl(query) if "protobuf" in query else ()
+    return PROTOBUF_SUBPROTOCOL if ("format", "protobuf") in asked or ("cf_protocol", "protobuf") in asked else None
 
 
 @functools.cache

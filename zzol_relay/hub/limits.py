@@ -52,6 +52,9 @@ class Limits:
     """Time to wait for the answer to a ping."""
     refresh_grace: float = 25.0
     """Time that a client has to bring a new token after the old one has expired."""
+    kick_wait: float = 5.0
+    """How long a client that is disconnected, unsubscribed or blocked waits for the events that were committed before.
+    Usually they take milliseconds."""
     lag_bytes: int = 16 * 1024
     """A client with more unsent bytes lags. It gets only the newest of each kind of "latest only" events."""
     max_buffered: int = 1024 * 1024
@@ -115,6 +118,9 @@ class CommandLimiter:
 
     def allows(self, is_input: bool, unanswered: int, now: float) -> bool:
         return unanswered < self._burst and (self._inputs if is_input else self._others).take(now)
+
+    def has_room_for(self, waiting: int) -> bool:
+        return waiting <= self._burst
 
     def forgives(self, now: float) -> bool:
         """Whether the client may stay after one more refusal."""

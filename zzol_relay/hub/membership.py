@@ -29,6 +29,7 @@ from zzol_relay.hub.room_log import LogPage
 from zzol_relay.hub.rooms import Room, Rooms
 from zzol_relay.hub.rules import is_among
 from zzol_relay.hub.visits import Visits
+from zzol_relay.streams.hub.user_table import UserTable
 
 __all__ = ["Membership"]
 
@@ -40,8 +41,16 @@ _REFUSE_IF_NOT_RECOVERED = 2
 
 class Membership:
     def __init__(
-        self, rooms: Rooms, presence: Presence, visits: Visits, callbacks: Callbacks, limits: Limits, observe: Observer
+        self,
+        rooms: Rooms,
+        presence: Presence,
+        visits: Visits,
+        callbacks: Callbacks,
+        limits: Limits,
+        observe: Observer,
+        blocks: UserTable,
     ) -> None:
+        self.blocks = blocks
         self._rooms = rooms
         self._presence = presence
         self._visits = visits
@@ -54,7 +63,8 @@ class Membership:
     async def enter(self, member: Member, request: Request, answer: Callable[[Reply], None]) -> None:
         """Raises ``RefusedError`` or ``BrokerError``. A client that may not enter does not even open the room."""
         subscribe = self._callbacks.subscribe
-        await member.client.wait_for_turn(member.channel)
+        await self._wait_for_turn(member)
+        self.check_not_barred(member)
         self._check_space(member)
         who = member.rules.subscribe or ("token" if subscribe is None else "anyone")
         if not is_among(who, member.user, member.granted):
@@ -71,6 +81,14 @@ class Membership:
             if not member.subscribed:
                 member.end()
 
+    def check_not_barred(self, member: Member) -> None:
+        """Raises ``RefusedError`` if its user is blocked, or the channel is that of another user."""
+        user, owner = member.user, member.rules.owner(member.channel)
+        if owner is not None and (owner != user or not user):
+            raise RefusedError("permission denied: this is the personal channel of another user")
+        if self.blocks.get(user, member.channel) or self.blocks.get(user, ""):
+            raise RefusedError("permission denied: blocked")
+
     def leave(self, member: Member) -> None:
         if member.subscribed:
             del member.client.members[member.channel]
@@ -86,6 +104,11 @@ class Membership:
 
     def refreshed(self, member: Member) -> None:
         """It has a new token, which may give an anonymous member a user."""
+        try:
+            self.check_not_barred(member)
+        except RefusedError:
+            member.unsubscribe("blocked")
+            raise
         room = self._rooms.get(member.channel)
         if room is not None and room.members[member] != member.user:
             room.discard(member)
@@ -108,13 +131,13 @@ class Membership:
             missed = await recovery.missed_since(room, request.offset, request.epoch, self._max_missed, state)
             if not missed.complete and request.flag & _REFUSE_IF_NOT_RECOVERED:
                 raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
-        start, following = ({}, missed) if missed.complete else await self._snapshot(room, member)
+        start, following = ({}, missed) if missed.complete else await self._snapshot(room, member, request)
         position, size = (
             shard.position,
             len(start.get("data", b"")) + sum([each.size for each in following.publications]),
         )
         with room.collect() as meanwhile:
-            await client.wait_for_turn(room.channel, size)
+            await self._wait_for_turn(member, size)
 
         room.check_not_lost(epoch)
         following = recovery.continued(following, position, meanwhile, self._max_missed)
@@ -145,7 +168,7 @@ class Membership:
         )
         start: Reply = {}
         if isinstance(missed, LogPage):
-            await member.client.wait_for_turn(room.channel, missed.size)
+            await self._wait_for_turn(member, missed.size)
             page = room.log.in_memory(request.offset) or missed
             start = {"publications": [each.as_reply() for each in page.publications]}
             # Clients take this offset before they have the publications. A later one would lose those at a cut.
@@ -158,7 +181,10 @@ class Membership:
             if snapshot is not None:
                 start = {"data": Raw(as_json(snapshot.data))}
             position = offset = await durable_recovery.position_of(room, snapshot, asked)
-            await member.client.wait_for_turn(room.channel, len(start.get("data", b"")))
+            if snapshot is None and _has_start(member, request):
+                since = await durable_recovery.missed_since(room, request.offset, request.epoch)
+                position = offset = request.offset if isinstance(since, LogPage) else position
+            await self._wait_for_turn(member, len(start.get("data", b"")))
 
         room.check_not_lost()
         self._check_still_allowed(member)
@@ -174,12 +200,20 @@ class Membership:
         room.follow(member, position)
         self._add(room, member, missed.source if isinstance(missed, LogPage) else missed)
 
+    async def _wait_for_turn(self, member: Member, size: int = 0) -> None:
+        if member.client.connected:
+            await member.client.wait_for_turn(member.channel, size)
+        else:
+            # It can read nothing before the reply to its connect.
+            await self._rooms.turns.take(member.channel, size)
+
     def _check_still_allowed(self, member: Member) -> None:
         if member.ended or member.client.closed:
             raise RefusedError("permission denied")
         if member.channel in member.client.members:
-            # Meanwhile, under the channel's other name.
+            # Meanwhile, under the channel's other name, or by the server.
             raise RefusedError("already subscribed", ErrorCode.ALREADY_SUBSCRIBED)
+        self.check_not_barred(member)
         if member.revoked:
             raise try_again("the token has changed; try again")
         self._check_space(member)
@@ -191,10 +225,14 @@ class Membership:
         self._observe(HubSubscribed(room.shard.stream, how))
         self._limit_connections_of_user(room, member.user)
 
-    async def _snapshot(self, room: Room, member: Member) -> tuple[Reply, Missed]:
+    async def _snapshot(self, room: Room, member: Member, request: Request) -> tuple[Reply, Missed]:
         position = room.shard.position
         snapshot = None if self._callbacks.snapshot is None else await result_of(self._callbacks.snapshot(member))
         if snapshot is None:
+            if _has_start(member, request):
+                since = await recovery.missed_since(room, request.offset, request.epoch, self._max_missed, State.OWN)
+                if since.complete:
+                    return {}, since
             return {}, Missed("fresh")
         # Encode it at once, because the application's state may change while we wait.
         start = {"data": Raw(as_json(snapshot.data))}
@@ -215,3 +253,8 @@ class Membership:
         for member in room.members_of(user)[: -self._limits.user_connections]:
             member.client.close(CloseCode.CONNECTION_LIMIT, "the same user has too many newer connections")
             member.end()
+
+
+def _has_start(member: Member, request: Request) -> bool:
+    """``Hub.subscribe`` names a position, so that no event gets lost while its order is on the way."""
+    return member.by_server and bool(request.epoch) and not request.recover

@@ -6,7 +6,7 @@ import asyncio
 import functools
 import itertools
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -19,7 +19,7 @@ from zzol_relay.hub.protocol import Reply
 from zzol_relay.hub.rooms import Room, Rooms
 from zzol_relay.hub.roster import Roster, info_as_reply
 from zzol_relay.hub.shared_read import SharedRead
-from zzol_relay.streams.hub.announcements import Disconnect, PresenceChange
+from zzol_relay.streams.hub.announcements import Disconnect, Order, PresenceChange
 from zzol_relay.streams.hub.member_table import ClientInfo, MemberPlace
 from zzol_relay.streams.hub.registry import HubRegistry, HubReport
 
@@ -134,12 +134,12 @@ class Presence:
         """Write all changes, and a heartbeat. Raises ``BrokerError``; the next call then makes up for it."""
         await self._registry.write(self._rooms.shard_counts, self._report_if_due)
 
-    async def follow(self) -> None:
+    async def follow(self, on_orders: Callable[[Sequence[Disconnect | Order]], None]) -> None:
         """Wait for announcements for a moment, and act on them."""
         news = await self._registry.news(everywhere=bool(self.listeners))
         if self._registry.owes_copies:
             self._wake.set()
-        self._disconnect([each for each in news if isinstance(each, Disconnect)])
+        on_orders([each for each in news if not isinstance(each, PresenceChange)])
         changes = [each for each in news if self.public and isinstance(each, PresenceChange)]
         by_room: dict[Room, list[PresenceChange]] = {}
         for change in changes:
@@ -152,18 +152,6 @@ class Presence:
         for room in by_room:
             if room.queued_bytes > _MAX_QUEUED:
                 await self._rooms.turns.take(room.channel)
-
-    def _disconnect(self, orders: list[Disconnect]) -> None:
-        """Look at each client once, however many are to go."""
-        of_user: dict[str | None, list[Client]] = {each.user: [] for each in orders if not each.client}
-        for client in self._clients.values() if of_user else ():
-            for user in _users(client):
-                if user in of_user:
-                    of_user[user].append(client)
-        for order in orders:
-            for each in [self._clients.get(order.client)] if order.client else of_user[order.user]:
-                if each is not None and order.concerns(each.id, _users(each)):
-                    each.close(order.code, order.reason)
 
     def _tell_listeners(self, change: PresenceChange) -> None:
         for listener in self.listeners:
@@ -192,11 +180,6 @@ def _info(member: Member) -> ClientInfo:
 def _as_push(change: PresenceChange, member: Member) -> Reply:
     kind = "join" if change.joined else "leave"
     return {"push": {"channel": member.channel_name, kind: {"info": info_as_reply(change.info)}}}
-
-
-def _users(client: Client) -> Collection[str]:
-    """Only an anonymous client can have subscriptions of other users."""
-    return (client.user,) if client.user else {member.user for member in client.members.values()}
 
 
 def _tell_members(room: Room, changes: list[PresenceChange]) -> None:

@@ -22,9 +22,11 @@ __all__ = ["PROTOBUF"]
 
 # The messages and fields that the hub uses. A map is sent as a list of pairs. Strings of requests are read as bytes.
 _SCHEMA = {
-    "Command": "uint32 id 1, Token connect 4, Subscribe subscribe 5, Channel unsubscribe 6, Publish publish 7,"
+    "Command": "uint32 id 1, Connect connect 4, Subscribe subscribe 5, Channel unsubscribe 6, Publish publish 7,"
     " Channel presence 8, Channel presence_stats 9, History history 10, Rpc send 12, Rpc rpc 13, Token refresh 14,"
     " SubRefresh sub_refresh 15",
+    "Connect": "bytes token 1, bytes data 2, repeated RecoveryPair subs 3, bytes name 4, bytes version 5",
+    "RecoveryPair": "bytes key 1, Subscribe value 2",
     "Token": "bytes token 1",
     "Channel": "bytes channel 1",
     "Subscribe": "bytes channel 1, bytes token 2, bool recover 3, bytes epoch 6, uint64 offset 7, bytes data 8,"
@@ -39,7 +41,9 @@ _SCHEMA = {
     " HistoryResult history 11, Rpc rpc 13, Connected refresh 14, Subscribed sub_refresh 15",
     "Empty": "",
     "Error": "uint32 code 1, string message 2, bool temporary 3",
-    "Connected": "string client 1, string version 2, bool expires 3, uint32 ttl 4, uint32 ping 7, bool pong 8",
+    "Connected": "string client 1, string version 2, bool expires 3, uint32 ttl 4, bytes data 5,"
+    " repeated SubscribedPair subs 6, uint32 ping 7, bool pong 8",
+    "SubscribedPair": "string key 1, Subscribed value 2",
     "Subscribed": "bool expires 1, uint32 ttl 2, bool recoverable 3, string epoch 6,"
     " repeated Publication publications 7, bool recovered 8, uint64 offset 9, bool positioned 10, bytes data 11,"
     " bool was_recovering 12",
@@ -47,8 +51,10 @@ _SCHEMA = {
     "PresencePair": "string key 1, ClientInfo value 2",
     "PresenceStats": "uint32 num_clients 1, uint32 num_users 2",
     "HistoryResult": "repeated Publication publications 1, string epoch 2, uint64 offset 3",
-    "Push": "string channel 2, Publication pub 4, JoinOrLeave join 5, JoinOrLeave leave 6, Unsubscribed unsubscribe 7",
-    "Publication": "bytes data 4, uint64 offset 6, repeated TagPair tags 7",
+    "Push": "string channel 2, Publication pub 4, JoinOrLeave join 5, JoinOrLeave leave 6, Unsubscribed unsubscribe 7,"
+    " SubscribePush subscribe 9",
+    "SubscribePush": "bool recoverable 1, string epoch 4, uint64 offset 5, bool positioned 6, bytes data 7",
+    "Publication": "bytes data 4, ClientInfo info 5, uint64 offset 6, repeated TagPair tags 7",
     "TagPair": "string key 1, string value 2",
     "JoinOrLeave": "ClientInfo info 1",
     "ClientInfo": "string user 1, string client 2, bytes conn_info 3, bytes chan_info 4",
@@ -123,6 +129,8 @@ def _command_of(message: Any) -> Command:
 def _read(value: Any, name: str = "") -> Any:
     if isinstance(value, Message):
         return {field.name: _read(inner, field.name) for field, inner in value.ListFields()}
+    if name == "subs":
+        return {pair.key.decode(): _read(pair.value) for pair in value}
     if isinstance(value, bytes):
         return Raw(value) if name == "data" else value.decode()
     return value

@@ -28,6 +28,10 @@ class _Position(Struct):
     epoch: str = ""
 
 
+class _Recovery(_Position):
+    recover: bool = False
+
+
 class Request(Struct):
     """The fields of all commands. Each command uses a few of them."""
 
@@ -45,6 +49,9 @@ class Request(Struct):
     limit: int = 0
     since: _Position | None = None
     reverse: bool = False
+    name: str = ""
+    version: str = ""
+    subs: dict[str, _Recovery] | None = None
 
 
 class Command(Struct):

@@ -112,6 +112,11 @@ class Rooms:
     def __iter__(self) -> Iterator[Room]:
         return iter(tuple(self._rooms.values()))
 
+    @property
+    def occupied(self) -> int:
+        """The number of rooms that are in use."""
+        return len(self._rooms) - len(self._empty_since)
+
     def get(self, channel: str) -> Room | None:
         return self._rooms.get(channel)
 

@@ -43,6 +43,9 @@ class Rules:
     without_subscription: Collection[str] = ()
     """Which of ``publish``, ``presence`` and ``history`` a client may use without subscribing. It must pass the rule
     ``subscribe``, by default with its token. The callback ``subscribe`` is not asked."""
+    personal: bool = False
+    """Whether the channel ``STREAM:#42`` belongs to the user 42. The server subscribes the user to it, and nobody else
+    can enter it."""
 
     def __post_init__(self) -> None:
         kinds = get_type_hints(Rules, include_extras=True) | {"without_subscription": tuple[str, ...]}
@@ -54,6 +57,16 @@ class Rules:
         except ConfigurationError as error:
             raise ConfigurationError(f"without_subscription: {error}") from None
         object.__setattr__(self, "without_subscription", commands)
+        if self.personal and self.subscribe == "nobody":
+            raise ConfigurationError(
+                'with subscribe = "nobody", users cannot enter their personal channels; use "token"'
+            )
+
+    def owner(self, channel: str) -> str | None:
+        """The user to whom a channel of this stream belongs. None if it is not a personal channel."""
+        if self.personal and (key := channel.partition(":")[2]).startswith("#"):
+            return key[1:]
+        return None
 
 
 def is_among(who: Subscribers, user: str, granted: bool) -> bool:

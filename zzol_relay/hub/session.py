@@ -19,6 +19,7 @@ from zzol_relay.hub.forwarding import Forwarded
 from zzol_relay.hub.limits import CommandLimiter, Limits
 from zzol_relay.hub.overload import Overload
 from zzol_relay.hub.protocol import Command, Request, UnreadableCommand
+from zzol_relay.hub.server_subscriptions import Connecting
 from zzol_relay.hub.tokens import TokenError, TokenExpiredError
 
 __all__ = ["Session"]
@@ -49,6 +50,8 @@ class Session:
         """The channel of each publication that waits for Redis without a task, the oldest first."""
         self._awaited: dict[Forwarded, asyncio.Future[None]] = {}
         """Those of them for which another command waits."""
+        self._behind_connect: list[Command] | None = None
+        """While a ``connect`` takes time, the commands that wait for it."""
         self._logged: tuple[tuple[str, type], ...] = ()
 
     async def run(self) -> None:
@@ -100,6 +103,10 @@ class Session:
         unanswered = len(self._running) + len(self._forwarded)
         if not command.id and not name and client.owes_pong_since is not None:
             client.owes_pong_since = None
+        elif self._behind_connect is not None:
+            self._behind_connect.append(command)
+            if not self._limiter.has_room_for(len(self._behind_connect)):
+                client.close(CloseCode.FLOOD, "far too many messages")
         elif not self._limiter.allows(name in _INPUTS, unanswered, time.monotonic()):
             if command.id:
                 self._refuse(command.id, RefusedError("too many requests", ErrorCode.TOO_MANY_REQUESTS, temporary=True))
@@ -131,16 +138,36 @@ class Session:
             self._start(command.id, name, request)
 
     def _connect(self, id_: int, request: Request) -> None:
-        """This runs at once, because the commands behind it depend on its outcome."""
+        """The commands behind it depend on its outcome. So it runs at once, or they wait."""
         client = self._client
         if client.connected:
             client.close(CloseCode.BAD_REQUEST, "bad request: already connected")
             return
         try:
-            self._commands.connect(client, request, lambda result: client.reply({"id": id_, "connect": result}))
+            rest = self._commands.connect(client, request, lambda result: client.reply({"id": id_, "connect": result}))
             client.flush()
         except Exception as error:
             self._failed(id_, "connect", error, timed_out=False)
+            return
+        if rest is not None:
+            self._behind_connect = []
+            task = asyncio.create_task(self._finish_connect(id_, rest), name="zzol-relay-hub-command")
+            self._running[task] = "connect", ""
+            task.add_done_callback(self._running.pop)
+
+    async def _finish_connect(self, id_: int, rest: Connecting) -> None:
+        try:
+            await rest()
+        except Exception as error:
+            self._failed(id_, "connect", error, timed_out=isinstance(error, TimeoutError))
+        waiting, self._behind_connect = self._behind_connect or [], None
+        try:
+            for command in waiting:
+                if not self._client.dismissed:
+                    self._on_command(command)
+        except Exception:
+            _log.exception("a session failed")
+            self._client.close(CloseCode.SERVER_ERROR, "the server failed")
 
     def _send(self, command: Command, request: Request) -> None:
         """This command has no answer, so the client does not learn of errors."""

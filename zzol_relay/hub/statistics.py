@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from zzol_relay.core.telemetry import HubClosed, HubDelivered, Observer, TelemetryEvent
 from zzol_relay.hub.client import Client
 from zzol_relay.streams.hub.registry import HubReport, SlowClient
+from zzol_relay.version import __version__
 
 __all__ = ["Statistics"]
 
@@ -18,18 +19,21 @@ _SLOWEST = 10
 
 
 class Statistics:
-    """``streams`` returns the number of shards of each stream."""
+    """``streams`` returns the number of shards of each stream, and ``counts`` that of users and of channels."""
 
     def __init__(
         self,
         name: str,
         streams: Callable[[], dict[str, int]],
+        counts: Callable[[], tuple[int, int]],
         clients: Mapping[str, Client],
         lag_bytes: int,
         observe: Observer,
     ) -> None:
         self._name = name
         self._streams = streams
+        self._counts = counts
+        self._began_at = time.monotonic()
         self._clients = clients
         self._lag_bytes = lag_bytes
         self._observe = observe
@@ -50,6 +54,7 @@ class Statistics:
         self._samples.append((now, self._deliveries))
         clients = self._clients.values()
         slow = [SlowClient(each.id, each.user, each.unsent) for each in clients if each.unsent > self._lag_bytes]
+        users, channels = self._counts()
         return HubReport(
             name=self._name,
             streams=self._streams(),
@@ -59,4 +64,8 @@ class Statistics:
             slow=len(slow),
             slowest=heapq.nlargest(_SLOWEST, slow, key=lambda each: each.unsent),
             closed=dict(self._closed),
+            users=users,
+            channels=channels,
+            uptime=int(now - self._began_at),
+            version=__version__,
         )

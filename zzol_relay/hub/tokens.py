@@ -1,7 +1,8 @@
 """Tokens say who a client is, and which channels it may enter. Your login service signs them.
 
 A token is a JWT with the claims of Centrifugo: ``sub`` (the user), ``exp``, ``info``, and ``channel`` if it is for one
-subscription. Our own claim ``allow`` lists the channels of a connection, so that a client needs only one token.
+subscription. The server subscribes a connection to its ``channels`` and ``subs``. Our own claim ``allow`` lists the
+channels to which it may subscribe itself, so that a client needs only one token.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.key_forms import key_forms
 from zzol_relay.hub.codes import try_again
 
-__all__ = ["ClientAuthenticator", "Grant", "TokenError", "TokenExpiredError", "Tokens"]
+__all__ = ["ClientAuthenticator", "Grant", "TokenError", "TokenExpiredError", "Tokens", "named_subscriptions"]
 
 _MAX_LENGTH = 64 * 1024
 """Enough to allow 128 channels with the longest names."""
@@ -49,13 +50,18 @@ class _NotValidYetError(TokenError):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Grant:
-    """What a valid token says. ``expires`` is Unix time. ``Tokens.issue`` explains the rest."""
+    """What a valid token says. ``expires`` is Unix time. ``Tokens.issue`` explains the rest.
+
+    ``subs`` is like ``channels``, with the ``info`` and the ``data`` of each subscription.
+    """
 
     user: str
     channel: str | None = None
     allow: tuple[str, ...] = ()
     expires: float = math.inf
     info: Any = None
+    channels: tuple[str, ...] = dataclasses.field(default=(), compare=False)
+    subs: Mapping[str, Mapping[str, Any]] = dataclasses.field(default_factory=dict, compare=False)
 
     def allows(self, channel: str) -> bool:
         """Whether ``allow`` has the channel or its stream."""
@@ -80,6 +86,8 @@ class _Claims(msgspec.Struct):
     iss: Any = None
     info: Any = None
     b64info: str | None = None
+    channels: Any = None
+    subs: Any = None
 
     @property
     def expires(self) -> float:
@@ -88,13 +96,27 @@ class _Claims(msgspec.Struct):
             return self.expire_at if self.expire_at > 0 else math.inf
         return math.inf if self.exp is None else self.exp
 
-    @property
-    def shown_info(self) -> Any:
-        """Clients get only JSON from us, so other bytes in ``b64info`` are ignored."""
-        if self.b64info:
-            with suppress(ValueError, msgspec.DecodeError, RecursionError):
-                return msgspec.json.decode(base64.b64decode(self.b64info, validate=True))
-        return self.info
+    def grant(self) -> Grant:
+        info, named = _json(self.info, self.b64info), named_subscriptions(self.channels, self.subs)
+        return Grant(self.sub or "", self.channel or None, self.allow or (), self.expires, info, *named)
+
+
+def named_subscriptions(channels: object, subs: object) -> tuple[tuple[str, ...], dict[str, dict[str, Any]]]:
+    """These two fields of a ``Grant``, from JSON. Other forms are ignored: another service may use these claims."""
+    names = [each for each in channels if isinstance(each, str)] if isinstance(channels, list) else []
+    return tuple(names), {
+        channel: {name: _json(options.get(name), options.get(f"b64{name}")) for name in ("info", "data")}
+        for channel, options in (subs.items() if isinstance(subs, dict) else ())
+        if isinstance(options, dict)
+    }
+
+
+def _json(plain: Any, encoded: object) -> Any:
+    """The value of a claim that has a form in base64 too. Bytes that are not JSON are ignored."""
+    if encoded and isinstance(encoded, str):
+        with suppress(ValueError, msgspec.DecodeError, RecursionError):
+            return msgspec.json.decode(base64.b64decode(encoded, validate=True))
+    return plain
 
 
 class Tokens:
@@ -134,20 +156,23 @@ class Tokens:
         channel: str | None = None,
         lifetime: float = 3600.0,
         info: Any = None,
+        channels: Collection[str] = (),
     ) -> str:
         """A token with which ``user`` can connect for ``lifetime`` seconds.
 
         ``allow`` lists what the user may subscribe to: channels such as ``room:ABCD``, or whole streams such as
         ``chat``. With ``channel``, it is instead a token for one subscription. Presence shows ``info`` to others.
+        The server subscribes the connection to ``channels``.
         """
         name = next((name for name, forms in self._keys.items() if isinstance(forms[0].key, bytes)), None)
         if name is None:
             raise ConfigurationError("public keys cannot sign tokens: add a secret, or sign them in your login service")
-        if isinstance(allow, str):
-            raise ConfigurationError(f"allow must be a list: allow=[{allow!r}]")
+        for what, value in (("allow", allow), ("channels", channels)):
+            if isinstance(value, str):
+                raise ConfigurationError(f"{what} must be a list: {what}=[{value!r}]")
         claims = {
             "sub": user, "exp": math.ceil(time.time() + lifetime), "allow": list(allow) or None, "channel": channel,
-            "info": info, "aud": self._audience, "iss": self._issuer,
+            "info": info, "aud": self._audience, "iss": self._issuer, "channels": list(channels) or None,
         }  # fmt: skip
         given = {claim: value for claim, value in claims.items() if value is not None}
         return jwt.encode(given, self._keys[name][0].key, "HS256", headers={"kid": name})
@@ -166,7 +191,7 @@ class Tokens:
             raise TokenExpiredError("the token has expired")
         if claims.nbf is not None and claims.nbf > now + self._leeway:
             raise _NotValidYetError("the token is not valid yet (nbf)")
-        return Grant(claims.sub or "", claims.channel or None, claims.allow or (), claims.expires, claims.shown_info)
+        return claims.grant()
 
     def _read(self, token: str) -> _Claims:
         # "from None", because the text of an error may contain the token.

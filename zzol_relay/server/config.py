@@ -44,6 +44,7 @@ class ServedStream(Stream, frozen=True, kw_only=True):
     record_joins: str | None = None
     history: HistorySize | None = None
     without_subscription: tuple[str, ...] = ()
+    personal: bool = False
 
     @property
     def rules(self) -> Rules:

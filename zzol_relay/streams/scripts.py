@@ -25,6 +25,7 @@ __all__ = [
     "SHARD_LEASE",
     "STREAM_STATE",
     "TRIM",
+    "USER_TABLE",
     "VERIFY_ENTRIES",
 ]
 
@@ -57,6 +58,7 @@ SEARCH_ENTRIES = _read("operations/search_entries.lua")
 SHARD_LEASE = _read("consumers/shard_lease.lua")
 STREAM_STATE = _read("operations/stream_state.lua")
 TRIM = _read("trim.lua")
+USER_TABLE = _read("hub/user_table.lua")
 VERIFY_ENTRIES = _read("outbox/verify_entries.lua")
 
 PUBLISH_SHA = hashlib.sha1(PUBLISH.encode(), usedforsecurity=False).hexdigest()

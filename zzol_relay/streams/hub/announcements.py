@@ -1,4 +1,4 @@
-"""What hubs tell each other: joins and leaves in their shard's table, and orders to disconnect in the main table."""
+"""What hubs tell each other: joins and leaves in their shard's table, and orders in the main table."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import dataclasses
 import operator
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
@@ -20,7 +20,7 @@ from zzol_relay.streams.servers.errors import error_code
 from zzol_relay.streams.servers.node_clients import NodeClients, NodeTasks
 from zzol_relay.streams.servers.url import Address
 
-__all__ = ["Disconnect", "NewsReader", "PresenceChange", "announcement"]
+__all__ = ["Disconnect", "News", "NewsReader", "Order", "PresenceChange", "TableChange", "announcement"]
 
 _POLL = 0.1
 """XREAD cannot wait for several slots of a cluster. Then they are asked after so many seconds."""
@@ -48,13 +48,45 @@ class Disconnect(Struct, frozen=True):
         if not self.user and not self.client:
             raise ValueError("name the user or the client to disconnect")
 
-    def concerns(self, client: str, users: Collection[str]) -> bool:
-        return (not self.client or self.client == client) and (not self.user or self.user in users)
+
+class TableChange(Struct, frozen=True):
+    """``user_table`` explains it."""
+
+    table: str
+    record: bytes
+    before: bytes
+    mark: bytes
 
 
-def announcement(prefix: str, disconnect: Disconnect) -> Command:
-    news = f"{main_table(prefix)}:news"
-    return ("XADD", news, "MAXLEN", "~", 20_000, "*", "disconnect", msgspec.json.encode(disconnect))
+class Order(Struct, frozen=True, omit_defaults=True):
+    """Asks all hubs to do something with the connections of a user, or with one. Earlier releases ignore it.
+
+    ``name`` is what the client is to call the channel. ``data`` is JSON. ``keep`` are clients to leave alone.
+    """
+
+    action: str
+    id: str = ""
+    user: str = ""
+    client: str = ""
+    channel: str = ""
+    name: str = ""
+    info: Any = None
+    data: str = ""
+    expires: float = 0.0
+    offset: int = 0
+    epoch: str = ""
+    code: int = 0
+    reason: str = ""
+    keep: tuple[str, ...] = ()
+    change: TableChange | None = None
+
+
+News = PresenceChange | Disconnect | Order
+
+
+def announcement(prefix: str, order: Disconnect | Order) -> Command:
+    news, kind = f"{main_table(prefix)}:news", "order" if isinstance(order, Order) else "disconnect"
+    return ("XADD", news, "MAXLEN", "~", 20_000, "*", kind, msgspec.json.encode(order))
 
 
 @dataclasses.dataclass(slots=True)
@@ -80,7 +112,7 @@ class NewsReader:
         self._pauses: dict[Address | None, float] = {}
         self._error: BaseException | None = None
 
-    async def read(self, tables: Mapping[str, float]) -> list[PresenceChange | Disconnect]:
+    async def read(self, tables: Mapping[str, float]) -> list[News]:
         """The next announcements. Waits for some for a moment. Raises ``BrokerError``.
 
         ``tables`` says for each since when (``time.monotonic``) its announcements are wanted.
@@ -146,7 +178,10 @@ class NewsReader:
             # If the end is in the future, the clock was set back, and ids say nothing about the time.
             cursor.position = b"%d-0" % start if 0 < start <= int(end.partition(b"-")[0]) <= now else end
 
-    def _decode(self, table: str, kind: bytes, value: bytes, *rest: bytes) -> PresenceChange | Disconnect | None:
+    def _decode(self, table: str, kind: bytes, value: bytes, *rest: bytes) -> News | None:
+        if kind == b"order":
+            order = msgspec.json.decode(value, type=Order)
+            return msgspec.structs.replace(order, change=TableChange(rest[1].decode(), *rest[3:8:2])) if rest else order
         if kind == b"disconnect":
             return msgspec.json.decode(value, type=Disconnect)
         if kind in (b"join", b"leave"):

@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Struct
 
 from zzol_relay.settings import Settings
-from zzol_relay.streams.hub.announcements import Disconnect, NewsReader, PresenceChange, announcement
+from zzol_relay.streams.hub.announcements import Disconnect, News, NewsReader, Order, PresenceChange, announcement
 from zzol_relay.streams.hub.member_sweeper import MemberSweeper
 from zzol_relay.streams.hub.member_table import (
     LIFETIME,
@@ -36,6 +36,8 @@ from zzol_relay.streams.hub.member_table import (
     read_hubs,
     read_layouts,
 )
+from zzol_relay.streams.hub.user_table import UserTable
+from zzol_relay.streams.servers.async_client import Command
 from zzol_relay.streams.servers.node_clients import NodeClients, NodeTasks
 from zzol_relay.streams.servers.url import Address
 
@@ -63,7 +65,10 @@ class SlowClient(Struct, frozen=True):
 
 
 class HubReport(Struct, frozen=True):
-    """``streams`` has the number of shards of each. ``closed`` counts connections since the start, by reason."""
+    """``streams`` has the number of shards of each. ``closed`` counts connections since the start, by reason.
+
+    ``uptime`` is in seconds. A hub of an earlier release leaves out the fields from ``users`` on.
+    """
 
     name: str
     streams: dict[str, int]
@@ -73,6 +78,10 @@ class HubReport(Struct, frozen=True):
     slow: int
     slowest: list[SlowClient]
     closed: dict[str, int]
+    users: int = 0
+    channels: int = 0
+    uptime: int = 0
+    version: str = ""
 
 
 class HubRegistry:
@@ -90,6 +99,10 @@ class HubRegistry:
         self._news = NewsReader(settings, block=0.2 if announces else 2.0)
         self._writes: NodeTasks[bool] = NodeTasks("zzol-relay-hub-write")
         self._sweeper = MemberSweeper(self._prefix, self._writer)
+        self.blocks = UserTable(self._prefix, "blocks", self._run_at_main, evicts=False)
+        """The users that are blocked, in one channel or everywhere."""
+        self.subscriptions = UserTable(self._prefix, "subscriptions", self._run_at_main, evicts=True)
+        """The subscriptions that were ordered."""
         self.begin()
 
     def begin(self) -> None:
@@ -292,10 +305,10 @@ class HubRegistry:
             found += [each for each in present(*replies) if self._counts(table, each.hub)]
         return found
 
-    async def announce(self, disconnect: Disconnect) -> None:
-        await self._reader.run_at(self._main.key, announcement(self._prefix, disconnect))
+    async def announce(self, order: Disconnect | Order) -> None:
+        await self._run_at_main(announcement(self._prefix, order))
 
-    async def news(self, *, everywhere: bool) -> list[PresenceChange | Disconnect]:
+    async def news(self, *, everywhere: bool) -> list[News]:
         """The next announcements of the shards in which this hub has members, or of all. Waits a moment for some."""
         tables, now = {self._main.key: self._began_at}, time.monotonic()
         if everywhere:
@@ -313,6 +326,9 @@ class HubRegistry:
             # A client that hears of a join may ask who is there before our next heartbeat.
             self._earlier_release, self._earlier_release_seen_at = True, time.monotonic()
         return news
+
+    async def _run_at_main(self, *commands: Command) -> list[Any]:
+        return await self._reader.run_at(self._main.key, *commands)
 
     async def _read(self, table: str, name: str) -> list[Any]:
         return await self._reader.run_at(table, *read_hubs(table), ("HGETALL", f"{table}:{name}"))

@@ -1,0 +1,173 @@
+"""A block holds, and a client that is removed first gets what was committed before."""
+
+import asyncio
+import contextlib
+import time
+
+import pytest
+
+from tests.support.hub import TOKENS
+from tests.support.orders import Backend, player
+from tests.support.waiting import until
+from zzol_relay.database.hub.channel_log import ChannelLog
+from zzol_relay.hub import Forward, RefusedError, Rules, orders
+from zzol_relay.streams.hub import user_table
+
+BLOCKS = "zzol:{hubs}:blocks"
+
+
+@pytest.fixture
+async def backend(sqlite_engine, make_relay, serve, monkeypatch):
+    monkeypatch.setattr(orders, "CHECK_INTERVAL", 0.05)
+    monkeypatch.setattr(orders, "_OWN_WAIT", 30)
+    async with contextlib.AsyncExitStack() as exits:
+        yield Backend(sqlite_engine, make_relay, serve, exits)
+
+
+def knows(served, user="ann", channel=""):
+    return bool(served.hub._registry.blocks.get(user, channel))
+
+
+@pytest.fixture
+def looks(monkeypatch):
+    """Grows each time that a hub reads rows of the outbox."""
+    looks, ranges = [], ChannelLog.ranges
+    monkeypatch.setattr(ChannelLog, "ranges", lambda *arguments: looks.append(1) or ranges(*arguments))
+    return looks
+
+
+@pytest.mark.parametrize("channel", ["room:A", "log:A"])
+async def test_the_event_before_a_kick_arrives_first(backend, looks, channel):
+    here, there = await backend.serve(), await backend.serve(kick_wait=60, publish=Forward())
+    kicks = {
+        "a": lambda: here.hub.disconnect("a"),
+        "b": lambda: here.hub.block("b"),
+        "c": lambda: here.hub.unsubscribe(channel, "c"),
+        "d": lambda: here.hub.block("d", channel),
+    }
+    a, b, c, d = peers = [await player(there, user, channels=[channel]) for user in kicks]
+    backend.record(channel, "you are out", send=False)
+    for kick in kicks.values():
+        await kick()
+    if channel == "room:A":
+        await until(lambda: len(looks) > 3 and knows(there, "d", channel))
+        assert (await d.ask("publish", channel=channel, data=1))["code"] == 103
+        backend.send()
+    assert [await a.closed(), await b.closed()] == [3503, 3503]
+    ends = [(await peer.push())["unsubscribe"] for peer in (c, d)]
+    assert ends == [{"code": 2000, "reason": "server unsubscribe"}, {"code": 2000, "reason": "blocked"}]
+    assert [peer.data for peer in peers] == [["you are out"]] * 4
+
+
+async def test_a_kick_does_not_wait_for_ever(backend):
+    served = await backend.serve(kick_wait=0.1)
+    ann = await player(served, channels=["room:A"])
+    backend.record("room:A", "stuck", send=False)
+    await served.hub.block("ann")
+    assert (await ann.closed(), ann.data) == (3503, [])
+
+
+async def test_a_kick_does_not_wait_for_a_paused_stream(backend):
+    served = await backend.serve(kick_wait=600)
+    ann = await player(served, channels=["room:A", "log:A"])
+    for stream in ("room", "log"):
+        backend.relay.pauses.pause("stream", stream, reason="test", force=True)
+        backend.record(f"{stream}:A", "held", send=False)
+    await served.hub.disconnect("ann")
+    assert (await ann.closed(), ann.data) == (3503, [])
+
+
+async def test_a_block_holds_on_every_hub_until_it_is_lifted(backend):
+    first = await backend.serve()
+    await first.hub.block("ann")
+    assert (await player(first)).reply == {"closed": 3503}
+    await first.hub.stop()
+    second = await backend.serve(anonymous=True)
+    assert (await player(second)).reply == {"closed": 3503}
+    nobody = await second.open()
+    await nobody.ask("connect")
+    assert (await nobody.subscribe(token=TOKENS.issue("ann", channel="room:A")))["code"] == 103
+    assert (await player(second, "bob")).id
+    await second.hub.unblock("ann")
+    assert (await player(second)).id
+
+
+async def test_a_block_of_one_channel_closes_every_way_in(backend):
+    served = await backend.serve(rules={"room": Rules(without_subscription=["history"])})
+    await served.hub.block("ann", "room:A")
+    ann = await player(served, allow=["room"], channels=["room:A", "room:B"])
+    assert list(ann.subs) == ["room:B"]
+    assert [(await ann.ask(command, channel="room:A"))["code"] for command in ("subscribe", "history")] == [103, 103]
+    with pytest.raises(RefusedError, match="unblock"):
+        await served.hub.subscribe("room:A", "ann")
+    await served.hub.block("ann", "room:A", until=time.time() + 0.5)
+    await until(lambda: not knows(served, "ann", "room:A"))
+    assert "epoch" in await ann.subscribe("A")
+
+
+async def test_a_block_stops_a_client_that_is_entering(backend):
+    asked, decided = asyncio.Event(), asyncio.Event()
+
+    async def subscribe(member):
+        asked.set()
+        return await decided.wait()
+
+    served = await backend.serve(subscribe=subscribe)
+    entering = asyncio.create_task((await player(served)).subscribe("A"))
+    await asked.wait()
+    await served.hub.block("ann", "room:A")
+    decided.set()
+    assert (await entering)["code"] == 103
+
+
+async def test_the_hubs_restore_what_redis_loses(backend, redis_client, monkeypatch):
+    monkeypatch.setattr(user_table, "_PAGE", 2)
+    first, users = await backend.serve(), ["ann", "a b", "tab\t", "방", "eve"]
+    for user in users:
+        await first.hub.block(user)
+    older = {key: redis_client.dump(key) for key in (BLOCKS, f"{BLOCKS}:ends")}
+    await first.hub.unblock("eve")
+    for lose in (
+        redis_client.flushall,
+        lambda: [redis_client.restore(key, 0, older[key], replace=True) for key in older],
+    ):
+        lose()
+        await until(
+            lambda: redis_client.hlen(BLOCKS) == 6 and redis_client.hget(BLOCKS, '["eve",""]')[-1:] in ("\t", b"\t")
+        )
+        later = await backend.serve()
+        assert [knows(later, user) for user in users] == [True] * 4 + [False]
+        await later.hub.stop()
+
+
+async def test_a_hub_that_has_missed_the_order_makes_up_for_it(backend, monkeypatch):
+    here = await backend.serve()
+    monkeypatch.setattr(orders.Orders, "heard", lambda self, orders: None)
+    deaf = await backend.serve()
+    ann = await player(deaf, channels=["room:A"])
+    await here.hub.block("ann")
+    assert await ann.closed() == 3503
+
+
+async def test_the_tables_are_bounded(backend, redis_client, monkeypatch):
+    monkeypatch.setattr(user_table, "MAX_RECORDS", 2)
+    hub = (await backend.serve()).hub
+    for user in "abc":
+        await hub.subscribe("room:A", user)
+    assert len(redis_client.zrange("zzol:{hubs}:subscriptions:ends", 0, -1)) == 2
+    await hub.block("a")
+    await hub.block("b")
+    with pytest.raises(RefusedError, match="blocks already"):
+        await hub.block("c")
+    assert redis_client.pttl(BLOCKS) > 0
+
+
+async def test_disconnect_keeps_some_and_refresh_moves_the_end(backend):
+    served = await backend.serve(refresh_grace=0.01, ping_timeout=0.4, ping_interval=600)
+    old, new = await player(served), await player(served, lifetime=60)
+    await served.hub.disconnect("ann", keep=[new.id])
+    assert await old.closed() == 3503
+    await served.hub.refresh("ann")
+    assert [each.grant.expires for each in served.hub.clients if each.id == new.id] == [float("inf")]
+    await served.hub.refresh(client=new.id, until=time.time() + 0.5)
+    assert await new.closed() == 3005

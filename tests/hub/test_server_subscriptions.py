@@ -1,0 +1,231 @@
+"""Subscriptions that the server makes: by the token, by an order, and to the personal channel."""
+
+import asyncio
+import contextlib
+import json
+import time
+
+import centrifuge
+import jwt
+import pytest
+
+from tests.support.hub import TOKENS
+from tests.support.orders import Backend, player
+from tests.support.waiting import until
+from zzol_relay import ConfigurationError
+from zzol_relay.hub import RefusedError, Rules, Snapshot, orders
+
+BOTH = ["room:A", "log:A"]
+
+
+@pytest.fixture
+async def backend(sqlite_engine, make_relay, serve, monkeypatch):
+    monkeypatch.setattr(orders, "CHECK_INTERVAL", 0.05)
+    async with contextlib.AsyncExitStack() as exits:
+        yield Backend(sqlite_engine, make_relay, serve, exits)
+
+
+def signed(**claims):
+    return jwt.encode({"sub": "ann", **claims}, b"k" * 32)
+
+
+class Sdk(centrifuge.ClientEventHandler):
+    def __init__(self):
+        self.got, self.subscribed = {}, []
+
+    async def on_subscribed(self, context):
+        self.subscribed.append((context.channel, context.recovered))
+
+    async def on_publication(self, context):
+        data = context.pub.data
+        self.got.setdefault(context.channel, []).append(json.loads(data) if isinstance(data, bytes) else data)
+
+
+@pytest.mark.parametrize("protobuf", [False, True])
+async def test_the_official_client_recovers_all_kinds(backend, protobuf):
+    rules = {"user": Rules(personal=True)}
+    first, second = await backend.serve(rules=rules), await backend.serve(rules=rules)
+    seen, token = Sdk(), TOKENS.issue("ann", channels=BOTH)
+    client = centrifuge.Client(first.url, seen, token=token, use_protobuf=protobuf, proxy=None, timeout=30)
+    channels = [*BOTH, "user:#ann", "room:ordered", "log:ordered"]
+    await client.connect()
+    try:
+        await until(lambda: len(seen.subscribed) == 3)
+        for channel in channels[3:]:
+            await second.hub.subscribe(channel, "ann")
+        for channel in channels:
+            backend.record(channel, 1)
+        await until(lambda: seen.got == {channel: [1] for channel in channels})
+        await client.disconnect()
+        for channel in channels:
+            backend.record(channel, 2, 3)
+        await client.connect()
+        await until(lambda: len(seen.subscribed) == 10)
+        for channel in channels:
+            backend.record(channel, 4)
+        await until(lambda: seen.got == {channel: [1, 2, 3, 4] for channel in channels})
+        assert sorted(seen.subscribed[5:]) == sorted((channel, True) for channel in channels)
+    finally:
+        await client.disconnect()
+
+
+async def test_the_claims(backend):
+    served = await backend.serve(rules={"user": Rules(subscribe="nobody")})
+    subs = {"log:A": {"info": {"seat": 1}, "b64data": "WzFd"}, "room:odd": 5}
+    ann = await player(served, token=signed(channels=["room:A", "elsewhere:A", "user:A", "", 7], subs=subs))
+    assert (sorted(ann.subs), ann.subs["log:A"]["data"]) == (["log:A", "room:A"], [1])
+    assert [each.chan_info for each in await served.hub.presence("log:A")] == [{"seat": 1}]
+    assert (await ann.subscribe("A"))["code"] == 105
+    assert (await player(served, token=signed(channels="web", subs=[1]))).reply.keys() >= {"client"}
+    # A position is no permission.
+    assert (await player(served, "bob", like=ann)).subs == {}
+
+
+async def test_a_slow_room_holds_back_the_events_of_the_others_and_the_commands(backend):
+    slow = asyncio.Event()
+
+    async def snapshot(member):
+        if member.key == "slow":
+            await slow.wait()
+        return Snapshot(member.by_server)
+
+    served = await backend.serve(snapshot=snapshot)
+    peer = await served.open()
+    peer._reader.cancel()
+    connect = {"id": 1, "connect": {"token": TOKENS.issue("ann", channels=["room:A", "room:slow"])}}
+    await peer.websocket.send(json.dumps(connect) + '\n{"id":2,"history":{"channel":"room:slow"}}')
+    await until(lambda: served.hub.members("room:A"))
+    served.hub.send("room:A", "early")
+    await until(lambda: served.hub.clients[0].unsent)
+    slow.set()
+    connected, early, history = [json.loads(await peer.websocket.recv()) for _ in range(3)]
+    assert [each["data"] for each in connected["connect"]["subs"].values()] == [True, True]
+    assert (early["push"]["pub"]["data"], "history" in history) == ("early", True)
+    served.peers.clear()
+    await peer.websocket.close()
+
+
+async def test_a_failed_connect_leaves_nothing_behind(backend):
+    def subscribe(member):
+        if member.key == "B":
+            raise RefusedError("later", 100, temporary=True)
+        return True
+
+    served = await backend.serve(subscribe=subscribe)
+    peer = await served.open()
+    assert (await peer.ask("connect", token=TOKENS.issue("ann", channels=["room:A", "room:B"])))["temporary"]
+    assert (served.hub.members("room:A"), served.hub.clients[0].user) == ((), "")
+    assert "subs" not in await peer.ask("connect", token=TOKENS.issue("bob"))
+
+
+async def test_more_than_fits_into_the_reply_follows_it(backend):
+    served = await backend.serve(max_buffered=40_000)
+    channels = [f"{stream}:{n}" for stream in ("room", "log") for n in range(4)]
+    ann = await player(served, channels=channels)
+    await ann.cut()
+    missed = [str(n) * 3000 for n in range(4)]
+    for channel in channels:
+        backend.record(channel, *missed)
+    back = await player(served, channels=channels, like=ann)
+    await until(lambda: back.got == dict.fromkeys(channels, missed))
+    assert all(each["recovered"] for each in back.subs.values())
+    assert len(json.dumps(back.reply)) < 25_000
+
+
+@pytest.mark.parametrize("channel", BOTH)
+async def test_an_order_loses_no_event_on_its_way(backend, channel):
+    entering = asyncio.Event()
+
+    async def subscribe(member):
+        return await entering.wait()
+
+    here, there = await backend.serve(), await backend.serve(subscribe=subscribe)
+    ann, bob = await player(there), await player(there, "bob")
+    backend.record(channel, "before")
+    await here.hub.subscribe(channel, "ann", data={"hello": 1})
+    backend.record(channel, "after")
+    await until(lambda: here.hub._rooms.get(channel).buffer.publications)
+    entering.set()
+    await ann.has("after")
+    assert ((await ann.push())["subscribe"]["data"], bob.pushes) == ({"hello": 1}, [])
+    await here.hub.subscribe(channel, client=bob.id, since=(0, ""))
+    await bob.has("before", "after")
+
+
+async def test_an_ordered_subscription_moves_to_a_new_hub_until_it_is_ended(backend):
+    first = await backend.serve()
+    ann = await player(first)
+    await first.hub.subscribe("room:A", "ann", info="red")
+    await ann.push()
+    await first.hub.stop()
+    backend.record("room:A", 1)
+    second = await backend.serve()
+    back = await player(second, like=ann)
+    assert (back.data, second.hub.members("room:A")[0].info) == ([1], "red")
+    await back.cut()
+    await second.hub.unsubscribe("room:A", "ann")
+    assert (await player(second, like=back)).subs == {}
+
+
+async def test_after_a_loss_in_redis_the_client_connects_again_and_keeps_its_channels(backend, redis_client):
+    served = await backend.serve()
+    ann = await player(served, channels=["room:A"])
+    await served.hub.subscribe("log:A", "ann")
+    backend.record("room:A", 1)
+    await ann.has(1)
+    redis_client.flushall()
+    assert await ann.closed() == 3010
+    await until(lambda: redis_client.exists("zzol:{hubs}:subscriptions"))
+    back = await player(await backend.serve(), channels=["room:A"], like=ann)
+    assert {channel: each["recovered"] for channel, each in back.subs.items()} == {"room:A": False, "log:A": True}
+
+
+async def test_nobody_else_enters_a_personal_channel(backend):
+    rules = Rules(personal=True, subscribe="anyone", without_subscription=["history"])
+    served = await backend.serve(rules={"user": rules}, default_stream="user", anonymous=True)
+    ann = await player(served, "42")
+    assert list(ann.subs) == ["#42"]
+    await backend.relay.publish("user:#42", "t", "psst")
+    await ann.has("psst")
+    bob = await player(served, "bob", allow=["user", "room"], channels=["user:#42"])
+    nobody = await served.open()
+    assert (list(bob.subs), "subs" in await nobody.ask("connect")) == (["#bob"], False)
+    for peer, channel in ((bob, "#42"), (bob, "user:#42"), (nobody, "#42"), (nobody, "user:#")):
+        assert [(await peer.ask(command, channel=channel))["code"] for command in ("subscribe", "history")] == [103] * 2
+    with pytest.raises(RefusedError, match="another user"):
+        await served.hub.subscribe("#42", "bob")
+    # Other channels, and other streams, are as ever.
+    assert "epoch" in await bob.ask("subscribe", channel="user:42")
+    assert "epoch" in await bob.subscribe("#42")
+    with pytest.raises(ConfigurationError, match="personal"):
+        Rules(personal=True, subscribe="nobody")
+
+
+async def test_bad_orders(backend):
+    hub = (await backend.serve()).hub
+    for error, call in (
+        (ValueError, hub.subscribe("room:A")),
+        (ValueError, hub.block("")),
+        (ValueError, hub.block("ann", until=60)),
+        (ValueError, hub.block("ann", until=time.time() * 1000)),
+        (ValueError, hub.disconnect("ann", keep="a")),
+        (RefusedError, hub.block("ann", "")),
+        (RefusedError, hub.unsubscribe("nope:A", "ann")),
+        (RefusedError, hub.subscribe("room:A", "ann", info="x" * 2000)),
+    ):
+        with pytest.raises(error):
+            await call
+
+
+@pytest.mark.parametrize(
+    ("adapter", "query"), [("websockets", "format=protobuf"), ("asgi", "a=1&cf_protocol=protobuf")]
+)
+async def test_the_address_can_ask_for_protobuf(serve, adapter, query):
+    served = await serve(adapter, tokens=None)
+    served.url += f"?{query}"
+    peer = await served.open()
+    peer._reader.cancel()
+    await peer.websocket.send(b"\x04\x08\x01\x22\x00")
+    assert b"zzol-relay" in await peer.websocket.recv()
+    served.peers.clear()
+    await peer.websocket.close()

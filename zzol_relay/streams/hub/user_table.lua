@@ -1,0 +1,83 @@
+-- Changes a table of user_table.py, and announces the order that belongs to the change.
+--
+-- KEYS  1 the main table of the hubs. All other keys begin with its name:
+--         :<name>       hash: the record of each key, and under '' the mark of the last change
+--         :<name>:ends  sorted set: the records, all with the score 0, so they are in the order of their ends
+--         :news         stream: the announcements
+-- ARGV  1 the table's name
+--       2 the most records
+--       3 the mark of this change
+--       4 'restore': 5 and more are records, which are stored unless the table is full or has newer ones
+--         'refuse' or 'evict', which is what to do if it is full: 5 the key, 6 the value, 7 the end, 8 the order
+--
+-- A record is "<end in ms> <time of the change in microseconds> <key>\t<value>". An empty value stands for a removal.
+-- Replies 0 if the table is full, or else 1.
+local hash = KEYS[1] .. ':' .. ARGV[1]
+local sorted = hash .. ':ends'
+local time = redis.call('TIME')
+local micros = time[1] * 1000000 + time[2]
+local now = math.floor(micros / 1000)
+
+local function parse(record)
+  local ends, at, key = string.match(record, '^(%d+) (%d+) ([^\t]*)')
+  return tonumber(ends), tonumber(at), key
+end
+
+local function drop(record)
+  local _, _, key = parse(record)
+  redis.call('ZREM', sorted, record)
+  redis.call('HDEL', hash, key)
+end
+
+local function is_full()
+  return redis.call('HLEN', hash) > tonumber(ARGV[2])
+end
+
+local function store(key, record, old)
+  redis.call('HSET', hash, key, record, '', ARGV[3])
+  if old then
+    redis.call('ZREM', sorted, old)
+  end
+  redis.call('ZADD', sorted, 0, record)
+  local lifetime = string.format('%.0f', math.max(0, parse(redis.call('ZRANGE', sorted, -1, -1)[1]) - now) + 1000)
+  redis.call('PEXPIRE', hash, lifetime)
+  redis.call('PEXPIRE', sorted, lifetime)
+end
+
+for _, record in ipairs(redis.call('ZRANGE', sorted, '-', string.format('(%013.0f', now), 'BYLEX', 'LIMIT', 0, 100)) do
+  drop(record)
+end
+
+if ARGV[4] == 'restore' then
+  for i = 5, #ARGV do
+    local ends, at, key = parse(ARGV[i])
+    local old = redis.call('HGET', hash, key)
+    if ends > now and ((old and select(2, parse(old)) < at) or (not old and not is_full())) then
+      store(key, ARGV[i], old)
+    end
+  end
+  return 1
+end
+
+local key, value, ends = ARGV[5], ARGV[6], tonumber(ARGV[7])
+local old, before = redis.call('HGET', hash, key), redis.call('HGET', hash, '') or ''
+if old then
+  local old_ends, old_at = parse(old)
+  micros = math.max(micros, old_at + 1)
+  -- A removal outlives what it has removed, so that no hub restores that.
+  ends = value == '' and math.max(ends, old_ends) or ends
+end
+local record, mark = string.format('%013.0f %016.0f ', ends, micros) .. key .. '\t' .. value, ARGV[3]
+if old or not is_full() then
+  store(key, record, old)
+elseif value == '' then
+  mark = before
+elseif ARGV[4] == 'evict' then
+  drop(redis.call('ZRANGE', sorted, 0, 0)[1])
+  store(key, record)
+else
+  return 0
+end
+redis.call('XADD', KEYS[1] .. ':news', 'MAXLEN', '~', 20000, '*', 'order', ARGV[8],
+  'table', ARGV[1], 'record', record, 'before', before, 'mark', mark)
+return 1

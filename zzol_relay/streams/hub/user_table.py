@@ -1,0 +1,157 @@
+"""What all hubs must know about a user and a channel for some time, such as a block. Each hub has a whole copy.
+
+So a client is checked without asking Redis, and the hubs write the table again if Redis loses it. Of two records for a
+key, the later one wins. Each change gives the table a new mark, and is announced with the mark before it. A hub that
+cannot follow this chain to the table's mark compares its copy with the table.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple
+
+import msgspec
+
+from zzol_relay.streams import scripts
+from zzol_relay.streams.hub.announcements import Order, TableChange
+from zzol_relay.streams.hub.member_table import main_table
+from zzol_relay.streams.servers.async_client import Command
+
+__all__ = ["MAX_RECORDS", "UserTable"]
+
+Key = tuple[str, str]
+"""A user, and a channel or ''."""
+
+MAX_RECORDS = 100_000
+_PAGE = 500
+_REMOVAL_LIFETIME = 600.0
+_PURGE_INTERVAL = 60.0
+
+
+class _Record(NamedTuple):
+    """``ends`` is in milliseconds, ``at`` in microseconds. ``value`` is JSON, or empty for a removal."""
+
+    ends: int
+    at: int
+    value: bytes
+
+
+class UserTable:
+    """``run`` sends commands to the server of the main table. The async methods raise ``BrokerError``.
+
+    A full table refuses a further key, or with ``evicts`` gives up the record that ends first.
+    """
+
+    def __init__(self, prefix: str, name: str, run: Callable[..., Awaitable[list[Any]]], *, evicts: bool) -> None:
+        self.name = name
+        self._main = main_table(prefix)
+        self._key = f"{self._main}:{name}"
+        self._run = run
+        self._evicts = evicts
+        self._records: dict[Key, _Record] = {}
+        self._mark: bytes | None = None
+        """The copy has every change up to this one. None if that is not known."""
+        self._awaited: bytes | None = None
+        """The table's mark at the last check, until its change is heard."""
+        self._purged_at = time.monotonic()
+
+    def get(self, user: str, channel: str) -> bytes:
+        """The value, or nothing."""
+        record = self._records.get((user, channel))
+        return record.value if record is not None and record.ends > time.time() * 1000 else b""
+
+    async def put(self, order: Order, value: bytes, until: float) -> bool:
+        """Store a value for the order's user and channel, and announce the order. False if the table is full."""
+        key, mode = msgspec.json.encode((order.user, order.channel)), "evict" if self._evicts else "refuse"
+        (stored,) = await self._run(self._script(mode, key, value, int(until * 1000), msgspec.json.encode(order)))
+        return bool(stored)
+
+    async def remove(self, order: Order) -> None:
+        await self.put(order, b"", time.time() + _REMOVAL_LIFETIME)
+
+    def heard(self, change: TableChange) -> None:
+        self._take(*_parse(change.record))
+        if change.before == self._mark:
+            self._mark = change.mark
+        if self._awaited == self._mark:
+            self._awaited = None
+
+    def doubt(self) -> None:
+        """The next check compares the copy with the table."""
+        self._mark = None
+
+    async def check(self, on_new: Callable[[str, str], None]) -> None:
+        """Make up for changes that this hub has not heard, and for those that Redis has lost. Call it every second.
+
+        ``on_new(user, channel)`` is called for each value that the copy lacked.
+        """
+        if time.monotonic() - self._purged_at > _PURGE_INTERVAL:
+            self._purged_at, now = time.monotonic(), time.time() * 1000
+            self._records = {key: record for key, record in self._records.items() if record.ends > now}
+        known = self._mark
+        mark = (await self._run(("HGET", self._key, "")))[0] or b""
+        if self._mark is None or self._awaited is not None:
+            self._mark, self._awaited = mark, None
+            try:
+                await self._compare(on_new)
+            except BaseException:
+                self.doubt()
+                raise
+        elif mark not in (known, self._mark):
+            self._awaited = mark
+
+    async def _compare(self, on_new: Callable[[str, str], None]) -> None:
+        lacking, start = dict(self._records), b"-"
+        while start:
+            (page,) = await self._run(("ZRANGE", f"{self._key}:ends", start, "+", "BYLEX", "LIMIT", 0, _PAGE))
+            for key, record in map(_parse, page):
+                if key in lacking and lacking[key].at <= record.at:
+                    del lacking[key]
+                if self._take(key, record) and self.get(*key):
+                    on_new(*key)
+            start = b"(" + page[-1] if len(page) == _PAGE else b""
+        keys = list(lacking)
+        for first in range(0, len(keys), _PAGE):
+            now = time.time() * 1000
+            present = [(key, self._records.get(key)) for key in keys[first : first + _PAGE]]
+            if texts := [_text(key, record) for key, record in present if record is not None and record.ends > now]:
+                await self._run(self._script("restore", *texts))
+
+    def _take(self, key: Key, record: _Record) -> bool:
+        if (old := self._records.get(key)) is not None:
+            if old.at >= record.at:
+                return False
+            if not record.value:
+                record = record._replace(ends=max(record.ends, old.ends))
+            del self._records[key]
+        self._records[key] = record
+        # Not at the table's own limit, because the copy also has records that have just ended.
+        if len(self._records) > 2 * MAX_RECORDS:
+            del self._records[next(iter(self._records))]
+        return True
+
+    def _script(self, mode: str, *arguments: bytes | int) -> Command:
+        return (
+            "EVAL",
+            scripts.USER_TABLE,
+            1,
+            self._main,
+            self.name,
+            MAX_RECORDS,
+            secrets.token_hex(8),
+            mode,
+            *arguments,
+        )
+
+
+def _parse(text: bytes) -> tuple[Key, _Record]:
+    ends, at, rest = text.split(b" ", 2)
+    key, _, value = rest.partition(b"\t")
+    user, channel = msgspec.json.decode(key)
+    return (user, channel), _Record(int(ends), int(at), value)
+
+
+def _text(key: Key, record: _Record) -> bytes:
+    return b"%013d %016d %b\t%b" % (record.ends, record.at, msgspec.json.encode(key), record.value)
