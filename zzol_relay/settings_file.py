@@ -15,7 +15,18 @@ from zzol_relay.settings import SECRETS, Settings, origins
 
 __all__ = ["OF_THE_SERVER", "check_names", "load_settings", "read_file"]
 
-OF_THE_SERVER = ("host", "port", "probe_port", "origins", "presence", "default_stream", "streams", "webhooks", "limits")
+OF_THE_SERVER = (
+    "host",
+    "port",
+    "probe_port",
+    "origins",
+    "presence",
+    "binary",
+    "default_stream",
+    "streams",
+    "webhooks",
+    "limits",
+)
 """What the file may have beside settings. ``server.config`` reads these."""
 _FROM_FILES = {f"{name}_file": name for name in (*SECRETS, "database_url", "redis_url")}
 

@@ -16,9 +16,10 @@ from loadtest.harness.proxy import TcpProxy
 from tests.support.hub import TOKENS, add, key
 from tests.support.outbox import column, execute
 from tests.support.waiting import until
+from tests.support.wire import Wire
 from zzol_relay import BrokerUnavailableError, Event, Stream
 from zzol_relay.database.hub.channel_log import ChannelLog
-from zzol_relay.hub import NotRecoverableError, RefusedError, Snapshot, durable_streams, hub
+from zzol_relay.hub import Forward, NotRecoverableError, RefusedError, Rules, Snapshot, durable_streams, hub
 
 STREAMS = [Stream(name="room", shards=2, durable=True, retention=0), Stream(name="chat")]
 START = {"recover": True}
@@ -576,3 +577,26 @@ async def test_a_crowd_in_one_channel_shares_its_pages(backend, outbox, no_check
     for number, peer in enumerate(peers if recovered else ()):
         await peer.has(*range(21 - number, 601))
     assert outbox.reads <= 12
+
+
+async def test_the_rules_of_a_stream_and_short_names(backend):
+    rules = {"room": Rules(history=2, show_sender=True, binary=True)}
+    server = await backend.serve(rules=rules, default_stream="room", publish=Forward())
+    backend.record(1, 2, 3, 4)
+    ann = await server.peer()
+    assert not (await ann.subscribe(**backend.since(1)))["recovered"]
+    for asked, expected in (({}, [3, 4]), ({"reverse": True}, [4, 3]), ({"since": {"offset": 3}}, [4])):
+        found = await ann.ask("history", channel="room:A", limit=-1, **asked)
+        assert [each["data"] for each in found["publications"]] == expected
+    assert (await ann.ask("history", channel="room:A", limit=-1, since={"offset": 1}))["code"] == 112
+    async with Wire.open(server.url, TOKENS.issue("bob", allow=["room"]), True) as wire:
+        start = (await wire.ask("subscribe", channel="A", **backend.since(2))).subscribe
+        assert [each.data for each in start.publications] == [b"3", b"4"]
+        await wire.ask("publish", b"\xff", channel="A")
+        await until(lambda: wire.live["A"])
+        backend.record(5)
+        # This one comes from the outbox.
+        backend.record(6, send=False)
+        await until(lambda: len(wire.live["A"]) == 3)
+    found = [(each.data, each.offset, each.info.user) for each in wire.live["A"]]
+    assert found == [(b"\xff", 0, "bob"), (b"5", 5, ""), (b"6", 6, "")]

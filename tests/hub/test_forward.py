@@ -179,7 +179,7 @@ async def test_the_entry_is_that_of_publish_with_the_data_as_it_was_sent(tracing
     (wire,) = await players(server, 1, "A")
     with TracerProvider(shutdown_on_exit=False).get_tracer("test").start_as_current_span("connection"):
         wire.on_message(b'{"id":1,"publish":{"channel":"room:A","data":{"n": 1.10}}}')
-        await server.relay.publish("room:A", "tap")
+        await server.relay.publish("room:A", "tap", sender=server.hub.members("room:A")[0])
     (id_, fields), (_, usual) = redis_client.xrange(key("A"))
     assert list(fields) == list(usual)
     assert [name for name in fields if fields[name] != usual[name]] == ["id", "time", "data"]

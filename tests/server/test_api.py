@@ -153,6 +153,20 @@ def test_who_may_subscribe_and_publish(server, claims, subscribes, publishes):
         assert "error" in client.ask("presence", channel="news:1")
 
 
+def test_free_tags_and_binary_data(server):
+    tags = {"colour": "red", "senderuser": "boss", "type": "painted"}
+    api = cent.Client(f"{server.url}/api", API_KEY, timeout=30)
+    with server.client(token(allow=["room"]), "room:bytes") as client:
+        api.publish(cent.PublishRequest(channel="room:bytes", data=1, tags=tags))
+        api.publish(cent.PublishRequest(channel="room:bytes", data=None, b64data="/wA=", idempotency_key="bytes"))
+        server.post("broadcast", {"channels": ["room:bytes"], "b64data": "WzEuMTBd"})
+        server.post("publish", {"channel": "room:bytes", "data": 2, "b64data": "", "tags": {"latest": None}})
+        got = [json.loads(client.publication())["push"]["pub"] for _ in range(4)]
+    assert [each["data"] for each in got] == [1, {"b64data": "/wA="}, [1.1], 2]
+    assert got[0]["tags"] == tags | {"id": got[0]["tags"]["id"]}
+    assert server.post("history", {"channel": "room:bytes", "limit": -1}).json()["result"]["publications"] == got
+
+
 @pytest.mark.parametrize(
     ("method", "body", "status", "code"),
     [
@@ -164,7 +178,11 @@ def test_who_may_subscribe_and_publish(server, claims, subscribes, publishes):
         ("publish", b'{"channel": "room:A", "data": "a\nb"}', 400, 107),
         ("publish", b'{"channel": "room:A", "data": ' + b"[" * 100_000, 400, 107),
         ("publish", MESSAGE | {"idempotencyKey": "k"}, 400, 107),
-        ("publish", MESSAGE | {"tags": {"colour": "red"}}, 400, 107),
+        ("publish", MESSAGE | {"tags": {"colour": 1}}, 400, 107),
+        ("publish", MESSAGE | {"tags": {"sequence": "1"}}, 200, 107),
+        ("publish", MESSAGE | {"tags": {"colour": "x" * 5000}}, 200, 107),
+        ("publish", MESSAGE | {"b64data": "/w=="}, 200, 107),
+        ("publish", {"channel": "room:A", "b64data": "?"}, 400, 107),
         ("publish", MESSAGE | {"tags": {"type": "two words"}}, 200, 107),
         ("publish", MESSAGE | {"channel": "room"}, 200, 107),
         ("publish", MESSAGE | {"data": "x" * 300_000}, 200, 107),

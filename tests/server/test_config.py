@@ -29,6 +29,8 @@ NO_DATABASE = "mysql+pymysql://app:hunter2@127.0.0.1:1/game"
         ('streams = ["room"]', "write [streams.NAME]"),
         ('[streams."a b"]', "[streams.a b]: name"),
         (ROOM + 'subscribe = "all"', "use one of 'nobody', 'token', 'user', 'anyone'"),
+        ('default_stream = "chat"' + ROOM, "default_stream: 'chat' is not one of the streams (room)"),
+        (ROOM + 'without_subscription = ["rpc"]', "[streams.room]: without_subscription: 'rpc' is not known"),
         (ROOM + "shard = 2", "did you mean 'shards'"),
         (ROOM + 'durable = "always"', "[streams.room]: durable: 'always' is neither true nor false"),
         (ROOM + 'keep = "for ever"', "[streams.room]: keep: 'for ever' is not a duration"),

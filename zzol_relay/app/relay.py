@@ -18,6 +18,7 @@ from zzol_relay.app.snapshots import take_snapshot
 from zzol_relay.consumers.consumer import Consumer, Handler, UnknownPolicy, known_types
 from zzol_relay.consumers.sequence_check import GapPolicy, ReplayPolicy
 from zzol_relay.consumers.webhook import Webhook
+from zzol_relay.core.client_info import ClientInfo, Sends
 from zzol_relay.core.errors import ConfigurationError, UnknownStreamError
 from zzol_relay.core.events import Event, event_of
 from zzol_relay.core.inbound_event import InboundEvent
@@ -215,7 +216,14 @@ class Relay:
     # Publishing events without a transaction
 
     async def publish(
-        self, channel: str | Event, type: str = "", data: Any = None, *, once: bool = False, latest: str | None = None
+        self,
+        channel: str | Event,
+        type: str = "",
+        data: Any = None,
+        *,
+        once: bool = False,
+        latest: str | None = None,
+        sender: Sends | ClientInfo | None = None,
     ) -> str:
         """Publish an event that belongs to no database change. Returns its entry id in the stream.
 
@@ -230,27 +238,44 @@ class Relay:
         ``latest="cursor of bob"`` marks it as "latest only": a WebSocket client that lags gets only the newest event of
         the channel with this mark. Use it for positions and cursors.
 
+        In a callback of a hub, ``sender=member`` or ``sender=client`` notes who has sent it. ``data`` may be ``bytes``,
+        which Protobuf clients get unchanged.
+
         Use a relay's async methods on one event loop only.
         """
         notice_fork()
-        return await self._process.realtime.direct.publish(event_of(channel, type, data, latest), once=once)
+        return await self._process.realtime.direct.publish(event_of(channel, type, data, latest, sender), once=once)
 
     def publish_soon(
-        self, channel: str | Event, type: str = "", data: Any = None, *, once: bool = False, latest: str | None = None
+        self,
+        channel: str | Event,
+        type: str = "",
+        data: Any = None,
+        *,
+        once: bool = False,
+        latest: str | None = None,
+        sender: Sends | ClientInfo | None = None,
     ) -> Event:
         """Like ``publish``, without waiting for Redis. If publishing fails later, this is only logged and counted.
 
         Raises ``BrokerUnavailableError`` if Redis is unavailable, or if ``direct_queue`` events are already waiting.
         """
         notice_fork()
-        return self._process.realtime.direct.publish_soon(event_of(channel, type, data, latest), once=once)
+        return self._process.realtime.direct.publish_soon(event_of(channel, type, data, latest, sender), once=once)
 
     def publish_sync(
-        self, channel: str | Event, type: str = "", data: Any = None, *, once: bool = False, latest: str | None = None
+        self,
+        channel: str | Event,
+        type: str = "",
+        data: Any = None,
+        *,
+        once: bool = False,
+        latest: str | None = None,
+        sender: Sends | ClientInfo | None = None,
     ) -> str:
         """Like ``publish``, for code without asyncio. You can call it from any thread, and before ``start()``."""
         notice_fork()
-        return self._process.realtime.direct_sync.publish(event_of(channel, type, data, latest), once=once)
+        return self._process.realtime.direct_sync.publish(event_of(channel, type, data, latest, sender), once=once)
 
     async def request(
         self, event: Event, *, timeout: float = 5.0, reply_stream: str | None = None, types: Collection[str] = ()
@@ -305,6 +330,7 @@ class Relay:
         send: OnSend | None = None,
         render: Render | None = None,
         presence: bool = False,
+        binary: bool = False,
         rules: Mapping[str, Rules] | None = None,
         default_stream: str | None = None,
         limits: Limits | None = None,
@@ -314,7 +340,8 @@ class Relay:
         ``tokens`` checks who connects; None lets everybody into every channel, for development. With ``anonymous``,
         clients may connect without a token. ``origins`` are the web pages that may connect. With ``presence``, clients
         see who else is in their channels. ``rules`` sets this and more for single streams. A channel without a
-        stream's name, such as ``lobby``, belongs to ``default_stream``.
+        stream's name, such as ``lobby``, belongs to ``default_stream``. With ``binary``, clients may send any bytes:
+        the callbacks get all data as ``bytes``, and may answer with any.
 
         The callbacks run on the event loop. Raise ``RefusedError`` in them to refuse a command.
 
@@ -331,7 +358,7 @@ class Relay:
             ClientAuthenticator(tokens, anonymous, streams),
             Callbacks(subscribe, snapshot, unsubscribe, publish, rpc, render, send),
             origins=origins,
-            rules=Rulebook(streams, rules or {}, default_stream, presence=presence),
+            rules=Rulebook(streams, rules or {}, default_stream, presence=presence, binary=binary),
             limits=limits or Limits(),
             name=self.name,
             # Looked up each time: after a fork, the relay has another publisher.

@@ -7,12 +7,13 @@ import time
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
+from zzol_relay.core.client_info import ClientInfo
 from zzol_relay.core.log import get_logger
 from zzol_relay.hub.codes import CloseCode, UnsubscribeCode, check_close_code, try_again
 from zzol_relay.hub.connection import Connection, Frames
 from zzol_relay.hub.limits import Limits
-from zzol_relay.hub.protocol import Codec, Reply, as_json
-from zzol_relay.hub.publication import Publication, pushes
+from zzol_relay.hub.protocol import Codec, Reply
+from zzol_relay.hub.publication import Publication, publication_of, pushes
 from zzol_relay.hub.repairs import State, news
 from zzol_relay.hub.rules import Rules
 from zzol_relay.hub.tokens import Grant
@@ -70,6 +71,11 @@ class Client:
     def info(self) -> Any:
         """The ``info`` of the connection's token."""
         return self.grant.info
+
+    @property
+    def sender(self) -> ClientInfo:
+        """Who it is, for ``Event.sender``."""
+        return ClientInfo(self.id, self.user, self.info)
 
     @property
     def closed(self) -> bool:
@@ -265,6 +271,11 @@ class Member:
         return self.client.info if self.grant is None or self.grant.info is None else self.grant.info
 
     @property
+    def sender(self) -> ClientInfo:
+        """Who it is, for ``Event.sender``."""
+        return ClientInfo(self.client.id, self.user, self.client.info, self.grant and self.grant.info)
+
+    @property
     def subscribed(self) -> bool:
         """Whether it gets the channel's publications now."""
         return self.client.members.get(self.channel) is self
@@ -282,7 +293,8 @@ class Member:
     def send(self, data: Any) -> None:
         """Send a publication to this member alone. It has no offset, and is never recovered."""
         if self.subscribed:
-            self.client.write(pushes(self.client.codec, self.channel_name, (Publication(as_json(data)),)))
+            publication = publication_of(data, self.rules.binary)
+            self.client.write(pushes(self.client.codec, self.channel_name, (publication,)))
 
     def unsubscribe(self, reason: str = "", *, code: int = UnsubscribeCode.BY_SERVER) -> None:
         """Remove it from the channel. Its connection stays, and it does not subscribe again by itself."""

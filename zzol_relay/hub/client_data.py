@@ -6,29 +6,36 @@ from collections.abc import Callable
 from typing import Any
 
 from zzol_relay.core.data import check_json, read_data
+from zzol_relay.core.direct_fields import Fields, stored_form
 from zzol_relay.core.errors import InvalidEventError
 from zzol_relay.hub.codes import ErrorCode, RefusedError
 from zzol_relay.hub.protocol import Request
 
-__all__ = ["data_of", "json_of"]
+__all__ = ["data_of", "stored_data_of"]
 
 
-def data_of(request: Request, limit: int) -> Any:
-    """The decoded data. Raises ``RefusedError`` if it has over ``limit`` bytes, or no event could carry it."""
-    return _read(_text(request, limit), read_data)
+def data_of(request: Request, limit: int, binary: bool | None = False) -> Any:
+    """The decoded data, or with ``binary`` its bytes.
 
-
-def json_of(request: Request, limit: int) -> bytes:
-    """Like ``data_of``, but the data stays as it was sent: ``1.10`` stays ``1.10``."""
+    Raises ``RefusedError`` if it has over ``limit`` bytes, or no event could carry it.
+    """
     text = _text(request, limit)
+    return text if binary else _read(text or b"null", read_data)
+
+
+def stored_data_of(request: Request, limit: int, binary: bool | None) -> tuple[bytes, Fields]:
+    """Like ``data_of``, but as an entry has it: see ``stored_form``. ``1.10`` stays ``1.10``."""
+    if binary:
+        return stored_form(_text(request, limit))
+    text = _text(request, limit) or b"null"
     _read(text, check_json)
-    return text
+    return text, ()
 
 
 def _text(request: Request, limit: int) -> bytes:
     if len(request.data) > limit:
         raise RefusedError(f"the data has more than {limit} bytes", ErrorCode.LIMIT_EXCEEDED)
-    return bytes(request.data) or b"null"
+    return bytes(request.data)
 
 
 def _read(text: bytes, read: Callable[[bytes], Any]) -> Any:

@@ -20,7 +20,8 @@ from zzol_relay.hub.forwarding import Forwarded, Forwarder, OnEnd
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
 from zzol_relay.hub.presence import Presence
-from zzol_relay.hub.protocol import Reply, Request, as_json
+from zzol_relay.hub.protocol import Reply, Request
+from zzol_relay.hub.publication import publication_of
 from zzol_relay.hub.rooms import Rooms
 from zzol_relay.hub.roster import Roster
 from zzol_relay.hub.rules import is_among
@@ -94,8 +95,8 @@ class Commands:
         if request.tf is not None or request.type:
             raise RefusedError("filters, maps and shared polls are not supported", ErrorCode.NOT_AVAILABLE)
         grant = self._authenticator.subscription(request.token, name, client.user) if request.token else None
-        data = data_of(request, self._limits.max_data)
         rules = self._rules.of(channel)
+        data = data_of(request, self._limits.max_data, rules.binary)
         member = Member(client, channel, grant, data, request.join_leave, self._membership.leave, rules, name)
         await self._membership.enter(member, request, lambda result: answer(result | _expiry(grant)))
 
@@ -114,7 +115,8 @@ class Commands:
     async def publish(self, client: Client, request: Request, answer: Answer) -> None:
         if not callable(self._callbacks.publish):
             raise RefusedError("permission denied: clients may not publish here")
-        member, data = self._publisher(client, request), data_of(request, self._limits.max_data)
+        member = self._publisher(client, request)
+        data = data_of(request, self._limits.max_data, member.rules.binary)
         await result_of(self._callbacks.publish(member, data))
         answer({})
 
@@ -125,14 +127,15 @@ class Commands:
     async def rpc(self, client: Client, request: Request, answer: Answer) -> None:
         if self._callbacks.rpc is None:
             raise RefusedError("this server has no methods to call", ErrorCode.NOT_AVAILABLE)
-        result = await result_of(self._callbacks.rpc(client, request.method, data_of(request, self._limits.max_data)))
-        answer({"data": msgspec.Raw(as_json(result))})
+        data = data_of(request, self._limits.max_data, self._rules.binary)
+        result = await result_of(self._callbacks.rpc(client, request.method, data))
+        answer({"data": publication_of(result, self._rules.binary).data_for(client.codec.binary)})
 
     def send(self, client: Client, request: Request) -> None:
         if self._callbacks.send is None:
             client.close(CloseCode.BAD_REQUEST, "bad request: this server takes no send; use rpc")
         else:
-            self._callbacks.send(client, data_of(request, self._limits.max_data))
+            self._callbacks.send(client, data_of(request, self._limits.max_data, self._rules.binary))
 
     async def presence(self, client: Client, request: Request, answer: Answer) -> None:
         roster = await self._roster(client, request)
@@ -147,19 +150,19 @@ class Commands:
     async def history(self, client: Client, request: Request, answer: Answer) -> None:
         since = None if request.since is None else (request.since.offset, request.since.epoch)
         asked = request.limit, since, request.reverse, client.wait_for_turn
-        member = self._member(client, request, "history")
+        member, protobuf = self._member(client, request, "history"), client.codec.binary
         if member.rules.history == 0:
             raise RefusedError("this stream has no history", ErrorCode.NOT_AVAILABLE)
         async with self._rooms.visit(member.channel) as room:
             if isinstance(room, DurableRoom):
-                answer(await durable_recovery.history(room, *asked, self._limits.replay_entries))
+                answer(await durable_recovery.history(room, *asked, self._limits.replay_entries, protobuf=protobuf))
                 return
             if client.has_published:
                 # It expects to find its own publication, which the hub may not have read yet.
                 client.has_published = False
                 with suppress(BrokerError):
                     await room.shard.catch_up()
-            answer(await recovery.history(room, *asked))
+            answer(await recovery.history(room, *asked, protobuf=protobuf))
 
     async def _roster(self, client: Client, request: Request) -> Roster:
         if not self._rules.of(self._rules.channel(request.channel)).presence:

@@ -75,6 +75,8 @@ async def history(
     reverse: bool,
     wait_for_turn: Callable[[str, int], Awaitable[None]],
     max_entries: int,
+    *,
+    protobuf: bool = False,
 ) -> Reply:
     """See ``Hub.history``."""
     log, head = room.log, room.log.head
@@ -109,7 +111,7 @@ async def history(
             found.append(each)
     await wait_for_turn(room.channel, size)
     room.check_not_lost()
-    return {"publications": [each.as_reply() for each in found], "epoch": room.epoch, "offset": log.head}
+    return {"publications": [each.as_reply(protobuf) for each in found], "epoch": room.epoch, "offset": log.head}
 
 
 def _first_position(room: DurableRoom) -> int:

@@ -11,6 +11,8 @@ import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.events import MAX_SEQUENCE
 from zzol_relay.core.log import get_logger
@@ -178,7 +180,7 @@ class DurableRoom(Room):
             sequence = entry.sequence or 0
             if before is None:
                 if (direct := self._render(entry)) and direct.data:
-                    publications.append(Publication(direct.data, tags=direct.tags, latest=direct.latest))
+                    publications.append(replace(direct, id="0-0", sequence=None, former="", repeat=False))
             elif sequence > log.head:
                 publication = log.render(entry, sequence)
                 unrecoverable = publication is not None and not publication.data

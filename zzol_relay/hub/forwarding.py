@@ -7,10 +7,11 @@ import inspect
 import time
 from collections.abc import Callable
 
+from zzol_relay.core.direct_fields import Fields, sender_fields
 from zzol_relay.core.errors import BrokerError, ConfigurationError, InvalidEventError
 from zzol_relay.core.events import MAX_TYPE, validate_name
 from zzol_relay.hub.client import Member
-from zzol_relay.hub.client_data import json_of
+from zzol_relay.hub.client_data import stored_data_of
 from zzol_relay.hub.codes import RefusedError
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.protocol import Request
@@ -18,7 +19,7 @@ from zzol_relay.streams.direct.commands import Answer
 
 __all__ = ["Forward", "Forwarded", "Forwarder", "PublishJson"]
 
-PublishJson = Callable[[str, str, bytes, Answer], None]
+PublishJson = Callable[[str, str, bytes, Answer, Fields], None]
 """``DirectPublisher.forward``."""
 
 
@@ -28,6 +29,7 @@ class Forward:
 
     This costs much less than a callback. The events have this ``type``; use one that your backend does not use, so that
     clients cannot imitate its events. ``allow(member)`` says whether a member may publish; by default all may.
+    Each event has its member as its ``sender``.
     """
 
     type: str = "client"
@@ -83,14 +85,21 @@ class Forwarder:
 
     def forward(self, member: Member, request: Request, id_: int, on_end: OnEnd) -> Forwarded:
         """Raises ``RefusedError``, ``EventError``, ``BrokerUnavailableError``, and whatever ``allow`` raises."""
-        data, allow = json_of(request, self._limits.max_data), self._rule.allow
+        rules, allow = member.rules, self._rule.allow
+        data, more = stored_data_of(request, self._limits.max_data, rules.binary)
         if allow is not None and (allowed := allow(member)) is not True:
             if inspect.isawaitable(allowed):
                 raise ConfigurationError("allow must return its answer at once; to wait, write a callback for publish")
             if not allowed:
                 raise RefusedError("permission denied")
+        if rules.show_sender:
+            more += sender_fields(member.sender)
+        elif user := member.user:
+            more += ("senderclient", member.client.id, "senderuser", user)
+        else:
+            more += ("senderclient", member.client.id)
         forwarded = Forwarded(id_, on_end, self._waiting)
-        self._publish(member.channel, self._rule.type, data, forwarded)
+        self._publish(member.channel, self._rule.type, data, forwarded, more)
         self._waiting[forwarded] = time.monotonic()
         return forwarded
 

@@ -38,8 +38,8 @@ from zzol_relay.hub.origins import checked_origins, origin_allowed
 from zzol_relay.hub.overload import Overload
 from zzol_relay.hub.positions import offset_of
 from zzol_relay.hub.presence import Presence, PresenceListener
-from zzol_relay.hub.protocol import JSON, Codec, as_json
-from zzol_relay.hub.publication import Publication, Renderer
+from zzol_relay.hub.protocol import JSON, Codec
+from zzol_relay.hub.publication import Renderer, publication_of
 from zzol_relay.hub.rooms import Rooms
 from zzol_relay.hub.rules import Rulebook
 from zzol_relay.hub.server_subscriptions import Options, ServerSubscriptions
@@ -97,7 +97,7 @@ class Hub:
         self._observe = observe = statistics.observe
         silent = {stream for stream, each in rules.by_stream.items() if each.joins == "off"}
         self._registry = HubRegistry(feeds[0].settings, announces=len(silent) < len(feeds), silent=silent)
-        renderer = Renderer(callbacks.render, observe)
+        renderer = Renderer(callbacks.render, observe, rules)
         self._rooms = Rooms(feeds, renderer, limits, observe, noted_epoch, log, durable, rules)
         self._presence = Presence(self._registry, self._clients, self._rooms, statistics.report, observe)
         self._visits = visits
@@ -290,7 +290,9 @@ class Hub:
         Use it for what each server computes itself, such as frames of an animation. ``latest``: see ``Relay.publish``.
         """
         if room := self._rooms.get(self._rules.channel(channel)):
-            deliveries = room.publish((Publication(as_json(data), latest=latest),))
+            publication = publication_of(data, self._rules.of(room.channel).binary)
+            publication.latest = latest
+            deliveries = room.publish((publication,))
             self._observe(HubDelivered(room.shard.stream, 0, deliveries))
 
     # The clients of all servers. These raise BrokerError, and RefusedError for a channel that the hub does not serve.

@@ -9,8 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from msgspec import Raw
-
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubRefused, HubSubscribed, HubUnsubscribed, Observer
 from zzol_relay.hub import durable_recovery, recovery
@@ -21,9 +19,9 @@ from zzol_relay.hub.durable_room import DurableRoom
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.positions import epoch_for_client, offset_of
 from zzol_relay.hub.presence import Presence
-from zzol_relay.hub.protocol import Reply, Request, as_json
-from zzol_relay.hub.publication import pushes
-from zzol_relay.hub.recovery import Missed
+from zzol_relay.hub.protocol import Reply, Request
+from zzol_relay.hub.publication import publication_of, pushes
+from zzol_relay.hub.recovery import Missed, Snapshot
 from zzol_relay.hub.repairs import State
 from zzol_relay.hub.room_log import LogPage
 from zzol_relay.hub.rooms import Room, Rooms
@@ -142,7 +140,7 @@ class Membership:
         room.check_not_lost(epoch)
         following = recovery.continued(following, position, meanwhile, self._max_missed)
         if missed.complete:
-            start = {"publications": [each.as_reply() for each in following.publications]}
+            start = {"publications": [each.as_reply(client.codec.binary) for each in following.publications]}
         self._check_still_allowed(member)
         answer({
             "recoverable": True,
@@ -170,7 +168,7 @@ class Membership:
         if isinstance(missed, LogPage):
             await self._wait_for_turn(member, missed.size)
             page = room.log.in_memory(request.offset) or missed
-            start = {"publications": [each.as_reply() for each in page.publications]}
+            start = {"publications": [each.as_reply(member.client.codec.binary) for each in page.publications]}
             # Clients take this offset before they have the publications. A later one would lose those at a cut.
             position, offset = page.until, request.offset if page.publications else page.until
         elif request.recover and request.flag & _REFUSE_IF_NOT_RECOVERED:
@@ -179,7 +177,7 @@ class Membership:
             asked = durable_recovery.Moment.of(room)
             snapshot = None if self._callbacks.snapshot is None else await result_of(self._callbacks.snapshot(member))
             if snapshot is not None:
-                start = {"data": Raw(as_json(snapshot.data))}
+                start = _state(snapshot, member)
             position = offset = await durable_recovery.position_of(room, snapshot, asked)
             if snapshot is None and _has_start(member, request):
                 since = await durable_recovery.missed_since(room, request.offset, request.epoch)
@@ -235,7 +233,7 @@ class Membership:
                     return {}, since
             return {}, Missed("fresh")
         # Encode it at once, because the application's state may change while we wait.
-        start = {"data": Raw(as_json(snapshot.data))}
+        start = _state(snapshot, member)
         return start, await recovery.after_snapshot(room, snapshot, position, self._max_missed)
 
     def _check_space(self, member: Member) -> None:
@@ -258,3 +256,7 @@ class Membership:
 def _has_start(member: Member, request: Request) -> bool:
     """``Hub.subscribe`` names a position, so that no event gets lost while its order is on the way."""
     return member.by_server and bool(request.epoch) and not request.recover
+
+
+def _state(snapshot: Snapshot, member: Member) -> Reply:
+    return {"data": publication_of(snapshot.data, member.rules.binary).data_for(member.client.codec.binary)}

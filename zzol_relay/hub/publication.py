@@ -4,18 +4,31 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Hashable, Sequence
+from typing import Any
 
 import msgspec
 
+from zzol_relay.core.direct_fields import stored_form
 from zzol_relay.core.errors import ConfigurationError, RelayError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubRenderFailed, Observer
 from zzol_relay.hub.connection import Frames
 from zzol_relay.hub.positions import offset_of
 from zzol_relay.hub.protocol import Codec, Reply, as_json
-from zzol_relay.streams.entry import Entry, former_ids, is_repeat
+from zzol_relay.hub.roster import info_as_reply
+from zzol_relay.hub.rules import Rulebook
+from zzol_relay.streams.entry import Entry, former_ids, has_tags_or_bytes, is_repeat
 
-__all__ = ["NotRecoverableError", "Publication", "Render", "Renderer", "after_sequence", "latest_only", "pushes"]
+__all__ = [
+    "NotRecoverableError",
+    "Publication",
+    "Render",
+    "Renderer",
+    "after_sequence",
+    "latest_only",
+    "publication_of",
+    "pushes",
+]
 
 _log = get_logger("zzol_relay.hub")
 
@@ -46,6 +59,12 @@ class Publication(msgspec.Struct, gc=False):
     repeat: bool = False
     durable: bool = False
     """Its offset is its sequence."""
+    exact: bytes | None = None
+    """What Protobuf clients get, if that is not ``data``: binary data, or JSON with line breaks."""
+    info: Reply | None = None
+    """The sender, if clients see it."""
+    overhead: int = _ENVELOPE
+    """About so many of its bytes are not ``data``."""
 
     @property
     def offset(self) -> int:
@@ -53,10 +72,22 @@ class Publication(msgspec.Struct, gc=False):
 
     @property
     def size(self) -> int:
-        return len(self.data) + _ENVELOPE
+        return len(self.data) + self.overhead
 
-    def as_reply(self) -> Reply:
-        return {"data": msgspec.Raw(self.data), "offset": self.offset, "tags": self.tags}
+    def data_for(self, protobuf: bool) -> msgspec.Raw:
+        return msgspec.Raw(self.exact if protobuf and self.exact is not None else self.data)
+
+    def as_reply(self, protobuf: bool = False) -> Reply:
+        reply = {"data": self.data_for(protobuf), "offset": self.offset, "tags": self.tags}
+        return reply if self.info is None else reply | {"info": self.info}
+
+
+def publication_of(data: Any, binary: bool | None) -> Publication:
+    """For data of the application. Bytes must be JSON, unless ``binary`` is set."""
+    if not isinstance(data, bytes):
+        return Publication(as_json(data))
+    line = as_json(stored_form(data)[0] if binary else data)
+    return Publication(line) if line == data else Publication(line, exact=data, overhead=_ENVELOPE + len(data))
 
 
 def pushes(codec: Codec, channel: str, publications: Sequence[Publication]) -> Frames:
@@ -65,7 +96,10 @@ def pushes(codec: Codec, channel: str, publications: Sequence[Publication]) -> F
     for each in publications:
         if each.latest:
             kinds[len(messages)] = channel, each.latest
-        messages.append(codec.push(channel, each.data, each.offset, each.tags))
+        if each.exact is None and each.info is None:
+            messages.append(codec.push(channel, each.data, each.offset, each.tags))
+        else:
+            messages.append(codec.encode({"push": {"channel": channel, "pub": each.as_reply(codec.binary)}}))
     return Frames(messages, codec.binary, kinds)
 
 
@@ -83,11 +117,13 @@ def latest_only(publications: Sequence[Publication]) -> list[Publication]:
 class Renderer:
     """Calls ``render``. An entry on which it fails is left out, and reported once however often it is read."""
 
-    def __init__(self, render: Render | None, observe: Observer) -> None:
+    def __init__(self, render: Render | None, observe: Observer, rules: Rulebook | None = None) -> None:
         if inspect.iscoroutinefunction(render):
             raise ConfigurationError("render must be a plain def, not async def: it returns the message at once")
         self._render = render
         self._observe = observe
+        self._rules = rules or Rulebook((), {}, None)
+        self._shows_senders = any(each.show_sender for each in self._rules.by_stream.values())
         self._reported: dict[tuple[str, str], None] = {}
 
     def __call__(self, entry: Entry) -> Publication | None:
@@ -95,7 +131,12 @@ class Renderer:
             data = entry.data if self._render is None else self._render(entry)
             if data is None:
                 return None
-            data = as_json(data)
+            if data is entry.data:
+                line = as_json(data)
+                exact = None if line is data else data
+            else:
+                made = publication_of(data, self._rules.of(entry.channel).binary)
+                line, exact = made.data, made.exact
         except NotRecoverableError:
             return Publication(b"", entry.id)
         except Exception as error:
@@ -106,7 +147,22 @@ class Renderer:
             tags["sequence"] = str(sequence)
         former, repeat = former_ids(entry), is_repeat(entry)
         first = former[-1] if former else entry.id if repeat else ""
-        return Publication(data, entry.id, tags, sequence, entry.latest, first, repeat)
+        publication = Publication(line, entry.id, tags, sequence, entry.latest, first, repeat, False, exact)
+        if exact is not None or self._shows_senders or has_tags_or_bytes(entry):
+            self._add_extras(publication, entry, data is entry.data)
+        return publication
+
+    def _add_extras(self, publication: Publication, entry: Entry, unchanged: bool) -> None:
+        if has_tags_or_bytes(entry):
+            if unchanged and (sent := entry.data_bytes) is not entry.data:
+                publication.exact = sent
+            if tags := entry.tags:
+                publication.tags |= tags
+                publication.overhead += len(as_json(tags))
+        if self._rules.of(entry.channel).show_sender and (sender := entry.sender) is not None:
+            publication.info = info_as_reply(sender)
+            publication.overhead += sum(map(len, publication.info.values()))
+        publication.overhead += len(publication.exact or b"")
 
     def _report(self, entry: Entry, error: Exception) -> None:
         if (entry.channel, entry.id) in self._reported:

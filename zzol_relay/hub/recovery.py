@@ -152,6 +152,8 @@ async def history(
     since: tuple[int, str] | None,
     reverse: bool,
     wait_for_turn: Callable[[str, int], Awaitable[None]],
+    *,
+    protobuf: bool = False,
 ) -> Reply:
     """See ``Hub.history``. It has what the replay buffer holds, so that clients cannot keep Redis busy with it."""
     shard, buffer, known_epoch = room.shard, room.buffer, room.shard.epoch
@@ -186,7 +188,7 @@ async def history(
             found = [each for each in found if not each.former or (each.sequence or 0) > known]
     if reverse:
         found.reverse()
-    publications = [each.as_reply() for each in (found if limit < 0 else found[:limit])]
+    publications = [each.as_reply(protobuf) for each in (found if limit < 0 else found[:limit])]
     epoch = epoch_for_client(shard.epoch, sequence)
     return {"publications": publications, "epoch": epoch, "offset": offset_of(shard.position)}
 

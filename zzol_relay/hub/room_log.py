@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, Literal, NamedTuple
 
+from msgspec.structs import replace
+
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.database.hub.channel_log import End, LogRow, Range, Rows
 from zzol_relay.hub.codes import try_again
@@ -87,7 +89,9 @@ class RoomLog:
     def render(self, entry: Entry, sequence: int) -> Publication | None:
         """Its ``data`` is empty if it is not recoverable."""
         made = self._render(entry)
-        return made and Publication(made.data, f"{sequence}-0", made.tags, sequence, durable=True)
+        return made and replace(
+            made, id=f"{sequence}-0", sequence=sequence, latest=None, former="", repeat=False, durable=True
+        )
 
     def append(self, publications: Sequence[Publication], head: int) -> None:
         """These are all publications between the present head and the new one."""

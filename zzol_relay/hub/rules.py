@@ -43,6 +43,10 @@ class Rules:
     without_subscription: Collection[str] = ()
     """Which of ``publish``, ``presence`` and ``history`` a client may use without subscribing. It must pass the rule
     ``subscribe``, by default with its token. The callback ``subscribe`` is not asked."""
+    show_sender: bool = False
+    """Whether clients get the sender of an event as ``info``."""
+    binary: bool | None = None
+    """Whether clients may send any bytes. The callbacks then get all their data as ``bytes``."""
     personal: bool = False
     """Whether the channel ``STREAM:#42`` belongs to the user 42. The server subscribes the user to it, and nobody else
     can enter it."""
@@ -78,7 +82,13 @@ class Rulebook:
     """The rules of all streams of a hub, with the hub's own values where a stream has none."""
 
     def __init__(
-        self, streams: Collection[str], rules: Mapping[str, Rules], default_stream: str | None, *, presence: bool
+        self,
+        streams: Collection[str],
+        rules: Mapping[str, Rules],
+        default_stream: str | None,
+        *,
+        presence: bool = False,
+        binary: bool = False,
     ) -> None:
         if not isinstance(rules, Mapping) or not all(isinstance(each, Rules) for each in rules.values()):
             raise ConfigurationError("rules needs Rules for each stream: rules={'room': Rules(presence=True)}")
@@ -86,7 +96,9 @@ class Rulebook:
             if name is not None and name not in streams:
                 raise ConfigurationError(f"{what}: {name!r} is not one of the streams ({', '.join(streams)})")
         self.default_stream = default_stream
-        self.by_stream = {stream: _filled(rules.get(stream) or Rules(), presence) for stream in streams}
+        self.binary = bool(binary)
+        """For calls and messages, which have no stream."""
+        self.by_stream = {stream: _filled(rules.get(stream) or Rules(), presence, self.binary) for stream in streams}
 
     def channel(self, name: str) -> str:
         """``lobby`` is the channel ``STREAM:lobby`` of the default stream. Other names stay as they are."""
@@ -105,9 +117,11 @@ class Rulebook:
         return self.by_stream.get(channel.partition(":")[0], _CLOSED)
 
 
-def _filled(rules: Rules, presence: bool) -> Rules:
+def _filled(rules: Rules, presence: bool, binary: bool) -> Rules:
     presence = bool(presence) if rules.presence is None else rules.presence
-    return dataclasses.replace(rules, presence=presence, joins=rules.joins or ("asked" if presence else "off"))
+    binary = binary if rules.binary is None else rules.binary
+    joins = rules.joins or ("asked" if presence else "off")
+    return dataclasses.replace(rules, presence=presence, joins=joins, binary=binary)
 
 
 _CLOSED = Rules(subscribe="nobody", publish="nobody", joins="off")

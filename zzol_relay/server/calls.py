@@ -35,16 +35,26 @@ _SMALL = 1024
 _EVENT_IDS = uuid.UUID("6f1d3c0e-52b7-4a8e-9c41-7e0a5d2b8f63")
 
 
-class Tags(msgspec.Struct, forbid_unknown_fields=True):
-    type: str = "message"
-    latest: str | None = None
-
-
 class Message(msgspec.Struct, kw_only=True):
     # Raw, because decoding and encoding would change large numbers.
-    data: msgspec.Raw
-    tags: Tags | None = None
+    data: msgspec.Raw = msgspec.Raw()
+    b64data: bytes | None = None
+    tags: dict[str, str | None] | None = None
     idempotency_key: str | None = None
+
+    def __post_init__(self) -> None:
+        if not self.data and self.b64data is None:
+            raise ValueError("Object missing required field `data`")
+
+    def content(self) -> JsonText | bytes:
+        """Raises ``InvalidEventError``."""
+        data = bytes(self.data)
+        # Libraries send the field that they do not use, too.
+        if self.b64data is None or (data and not self.b64data):
+            return JsonText(data)
+        if data not in (b"", b"null"):
+            raise InvalidEventError("data", "give data or b64data, not both")
+        return self.b64data
 
 
 class Publish(Message, kw_only=True):
@@ -121,13 +131,13 @@ class Calls:
         self._large = asyncio.Semaphore(max(1, settings.direct_queue_bytes // 2 // settings.max_payload_bytes))
 
     async def publish(self, request: Publish) -> Reply:
-        return await self._publish(request.channel, request, JsonText(bytes(request.data)))
+        return await self._publish(request.channel, request, request.content())
 
     async def broadcast(self, request: Broadcast) -> Reply:
         if len(request.channels) > self._limits.api_channels:
             text = f"more than {self._limits.api_channels} channels; split the call, or raise the limit api_channels"
             raise RefusedError(text, code=LIMIT_EXCEEDED)
-        data = JsonText(bytes(request.data))
+        data = request.content()
         responses: list[Reply] = []
         for first in range(0, len(request.channels), _CHANNELS_AT_ONCE):
             channels = request.channels[first : first + _CHANNELS_AT_ONCE]
@@ -152,9 +162,9 @@ class Calls:
         )
         return {}
 
-    async def _publish(self, name: str, message: Message, data: JsonText) -> Reply:
+    async def _publish(self, name: str, message: Message, data: JsonText | bytes) -> Reply:
         channel = self._channel(name)
-        if len(data.text) > _SMALL:
+        if len(message.b64data or message.data) > _SMALL:
             async with self._large:
                 entry_id = await self._send(channel, message, data)
         else:
@@ -170,16 +180,17 @@ class Calls:
             return {}
         return {"offset": offset, "epoch": epoch}
 
-    def _send(self, channel: str, message: Message, data: JsonText) -> Awaitable[str]:
-        tags, key = message.tags or Tags(), message.idempotency_key
-        if key or tags.latest is not None:
+    def _send(self, channel: str, message: Message, data: JsonText | bytes) -> Awaitable[str]:
+        tags = {name: value for name, value in (message.tags or {}).items() if value is not None}
+        type_, latest, key = tags.pop("type", "message"), tags.pop("latest", None), message.idempotency_key
+        if key or tags or latest is not None or isinstance(data, bytes):
             event_id = uuid.uuid5(_EVENT_IDS, f"{channel}\n{key}") if key else None
-            event = Event(channel, tags.type, data, event_id=event_id, latest=tags.latest)
+            event = Event(channel, type_, data, event_id=event_id, latest=latest, tags=tags)
             return self._relay.publish(event, once=bool(key))
         # The way of the clients' inputs.
-        validate_name("type", tags.type, MAX_TYPE)
+        validate_name("type", type_, MAX_TYPE)
         entry_id: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        self._relay._process.realtime.direct.forward(channel, tags.type, data.text, entry_id)
+        self._relay._process.realtime.direct.forward(channel, type_, data.text, entry_id)
         return entry_id
 
     def _channel(self, name: str) -> str:

@@ -44,6 +44,8 @@ class ServedStream(Stream, frozen=True, kw_only=True):
     record_joins: str | None = None
     history: HistorySize | None = None
     without_subscription: tuple[str, ...] = ()
+    show_sender: bool = False
+    binary: bool | None = None
     personal: bool = False
 
     @property
@@ -75,6 +77,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     probe_port: Port | None = None
     origins: tuple[str, ...] = ()
     presence: bool = False
+    binary: bool = False
     default_stream: str | None = None
     streams: dict[str, ServedStream] = {}
     webhooks: dict[str, ServedWebhook] = {}

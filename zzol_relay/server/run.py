@@ -96,6 +96,7 @@ def _make_hub(relay: Relay, config: Config, dev: bool) -> Hub:
         # A fixed type, so that a client cannot pass its message off as an event of the backend.
         publish=Forward("client"),
         presence=config.presence,
+        binary=config.binary,
         rules=config.rules,
         default_stream=config.default_stream,
         limits=config.limits,

@@ -3,10 +3,12 @@
 function drive(Centrifuge, WebSocket, controlUrl) {
   const binary = controlUrl.endsWith("protobuf");
   const control = new WebSocket(controlUrl);
-  const encode = (data) => (binary ? new TextEncoder().encode(JSON.stringify(data)) : data);
-  const decode = (data) => (binary ? (data?.length ? JSON.parse(new TextDecoder().decode(data)) : null) : data ?? null);
+  // Tests write binary data as {bytes: [255, ...]}. No JSON begins with 255.
+  const encode = (data) => (!binary ? data : data?.bytes ? Uint8Array.from(data.bytes) : new TextEncoder().encode(JSON.stringify(data)));
+  const parse = (data) => (data[0] === 255 ? { bytes: [...data] } : JSON.parse(new TextDecoder().decode(data)));
+  const decode = (data) => (binary ? (data?.length ? parse(data) : null) : data ?? null);
   const tell = (event, channel, value) => control.send(JSON.stringify([event, channel, value ?? null]));
-  const publication = (pub) => ({ data: decode(pub.data), offset: Number(pub.offset ?? 0), tags: pub.tags ?? {} });
+  const publication = (pub) => ({ data: decode(pub.data), offset: Number(pub.offset ?? 0), tags: pub.tags ?? {}, sender: pub.info ? person(pub.info) : null });
   const person = (info) => [info.user, decode(info.connInfo)];
   const tokens = (channel, token, next) => ({
     token,
@@ -24,10 +26,10 @@ function drive(Centrifuge, WebSocket, controlUrl) {
       client.on("error", (c) => tell("error", "", c.error.code));
       client.connect();
     },
-    subscribe(channel, token = "", next = "", data = null, position = null, how = "since") {
+    subscribe(channel, token = "", next = "", data = null, position = null, how = "since", joinLeave = true) {
       const getState = async () => (tell("state", channel), position);
       const sub = client.newSubscription(channel, {
-        minResubscribeDelay: 100, maxResubscribeDelay: 500, joinLeave: true, data: data && encode(data),
+        minResubscribeDelay: 100, maxResubscribeDelay: 500, joinLeave, data: data && encode(data),
         ...tokens(channel, token, next), ...(position && (how === "since" ? { since: position } : { getState })),
       });
       const values = {
@@ -48,6 +50,7 @@ function drive(Centrifuge, WebSocket, controlUrl) {
         if (n % 3 === 0) await new Promise((resolve) => setTimeout(resolve));
       }
     },
+    subscribe_again: (channel) => client.getSubscription(channel).subscribe(),
     pause: () => client?.disconnect(),
     resume: () => client.connect(),
     close() {

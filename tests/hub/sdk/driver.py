@@ -16,13 +16,19 @@ class Driver:
         self.closed = asyncio.Event()
 
     def encode(self, data):
+        """Tests write binary data as ``{"bytes": [255, ...]}``. No JSON begins with 255."""
+        if self.binary and isinstance(data, dict) and "bytes" in data:
+            return bytes(data["bytes"])
         return json.dumps(data).encode() if self.binary else data
 
     def decode(self, data):
+        if self.binary and data and data[0] == 255:
+            return {"bytes": list(data)}
         return json.loads(data or "null") if self.binary else data
 
     def publication(self, pub):
-        return {"data": self.decode(pub.data), "offset": pub.offset, "tags": pub.tags}
+        sender = self.person(pub.info) if pub.info else None
+        return {"data": self.decode(pub.data), "offset": pub.offset, "tags": pub.tags, "sender": sender}
 
     def person(self, info):
         return [info.user, self.decode(info.conn_info)]
@@ -57,7 +63,7 @@ class Driver:
         )  # fmt: skip
         await self.client.connect()
 
-    async def subscribe(self, channel, token="", next_token="", data=None, position=None, how=None):
+    async def subscribe(self, channel, token="", next_token="", data=None, position=None, how=None, joins=True):
         async def get_state(_):
             await self.tell("state", channel)
             return centrifuge.StreamPosition(**position)
@@ -73,7 +79,7 @@ class Driver:
         if position:
             options["get_state"] = get_state
         await self.client.new_subscription(
-            channel, max_resubscribe_delay=0.5, join_leave=True, data=data and self.encode(data), **options
+            channel, max_resubscribe_delay=0.5, join_leave=joins, data=data and self.encode(data), **options
         ).subscribe()
 
     async def toggle(self, channel, times):
@@ -82,6 +88,9 @@ class Driver:
             await (subscription.subscribe() if n % 2 else subscription.unsubscribe())
             if n % 3 == 0:
                 await asyncio.sleep(0.001)
+
+    async def subscribe_again(self, channel):
+        await self.client.get_subscription(channel).subscribe()
 
     async def pause(self):
         await self.client.disconnect()

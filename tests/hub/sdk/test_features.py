@@ -10,6 +10,7 @@ from websockets.sync.client import connect
 
 from tests.hub.sdk.clients import PATIENCE, Client, Clients
 from tests.hub.sdk.server import SECRET, TOKENS
+from tests.support.server import API_KEY, Server
 from zzol_relay.embedded import free_port
 
 ON_BOTH_ADAPTERS = pytest.mark.parametrize("asgi", [False, True], ids=["websockets", "asgi"])
@@ -163,3 +164,68 @@ def test_refusals_and_codes_that_mean_do_not_come_back(asgi, clients, start, por
     clients.wait(lambda client: client.seen("disconnected")[-1:], [3503])
     clients.connect(port, token=jwt.encode({"sub": "eve", "exp": 2**32}, SECRET[::-1]))
     clients.wait(lambda client: client.seen("disconnected")[-1:], [3500])
+
+
+LIKE_CENTRIFUGO = """
+default_stream = "main"
+redis_timeout = 10
+[streams.main]
+subscribe = "user"
+publish = "user"
+without_subscription = ["publish", "presence", "history"]
+presence = true
+joins = "always"
+show_sender = true
+binary = true
+[streams.small]
+subscribe = "user"
+history = 2
+"""
+
+
+def test_what_the_suites_of_the_libraries_expect_of_serve(clients, request, database_url, redis_server, tmp_path):
+    (tmp_path / "relay.toml").write_text(LIKE_CENTRIFUGO)
+    env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}
+    env["ZZOL_ORIGINS"] = request.getfixturevalue("_drivers")[1]
+    env |= {"ZZOL_TOKEN_KEY": SECRET, "ZZOL_API_KEY": API_KEY}
+    people = [[client.name, {"seat": 1}] for client in clients]
+    protobuf = Clients(client for client in clients if client.name.endswith("protobuf"))
+    with Server("--config", str(tmp_path / "relay.toml"), "--migrate", **env) as server:
+        clients.check("connect", server.socket_url, Client.token, "", 60)
+
+        # A channel without a stream's name, and commands without a subscription.
+        clients.check("publish", "test", lambda client: client.name)
+        clients.check("presence_stats", "test", gives=[0, 0])
+        for history in clients.do("history", "test", 100, False, 0):
+            assert sorted((each["data"], each["sender"]) for each in history) == [(each[0], each) for each in people]
+        clients.check("history", "small:A", 1, False, 0, gives={"error": 103})
+
+        # Offset 0 with an empty epoch, and joins without asking for them.
+        how = lambda client: "since" if "oldest" in client.name else "getState"  # noqa: E731
+        able = clients.without("python-oldest")
+        able.check("subscribe", "test", "", "", None, {"offset": 0, "epoch": ""}, how, False)
+        able.wait(lambda client: sorted(each["sender"] for each in client.seen("publication", "test")), people)
+        Clients(each for each in clients if each not in able).check("subscribe", "test", "", "", None, None, "", False)
+        able.wait(lambda client: people[-1] in client.seen("join", "test"))
+        clients.wait(lambda client: client.recovered("test"), lambda client: [client in able])
+
+        # Bytes that are not JSON.
+        protobuf.check("publish", "test", {"bytes": [255, 10, 0]})
+        server.post("publish", {"channel": "test", "b64data": "/woA", "tags": {"colour": "red"}})
+        seen = lambda client: [{"bytes": [255, 10, 0]} if client in protobuf else {"b64data": "/woA"}] * 7  # noqa: E731
+        clients.wait(lambda client: client.data("test")[-7:], seen)
+        clients.wait(lambda client: client.seen("publication", "test")[-1]["tags"].get("colour"), "red")
+
+        # A stream with a short history, and without presence.
+        clients.check("subscribe", "small:A")
+        clients.wait(lambda client: client.recovered("small:A"), [False])
+        clients.check("presence", "small:A", gives={"error": 108})
+        for missed, recovered in (([1, 2], [False, True]), ([3, 4, 5], [False, True, False])):
+            clients.check("toggle", "small:A", 1)
+            for number in missed:
+                server.post("publish", {"channel": "small:A", "data": number})
+            server.post("history", {"channel": "small:A"})
+            clients.check("subscribe_again", "small:A")
+            clients.wait(lambda client: client.recovered("small:A"), recovered)
+            clients.wait(lambda client: client.data("small:A"), [1, 2])
+        clients.do("close")
