@@ -63,9 +63,9 @@ class Event:
 
     ``data`` is any JSON value. Do not put secrets into it, because other systems read and store events.
 
-    ``record()`` and ``publish()`` return the event with the fields that you left out: ``event_id``, ``occurred_at``
-    (now), and for ``record()`` the next ``sequence`` of the channel. Set ``event_id`` if you may send the event twice.
-    ``Relay.publish`` explains ``latest``.
+    ``record()`` and ``publish_soon()`` return the event with the fields that you left out: ``event_id``,
+    ``occurred_at`` (now), and for ``record()`` the next ``sequence`` of the channel. Set ``event_id`` if you may send
+    the event twice. ``Relay.publish`` explains ``latest``.
     """
 
     channel: str
