@@ -60,5 +60,7 @@ def _api() -> Any:
     try:
         from opentelemetry import trace
     except ImportError:
-        raise ConfigurationError("tracing needs opentelemetry-api: pip install 'zzol-relay[otel]'") from None
+        raise ConfigurationError(
+            "tracing needs opentelemetry-api: run pip install '.[otel]' in a clone of zzol-relay"
+        ) from None
     return trace

@@ -85,5 +85,5 @@ def test_fields_as_bytes_are_read_as_well():
 def test_without_the_package_the_setting_is_refused_and_all_else_works(engine, monkeypatch):
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
     Relay(engine)
-    with pytest.raises(ConfigurationError, match=r"zzol-relay\[otel\]"):
+    with pytest.raises(ConfigurationError, match=r"pip install '\.\[otel\]'"):
         Relay(engine, tracing=True)

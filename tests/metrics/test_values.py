@@ -233,5 +233,5 @@ def test_no_count_is_lost_between_threads():
 
 def test_without_prometheus_client_the_error_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "prometheus_client", None)
-    with pytest.raises(ConfigurationError, match=re.escape("zzol-relay[metrics]")):
+    with pytest.raises(ConfigurationError, match=re.escape("pip install '.[metrics]'")):
         Metrics()

@@ -57,7 +57,9 @@ def _serve(app: Any, host: str, port: int, prefix: str) -> None:
     try:
         import uvicorn
     except ImportError:
-        raise ConfigurationError("the dashboard needs uvicorn: pip install 'zzol-relay[dashboard]'") from None
+        raise ConfigurationError(
+            "the dashboard needs uvicorn: run pip install '.[dashboard]' in a clone of zzol-relay"
+        ) from None
     config = uvicorn.Config(
         app, host=host, port=port, log_config=None, access_log=False, lifespan="off", server_header=False,
         # Open pages keep a connection, which would delay the end.

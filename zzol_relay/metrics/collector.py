@@ -41,7 +41,9 @@ class Metrics:
         try:
             from prometheus_client import REGISTRY
         except ImportError:
-            raise ConfigurationError("metrics need prometheus-client: pip install 'zzol-relay[metrics]'") from None
+            raise ConfigurationError(
+                "metrics need prometheus-client: run pip install '.[metrics]' in a clone of zzol-relay"
+            ) from None
         self._lock = threading.Lock()
         self._samples = Samples()
         self._relay: Relay | None = None
