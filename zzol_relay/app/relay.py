@@ -521,7 +521,9 @@ class Relay:
         try:
             from zzol_relay.dashboard import Access, make_dashboard
         except ImportError as error:
-            raise ConfigurationError(f"the dashboard needs {error.name}: pip install 'zzol-relay[dashboard]'") from None
+            raise ConfigurationError(
+                f"the dashboard needs {error.name}: run pip install '.[dashboard]' in a clone of zzol-relay"
+            ) from None
         settings = self.settings
         if auth is None and not no_auth:
             password = settings.dashboard_password if password is None else password
