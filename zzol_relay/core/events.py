@@ -65,8 +65,9 @@ class Event:
 
     ``data`` is any JSON value. Do not put secrets into it, because other systems read and store events.
 
-    ``record()`` and ``publish()`` return the event with the fields that you left out: ``event_id``, ``occurred_at``
-    (now), and for ``record()`` the next ``sequence`` of the channel. Set ``event_id`` if you may send the event twice.
+    ``record()`` and ``publish_soon()`` return the event with the fields that you left out: ``event_id``,
+    ``occurred_at`` (now), and for ``record()`` the next ``sequence`` of the channel. Set ``event_id`` if you may send
+    the event twice.
 
     Only direct events can have ``bytes`` as data, ``latest``, a ``sender``, and ``tags``, which WebSocket clients get
     with the event. ``Relay.publish`` explains the first three.
