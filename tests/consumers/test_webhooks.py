@@ -72,6 +72,17 @@ def test_channels_share_a_request_up_to_its_size_and_other_types_stay_out(sqlite
     assert all(len(events) == 1 or len(str(events)) < 65_536 for _, events in backend.requests)
 
 
+def test_binary_data_is_marked(sqlite_engine, start, backend):
+    backend.start()
+    relay = start(sqlite_engine)
+    relay.publish_sync(order("A", b"\xff\x00", tags={"level": "3"}))
+    relay.publish_sync(order("A", {"b64data": "/wA="}))
+    wait_until(lambda: len(backend.accepted) == 2)
+    assert [(event["data"], event.get("binary"), event.get("tags")) for event in backend.accepted] == [
+        ({"b64data": "/wA="}, True, {"level": "3"}), ({"b64data": "/wA="}, None, None),
+    ]  # fmt: skip
+
+
 @ON_ONE_DATABASE
 def test_a_backend_that_is_down_costs_no_attempts(relay_tables, start, backend, redis_client):
     add_numbers(redis_client, "A", [1, 2, 3])

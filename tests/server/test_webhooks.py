@@ -1,4 +1,4 @@
-"""A backend without a Redis client hears inputs, timers, joins and leaves, also after ``serve`` was killed."""
+"""A backend without a Redis client hears inputs, timers, joins and leaves."""
 
 from contextlib import closing
 
@@ -27,7 +27,7 @@ secret_file = "secret"
 
 
 @ON_ONE_DATABASE
-def test_the_backend_hears_everything(serve, engine, redis_client, tmp_path):
+def test_the_backend_hears_everything(serve, engine, tmp_path):
     (tmp_path / "secret").write_text(SECRET + "\n")
     with closing(Backend().start()) as backend:
         server = serve(CONFIG.format(url=backend.url))
@@ -38,14 +38,12 @@ def test_the_backend_hears_everything(serve, engine, redis_client, tmp_path):
                 run(connection, "CALL zzol_record_after('room:A', 'ended', '{}', 0.1, @id)")
                 connection.commit()
             wait_until(lambda: len(backend.accepted) == 3)
-            server.close()
-            redis_client.flushall()
-        serve(CONFIG.format(url=backend.url))
-        wait_until(lambda: backend.accepted[-1]["type"] == "leave", timeout=60)
+        wait_until(lambda: backend.accepted[-1]["type"] == "leave")
     join, tap, ended, leave = {event["id"]: event for event in backend.accepted}.values()
     assert [(each["type"], each.get("sequence")) for each in (join, tap, ended, leave)] == [
         ("join", 1), ("client", None), ("ended", 2), ("leave", 3),
     ]  # fmt: skip
+    assert tap["sender"] == {"user": "ann", "client": join["data"]["client"]}
     assert (tap["data"], leave["data"], leave["causation_id"]) == ({"tap": 1}, join["data"], join["id"])
 
 

@@ -131,8 +131,9 @@ class Visits:
             del self._waiting[change]
 
     async def _end(self) -> None:
-        while self._lease and await self._run(functools.partial(self._store.end, self._lease, self._holder, own=True)):
-            pass
+        more = bool(self._lease)
+        while more:
+            more = await self._run(lambda: self._store.end(self._lease, self._holder, own=True))
 
     async def _run(self, work: Callable[[], T]) -> T:
         # A thread of its own: the heartbeat must not wait for the work of others.

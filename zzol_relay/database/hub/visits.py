@@ -97,7 +97,7 @@ class VisitStore:
                 if joined:
                     if join not in stored and held not in stored:
                         rows |= {join: self._row(join, visit), held: self._row(held, visit)}
-                elif held in stored or rows.pop(held, None):
+                elif held in stored or rows.pop(held, None) is not None:
                     replaced += [stored[held]] if held in stored else []
                     rows[leave] = self._row(leave, visit)
             self._replace(connection, replaced, list(rows.values()))
