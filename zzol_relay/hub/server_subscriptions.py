@@ -39,7 +39,6 @@ Connecting = Callable[[], Awaitable[None]]
 """The rest of a ``connect`` that could not be answered at once."""
 
 _RETRY = 0.25
-_ENVELOPE = 160
 _IN_PUSH = ("recoverable", "positioned", "epoch", "offset", "data")
 
 
@@ -179,8 +178,7 @@ class ServerSubscriptions:
 
         def answer(name: str, result: Reply) -> None:
             nonlocal space
-            size = sum([len(each["data"]) + _ENVELOPE for each in result.get("publications", ())])
-            size += len(result.get("data", b""))
+            size = len(client.codec.encode({"subscribe": result}))
             if size > space:
                 raise _TooLargeError(result)
             space -= size

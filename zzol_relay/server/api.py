@@ -6,7 +6,9 @@ import functools
 import hmac
 import math
 import time
+import urllib.parse
 from collections.abc import Sequence
+from typing import TypeVar
 
 import msgspec
 from prometheus_client import Counter
@@ -14,12 +16,15 @@ from starlette.exceptions import HTTPException
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from zzol_relay.core.log import get_logger
-from zzol_relay.server.calls import BAD_REQUEST, INTERNAL, REQUESTS, Calls, Reply, error_reply, reply_of
+from zzol_relay.server.batch import run_batch
+from zzol_relay.server.calls import BAD_REQUEST, INTERNAL, REQUESTS, Batch, Calls, Reply, error_reply, reply_of
 from zzol_relay.server.config import ServerLimits
 
 __all__ = ["Api"]
 
 _log = get_logger("zzol_relay.server")
+
+T = TypeVar("T", bound=msgspec.Struct)
 
 _CODES = {400: BAD_REQUEST, 401: 101, 404: 104, 413: 106, 429: 111}
 """Centrifugo's error code for each HTTP status."""
@@ -27,13 +32,17 @@ _EMPTY = frozenset((b"null", b"false", b"0", b'""', b"[]", b"{}"))
 _FIELDS = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _LOG_INTERVAL = 10.0
 _PATHS = {f"/api/{method}": method for method in REQUESTS}
+_WITH_400 = ("publish", "broadcast", "presence", "history", "disconnect")
+"""Backends rely on this status. Other calls explain a bad request with 200, since libraries hide the body of a 400."""
+_BATCH_REPLIES = 4
+"""The replies of a batch may be so many times as large as a request."""
 
 
 class Api:
     """The ASGI application of ``POST /api/{method}``. At most ``api_calls`` calls run at once; others get 429."""
 
     def __init__(self, calls: Calls, keys: Sequence[str], limits: ServerLimits) -> None:
-        self._calls = calls
+        self._calls = {name: getattr(calls, name) for name in REQUESTS if name != "batch"}
         self._keys = [key.encode() for key in keys]
         self._limits = limits
         self._running = 0
@@ -51,6 +60,7 @@ class Api:
 
     def authorize(self, scope: Scope) -> None:
         given = next((value.strip() for name, value in scope["headers"] if name == b"x-api-key"), b"")
+        given = given or _older_key(scope)
         if not any(hmac.compare_digest(given, key) for key in self._keys):
             raise HTTPException(401, "the header X-API-Key must have the value of the setting api_key")
 
@@ -71,16 +81,34 @@ class Api:
         await send({"type": "http.response.body", "body": body})
 
     async def _call(self, method: str, receive: Receive) -> Reply:
-        if method not in REQUESTS:
-            raise HTTPException(404, f"the calls are {', '.join(f'/api/{name}' for name in REQUESTS)}")
+        if method == "unknown":
+            raise HTTPException(404, f"the calls are {', '.join(_PATHS)}")
         if self._running >= self._limits.api_calls:
             raise HTTPException(429, "too many calls at once (the limit api_calls); nothing was done, try again")
         self._running += 1
         try:
-            parameters = _decode(await self._body(receive), REQUESTS[method])
-            return await reply_of(getattr(self._calls, method)(parameters))
+            body = await self._body(receive)
+            if method in _WITH_400:
+                return await reply_of(self._calls[method](_decode(body, REQUESTS[method])))
+            return await (self._batch(body) if method == "batch" else self._explained(method, body or b"{}"))
         finally:
             self._running -= 1
+
+    async def _explained(self, method: str, body: bytes | bytearray) -> Reply:
+        if method not in self._calls:
+            return error_reply(_CODES[404], f"the calls are {', '.join(self._calls)}")
+        try:
+            request = _decode(body, REQUESTS[method])
+        except HTTPException as error:
+            return error_reply(BAD_REQUEST, error.detail)
+        return await reply_of(self._calls[method](request))
+
+    async def _batch(self, body: bytearray) -> Reply:
+        """Libraries expect ``replies`` with the status 200, so an error of the whole batch has another."""
+        batch, limits = _decode(body, Batch), self._limits
+        if len(batch.commands) > limits.api_channels:
+            raise HTTPException(413, f"more than {limits.api_channels} commands (the limit api_channels)")
+        return await run_batch(batch, self._explained, _BATCH_REPLIES * limits.api_body)
 
     async def _body(self, receive: Receive) -> bytearray:
         body = bytearray()
@@ -103,7 +131,15 @@ class Api:
             _log.warning("the HTTP API refused a call", extra={"method": method, "code": code})
 
 
-def _decode(body: bytearray, kind: type[msgspec.Struct]) -> msgspec.Struct:
+def _older_key(scope: Scope) -> bytes:
+    """From ``Authorization: apikey KEY`` or ``?api_key=KEY``."""
+    scheme, _, key = next((value for name, value in scope["headers"] if name == b"authorization"), b"").partition(b" ")
+    if scheme.lower() == b"apikey":
+        return bytes(key.strip())
+    return dict(urllib.parse.parse_qsl(scope["query_string"].decode("latin-1"))).get("api_key", "").encode()
+
+
+def _decode(body: bytes | bytearray, kind: type[T]) -> T:
     try:
         # msgspec does not check the encoding of raw values. Browsers close a WebSocket that has invalid UTF-8.
         text = body.decode()

@@ -1,4 +1,4 @@
-"""What the five calls of the HTTP API do. Requests, results and error codes are those of Centrifugo's server API."""
+"""The calls of the HTTP API that publish and read channels. Formats and error codes are those of Centrifugo."""
 
 from __future__ import annotations
 
@@ -16,9 +16,20 @@ from zzol_relay.core.errors import BrokerError, InvalidEventError, UnknownStream
 from zzol_relay.core.events import MAX_TYPE, Event, validate_channel, validate_name
 from zzol_relay.core.log import get_logger
 from zzol_relay.hub import Hub, RefusedError
+from zzol_relay.server.client_calls import CLIENT_REQUESTS, ClientCalls, Position
 from zzol_relay.server.config import Config
 
-__all__ = ["BAD_REQUEST", "INTERNAL", "REQUESTS", "Calls", "Reply", "error_reply", "reply_of"]
+__all__ = [
+    "BAD_REQUEST",
+    "INTERNAL",
+    "LIMIT_EXCEEDED",
+    "REQUESTS",
+    "Batch",
+    "Calls",
+    "Reply",
+    "error_reply",
+    "reply_of",
+]
 
 _log = get_logger("zzol_relay.server")
 
@@ -69,11 +80,6 @@ class Presence(msgspec.Struct):
     channel: str
 
 
-class Position(msgspec.Struct):
-    offset: Annotated[int, Meta(ge=0, lt=1 << 53)] = 0
-    epoch: str = ""
-
-
 class History(msgspec.Struct):
     channel: str
     limit: Annotated[int, Meta(ge=-1)] = 0
@@ -81,16 +87,9 @@ class History(msgspec.Struct):
     reverse: bool = False
 
 
-class Close(msgspec.Struct):
-    code: Annotated[int, Meta(ge=3000, le=4999)] = 3503
-    # A close frame has room for 123 bytes.
-    reason: Annotated[str, Meta(pattern=r"\A[ -~]{0,123}\Z")] = "force disconnect"
-
-
-class Disconnect(msgspec.Struct):
-    user: str = ""
-    client: str | None = None
-    disconnect: Close | None = None
+class Batch(msgspec.Struct):
+    commands: list[dict[str, msgspec.Raw]]
+    parallel: bool | None = None
 
 
 REQUESTS: dict[str, type[msgspec.Struct]] = {
@@ -98,12 +97,16 @@ REQUESTS: dict[str, type[msgspec.Struct]] = {
     "broadcast": Broadcast,
     "presence": Presence,
     "history": History,
-    "disconnect": Disconnect,
+    **CLIENT_REQUESTS,
+    "batch": Batch,
 }
-"""The request of each method of ``Calls``."""
+"""The request of each method of ``Calls``, and of a batch of them."""
 
 
 def error_reply(code: int, message: str) -> Reply:
+    if code == UNKNOWN_CHANNEL:
+        # Libraries compare this text.
+        return {"error": {"code": code, "message": "unknown channel", "detail": message}}
     return {"error": {"code": code, "message": message}}
 
 
@@ -121,10 +124,9 @@ async def reply_of(call: Awaitable[Reply]) -> Reply:
         return error_reply(INTERNAL, str(error))
 
 
-class Calls:
+class Calls(ClientCalls):
     def __init__(self, relay: Relay, hub: Hub, config: Config) -> None:
-        self._relay = relay
-        self._hub = hub
+        super().__init__(relay, hub, config)
         self._streams = config.streams
         self._limits = config.limits
         settings = relay.settings
@@ -152,15 +154,6 @@ class Calls:
         channel = self._channel(request.channel)
         since = (request.since.offset, request.since.epoch) if request.since is not None else None
         return await self._hub.history(channel, limit=request.limit, since=since, reverse=request.reverse)
-
-    async def disconnect(self, request: Disconnect) -> Reply:
-        if not request.user and not request.client:
-            raise RefusedError("name a user or a client", code=BAD_REQUEST)
-        close = request.disconnect or Close()
-        await self._hub.disconnect(
-            user=request.user or None, client=request.client or None, code=close.code, reason=close.reason
-        )
-        return {}
 
     async def _publish(self, name: str, message: Message, data: JsonText | bytes) -> Reply:
         channel = self._channel(name)

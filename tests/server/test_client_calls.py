@@ -1,0 +1,160 @@
+"""The calls that look at clients and give orders, with Centrifugo's library ``cent``."""
+
+import json
+import re
+import time
+
+import cent
+import pytest
+import requests
+from websockets.exceptions import ConnectionClosed
+
+from tests.support.procedures import commit_one
+from tests.support.server import API_KEY, KEYS, Server, token
+from tests.support.waiting import wait_until
+from zzol_relay.embedded import RedisServer, sqlite_url
+
+CONFIG = """
+redis_timeout = 20
+limits = {api_channels = 4, api_body = 100000, kick_wait = 60}
+[streams]
+room = {shards = 2, subscribe = "user"}
+user = {personal = true}
+audit = {subscribe = "nobody"}
+"""
+
+
+@pytest.fixture(scope="session")
+def _database_kind():
+    return "mariadb"
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    home = tmp_path_factory.mktemp("serve")
+    (home / "relay.toml").write_text(CONFIG)
+    with RedisServer() as redis:
+        env = {"ZZOL_DATABASE_URL": sqlite_url(home), "ZZOL_REDIS_URL": redis.url, **KEYS}
+        with Server("--migrate", "-c", str(home / "relay.toml"), **env) as server:
+            yield server
+            assert not [line for line in server.lines if "Traceback" in line or API_KEY in line], server.lines
+
+
+@pytest.fixture
+def api(server):
+    with cent.Client(f"{server.url}/api", API_KEY, timeout=30) as client:
+        yield client
+
+
+def push(client, kind):
+    return json.loads(client._line(f'"{kind}":'))["push"]
+
+
+def test_subscribe_look_and_unsubscribe(server, api):
+    with server.client(token("ann")) as ann, server.client(token("ann")), server.client(token("bob"), "room:2"):
+        api.subscribe(cent.SubscribeRequest(user="ann", channel="room:1", data={"seat": 1}, info="red"))
+        assert push(ann, "subscribe")["subscribe"]["data"] == {"seat": 1}
+        for channel in ("room:1", "user:#ann"):
+            api.publish(cent.PublishRequest(channel=channel, data=1))
+            assert push(ann, "pub")["channel"] == channel
+
+        def stats():
+            found = api.presence_stats(cent.PresenceStatsRequest(channel="room:1"))
+            return found.num_clients, found.num_users
+
+        def channels(pattern=None):
+            found = api.channels(cent.ChannelsRequest(pattern=pattern))
+            return {name: each.num_clients for name, each in found.channels.items()}, found.truncated
+
+        def nodes():
+            found = api.info(cent.InfoRequest()).nodes
+            return [(each.num_clients, each.num_users, each.num_subs, each.num_channels) for each in found]
+
+        wait_until(lambda: stats() == (2, 1) and channels("room:*") == ({"room:1": 2, "room:2": 1}, False), 30)
+        wait_until(lambda: nodes() == [(3, 2, 6, 4)], 30)
+        assert "subscribe" in ann.ask("subscribe", channel="room:3")
+        wait_until(lambda: channels()[1], 30)
+        assert len(channels()[0]) == 4
+        api.unsubscribe(cent.UnsubscribeRequest(user="ann", channel="room:1"))
+        assert push(ann, "unsubscribe")["unsubscribe"]["code"] == 2000
+
+
+def test_whitelist_and_refresh(server, api):
+    with server.client(token("eve")) as old, server.client(token("eve")) as new:
+        keep = new.ask("refresh", token=token("eve"))["refresh"]["client"]
+        api.disconnect(cent.DisconnectRequest(user="eve", whitelist=[keep]))
+        with pytest.raises(ConnectionClosed, match="3503"):
+            old.publication()
+        api.refresh(cent.RefreshRequest(user="eve", expire_at=int(time.time()) + 600))
+        api.refresh(cent.RefreshRequest(user="eve", expired=True))
+        with pytest.raises(ConnectionClosed, match="3005"):
+            new.publication()
+
+
+@pytest.mark.parametrize("parallel", [False, True])
+def test_batch(server, api, parallel):
+    channel = f"room:batch-{parallel}"
+    calls = [cent.PublishRequest(channel=channel, data=n) for n in range(3)]
+    calls.append(cent.BroadcastRequest(channels=[channel], data=3))
+    *published, broadcast = api.batch(cent.BatchRequest(requests=calls, parallel=parallel)).replies
+    assert len({each.offset for each in (*published, broadcast.responses[0].result)}) == 4
+    history = [each.data for each in api.history(cent.HistoryRequest(channel=channel, limit=9)).publications]
+    assert (sorted(history) if parallel else history) == [0, 1, 2, 3]
+    commands = [{"publish": {"channel": channel}}, {"batch": {}}, {}, {"info": {}, "publish": None}]
+    replies = server.post("batch", {"commands": commands, "parallel": parallel}).json()["replies"]
+    assert [each["error"]["code"] for each in replies[:3]] == [107, 104, 107]
+    assert replies[3]["info"]["nodes"]
+
+
+def test_a_batch_is_bounded(server):
+    assert server.post("batch", {"commands": [{"info": {}}] * 5}).status_code == 413
+    for _ in range(3):
+        server.post("publish", {"channel": "room:big", "data": "x" * 80_000})
+    replies = server.post("batch", {"commands": [{"history": {"channel": "room:big", "limit": -1}}] * 4}).json()
+    assert [each.get("error", {}).get("code") for each in replies["replies"]] == [None, None, 106, 106]
+
+
+@pytest.mark.parametrize(
+    ("call", "code", "text"),
+    [
+        (cent.PublishRequest(channel="nope:1", data=1), 102, "^unknown channel$"),
+        (cent.SubscribeRequest(user="ann", channel="nope:1"), 102, "^unknown channel$"),
+        (cent.SubscribeRequest(user="", channel="room:1"), 107, "name a user"),
+        (cent.SubscribeRequest(user="ann", channel="room:1", session="s"), 107, "'session' is not supported"),
+        (cent.SubscribeRequest(user="ann", channel="audit:1"), 103, "nobody"),
+        (cent.SubscribeRequest(user="ann", channel="user:#bob"), 103, "personal"),
+        (cent.BlockUserRequest(user="ann", expire_at=600), 107, "future"),
+        (cent.HistoryRemoveRequest(channel="room:1"), 108, "cannot be removed"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_the_library_shows_the_explanation(api, call, code, text):
+    with pytest.raises(cent.CentApiResponseError) as raised:
+        api._send(call)
+    assert raised.value.code == code
+    assert re.search(text, raised.value.message)
+
+
+def test_older_ways_to_pass_the_key(server):
+    def status(query="", **headers):
+        return requests.post(f"{server.url}/api/info{query}", headers=headers, timeout=30).status_code
+
+    assert [status(Authorization=f"apikey {API_KEY}"), status(f"?api_key={API_KEY}")] == [200, 200]
+    assert [status(Authorization=f"Bearer {API_KEY}"), status("?api_key=x"), status()] == [401] * 3
+
+
+def test_a_kick_follows_its_event_and_holds_through_a_restart(serve, engine):
+    server = serve(CONFIG)
+    with server.client(token("eve"), "room:A") as eve, cent.Client(f"{server.url}/api", API_KEY, timeout=30) as api:
+        commit_one(engine.url, "room:A", '"out"')
+        api.block_user(cent.BlockUserRequest(user="eve"))
+        assert '"out"' in eve.publication()
+        with pytest.raises(ConnectionClosed, match=r"3503.*blocked"):
+            eve.publication()
+    server.close()
+    server = serve(CONFIG)
+    with pytest.raises(ConnectionClosed, match=r"3503.*blocked"), server.client(token("eve")):
+        pass
+    assert server.post("unblock_user", {"user": "eve"}).json() == {"result": {}}
+    with server.client(token("eve"), "room:A"):
+        pass
