@@ -133,12 +133,19 @@ class _Crowd:
         self._chance = random.Random(1)
         self._refusals = 0
 
-    async def join(self, count: int, at_once: int = _AT_ONCE) -> tuple[float, int]:
-        """Connect players until there are so many. Returns the seconds that it took, and the failed attempts."""
-        began, self._refusals = time.monotonic(), 0
-        for first in range(len(self._players), count, at_once):
-            self._players += await asyncio.gather(*map(self._connect, range(first, min(count, first + at_once))))
-        return time.monotonic() - began, self._refusals
+    async def join(self, count: int) -> None:
+        """Connect players until there are so many."""
+        for first in range(len(self._players), count, _AT_ONCE):
+            self._players += await asyncio.gather(*map(self._connect, range(first, min(count, first + _AT_ONCE))))
+
+    async def storm(self, count: int, patience: float) -> tuple[float, int, int]:
+        """Connect so many at once. Returns the seconds that it took, the failed attempts, and how many are not in."""
+        began = time.monotonic()
+        tasks = [asyncio.create_task(self._connect(number)) for number in range(count)]
+        _, outside = await asyncio.wait(tasks, timeout=patience)
+        for task in outside:
+            task.cancel()
+        return time.monotonic() - began, self._refusals, len(outside)
 
     async def _connect(self, number: int) -> _Player:
         """Try again with a growing pause, as the SDKs do."""
@@ -166,7 +173,8 @@ class _Crowd:
                     await asyncio.sleep(max(wait, 0.001))
                 elif len(taps.sent) % 32 == 0:
                     await asyncio.sleep(0)
-                now = time.monotonic()
+                # The loop's timers may also be early. A tap from before the beginning would not be counted.
+                now = max(time.monotonic(), began + 1e-6)
                 taps.sent.append(now if now - due < _TIMER_STEP else due)
                 self._chance.choice(players).tap(taps.sent[-1])
         deadline = time.monotonic() + patience

@@ -53,7 +53,8 @@ Figures = dict[str, float]
 class Plan:
     """``rate`` is the taps a second at which CPU is measured, for ``seconds`` in each turn. Latency is measured for
     half as long at each of the ``rates``. ``lead`` are the seconds before each measurement, and ``warm_up`` those
-    before the first: Node.js compiles its code meanwhile. ``storm`` clients connect at once."""
+    before the first: Node.js compiles its code meanwhile. ``storm`` clients connect at once, and try for
+    ``storm_seconds``."""
 
     rate: int
     rates: tuple[int, ...]
@@ -62,10 +63,11 @@ class Plan:
     warm_up: float
     most_players: int
     storm: int
+    storm_seconds: float
 
 
-FULL = Plan(1000, (*range(1000, 6000, 500), *range(6000, 30_000, 1000)), 2.0, 0.25, 5.0, 5000, 10_000)
-QUICK = Plan(100, (100,), 0.3, 0.05, 0.05, 50, 20)
+FULL = Plan(1000, (*range(1000, 6000, 500), *range(6000, 30_000, 1000)), 2.0, 0.25, 5.0, 5000, 10_000, 45.0)
+QUICK = Plan(100, (100,), 0.3, 0.05, 0.05, 50, 20, 1.0)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

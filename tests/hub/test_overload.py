@@ -1,6 +1,10 @@
 """What clients and operators see of an overload. tests/hub/test_overload_gate.py has when it begins and ends."""
 
 import asyncio
+import contextlib
+import itertools
+import socket
+from collections import Counter
 
 import pytest
 from websockets.exceptions import InvalidStatus
@@ -9,7 +13,12 @@ from tests.support.hub import add
 from tests.support.overload import ROOMY, flooded
 from tests.support.waiting import until
 from zzol_relay.hub import Forward
+from zzol_relay.server.listener import Listener
 
+HANDSHAKE = (
+    b"GET /connection/websocket HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+    b"Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\nSec-WebSocket-Version: 13\r\n\r\n"
+)
 OVERLOADED = {"code": 100, "message": "the server is overloaded; try again", "temporary": True}
 
 
@@ -62,3 +71,31 @@ async def test_the_hub_knows_when_its_reader_is_behind(serve, redis_client):
     add(redis_client, "A", *range(1200))
     await peer.has(*range(1200))
     assert (behind[0], behind[-1]) == (True, False)
+
+
+async def test_serve_lets_a_crowd_in_over_several_turns_and_refuses_the_rest(serve, monkeypatch):
+    monkeypatch.setattr("zzol_relay.server.handshakes._MAX_WAITING", 20)
+    server, loop = await serve(), asyncio.get_running_loop()
+    listener = Listener(None, server.hub, http_timeout=600, local_pages=False)
+    with contextlib.ExitStack() as stack:
+        bound = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        serving = asyncio.create_task(listener.serve([bound]))
+        crowd = [stack.enter_context(socket.create_connection(bound.getsockname())) for _ in range(40)]
+        await until(lambda: len(listener.server_state.connections) == 40)
+        for each in crowd:
+            each.sendall(HANDSHAKE)
+            each.setblocking(False)
+        counts = [0]
+        async with asyncio.timeout(30):
+            while counts[-1] < 28:
+                await asyncio.sleep(0)
+                counts.append(len(server.hub))
+        assert max(after - before for before, after in itertools.pairwise(counts)) == 8
+        statuses = [(await loop.sock_recv(each, 1000))[9:12] for each in crowd]
+        assert Counter(statuses) == {b"101": 28, b"503": 12}
+        assert (server.refused(), server.hub._overload.is_recent) == (["overload"] * 12, True)
+        for each in crowd:
+            each.close()
+        await until(lambda: not len(server.hub))
+        listener.should_exit = True
+        await serving

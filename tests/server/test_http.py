@@ -13,7 +13,7 @@ from zzol_relay.server.listener import Listener
 
 
 class NoHub:
-    websocket_options = None
+    websocket_options = _note_overload = None
 
 
 @pytest.fixture

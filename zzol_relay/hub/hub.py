@@ -234,6 +234,11 @@ class Hub:
         self._refused(reason)
         return status.value, text
 
+    def _note_overload(self) -> None:
+        """The web server has refused a handshake without asking ``admission``."""
+        self._overload.refuse()
+        self._refused("overload")
+
     def _refused(self, reason: str) -> None:
         self._observe(HubRefused(reason))
 

@@ -183,19 +183,20 @@ class Overload:
     def takes_input(self, client: str) -> bool:
         if self._timer is None:
             self._begin_period(time.monotonic(), self.work_clock())
-        return self._gate.takes_input(client) or self._refuse()
+        return self._gate.takes_input(client) or self.refuse()
 
     def takes_connection(self) -> bool:
         if self._timer is None:
             self._begin_period(time.monotonic(), self.work_clock())
-        return self._gate.takes_connection() or self._refuse()
+        return self._gate.takes_connection() or self.refuse()
 
     def stop(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._gate, self._timer = Gate(self._max_delay), None
 
-    def _refuse(self) -> bool:
+    def refuse(self) -> bool:
+        """Note a refusal. Returns False."""
         if not self.is_recent:
             _log.warning("the hub is overloaded, and refuses some inputs and new connections; add servers")
         self._refused_at = time.monotonic()

@@ -4,7 +4,7 @@ It is a program, not a library: nothing here is public API.
 
 1. ``run``: makes the parts, starts them, and stops them in order.
 2. ``config``: its streams, limits and keys. ``schema``: its tables.
-3. ``listener``: one port for WebSockets and HTTP.
+3. ``listener``: one port for WebSockets and HTTP. ``handshakes``: lets a crowd in step by step.
 4. ``api``: checks a request of the HTTP API. ``calls``: carries it out.
 5. ``dev``: what ``--dev`` adds.
 """

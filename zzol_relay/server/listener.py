@@ -30,6 +30,7 @@ from websockets.server import ServerProtocol
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.log import get_logger
 from zzol_relay.hub import Hub
+from zzol_relay.server.handshakes import PER_TURN, Handshakes
 
 __all__ = ["SOCKET_PATH", "Listener", "listen"]
 
@@ -43,7 +44,6 @@ _LOG_INTERVAL = 10.0
 _KEEP_ALIVE = 75
 """Longer than the 60 s of most load balancers, so that they do not send a call into a closing connection."""
 _MAX_HEAD = 64 * 1024
-_ACCEPTS_PER_TURN = 8
 
 
 def listen(host: str, port: int) -> socket.socket:
@@ -59,7 +59,7 @@ class Listener(uvicorn.Server):
     def __init__(self, app: ASGIApp, hub: Hub, *, http_timeout: float, local_pages: bool) -> None:
         config = uvicorn.Config(
             app,
-            http=cast("Any", functools.partial(_Http, http_timeout)),
+            http=cast("Any", functools.partial(_Http, http_timeout, Handshakes(hub._note_overload))),
             ws=cast("Any", _WebSockets(hub, local_pages).connection),
             lifespan="off", log_config=None, access_log=False, server_header=False,
             timeout_keep_alive=_KEEP_ALIVE, timeout_graceful_shutdown=3,
@@ -70,7 +70,7 @@ class Listener(uvicorn.Server):
         # In each turn, uvloop accepts one connection from each socket. In the long turns of an overload, calls and
         # probes would wait for seconds behind the clients that are to be refused.
         with contextlib.ExitStack() as stack:
-            copies = [stack.enter_context(each.dup()) for each in sockets or () for _ in range(_ACCEPTS_PER_TURN - 1)]
+            copies = [stack.enter_context(each.dup()) for each in sockets or () for _ in range(PER_TURN - 1)]
             await super().serve(sockets and sockets + copies)
 
     @contextlib.contextmanager
@@ -87,8 +87,9 @@ class _Http(HttpToolsProtocol):
     line feed ends a header, as in scripts that write requests by hand, but not the size of a chunk.
     """
 
-    def __init__(self, timeout: float, **options: Any) -> None:
+    def __init__(self, timeout: float, handshakes: Handshakes, **options: Any) -> None:
         super().__init__(**options)
+        self._handshakes = handshakes
         self._timeout = timeout
         self._deadline: asyncio.TimerHandle | None = None
         self._incomplete = True
@@ -127,7 +128,7 @@ class _Http(HttpToolsProtocol):
         except httptools.HttpParserUpgrade as upgrade:
             if self._should_upgrade():
                 self._incomplete = False
-                self.handle_websocket_upgrade()
+                self._handshakes.add(self.transport, self.handle_websocket_upgrade)
                 return b""
             method, version = self.parser.get_method(), self.parser.get_http_version().encode()
             if method == b"CONNECT":
