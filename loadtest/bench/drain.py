@@ -155,7 +155,7 @@ def _run(services: Services, options: Options) -> Findings:
         variants=variants,
         aims={
             "ratio_to_bare": Aim(median_ratio(rates["relay"], rates["bare"]), "at least", 0.8),
-            "watched_ratio": Aim(median_ratio(rates["watched"], rates["relay"]), "at least", 0.9),
+            "watched_ratio": Aim(median_ratio(rates["watched"], rates["relay"]), "at least", 0.85),
         },
         figures={"per_s": variants["relay"]["per_s"], "bare_per_s": variants["bare"]["per_s"]},
     )

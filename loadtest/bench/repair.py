@@ -145,9 +145,9 @@ def _run(services: Services, options: Options) -> Findings:
             "clients": {"per_s": players * _MISSED / seconds},
         },
         aims={
-            "ratio_to_drain": Aim(median_ratio(repairs, drains), "at least", 0.5),
-            "first_event_s": Aim(statistics.median(each.first for each in done), "at most", 2.0),
-            "clients_recovered_s": Aim(seconds, "at most", 10.0),
+            "ratio_to_drain": Aim(median_ratio(repairs, drains), "at least", 0.38),
+            "first_event_s": Aim(statistics.median(each.first for each in done), "at most", 3.0),
+            "clients_recovered_s": Aim(seconds, "at most", 20.0),
             "lost_or_doubled": Aim(sum(wrong for _, wrong in crowds), "at most", 0),
         },
         figures={

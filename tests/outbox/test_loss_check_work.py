@@ -6,10 +6,11 @@ import pytest
 
 from tests.outbox.test_repair import deploy, without_info  # noqa: F401
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.outbox import KEY, execute
+from tests.support.outbox import KEY, column, execute
 from tests.support.streams import entries
-from zzol_relay.core.shard_state import Cursor, PublishedEntry
-from zzol_relay.database.outbox.losses.verification import Marking
+from zzol_relay.core.shard_state import BEGINNING, Cursor, PublishedEntry
+from zzol_relay.database.outbox.losses.repair import RepairStore
+from zzol_relay.database.outbox.losses.verification import Marking, VerificationStore
 from zzol_relay.outbox import known_markings, loss_check
 from zzol_relay.streams.outbox.verification import Verifier
 
@@ -132,6 +133,18 @@ def test_a_round_that_could_not_save_leaves_its_rows_to_the_second_pass(here, lo
     let_all_markings_commit(monkeypatch)
     here.worker.run_once()
     assert len(looked_up) == 5
+
+
+def test_a_row_that_has_got_another_entry_is_not_sent_again(here):
+    here.publish("A", 2)
+    database = here.worker._process.database
+    ((_, one, two),) = VerificationStore(database).published(Cursor(BEGINNING), database.now())
+    # It has the entry of another lost row, because Redis may use a lost id again.
+    execute(
+        here.engine, "UPDATE zzol_outbox_event SET stream_entry_id = :id WHERE id = :row", id=one.entry_id, row=two.id
+    )
+    assert RepairStore(database).send_again(KEY, [one, two]) == 1
+    assert column(here.engine, "SELECT id FROM zzol_outbox_event WHERE status = 'PENDING'") == [one.id]
 
 
 def test_known_markings_are_bounded(monkeypatch):

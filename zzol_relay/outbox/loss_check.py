@@ -33,7 +33,7 @@ from zzol_relay.core.shard_state import (
 )
 from zzol_relay.database.app.layouts import Layout, LayoutStore
 from zzol_relay.database.outbox.losses.reports import LossStore
-from zzol_relay.database.outbox.losses.verification import SLOWEST_MARKING, Marking, VerificationStore
+from zzol_relay.database.outbox.losses.verification import PAGE, SLOWEST_MARKING, Marking, VerificationStore
 from zzol_relay.outbox.delivery import DeliveryResult
 from zzol_relay.outbox.known_markings import KnownMarkings
 from zzol_relay.outbox.repair import Repair
@@ -48,6 +48,8 @@ _USUAL_MARKING = timedelta(seconds=1)
 """Younger rows wait for the next round, because markings from before them may not have committed yet."""
 _PAGES = 20
 """A round saves its progress after so many pages of new rows or markings."""
+_SEARCH_PAGE = 4 * PAGE
+"""Rows in one step of a search. Each shard with a loss among them takes queries and a commit of its own."""
 _LEAST_SAVING = 20
 """A batch is noted if that saves so many lookups. Noting it takes a query."""
 _CLOCK_STEP = timedelta(minutes=1)
@@ -266,8 +268,9 @@ class _Round:
     def _look_up_rows(self, cursor: Cursor, until: datetime) -> Iterator[list[Marking]]:
         for page in self._check.store.published(cursor, until):
             sound = self._sound_shards(page)
-            for key, missing in self._missing(sound, page).items():
-                self._plan_search(sound[key], min(row.cursor.at for row, _ in missing))
+            for key, absent in self._absent(sound, page).items():
+                if owed := [row.cursor.at for row, _ in absent if self._owes(row)]:
+                    self._plan_search(sound[key], min(owed))
             by_time = itertools.groupby(page, lambda row: row.marked_at)
             yield [Marking.of(datetime.fromisoformat(at), [row.id for row in rows]) for at, rows in by_time]
 
@@ -286,11 +289,12 @@ class _Round:
         if not shards:
             return
         since = Cursor(min(shard.search_from or datetime.max for shard in shards.values()))
-        for page in self._check.store.published(since, self._progress.now):
+        for page in self._check.store.published(since, self._progress.now, _SEARCH_PAGE):
             rows = [row for row in page if row.stream_key in shards and self._owes(row)]
-            lost = self._missing(shards, rows)
+            lost = self._absent(shards, rows)
             for key, missing in lost.items():
-                self._repair.take(key, missing, knows_shard=shards[key].is_known)
+                for start in range(0, len(missing), PAGE):
+                    self._repair.take(key, missing[start : start + PAGE], knows_shard=shards[key].is_known)
             _bound_losses(shards, page, {row.id for missing in lost.values() for row, _ in missing})
             if not self._may_continue():
                 for shard in shards.values():
@@ -301,13 +305,13 @@ class _Round:
             shard.search_from = None
             self._report(shard)
 
-    def _missing(
+    def _absent(
         self, shards: Mapping[str, _Shard], rows: Iterable[PublishedEntry]
     ) -> dict[str, list[tuple[PublishedEntry, bool]]]:
-        """By shard, those of the rows that it owes and lacks, each with whether it may have been trimmed."""
+        """By shard, those of the rows that it lacks, each with whether it may have been trimmed."""
         missing: dict[str, list[tuple[PublishedEntry, bool]]] = {}
         for row, letter in self._letters(shards, rows):
-            if letter not in "PT" and self._owes(row):
+            if letter not in "PT":
                 missing.setdefault(row.stream_key, []).append((row, letter == "O"))
         return missing
 

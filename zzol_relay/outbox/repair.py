@@ -71,8 +71,8 @@ class Repair:
         if not lost:
             return
         loss, stream = self._losses.setdefault(key, ShardLoss(lost[0].row.entry_id)), logical_stream(key)
-        loss.oldest = min(loss.oldest, *(event.row.entry_id for event in lost), key=entry_order)
-        loss.newest = later(loss.newest, *(event.row.entry_id for event in lost))
+        in_order = sorted((event.row.entry_id for event in lost), key=entry_order)
+        loss.oldest, loss.newest = min(loss.oldest, in_order[0], key=entry_order), later(loss.newest, in_order[-1])
         self._bytes[stream] += sum(event.size + _ENVELOPE for event in lost)
         if loss.left_since is not None:
             return

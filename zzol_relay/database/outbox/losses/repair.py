@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import uuid
 from collections.abc import Collection, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import orjson
-from sqlalchemy import Connection, Select, case, func, select, update
+from sqlalchemy import Connection, case, func, select, update
 
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.shard_state import PublishedEntry
@@ -53,7 +52,7 @@ class RepairStore:
         found = self._db.read("repair", self._db.tables.by_id(select(fields).where(c.id.in_(by_id))))
         # Each whole id ends with a space.
         return [
-            MissingEvent(by_id[id_], str(uuid.UUID(event_id)), channel, sequence, replays, size, former)
+            MissingEvent(by_id[id_], _with_hyphens(event_id.lower()), channel, sequence, replays, size, former)
             for id_, event_id, ids, channel, sequence, replays, size in (orjson.loads(text) for (text,) in found)
             for former in [(ids or "").split(" ")[:-1]]
         ]
@@ -65,7 +64,6 @@ class RepairStore:
     def send_again(self, stream_key: str, rows: Collection[PublishedEntry]) -> int:
         """Put rows of a shard at the front of the queue, unless they have got another entry. Returns how many."""
         c, shard = self._t.c, self._db.tables.shard
-        entries = {row.id: row.entry_id for row in rows}
         # Readers recognise an event by any entry that it has had. If they do not all fit, the oldest go.
         former = c.stream_entry_id + " " + func.coalesce(c.former_entry_ids, "")
         values = {
@@ -74,17 +72,23 @@ class RepairStore:
             "former_entry_ids": func.substr(former, 1, c.former_entry_ids.type.length),  # type: ignore[attr-defined]
             "retry_count": 0,
         }
-        published = c.status == Status.PUBLISHED.value
-        locked: Select[Any] = self._db.tables.by_id(select(c.id, c.stream_entry_id).where(c.id.in_(entries), published))
+        change = update_by_id(self._t).where(
+            c.id.in_([row.id for row in rows]),
+            c.status == Status.PUBLISHED.value,
+            (c.stream_entry_id + " ").concat(c.id).in_([f"{row.entry_id} {row.id}" for row in rows]),
+        )
 
         def work(connection: Connection) -> int:
-            ids = [id_ for id_, entry in connection.execute(locked.with_for_update()) if entry == entries[id_]]
-            if ids:
-                connection.execute(update_by_id(self._t).where(c.id.in_(ids), published).values(values))
+            if count := connection.execute(change.values(values)).rowcount:
                 before = case((shard.c.repaired_at > from_now(-_SAME_REPAIR), shard.c.repaired), else_=0)
                 # In this order: MySQL gives a later assignment the new value of an earlier one.
                 counted = update(shard).where(shard.c.stream_key == stream_key)
-                connection.execute(counted.ordered_values(("repaired", before + len(ids)), ("repaired_at", utc_now())))
-            return len(ids)
+                connection.execute(counted.ordered_values(("repaired", before + count), ("repaired_at", utc_now())))
+            return count
 
         return self._db.run("repair", work)
+
+
+def _with_hyphens(digits: str) -> str:
+    """Faster than the way through ``uuid.UUID``."""
+    return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"

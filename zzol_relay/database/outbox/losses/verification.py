@@ -108,7 +108,7 @@ class VerificationStore:
             (t.c.due_at > bindparam("at")) | (t.c.id > bindparam("row_id")),
             t.c.due_at <= bindparam("until"),
         )
-        self._page = database.tables.by_due(select(fields).where(*between)).limit(PAGE)
+        self._rows = database.tables.by_due(select(fields).where(*between))
         tally = func.json_array(t.c.due_at, func.count(), func.sum(t.c.id), func.max(t.c.id))
         by_time = database.tables.by_due(select(tally).where(*between)).group_by(t.c.due_at)
         self._markings = by_time.order_by(None).order_by(t.c.due_at).limit(_MARKINGS)
@@ -121,13 +121,13 @@ class VerificationStore:
     def read(self) -> Progress:
         return self._db.run("loss_check", lambda connection: read_progress(connection, self._db))
 
-    def published(self, after: Cursor, until: datetime) -> Iterator[list[PublishedEntry]]:
+    def published(self, after: Cursor, until: datetime, size: int = PAGE) -> Iterator[list[PublishedEntry]]:
         """The rows that were marked behind ``after`` and up to ``until``, in pages that are not empty."""
         while after.at <= until:
-            page = [PublishedEntry(*fields) for fields in self._read_between(self._page, after, until)]
+            page = [PublishedEntry(*fields) for fields in self._read_between(self._rows.limit(size), after, until)]
             if page:
                 yield page
-            if len(page) < PAGE:
+            if len(page) < size:
                 return
             after = page[-1].cursor
 
