@@ -242,12 +242,16 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """``zzol-relay serve`` checks the clients' tokens with it: a secret of at least 32 bytes, or a public key (PEM)."""
     second_token_key: Secret = ""
     """It is accepted too, while you change ``token_key``."""
+    token_jwks_url: str = ""
+    """``zzol-relay serve`` also checks tokens with the public keys at this URL (a JSON Web Key Set)."""
     token_audience: str = ""
     """If you set it, ``zzol-relay serve`` accepts only tokens that have it in ``aud``."""
     token_issuer: str = ""
     """If you set it, ``zzol-relay serve`` accepts only tokens that have it as ``iss``."""
     token_leeway: SecondsOrZero = 5.0
     """The clock of the service that signs tokens may differ by this much."""
+    backend_secret: Secret = ""
+    """``zzol-relay serve`` sends it with each call to your backend (``X-Zzol-Secret``). At least 20 characters."""
 
     database_pool: Count = 4
     """How many database connections the relay may use. They are separate from your engine's. The wake query, a
@@ -312,6 +316,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         shown = {name: getattr(self, name) for name in self.__struct_fields__}
         shown["database_url"] = mask_value(self.database_url)
         shown["redis_url"] = mask_value(self.redis_url)
+        shown["token_jwks_url"] = mask_value(self.token_jwks_url)
         shown |= {name: "***" for name in SECRETS if shown[name]}
         return f"Settings({', '.join(f'{name}={value!r}' for name, value in shown.items())})"
 

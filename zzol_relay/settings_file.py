@@ -25,6 +25,7 @@ OF_THE_SERVER = (
     "default_stream",
     "streams",
     "webhooks",
+    "backend",
     "limits",
 )
 """What the file may have beside settings. ``server.config`` reads these."""

@@ -28,6 +28,7 @@ from zzol_relay.core.values import read
 from zzol_relay.database.app.instances import Failing
 from zzol_relay.database.operations.statistics import Backlog, StatisticsStore
 from zzol_relay.database.outbox.positions import Position, read_position
+from zzol_relay.hub.backend import Backend
 from zzol_relay.hub.callbacks import Callbacks, OnPublish, OnRpc, OnSend, OnSnapshot, OnSubscribe, OnUnsubscribe
 from zzol_relay.hub.forwarding import Forward
 from zzol_relay.hub.hub import Hub
@@ -328,6 +329,7 @@ class Relay:
         publish: OnPublish | Forward | None = None,
         rpc: OnRpc | None = None,
         send: OnSend | None = None,
+        backend: Backend | None = None,
         render: Render | None = None,
         presence: bool = False,
         binary: bool = False,
@@ -343,6 +345,9 @@ class Relay:
         stream's name, such as ``lobby``, belongs to ``default_stream``. With ``binary``, clients may send any bytes:
         the callbacks get all data as ``bytes``, and may answer with any.
 
+        ``backend`` names the URLs at which a backend decides over HTTP. If it decides who connects, ``tokens=None``
+        lets nobody else in.
+
         The callbacks run on the event loop. Raise ``RefusedError`` in them to refuse a command.
 
         - ``subscribe(member)`` returns whether it may enter. The default is ``member.granted``: a token allows it.
@@ -355,9 +360,10 @@ class Relay:
         - ``render(entry)`` returns the JSON that clients get instead of the event's data, or None. It cannot be async.
         """
         return self._process.realtime.hub(
-            ClientAuthenticator(tokens, anonymous, streams),
+            ClientAuthenticator(tokens, anonymous, streams, backend is not None and backend.connect is not None),
             Callbacks(subscribe, snapshot, unsubscribe, publish, rpc, render, send),
             origins=origins,
+            backend=backend,
             rules=Rulebook(streams, rules or {}, default_stream, presence=presence, binary=binary),
             limits=limits or Limits(),
             name=self.name,

@@ -21,7 +21,7 @@ from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.server_requirements import Check
 from zzol_relay.operations.formatting import format_duration
 from zzol_relay.server import schema
-from zzol_relay.server.config import Config, api_keys, has_dashboard, load_config, tokens_of
+from zzol_relay.server.config import Config, api_keys, backend_of, client_tokens, has_dashboard, load_config
 from zzol_relay.settings import Settings, server_variables
 from zzol_relay.settings_file import load_settings, read_file
 
@@ -104,7 +104,8 @@ def _validate(settings: Settings, config: Config, dev: bool) -> None:
     parts: list[Callable[[], object]] = [
         relay,
         webhooks,
-        lambda: tokens_of(settings, dev=dev),
+        lambda: client_tokens(settings, config, dev=dev),
+        lambda: backend_of(settings, config),
         lambda: api_keys(settings, dev=dev),
     ]
     wrong = []

@@ -9,6 +9,7 @@ from typing import Literal
 import msgspec
 
 __all__ = [
+    "BackendCalled", "BackendFailed",
     "BinlogChanged", "CircuitChanged", "ClaimLost", "Claimed", "CleanedUp", "ConsumerBehind", "ConsumerDeadLettered",
     "ConsumerFailed", "ConsumerHandled", "DataLossDetected", "DeadLettered", "DeadlockRetried", "Deferred",
     "DirectCircuitChanged", "DirectFailed", "DirectPublished", "DuplicatesSuppressed", "EntriesMissed",
@@ -257,6 +258,20 @@ class HubRenderFailed(TelemetryEvent):
     """``render`` raised for an entry, so its room does not get it."""
 
     stream: str
+
+
+class BackendCalled(TelemetryEvent):
+    """The backend answered a hub's ``call`` after ``seconds``: connect, subscribe, publish or rpc."""
+
+    call: str
+    seconds: float
+
+
+class BackendFailed(TelemetryEvent):
+    """A hub's ``call`` got no usable answer. docs/backend.md lists the reasons."""
+
+    call: str
+    reason: str
 
 
 class RequestAnswered(TelemetryEvent):

@@ -21,6 +21,7 @@ Rooms of durable streams also read the database: ``durable_streams``, ``durable_
 
 from __future__ import annotations
 
+from zzol_relay.hub.backend import Backend
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.codes import CloseCode, RefusedError
 from zzol_relay.hub.connection import Connection, Frames
@@ -35,6 +36,7 @@ from zzol_relay.hub.tokens import Grant, TokenError, TokenExpiredError, Tokens
 from zzol_relay.streams.hub.registry import ClientInfo
 
 __all__ = [
+    "Backend",
     "Client",
     "ClientInfo",
     "CloseCode",

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Mapping, MutableMapping
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from typing import Any, Protocol
 
 from zzol_relay.core.log import get_logger
 from zzol_relay.hub.codes import CloseCode
 from zzol_relay.hub.connection import Frames
 
-__all__ = ["AsgiConnection", "AsgiSocket", "header", "refuse"]
+__all__ = ["AsgiConnection", "AsgiSocket", "header", "headers", "refuse"]
 
 _log = get_logger("zzol_relay.hub")
 
@@ -143,6 +143,10 @@ async def _ended(task: asyncio.Future[Any]) -> None:
     await asyncio.wait((task,))
     if not task.cancelled():
         task.exception()
+
+
+def headers(scope: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    return ((name.decode("latin-1"), value.decode("latin-1")) for name, value in scope.get("headers", ()))
 
 
 def header(scope: Mapping[str, Any], name: str) -> str | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any
 
 from zzol_relay.core.client_info import ClientInfo
@@ -28,6 +28,7 @@ _FIRST_WAIT = 0.001
 _MAX_JOINED = 64 * 1024
 """Copying more bytes than this into one write costs more than it saves."""
 _NOBODY = Grant("")
+_NO_HEADERS: Mapping[str, str] = {}
 _NO_RULES = Rules()
 
 
@@ -42,6 +43,9 @@ class Client:
         self.connection = connection
         self.codec = codec
         self.grant = _NOBODY
+        # What its calls to the backend carry.
+        self.passed_headers = _NO_HEADERS
+        self.backend_meta = b""
         self.connected = False
         self.closed_with: int | None = None
         # Since it has last asked for a history.

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Any
 
 import msgspec
 
 from zzol_relay.core.errors import BrokerError
 from zzol_relay.hub import durable_recovery, recovery
+from zzol_relay.hub.backend_calls import BackendCalls
 from zzol_relay.hub.callbacks import Callbacks, result_of
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.client_data import data_of
@@ -26,7 +29,7 @@ from zzol_relay.hub.rooms import Rooms
 from zzol_relay.hub.roster import Roster
 from zzol_relay.hub.rules import is_among
 from zzol_relay.hub.server_subscriptions import Connecting, ServerSubscriptions
-from zzol_relay.hub.tokens import ClientAuthenticator, Grant
+from zzol_relay.hub.tokens import ClientAuthenticator, Grant, MissingKeyError
 
 __all__ = ["Commands"]
 
@@ -50,9 +53,11 @@ class Commands:
         limits: Limits,
         forwarder: Forwarder | None,
         server_subscriptions: ServerSubscriptions,
+        backend: BackendCalls,
     ) -> None:
-        self.forwards = forwarder is not None
-        """Whether ``forward`` takes the place of ``publish``."""
+        self.forwards = self._forwards if "publish" in backend else lambda name: forwarder is not None
+        """Whether ``forward`` takes the place of ``publish`` in a channel."""
+        self._backend = backend
         self._forwarder = forwarder
         self._server_subscriptions = server_subscriptions
         self._authenticator = authenticator
@@ -64,7 +69,26 @@ class Commands:
         self._limits = limits
 
     def connect(self, client: Client, request: Request, answer: Answer) -> Connecting | None:
-        return self._admit(client, self._authenticator.connection(request.token), request, answer)
+        if request.token or "connect" not in self._backend:
+            with suppress(MissingKeyError):
+                return self._admit(client, self._authenticator.connection(request.token), request, answer)
+        return functools.partial(self._connect_later, client, request, answer)
+
+    async def _connect_later(self, client: Client, request: Request, answer: Answer) -> None:
+        """It needs the keys of the JWKS URL, or the backend."""
+
+        def answer_of_backend(result: Any) -> None:
+            # Told of an expiry, the client would ask for a token.
+            answer({name: value for name, value in result.items() if name not in ("expires", "ttl")} | data)
+
+        if request.token:
+            grant = await self._authenticator.with_new_keys(lambda: self._authenticator.connection(request.token))
+        else:
+            grant, data = await self._backend.connect(client, request)
+        if not client.closed and (
+            rest := self._admit(client, grant, request, answer if request.token else answer_of_backend)
+        ):
+            await rest()
 
     def _admit(self, client: Client, grant: Grant, request: Request, answer: Answer) -> Connecting | None:
         result = {
@@ -78,8 +102,9 @@ class Commands:
         )
 
     async def refresh(self, client: Client, request: Request, answer: Answer) -> None:
-        old_info = client.info
-        client.grant = self._authenticator.connection(request.token, user=client.user)
+        check = functools.partial(self._authenticator.connection, request.token, user=client.user)
+        grant = await self._authenticator.with_new_keys(check)
+        old_info, client.grant = client.info, grant
         answer({"client": client.id, "version": "zzol-relay", **_expiry(client.grant)})
         for member in tuple(client.members.values()):
             if member.revoked:
@@ -94,7 +119,7 @@ class Commands:
             raise RefusedError("already subscribed", ErrorCode.ALREADY_SUBSCRIBED)
         if request.tf is not None or request.type:
             raise RefusedError("filters, maps and shared polls are not supported", ErrorCode.NOT_AVAILABLE)
-        grant = self._authenticator.subscription(request.token, name, client.user) if request.token else None
+        grant = await self._subscription_grant(request, name, client.user) if request.token else None
         rules = self._rules.of(channel)
         data = data_of(request, self._limits.max_data, rules.binary)
         member = Member(client, channel, grant, data, request.join_leave, self._membership.leave, rules, name)
@@ -102,7 +127,10 @@ class Commands:
 
     async def sub_refresh(self, client: Client, request: Request, answer: Answer) -> None:
         member = self._member(client, request, "sub_refresh")
-        member.grant = self._authenticator.subscription(request.token, member.channel_name, member.user)
+        grant = await self._subscription_grant(request, member.channel_name, member.user)
+        if not member.subscribed:
+            raise RefusedError("permission denied: subscribe to the channel first")
+        member.grant = grant
         self._membership.refreshed(member)
         answer(_expiry(member.grant))
 
@@ -113,6 +141,13 @@ class Commands:
         answer({})
 
     async def publish(self, client: Client, request: Request, answer: Answer) -> None:
+        if self._backend_decides(request.channel):
+            request, tags = await self._backend.publish(self._publisher(client, request), request)
+            # It may have been removed meanwhile, so it is looked up again.
+            if self._forwarder is not None:
+                await self._forwarder.forward_and_wait(self._publisher(client, request), request, tags)
+                answer({})
+                return
         if not callable(self._callbacks.publish):
             raise RefusedError("permission denied: clients may not publish here")
         member = self._publisher(client, request)
@@ -125,6 +160,9 @@ class Commands:
         return self._forwarder.forward(self._publisher(client, request), request, id_, on_end)
 
     async def rpc(self, client: Client, request: Request, answer: Answer) -> None:
+        if "rpc" in self._backend:
+            answer(await self._backend.rpc(client, request))
+            return
         if self._callbacks.rpc is None:
             raise RefusedError("this server has no methods to call", ErrorCode.NOT_AVAILABLE)
         data = data_of(request, self._limits.max_data, self._rules.binary)
@@ -169,10 +207,21 @@ class Commands:
             raise RefusedError("presence is not turned on", ErrorCode.NOT_AVAILABLE)
         return await self._presence.of(self._member(client, request, "presence").channel)
 
+    async def _subscription_grant(self, request: Request, name: str, user: str) -> Grant | None:
+        return await self._authenticator.with_new_keys(
+            lambda: self._authenticator.subscription(request.token, name, user)
+        )
+
+    def _forwards(self, name: str) -> bool:
+        return self._forwarder is not None and not self._backend_decides(name)
+
+    def _backend_decides(self, name: str) -> bool:
+        return "publish" in self._backend and self._rules.of(self._rules.channel(name)).publish == "backend"
+
     def _publisher(self, client: Client, request: Request) -> Member:
         member = client.members.get(request.channel) or self._member(client, request, "publish")
         who = member.rules.publish
-        if who is not None and not is_among(who, member.user, member.granted):
+        if who is not None and not is_among(who, member.user, member.granted) and who != "backend":
             raise RefusedError("permission denied")
         client.has_published = True
         return member

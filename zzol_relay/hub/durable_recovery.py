@@ -18,7 +18,7 @@ from zzol_relay.hub.publication import Publication, after_sequence
 from zzol_relay.hub.recovery import Snapshot
 from zzol_relay.hub.room_log import LogPage
 
-__all__ = ["Moment", "history", "missed_since", "position_of"]
+__all__ = ["Moment", "can_begin_at", "history", "missed_since", "position_of"]
 
 _log = get_logger("zzol_relay.hub")
 
@@ -66,6 +66,11 @@ async def position_of(room: DurableRoom, snapshot: Snapshot | None, asked: Momen
         _log.warning("a snapshot is too far behind its stream", extra={"stream": room.shard.stream})
         raise try_again("the state of the room is behind; try again")
     return position
+
+
+async def can_begin_at(room: DurableRoom, sequence: int) -> bool:
+    """Whether the channel has come so far, and the outbox has what follows."""
+    return await _exists(room, sequence) and (await room.log.after(sequence)).hole is None
 
 
 async def history(

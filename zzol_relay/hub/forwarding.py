@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import inspect
 import time
@@ -83,7 +84,7 @@ class Forwarder:
         self._waiting: dict[Forwarded, float] = {}
         """With the time since when, the oldest first."""
 
-    def forward(self, member: Member, request: Request, id_: int, on_end: OnEnd) -> Forwarded:
+    def forward(self, member: Member, request: Request, id_: int, on_end: OnEnd, tags: Fields = ()) -> Forwarded:
         """Raises ``RefusedError``, ``EventError``, ``BrokerUnavailableError``, and whatever ``allow`` raises."""
         rules, allow = member.rules, self._rule.allow
         data, more = stored_data_of(request, self._limits.max_data, rules.binary)
@@ -99,9 +100,16 @@ class Forwarder:
         else:
             more += ("senderclient", member.client.id)
         forwarded = Forwarded(id_, on_end, self._waiting)
-        self._publish(member.channel, self._rule.type, data, forwarded, more)
+        self._publish(member.channel, self._rule.type, data, forwarded, more + tags)
         self._waiting[forwarded] = time.monotonic()
         return forwarded
+
+    async def forward_and_wait(self, member: Member, request: Request, tags: Fields) -> None:
+        """For a caller that has a task anyway. It also raises what ``on_end`` would get."""
+        ended: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
+        self.forward(member, request, 0, lambda _, error: ended.set_result(error), tags)
+        if (error := await asyncio.shield(ended)) is not None:
+            raise error
 
     async def end_overdue(self) -> None:
         """End those that have waited for ``Limits.command_timeout``."""

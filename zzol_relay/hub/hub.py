@@ -7,7 +7,7 @@ import functools
 import math
 import signal
 import urllib.parse
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from http import HTTPStatus
 from typing import Any, Self
 
@@ -22,6 +22,8 @@ from zzol_relay.core.telemetry import HubClosed, HubConnected, HubDelivered, Hub
 from zzol_relay.database.hub.channel_log import ChannelLog
 from zzol_relay.database.servers.errors import outage_text
 from zzol_relay.hub import asgi, durable_recovery, orders, recovery
+from zzol_relay.hub.backend import Backend, chosen_headers
+from zzol_relay.hub.backend_calls import BackendCalls
 from zzol_relay.hub.callbacks import Callbacks
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.codes import CloseCode, check_close_code, name_of
@@ -31,6 +33,7 @@ from zzol_relay.hub.drain import DrainSignal, close_all
 from zzol_relay.hub.durable_room import DurableRoom
 from zzol_relay.hub.durable_streams import CHECK_INTERVAL
 from zzol_relay.hub.forwarding import Forward, Forwarder, PublishJson
+from zzol_relay.hub.jwks import KeysUnavailableError
 from zzol_relay.hub.keepalive import Maintenance
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
@@ -71,6 +74,7 @@ class Hub:
         callbacks: Callbacks,
         *,
         origins: Collection[str],
+        backend: Backend | None,
         rules: Rulebook,
         limits: Limits,
         name: str,
@@ -83,8 +87,10 @@ class Hub:
     ) -> None:
         if not feeds:
             raise ConfigurationError("a hub needs at least one stream: relay.hub('room', tokens=...)")
-        if callbacks.publish is None and any(each.publish in ("user", "anyone") for each in rules.by_stream.values()):
+        if callbacks.publish is None and any(each.publish not in (None, "nobody") for each in rules.by_stream.values()):
             raise ConfigurationError("the rules let clients publish: give the hub publish=Forward(), or a callback")
+        if backend is not None and backend.rpc and callbacks.rpc is not None:
+            raise ConfigurationError("give the hub the callback rpc or the backend's URL for rpc, not both")
         self.limits = limits
         self._rules = rules
         self.streams = tuple(feed.stream for feed in feeds)
@@ -95,18 +101,30 @@ class Hub:
             name, lambda: self._rooms.shard_counts, self._counts, self._clients, limits.lag_bytes, observe
         )
         self._observe = observe = statistics.observe
+        self._backend, self._calls = backend, BackendCalls(backend, rules, limits, observe)
+        self._key_set = authenticator.key_set
         silent = {stream for stream, each in rules.by_stream.items() if each.joins == "off"}
         self._registry = HubRegistry(feeds[0].settings, announces=len(silent) < len(feeds), silent=silent)
         renderer = Renderer(callbacks.render, observe, rules)
         self._rooms = Rooms(feeds, renderer, limits, observe, noted_epoch, log, durable, rules)
         self._presence = Presence(self._registry, self._clients, self._rooms, statistics.report, observe)
         self._visits = visits
-        membership = Membership(self._rooms, self._presence, visits, callbacks, limits, observe, self._registry.blocks)
+        membership = Membership(
+            self._rooms, self._presence, visits, callbacks, limits, observe, self._registry.blocks, self._calls
+        )
         self._by_server = ServerSubscriptions(self._rooms, membership, self._registry.subscriptions, limits, observe)
         self._orders = orders.Orders(self._registry, self._clients, self._rooms, self._by_server, limits, observe)
         forwarder = Forwarder(callbacks.publish, forward, limits) if isinstance(callbacks.publish, Forward) else None
         self._commands = Commands(
-            authenticator, self._rooms, membership, self._presence, callbacks, limits, forwarder, self._by_server
+            authenticator,
+            self._rooms,
+            membership,
+            self._presence,
+            callbacks,
+            limits,
+            forwarder,
+            self._by_server,
+            self._calls,
         )
         self._forwarder = forwarder
         self._maintenance = Maintenance(self._clients, self._rooms, limits)
@@ -123,6 +141,7 @@ class Hub:
             return self
         self._registry.begin()
         self._running, self.draining = True, False
+        self._calls.start()
         await self._rooms.start()
         await _try_to("register the hub", self._register)
         loops: list[tuple[str, Callable[[], Awaitable[None]], float]] = [
@@ -137,8 +156,10 @@ class Hub:
             loops.append(("hub inputs", self._forwarder.end_overdue, self.limits.command_timeout / 10))
         if any(each.record_joins for each in self._rules.by_stream.values()):
             loops.append(("hub joins", self._visits.step, 0.0))
+        if self._key_set is not None:
+            loops.append(("hub keys", self._key_set.keep_fresh, 0.0))
         for name, step, interval in loops:
-            loop = repeat(step, interval, LoopHealth(name, _log, self._observe, pauses=(0.5, 0.5), explain=outage_text))
+            loop = repeat(step, interval, LoopHealth(name, _log, self._observe, pauses=(0.5, 0.5), explain=_outage))
             self._tasks.append(asyncio.create_task(loop, name=f"zzol-relay-{name}"))
         return self
 
@@ -161,6 +182,9 @@ class Hub:
         for client in self.clients:
             client.close(CloseCode.SHUTDOWN, "the server restarts")
         await self._rooms.stop()
+        await self._calls.stop()
+        if self._key_set is not None:
+            await self._key_set.stop()
         await self._visits.stop()
         await self._presence.stop()
         await _try_to("sign the hub off", self._registry.sign_off)
@@ -201,9 +225,11 @@ class Hub:
 
         It drops the headers of the handshake to save memory. If you need them, read them before.
         """
+        # An iterator, so that they are freed once they are read.
+        headers = iter(list(websocket.request.headers.raw_items()) if self._backend and websocket.request else ())
         connection = WebSocketConnection(websocket)
         query = websocket.request.path.partition("?")[2] if websocket.request else ""
-        await self.serve(connection, websocket.subprotocol or _asked_in(query))
+        await self.serve(connection, websocket.subprotocol or _asked_in(query), headers=headers)
         await connection.finish()
 
     @property
@@ -224,14 +250,23 @@ class Hub:
         connection = asgi.AsgiConnection(socket)
         try:
             await self.serve(
-                connection, subprotocol or _asked_in(socket.scope.get("query_string", b"").decode("latin-1"))
+                connection,
+                subprotocol or _asked_in(socket.scope.get("query_string", b"").decode("latin-1")),
+                headers=asgi.headers(socket.scope),
             )
         finally:
             await connection.finish()
 
-    async def serve(self, connection: Connection, subprotocol: str | None = None) -> None:
-        """Serve one client until it is gone. Call ``admission`` before you accept it."""
+    async def serve(
+        self, connection: Connection, subprotocol: str | None = None, *, headers: Iterable[tuple[str, str]] = ()
+    ) -> None:
+        """Serve one client until it is gone. Call ``admission`` before you accept it.
+
+        ``headers`` are all those of its handshake. The hub passes on the ones that ``Backend`` names.
+        """
         client = Client(self._registry.new_client_id(), connection, _codec(subprotocol), self.limits, self._rooms.turns)
+        if self._backend is not None:
+            client.passed_headers = chosen_headers(self._backend, headers, self._origins)
         if self.draining or not self._running:
             # It passed the handshake before the drain began, and drain() may not see it any more.
             client.close(CloseCode.SHUTDOWN, "the server restarts")
@@ -444,6 +479,10 @@ def _codec(subprotocol: str | None) -> Codec:
     from zzol_relay.hub.protobuf import PROTOBUF
 
     return PROTOBUF
+
+
+def _outage(error: BaseException) -> str | None:
+    return str(error) if isinstance(error, KeysUnavailableError) else outage_text(error)
 
 
 async def _try_to(what: str, step: Callable[[], Awaitable[None]]) -> None:

@@ -12,6 +12,8 @@ from collections.abc import Callable
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubRefused, HubSubscribed, HubUnsubscribed, Observer
 from zzol_relay.hub import durable_recovery, recovery
+from zzol_relay.hub.backend_calls import BackendCalls
+from zzol_relay.hub.backend_state import BackendState
 from zzol_relay.hub.callbacks import Callbacks, result_of
 from zzol_relay.hub.client import Member
 from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, try_again
@@ -47,34 +49,42 @@ class Membership:
         limits: Limits,
         observe: Observer,
         blocks: UserTable,
+        backend: BackendCalls,
     ) -> None:
         self.blocks = blocks
         self._rooms = rooms
         self._presence = presence
         self._visits = visits
         self._callbacks = callbacks
+        self._backend = backend
         self._limits = limits
         self._observe = observe
         # Half of the limit, so that new entries still fit after the missed ones.
         self._max_missed = limits.max_buffered // 2
 
     async def enter(self, member: Member, request: Request, answer: Callable[[Reply], None]) -> None:
-        """Raises ``RefusedError`` or ``BrokerError``. A client that may not enter does not even open the room."""
+        """Raises ``RefusedError`` or ``BrokerError``.
+
+        A client that may not enter does not even open the room, unless the backend decides: then the room must see what
+        happens during the call.
+        """
         subscribe = self._callbacks.subscribe
         await self._wait_for_turn(member)
         self.check_not_barred(member)
         self._check_space(member)
         who = member.rules.subscribe or ("token" if subscribe is None else "anyone")
-        if not is_among(who, member.user, member.granted):
+        if who != "backend" and not is_among(who, member.user, member.granted):
             raise RefusedError("permission denied")
         if subscribe is not None and not await result_of(subscribe(member)):
             raise RefusedError("permission denied")
         try:
             async with self._rooms.visit(member.channel, request.epoch) as room:
+                asks = who == "backend" and not member.by_server
+                given = await self._backend.subscribe(room, member, request) if asks else None
                 if isinstance(room, DurableRoom):
-                    await self._join_durable(room, member, request, answer)
+                    await self._join_durable(room, member, request, answer, given)
                 else:
-                    await self._catch_up_and_join(room, member, request, answer)
+                    await self._catch_up_and_join(room, member, request, answer, given)
         finally:
             if not member.subscribed:
                 member.end()
@@ -120,7 +130,7 @@ class Membership:
             self._visits.changed(member)
 
     async def _catch_up_and_join(
-        self, room: Room, member: Member, request: Request, answer: Callable[[Reply], None]
+        self, room: Room, member: Member, request: Request, answer: Callable[[Reply], None], given: BackendState | None
     ) -> None:
         shard, client, epoch = room.shard, member.client, room.shard.epoch
         missed = Missed("fresh")
@@ -129,7 +139,7 @@ class Membership:
             missed = await recovery.missed_since(room, request.offset, request.epoch, self._max_missed, state)
             if not missed.complete and request.flag & _REFUSE_IF_NOT_RECOVERED:
                 raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
-        start, following = ({}, missed) if missed.complete else await self._snapshot(room, member, request)
+        start, following = ({}, missed) if missed.complete else await self._snapshot(room, member, request, given)
         position, size = (
             shard.position,
             len(start.get("data", b"")) + sum([each.size for each in following.publications]),
@@ -158,7 +168,12 @@ class Membership:
         self._add(room, member, missed.how)
 
     async def _join_durable(
-        self, room: DurableRoom, member: Member, request: Request, answer: Callable[[Reply], None]
+        self,
+        room: DurableRoom,
+        member: Member,
+        request: Request,
+        answer: Callable[[Reply], None],
+        given: BackendState | None,
     ) -> None:
         """The reply has the first page of what the client has missed. The room sends it the rest."""
         missed = (
@@ -173,6 +188,10 @@ class Membership:
             position, offset = page.until, request.offset if page.publications else page.until
         elif request.recover and request.flag & _REFUSE_IF_NOT_RECOVERED:
             raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
+        elif given is not None:
+            start, position = given.start, await given.sequence(room)
+            offset = position
+            await self._wait_for_turn(member, len(start.get("data", b"")))
         else:
             asked = durable_recovery.Moment.of(room)
             snapshot = None if self._callbacks.snapshot is None else await result_of(self._callbacks.snapshot(member))
@@ -223,7 +242,11 @@ class Membership:
         self._observe(HubSubscribed(room.shard.stream, how))
         self._limit_connections_of_user(room, member.user)
 
-    async def _snapshot(self, room: Room, member: Member, request: Request) -> tuple[Reply, Missed]:
+    async def _snapshot(
+        self, room: Room, member: Member, request: Request, given: BackendState | None
+    ) -> tuple[Reply, Missed]:
+        if given is not None:
+            return given.start, await given.following(room, self._max_missed)
         position = room.shard.position
         snapshot = None if self._callbacks.snapshot is None else await result_of(self._callbacks.snapshot(member))
         if snapshot is None:

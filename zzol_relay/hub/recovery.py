@@ -23,7 +23,7 @@ from zzol_relay.hub.publication import Publication, latest_only
 from zzol_relay.hub.repairs import State, news
 from zzol_relay.hub.rooms import Room
 
-__all__ = ["Missed", "Snapshot", "after_snapshot", "continued", "history", "missed_since"]
+__all__ = ["Missed", "Snapshot", "after_loaded_state", "after_snapshot", "continued", "history", "missed_since"]
 
 _log = get_logger("zzol_relay.hub")
 
@@ -142,6 +142,16 @@ async def after_snapshot(room: Room, snapshot: Snapshot, position: str, max_byte
     if missed.how == "far":
         _log.warning("a snapshot is too far behind its stream", extra={"stream": room.shard.stream, "id": after})
     if not missed.complete:
+        raise try_again("the state of the room is behind; try again")
+    return missed
+
+
+async def after_loaded_state(room: Room, named: str | None, asked_at: str, max_bytes: int) -> Missed:
+    """What came after the entry that a state names, or else after ``asked_at``. Raises a temporary ``RefusedError``."""
+    missed = Missed("invalid") if named is None else await _read_after(room, named, ignore_trimmed=True)
+    if not missed.complete:
+        missed = await _read_after(room, asked_at, ignore_trimmed=True)
+    if not (missed := _shorten(missed, max_bytes)).complete:
         raise try_again("the state of the room is behind; try again")
     return missed
 

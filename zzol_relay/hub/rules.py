@@ -13,8 +13,8 @@ from zzol_relay.core.values import choice, read
 
 __all__ = ["HistorySize", "Joins", "Publishers", "Rulebook", "Rules", "Subscribers", "is_among"]
 
-Subscribers = Literal["nobody", "token", "user", "anyone"]
-Publishers = Literal["nobody", "user", "anyone"]
+Subscribers = Literal["nobody", "token", "user", "anyone", "backend"]
+Publishers = Literal["nobody", "user", "anyone", "backend"]
 Joins = Literal["off", "asked", "always"]
 HistorySize = Annotated[int, Meta(ge=0, le=1_000_000)]
 
@@ -60,6 +60,8 @@ class Rules:
             commands = tuple(choice(each, _COMMANDS) for each in self.without_subscription)
         except ConfigurationError as error:
             raise ConfigurationError(f"without_subscription: {error}") from None
+        if commands and self.subscribe == "backend":
+            raise ConfigurationError('remove without_subscription: with subscribe = "backend", clients must subscribe')
         object.__setattr__(self, "without_subscription", commands)
         if self.personal and self.subscribe == "nobody":
             raise ConfigurationError(

@@ -132,7 +132,9 @@ class Session:
             self._refuse(command.id, try_again("connect first"))
         elif not name:
             self._refuse(command.id, RefusedError("this command is not supported", ErrorCode.METHOD_NOT_FOUND))
-        elif name == "publish" and self._commands.forwards and self._last_task(request.channel) is None:
+        elif (
+            name == "publish" and self._commands.forwards(request.channel) and self._last_task(request.channel) is None
+        ):
             self._forward(command.id, request)
         else:
             self._start(command.id, name, request)
@@ -234,7 +236,7 @@ class Session:
         timeout = asyncio.timeout(self._limits.command_timeout)
         if before is not None:
             await asyncio.wait((before,))
-        if name == "publish" and self._commands.forwards:
+        if name == "publish" and self._commands.forwards(request.channel):
             await self._forward_and_wait(id_, request, timeout.when() or 0.0)
             return
         try:

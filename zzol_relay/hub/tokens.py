@@ -12,9 +12,9 @@ import dataclasses
 import math
 import re
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import jwt
 import msgspec
@@ -22,8 +22,19 @@ import msgspec
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.key_forms import key_forms
 from zzol_relay.hub.codes import try_again
+from zzol_relay.hub.jwks import ALGORITHMS, KeySet
 
-__all__ = ["ClientAuthenticator", "Grant", "TokenError", "TokenExpiredError", "Tokens", "named_subscriptions"]
+__all__ = [
+    "ClientAuthenticator",
+    "Grant",
+    "MissingKeyError",
+    "TokenError",
+    "TokenExpiredError",
+    "Tokens",
+    "named_subscriptions",
+]
+
+T = TypeVar("T")
 
 _MAX_LENGTH = 64 * 1024
 """Enough to allow 128 channels with the longest names."""
@@ -42,6 +53,10 @@ class TokenError(Exception):
 
 class TokenExpiredError(TokenError):
     """The token was valid, but has expired."""
+
+
+class MissingKeyError(TokenError):
+    """The JWKS URL may have got the token's key since it was last read."""
 
 
 class _NotValidYetError(TokenError):
@@ -127,6 +142,8 @@ class Tokens:
     when its tokens have expired. A secret with a line end, a byte order mark or quotes around it is accepted with and
     without them, and signs as it is.
 
+    ``jwks_url`` adds the public keys of a login service. A running hub fetches them, and keeps them up to date.
+
     Give ``audience`` and ``issuer`` if your keys also sign tokens for other services: only then are ``aud`` and ``iss``
     checked. ``leeway`` (seconds) allows for clocks that differ. Raises ``ConfigurationError`` if a key is unusable.
     """
@@ -138,8 +155,9 @@ class Tokens:
         audience: str | None = None,
         issuer: str | None = None,
         leeway: float = 5.0,
+        jwks_url: str | None = None,
     ) -> None:
-        if not keys:
+        if not keys and not jwks_url:
             raise ConfigurationError("Tokens needs a key: Tokens({'2026-01': secret})")
         if not math.isfinite(leeway):
             raise ConfigurationError(f"leeway must be a number of seconds, not {leeway!r}")
@@ -147,6 +165,7 @@ class Tokens:
         self._audience = audience or None
         self._issuer = issuer or None
         self._leeway = leeway
+        self._key_set = KeySet(jwks_url) if jwks_url else None
 
     def issue(
         self,
@@ -208,6 +227,18 @@ class Tokens:
             for key, algorithms in forms:
                 with suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError, jwt.InvalidKeyError):
                     return bytes(jwt.api_jws.decode(token, key, algorithms))
+        if self._key_set is not None and (header := jwt.get_unverified_header(token)).get("alg") in ALGORITHMS:
+            kid = header.get("kid")
+            named = [each for each in self._key_set.keys if kid is None or each.id in (kid, None)]
+            for _, key, algorithms in named:
+                with suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError, jwt.InvalidKeyError):
+                    return bytes(jwt.api_jws.decode(token, key, algorithms))
+            if kid is None or kid not in [each.id for each in named]:
+                # Keys are removed when their tokens have expired. Such a client needs to hear that, and no fetch.
+                unchecked = jwt.api_jws.decode(token, options={"verify_signature": False})
+                if (msgspec.json.decode(unchecked, type=_Claims).exp or math.inf) <= time.time() - self._leeway:
+                    raise TokenExpiredError("the token has expired")
+                raise MissingKeyError("the token is signed with an unknown key")
         raise TokenError("the token is signed with an unknown key")
 
     def __repr__(self) -> str:
@@ -257,12 +288,34 @@ class ClientAuthenticator:
     tokens: Tokens | None
     anonymous: bool
     streams: tuple[str, ...]
+    asks_backend: bool = False
+    """The backend decides about clients without a token. So nobody is let in here without one."""
+
+    @property
+    def key_set(self) -> KeySet | None:
+        return None if self.tokens is None else self.tokens._key_set
+
+    async def with_new_keys(self, check: Callable[[], T]) -> T:
+        """The result of ``check``, which runs again if the JWKS URL may have a new key.
+
+        A token is refused for good only by keys that were fetched after it came.
+        """
+        with suppress(MissingKeyError):
+            return check()
+        assert self.key_set is not None
+        certain = await self.key_set.look_again()
+        try:
+            return check()
+        except MissingKeyError:
+            if certain:
+                raise
+            raise try_again("the token's key is not known yet; try again") from None
 
     def connection(self, token: str | None, *, user: str | None = None) -> Grant:
         """``user`` is that of a connection which refreshes its token. Raises ``TokenError``."""
-        if self.tokens is None:
+        if self.tokens is None and not self.asks_backend:
             return Grant("", allow=self.streams)
-        grant = Grant("") if self.anonymous and not token else _check(self.tokens, token)
+        grant = Grant("") if self.anonymous and not token and not self.asks_backend else _check(self.tokens, token)
         if grant.channel is not None:
             raise TokenError("the token is for a subscription, not for a connection")
         if user not in (None, grant.user):
@@ -271,7 +324,7 @@ class ClientAuthenticator:
 
     def subscription(self, token: str | None, channel: str, user: str) -> Grant | None:
         """Raises ``TokenError``."""
-        if self.tokens is None:
+        if self.tokens is None and not self.asks_backend:
             return None
         grant = _check(self.tokens, token)
         if grant.channel != channel:
@@ -281,7 +334,9 @@ class ClientAuthenticator:
         return grant
 
 
-def _check(tokens: Tokens, token: str | None) -> Grant:
+def _check(tokens: Tokens | None, token: str | None) -> Grant:
+    if tokens is None:
+        raise TokenError("this server has no key for tokens; connect without one")
     try:
         return tokens.check(token)
     except _NotValidYetError as error:

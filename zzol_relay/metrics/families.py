@@ -59,6 +59,8 @@ METRICS = (
     Metric("zzol_hub_deliveries", "counter", "Messages sent to connections.", ("stream",)),
     Metric("zzol_hub_refused", "counter", "Refused handshakes and commands.", ("reason",)),
     Metric("zzol_hub_render_errors", "counter", "Entries for which render() raised an error.", ("stream",)),
+    Metric("zzol_backend_call_seconds", "histogram", "Time from a call to the backend to its answer.", ("call",)),
+    Metric("zzol_backend_failures", "counter", "Calls to the backend without a usable answer.", ("call", "reason")),
     Metric("zzol_subscription_entries", "counter", "Entries that a subscription has read.", ("stream_key",)),
     Metric("zzol_subscription_last_read_timestamp_seconds", "gauge", "Time of the last entry read.", ("stream_key",)),
     Metric("zzol_subscription_lag_entries", "gauge", "Entries that are not read yet.", ("stream_key",)),

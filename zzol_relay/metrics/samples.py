@@ -51,6 +51,8 @@ COUNTED: dict[type, dict[str, str]] = {
     telemetry.HubDelivered: {"zzol_hub_entries": "entries", "zzol_hub_deliveries": "deliveries"},
     telemetry.HubRefused: {"zzol_hub_refused": _ONE},
     telemetry.HubRenderFailed: {"zzol_hub_render_errors": _ONE},
+    telemetry.BackendCalled: {"zzol_backend_call_seconds": "seconds"},
+    telemetry.BackendFailed: {"zzol_backend_failures": _ONE},
     telemetry.SubscriptionRead: {"zzol_subscription_entries": "count"},
     telemetry.EntriesMissed: {"zzol_subscription_missed": "count"},
     telemetry.ListenerFailed: {"zzol_subscription_listener_errors": _ONE},
@@ -123,7 +125,7 @@ class Samples:
             (metric.name, known): Histogram()
             for metric in METRICS
             if metric.kind == "histogram"
-            for known in labels[metric.labels]
+            for known in labels.get(metric.labels, ())
         }
 
     def add(self, name: str, number: float, *labels: str) -> None:
@@ -144,6 +146,8 @@ class Samples:
             if kind == "counter":
                 values[key] = values.get(key, 0.0) + (len(value) if isinstance(value, tuple) else value)
             elif kind == "histogram":
+                if key not in self.histograms:
+                    self.histograms[key] = Histogram()
                 for each in value if isinstance(value, tuple) else (value,):
                     self.histograms[key].add(each)
             elif value is not None:

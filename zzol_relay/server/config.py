@@ -12,7 +12,8 @@ from msgspec import Meta
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.key_forms import key_forms, unwrapped
 from zzol_relay.core.values import read, read_limit
-from zzol_relay.hub import Limits, Tokens
+from zzol_relay.hub import Backend, Limits, Tokens
+from zzol_relay.hub.backend_calls import check_backend
 from zzol_relay.hub.origins import checked_origins
 from zzol_relay.hub.rules import HistorySize, Joins, Publishers, Rulebook, Rules, Subscribers
 from zzol_relay.server.webhooks import ServedWebhook, load_webhook
@@ -23,6 +24,8 @@ __all__ = [
     "Config",
     "ServedStream",
     "api_keys",
+    "backend_of",
+    "client_tokens",
     "has_dashboard",
     "load_config",
     "tokens_of",
@@ -81,6 +84,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     default_stream: str | None = None
     streams: dict[str, ServedStream] = {}
     webhooks: dict[str, ServedWebhook] = {}
+    backend: dict[str, Any] = {}
+    """The arguments of ``Backend``, but its secret."""
     limits: ServerLimits = ServerLimits()
 
     @property
@@ -109,18 +114,46 @@ def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> C
     kinds = get_type_hints(ServerLimits)
     check_names("[limits]", limits, kinds)
     limits = {name: read_limit(name, value, whole=kinds[name] is int) for name, value in limits.items()}
-    tables = {"streams", "webhooks", "limits"}
+    tables = {"streams", "webhooks", "backend", "limits"}
     plain = {name: values[name] for name in values.keys() & set(Config.__struct_fields__) - tables}
     if isinstance(plain.get("host"), str):
         plain["host"] = unwrapped(plain["host"]).strip("[]")
-    config = Config(**_converted("", plain, Config), streams=streams, webhooks=webhooks, limits=ServerLimits(**limits))
+    backend = _table("[backend]", values.get("backend", {}))
+    if backend.keys() & {"secret", "secret_file"}:
+        raise ConfigurationError("[backend]: write the secret as backend_secret(_file), above the first [table]")
+    check_names("[backend]", backend, {field.name for field in dataclasses.fields(Backend)} - {"secret"})
+    config = Config(
+        **_converted("", plain, Config),
+        backend=backend,
+        streams=streams,
+        webhooks=webhooks,
+        limits=ServerLimits(**limits),
+    )
     checked_origins(config.origins)
     Rulebook(config.streams, config.rules, config.default_stream, presence=config.presence).check_record_joins(streams)
     return config
 
 
+def backend_of(settings: Settings, config: Config) -> Backend | None:
+    if config.backend and not settings.backend_secret:
+        raise ConfigurationError(f"[backend] needs a secret: set ZZOL_BACKEND_SECRET(_FILE); {_MAKE_ONE}")
+    try:
+        backend = Backend(secret=settings.backend_secret, **config.backend) if config.backend else None
+    except ConfigurationError as error:
+        raise ConfigurationError(f"[backend]: {error}") from None
+    check_backend(backend, config.rules, config.limits)
+    return backend
+
+
+def client_tokens(settings: Settings, config: Config, *, dev: bool = False) -> Tokens | None:
+    """None if there is no key, and the backend decides who connects."""
+    if "connect" in config.backend and not (settings.token_key or settings.token_jwks_url):
+        return None
+    return tokens_of(settings, dev=dev)
+
+
 def tokens_of(settings: Settings, *, dev: bool = False) -> Tokens:
-    if not settings.token_key:
+    if not settings.token_key and not settings.token_jwks_url:
         raise ConfigurationError(f"there is no key for the clients' tokens: set ZZOL_TOKEN_KEY(_FILE); {_MAKE_ONE}")
     keys = {"token_key": settings.token_key, "second_token_key": settings.second_token_key}
     given = {name: key.encode() for name, key in keys.items() if key}
@@ -131,6 +164,7 @@ def tokens_of(settings: Settings, *, dev: bool = False) -> Tokens:
         audience=settings.token_audience or None,
         issuer=settings.token_issuer or None,
         leeway=settings.token_leeway,
+        jwks_url=settings.token_jwks_url or None,
     )
 
 

@@ -27,7 +27,7 @@ from zzol_relay.metrics import Metrics
 from zzol_relay.probes import serve_probes
 from zzol_relay.server.api import Api
 from zzol_relay.server.calls import Calls
-from zzol_relay.server.config import Config, api_keys, has_dashboard, tokens_of
+from zzol_relay.server.config import Config, api_keys, backend_of, client_tokens, has_dashboard
 from zzol_relay.server.dev import DevPage
 from zzol_relay.server.listener import Listener, listen
 from zzol_relay.server.webhooks import declare_webhooks
@@ -90,7 +90,8 @@ async def _serve(settings: Settings, config: Config, dev: bool) -> None:
 def _make_hub(relay: Relay, config: Config, dev: bool) -> Hub:
     return relay.hub(
         *config.streams,
-        tokens=tokens_of(relay.settings, dev=dev),
+        tokens=client_tokens(relay.settings, config, dev=dev),
+        backend=backend_of(relay.settings, config),
         anonymous=any(stream.subscribe == "anyone" for stream in config.streams.values()),
         origins=config.origins,
         # A fixed type, so that a client cannot pass its message off as an event of the backend.

@@ -1,0 +1,120 @@
+"""Keys from a JWKS URL."""
+
+import asyncio
+import base64
+import time
+
+import jwt
+import pytest
+from aiohttp import web
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+
+from tests.support.site import Site
+from tests.support.waiting import until
+from zzol_relay.core.telemetry import LoopFailed
+from zzol_relay.hub import TokenError, Tokens, jwks
+
+KEYS = {
+    "old": (ec.generate_private_key(ec.SECP256R1()), "ES256"),
+    "new": (ed25519.Ed25519PrivateKey.generate(), "EdDSA"),
+    "rsa": (rsa.generate_private_key(65537, 2048), "RS256"),
+}
+SECRET = b"s" * 32
+
+
+def public(name, **more):
+    key, algorithm = KEYS[name]
+    return jwt.get_algorithm_by_name(algorithm).to_jwk(key.public_key(), as_dict=True) | {"kid": name, **more}
+
+
+def signed(name, kid=None, **claims):
+    return jwt.encode({"sub": "ann", **claims}, *KEYS[name], headers={} if kid == "" else {"kid": kid or name})
+
+
+@pytest.fixture
+async def site():
+    async with Site().running() as site:
+        site.answers["keys"] = {"keys": [public("old")]}
+        yield site
+
+
+async def connect(served, token):
+    answer = await (await served.open()).ask("connect", token=token)
+    return "in" if "client" in answer else answer.get("closed") or (answer["code"], answer["temporary"])
+
+
+async def test_a_new_key_works_at_once_and_a_removed_one_stops(site, serve, monkeypatch):
+    monkeypatch.setattr(jwks, "PAUSE", 0)
+    served = await serve(tokens=Tokens({"own": SECRET}, jwks_url=site.url("keys")))
+    peer = await served.open()
+    assert "client" in await peer.ask("connect", token=signed("old"))
+    assert await connect(served, jwt.encode({}, SECRET)) == "in"
+    assert await connect(served, signed("old", kid="")) == "in"
+    assert len(site.seen) == 1
+    site.answers["keys"] = {"keys": [public("new")]}
+    assert "epoch" in await peer.subscribe(token=signed("new", channel="room:A"))
+    site.answers["keys"] = {"keys": [public("rsa")]}
+    assert "client" in await peer.ask("refresh", token=signed("rsa"))
+    site.answers["keys"] = {"keys": [public("new"), public("rsa")]}
+    assert await connect(served, signed("new")) == "in"
+    assert await connect(served, signed("old")) == 3500
+    # The client is told to get a new token, and not to give up.
+    assert await connect(served, signed("old", exp=time.time() - 60)) == (109, True)
+
+
+async def test_unknown_ids_share_one_fetch_and_then_must_wait(site, serve, monkeypatch):
+    monkeypatch.setattr(jwks, "PAUSE", 3600)
+    released = site.hold("keys", site.answers["keys"])
+    served = await serve(tokens=Tokens({}, jwks_url=site.url("keys")))
+    early = asyncio.gather(*(connect(served, signed("old", kid)) for kid in ("old", "a", "b")))
+    await until(lambda: len(served.hub) == 3 and site.seen)
+    released.set()
+    assert await early == ["in", (100, True), (100, True)]
+    assert {await connect(served, signed("new", f"id{number}")) for number in range(10)} == {(100, True)}
+    assert len(site.seen) == 1
+
+
+async def test_known_keys_outlast_an_outage_and_are_replaced_after_it(site, serve, monkeypatch):
+    monkeypatch.setattr(jwks, "PAUSE", 0.01)
+    monkeypatch.setattr(jwks, "REFRESH", 0.01)
+    tokens = Tokens({}, jwks_url=site.url("keys"))
+    served = await serve(tokens=tokens)
+    assert await connect(served, signed("old")) == "in"
+    moved = {"Location": site.url("elsewhere")}
+    for broken in (lambda request: web.Response(status=302, headers=moved), {"keys": []}, "<html>"):
+        site.answers["keys"], count = broken, len(site.seen)
+        while len(site.seen) < count + 2:
+            await connect(served, signed("new"))
+        assert (await connect(served, signed("old")), await connect(served, signed("new"))) == ("in", (100, True))
+    await until(lambda: "hub keys" in [fact.loop for fact in served.relay.facts.of(LoopFailed)])
+    assert site.asked("elsewhere") == []
+
+    def has_old():
+        try:
+            return tokens.check(signed("old"))
+        except TokenError:
+            return False
+
+    site.answers["keys"] = {"keys": [public("new")]}
+    await until(lambda: not has_old())
+
+
+async def test_only_public_keys_for_signatures_count(site, serve, monkeypatch):
+    monkeypatch.setattr(jwks, "PAUSE", 0)
+    secret = {"kty": "oct", "kid": "secret", "k": base64.urlsafe_b64encode(SECRET).decode()}
+    junk = [None, {}, {"kty": ["RSA"]}, {"kty": "RSA", "n": 1, "e": "AQAB"}, {"kty": "EC", "crv": "P-256", "x": ""}]
+    site.answers["keys"] = {
+        "keys": [*junk, secret, public("new", use="enc"), public("rsa", alg="PS256"), public("old")]
+    }
+    served = await serve(tokens=Tokens({}, jwks_url=site.url("keys"), audience="game"))
+    assert await connect(served, signed("old", aud="game")) == "in"
+    for token in (
+        signed("old", aud="another service"),
+        signed("new", aud="game"),
+        signed("rsa", aud="game"),
+        signed("new", kid="old", aud="game"),
+        jwt.encode({"aud": "game"}, SECRET, headers={"kid": "secret"}),
+        jwt.encode({"aud": "game"}, None, "none", headers={"kid": "old"}),
+        "not.a.token",
+    ):
+        assert await connect(served, token) == 3500
