@@ -17,6 +17,7 @@ from sqlalchemy import Connection, Engine, text
 from loadtest.chaos.facts import Client, Direct, Entry, Evidence, Handled, Row, Span
 from loadtest.chaos.projection import read_states
 from loadtest.chaos.shared import ALL_KEYS, DURABLE, HEARD, RECEIVED, TOLD
+from loadtest.chaos.webhook import POSTED
 from zzol_relay.streams.servers.cluster import Servers
 
 __all__ = ["collect", "count_actions", "find_in_logs", "read_entries", "read_outbox"]
@@ -30,8 +31,9 @@ def collect(engine: Engine, redis_url: str, directory: Path) -> Evidence:
         committed = connection.execute(text("SELECT event_id FROM chaos_committed")).scalars().all()
         cancelled = connection.execute(text("SELECT event_id FROM chaos_cancelled")).scalars().all()
         handled = connection.execute(text("SELECT event_id, entry_id FROM chaos_handled ORDER BY id")).all()
-        outcomes = connection.execute(text("SELECT event_id, outcome FROM zzol_inbox_event")).all()
-        dead = connection.execute(text("SELECT event_id, last_error FROM zzol_inbox_dead_letter")).all()
+        ours = "WHERE consumer = 'chaos'"
+        outcomes = connection.execute(text(f"SELECT event_id, outcome FROM zzol_inbox_event {ours}")).all()
+        dead = connection.execute(text(f"SELECT event_id, last_error FROM zzol_inbox_dead_letter {ours}")).all()
         rows = _rows(connection)
     return Evidence(
         committed=set(map(_id, committed)) - set(map(_id, cancelled)),
@@ -46,6 +48,7 @@ def collect(engine: Engine, redis_url: str, directory: Path) -> Evidence:
             dead={_id(event_id): error for event_id, error in dead},
         ),
         heard=[(words[0], words[1]) for _, words in _lines(directory / HEARD)],
+        posted=[words[0] for _, words in _lines(directory / POSTED)],
         told=[at for at, _ in _lines(directory / TOLD)],
         projected="room",
         states=read_states(directory),

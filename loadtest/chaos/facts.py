@@ -94,6 +94,7 @@ class Evidence:
     - ``kept_from``: by stream, the time from which it must still have its entries.
     - ``direct``: the direct events of each process, in the order of sending.
     - ``heard``: (entry id, event id) as a subscription of all streams got them. ``told``: when it was told of losses.
+    - ``posted``: the event ids as the backend of a webhook of ``room`` got them, with repeats.
     - ``states``: for each process with the projection of ``projected``, the sequences that it applied, by channel.
     - ``alerts``: what the operator is asked to do. ``notices``: the names of what the operator is only told.
     - ``lossy``: the faults in which Redis may have lost entries. ``split``: those with two primaries at the same time.
@@ -108,6 +109,7 @@ class Evidence:
     direct: Sequence[Sequence[Direct]] = ()
     handled: Handled | None = None
     heard: Sequence[tuple[str, str]] | None = None
+    posted: Sequence[str] | None = None
     told: Sequence[float] = ()
     projected: str = ""
     states: Mapping[str, Mapping[str, Sequence[int]]] = dataclasses.field(default_factory=dict)

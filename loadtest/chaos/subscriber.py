@@ -1,4 +1,4 @@
-"""A process of a chaos run: subscriptions that write down each entry they get, and the projection.
+"""A process of a chaos run: subscriptions that write down each entry they get, the projection, and the backend.
 
 ``python -m loadtest.chaos.subscriber DIRECTORY NAME SEED [ACTIVITY ...]``
 
@@ -15,6 +15,7 @@ from pathlib import Path
 
 from loadtest.chaos.projection import project, report_states
 from loadtest.chaos.shared import HEARD, TOLD, ActionLog, stop_event, streams
+from loadtest.chaos.webhook import backend
 from zzol_relay import Entry, Relay, Settings
 from zzol_relay.cli.logs import configure
 
@@ -36,7 +37,7 @@ async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
     async with Relay(Settings.load().database_url, streams(activities), worker=False, name=name) as relay:
         for stream in relay.streams:
             await relay.subscribe(stream, listen, on_loss=on_loss).start()
-        async with project(relay) as projection:
+        async with project(relay) as projection, backend(Path(directory), seed):
             print("ready", flush=True)
             await report_states(projection, Path(directory), name, stop)
 

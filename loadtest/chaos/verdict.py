@@ -15,8 +15,8 @@ from loadtest.chaos.facts import Entry, Evidence, Finding, Handled
 __all__ = ["KINDS", "PATHS", "Evidence", "judge"]
 
 PATHS = (
-    "outbox", "direct", "consumer", "subscription", "projection", "durable_client", "ordinary_client", "operator",
-    "process",
+    "outbox", "direct", "consumer", "webhook", "subscription", "projection", "durable_client", "ordinary_client",
+    "operator", "process",
 )  # fmt: skip
 KINDS = ("lost", "invented", "duplicated", "out_of_order", "dead", "stuck")
 _UNFINISHED = ("PENDING", "IN_PROGRESS")
@@ -30,6 +30,7 @@ def judge(evidence: Evidence) -> list[Finding]:
         *_judge_outbox(evidence),
         *_judge_direct(evidence),
         *(_judge_consumer(evidence, evidence.handled) if evidence.handled is not None else ()),
+        *(_judge_webhook(evidence, evidence.posted) if evidence.posted is not None else ()),
         *(_judge_subscription(evidence, evidence.heard) if evidence.heard is not None else ()),
         *_judge_projection(evidence),
         *(finding for client in evidence.clients for finding in judge_client(evidence, client)),
@@ -102,6 +103,20 @@ def _judge_consumer(evidence: Evidence, handled: Handled) -> Iterator[Finding]:
             yield Finding("consumer", "lost", event_id, f"{what}: its inbox says {handled.outcomes[event_id]}")
         else:
             yield Finding("consumer", "stuck", event_id, f"{what} is not handled yet")
+
+
+def _judge_webhook(evidence: Evidence, posted: Sequence[str]) -> Iterator[Finding]:
+    """An event may come again. Its first arrival counts."""
+    first = dict.fromkeys(posted)
+    yield from once_in_order(evidence, "webhook", "the backend", first)
+    # A request has no entry ids. Those of direct events are known from their acknowledgements.
+    direct = [(sent.entry_id, id_) for id_ in first if (sent := evidence.sent.get(id_)) and sent.entry_id]
+    yield from direct_in_order(evidence, "webhook", "the backend", direct)
+    missing = {event_id: str(evidence.rows[event_id]) for event_id in evidence.rows.keys() - first.keys()}
+    missing |= {each.event_id: each.channel for each, losses in missed_direct(evidence, direct) if not losses}
+    for event_id, what in missing.items():
+        if what.startswith("room:"):
+            yield Finding("webhook", "stuck", event_id, f"an event of {what} has not reached the backend")
 
 
 def _judge_subscription(evidence: Evidence, heard: Sequence[tuple[str, str]]) -> Iterator[Finding]:

@@ -1,4 +1,4 @@
-"""A process of a chaos run: a fallback worker with a consumer.
+"""A process of a chaos run: a fallback worker with a consumer and a webhook.
 
 ``python -m loadtest.chaos.worker DIRECTORY NAME SEED [ACTIVITY ...]``
 """
@@ -12,6 +12,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from loadtest.chaos.shared import DURABLE, remember, stop_event, streams
+from loadtest.chaos.webhook import declare_webhook
 from zzol_relay import InboundEvent, Relay, Settings
 from zzol_relay.cli.logs import configure
 
@@ -39,6 +40,7 @@ def _main(directory: str, name: str, seed: str, *activities: str) -> None:
             # What the server does in a deadlock that the handler catches.
             session.execute(text("ROLLBACK"))
 
+    declare_webhook(relay)
     with relay:
         print("ready", flush=True)
         stop.wait()

@@ -78,6 +78,7 @@ def found(**changes: Any) -> list[str]:
     [
         {},
         REPAIRED,
+        {"posted": f"a tap {ALL} a".split()},
         {"entries": entries("tip c"), "kept_from": {"room": 3.5}},
         ordinary(span("a"), span("c", began=4.5)),
         ordinary(span("b tip c", began=2.5)),
@@ -115,6 +116,9 @@ def test_a_good_run_has_no_findings(changes):
         ({"handled": handled("tap b tip c", outcomes={"a": "stale"})}, "consumer lost a"),
         ({"handled": handled("a tap b tip")}, "consumer stuck c"),
         ({"handled": handled("a b tip c", dead={"tap": "it failed"})}, "consumer dead tap"),
+        ({"posted": f"{ALL} x".split()}, "webhook invented x"),
+        ({"posted": ["tap", "b", "a", "b", "tip", "c"]}, "webhook out_of_order a"),
+        ({"posted": ["a", "tap", "tip", "c"]}, "webhook stuck b"),
         (states(1, 3), "projection lost b"),
         (states(1, 2, 3, 1), "projection duplicated a"),
         (states(1, 3, 2), "projection out_of_order b"),

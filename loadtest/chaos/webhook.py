@@ -1,0 +1,51 @@
+"""The backend of a chaos run's webhook. It writes down each event that it gets, and fails now and then."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+from aiohttp import web
+
+from loadtest.chaos.shared import ActionLog
+from zzol_relay import Relay
+from zzol_relay.embedded.process import HOST
+
+__all__ = ["POSTED", "backend", "declare_webhook"]
+
+POSTED = "posted"
+"""The file with what the backend got."""
+
+
+def declare_webhook(relay: Relay) -> None:
+    url = f"http://{HOST}:{os.environ['CHAOS_BACKEND_PORT']}/"
+    relay.webhook("chaos-webhook", stream="room", url=url, secret="A" * 32)
+
+
+@contextlib.asynccontextmanager
+async def backend(directory: Path, seed: str) -> AsyncIterator[None]:
+    posted, rng, down_until = ActionLog(directory / POSTED), random.Random(seed), 0.0
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        nonlocal down_until
+        events, chance = (await request.json())["events"], rng.random()
+        if chance < 0.001:
+            down_until = time.monotonic() + 0.5
+        if time.monotonic() < down_until:
+            return web.Response(status=502)
+        fails = chance > 0.997
+        for event in events[: len(events) // 2] if fails else events:
+            posted.write(event["id"])
+        return web.Response(status=500 if fails else 200)
+
+    runner = web.ServerRunner(web.Server(answer, access_log=None), shutdown_timeout=1.0)
+    await runner.setup()
+    try:
+        await web.TCPSite(runner, HOST, int(os.environ["CHAOS_BACKEND_PORT"])).start()
+        yield
+    finally:
+        await runner.cleanup()
