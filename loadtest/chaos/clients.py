@@ -2,7 +2,8 @@
 
 ``python -m loadtest.chaos.clients DIRECTORY NAME SEED [ACTIVITY ...]``
 
-Each is in one ordinary and one durable channel. They come at different times, and go offline now and then.
+Each is in one ordinary and one durable channel. They come at different times, and go offline now and then. The
+server subscribes some of them, because their tokens name the channels.
 """
 
 from __future__ import annotations
@@ -14,12 +15,13 @@ import random
 import sys
 import time
 from pathlib import Path
+from typing import Any
 
 import centrifuge
 from sqlalchemy import Engine, text
 from sqlalchemy.exc import OperationalError
 
-from loadtest.chaos.shared import BUSY_ROOMS, CALM, DURABLE, RECEIVED, ActionLog, application_engine, stop_event
+from loadtest.chaos.shared import BUSY_ROOMS, CALM, DURABLE, RECEIVED, TOKENS, ActionLog, application_engine, stop_event
 from loadtest.harness.proxy import HOST
 from zzol_relay.cli.logs import configure
 
@@ -27,6 +29,8 @@ __all__: list[str] = []
 
 _CLIENTS = 12
 _MAX_DELAY = 1.0
+_BY_SERVER = (6, 9)
+"""Among those that join the durable channel at its end."""
 
 
 class _Listener(centrifuge.SubscriptionEventHandler):
@@ -62,6 +66,22 @@ class _Listener(centrifuge.SubscriptionEventHandler):
         self._log.write(f"{self._prefix} {line}")
 
 
+class _ServerListener(centrifuge.ClientEventHandler):
+    def __init__(self, listeners: dict[str, _Listener]) -> None:
+        self._listeners = listeners
+
+    async def on_subscribing(self, context: Any) -> None:
+        self._listeners[context.channel]._write("waits")
+
+    on_unsubscribed = on_subscribing
+
+    async def on_subscribed(self, context: Any) -> None:
+        await self._listeners[context.channel].on_subscribed(context)
+
+    async def on_publication(self, context: Any) -> None:
+        await self._listeners[context.channel].on_publication(context)
+
+
 def _position(engine: Engine, channel: str) -> centrifuge.StreamPosition:
     """What a backend gives a client along with its state. Waits while the database is away."""
     while True:
@@ -91,8 +111,10 @@ async def _run_client(number: int, log: ActionLog, engine: Engine, rng: random.R
     await wait(rng.uniform(0.0, 5.0))
     position = await asyncio.to_thread(_position, engine, durable)
     await wait(rng.uniform(0.0, 1.0))
-    client = centrifuge.Client(f"ws://{HOST}:{os.environ['CHAOS_PORT']}", max_reconnect_delay=_MAX_DELAY, proxy=None)
-    for channel, listener in listeners.items():
+    token = TOKENS.issue(f"client-{number}", channels=listeners, lifetime=86_400) if number in _BY_SERVER else ""
+    url = f"ws://{HOST}:{os.environ['CHAOS_PORT']}"
+    client = centrifuge.Client(url, _ServerListener(listeners), token=token, max_reconnect_delay=_MAX_DELAY, proxy=None)
+    for channel, listener in () if token else listeners.items():
         state = get_state if channel == durable and number % 3 else None
         await client.new_subscription(channel, listener, max_resubscribe_delay=_MAX_DELAY, get_state=state).subscribe()
     while True:

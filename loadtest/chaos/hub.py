@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 from websockets.asyncio.server import serve
 
 from loadtest.chaos.projection import project, report_states, write_states
-from loadtest.chaos.shared import stop_event, streams
+from loadtest.chaos.shared import TOKENS, stop_event, streams
 from loadtest.harness.proxy import HOST
 from zzol_relay import Relay, Settings
 from zzol_relay.cli.logs import configure
@@ -40,7 +40,10 @@ async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
         return await relay.snapshot(member.channel, read)
 
     projection = project(relay)
-    hub = relay.hub(*relay.streams, tokens=None, snapshot=snapshot if "snapshots" in activities else None)
+    hub = relay.hub(
+        *relay.streams, tokens=TOKENS, anonymous=True, subscribe=lambda member: True,
+        snapshot=snapshot if "snapshots" in activities else None,
+    )  # fmt: skip
     port = int(os.environ["CHAOS_PORT"])
     async with (
         relay,

@@ -14,6 +14,7 @@ from sqlalchemy import Connection, Engine, create_engine, text
 from sqlalchemy.orm import Session
 
 from zzol_relay import Event, Settings, Stream
+from zzol_relay.hub import Tokens
 from zzol_relay.streams.keys import stream_keys
 
 __all__ = [
@@ -28,6 +29,7 @@ __all__ = [
     "MAX_SHARDS",
     "RECEIVED",
     "TABLES",
+    "TOKENS",
     "TOLD",
     "ActionLog",
     "application_engine",
@@ -53,6 +55,7 @@ CALM = "calm"
 """This file exists when the faults are over."""
 GENTLE = "gentle"
 """While this file exists, the producers send so little that the consumer keeps up."""
+TOKENS = Tokens({"chaos": "the key of the tokens of a chaos run"})
 ACCOUNTS = 4
 BUSY_ROOMS = 4
 

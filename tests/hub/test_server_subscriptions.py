@@ -126,8 +126,12 @@ async def test_more_than_fits_into_the_reply_follows_it(backend):
     missed = [str(n) * 3000 for n in range(4)]
     for channel in channels:
         backend.record(channel, *missed)
+    for channel in channels:
+        # The hub must have read them. As live events, all at once would be over max_buffered.
+        await served.hub.history(channel)
     back = await player(served, channels=channels, like=ann)
-    await until(lambda: back.got == dict.fromkeys(channels, missed))
+    await until(lambda: sum(map(len, back.got.values())) >= 32 or served.closed()[1:], 30)
+    assert (served.closed(), back.got) == (["left"], dict.fromkeys(channels, missed))
     assert all(each["recovered"] for each in back.subs.values())
     assert len(json.dumps(back.reply)) < 25_000
 
