@@ -101,7 +101,7 @@ _TOPICS = {
 _API_LIMITS = {
     "api_body": "Size of a request's body. A larger one gets HTTP 413. `max_payload_bytes` limits the data in it.",
     "api_calls": "Calls that run at once. Further ones get HTTP 429.",
-    "api_channels": "Channels of one broadcast. With more, it gets error 106.",
+    "api_channels": "Channels of a broadcast or an answer, and commands of a batch. More give error 106.",
     "http_timeout": "Time to send a request. After it, the connection is closed.",
 }
 
