@@ -217,7 +217,7 @@ def _main(directory: str, name: str, seed: str, *activities: str) -> None:
     life = sum(1 for _ in Path(directory).glob(f"{name}.*.actions")) + 1
     log = ActionLog(Path(directory, f"{name}.{life}.actions"))
     engine = application_engine()
-    # Half of the backends run the fallback worker in their own process, which is the default.
+    # Half of the backends run the worker in their own process, which is the default.
     with Relay(engine, streams(activities), worker=name[-1] in "02468", name=name) as relay:
         rng = random.Random(f"{seed} {name} {life}")
         producer = Producer(relay, engine, log, rng, frozenset(activities), Path(directory, GENTLE))

@@ -1,4 +1,4 @@
-"""A process of a chaos run: a fallback worker with a consumer.
+"""A process of a chaos run: a worker with a consumer.
 
 ``python -m loadtest.chaos.worker DIRECTORY NAME SEED [ACTIVITY ...]``
 """

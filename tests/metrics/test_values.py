@@ -215,6 +215,15 @@ def test_histograms_count_like_those_of_prometheus_client(batches):
     )
 
 
+def test_a_gauge_whose_value_is_not_known_any_more_disappears():
+    registry = CollectorRegistry()
+    metrics, seen = Metrics(registry), []
+    for lag in (2, None):
+        metrics(t.ConsumerBehind("c", "k", lag, 0, 0.0))
+        seen.append(registry.get_sample_value("zzol_consumer_lag_entries", {"consumer": "c", "stream_key": "k"}))
+    assert seen == [2, None]
+
+
 def test_no_count_is_lost_between_threads():
     registry = CollectorRegistry()
     metrics = Metrics(registry)

@@ -108,7 +108,9 @@ class Event:
         they make the same event, and ``publish(answer, once=True)`` adds it once. ``changes`` sets other fields.
         """
         if self.event_id is None:
-            raise InvalidEventError("event_id", "this event has no id yet; answer the one that publish() returned")
+            raise InvalidEventError(
+                "event_id", "this event has no id yet; answer the one that record() or publish_soon() returned"
+            )
         fields: dict[str, Any] = {
             "channel": self.channel,
             "event_id": uuid.uuid5(self.event_id, f"reply:{type}"),
@@ -213,7 +215,7 @@ def entry_fields(event: Event, data: bytes, source: str) -> list[str | bytes]:
     They are CloudEvents 1.0 attributes (binary mode), then ``data`` as JSON. The event must have its id and time.
     """
     if event.event_id is None or event.occurred_at is None:
-        raise InvalidEventError("event_id", "missing; use the event that record() or publish() returned")
+        raise InvalidEventError("event_id", "missing; use the event that record() or publish_soon() returned")
     # Replaces the offset: '2026-01-31T12:00:00.000000+00:00' ends with 'Z' instead.
     time = event.occurred_at.astimezone(UTC).isoformat("T", "microseconds")[:26] + "Z"
     fields = attribute_fields(str(event.event_id), time, event.channel, event.type, source, str(event.schema_version))

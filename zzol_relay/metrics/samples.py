@@ -146,7 +146,9 @@ class Samples:
             elif kind == "histogram":
                 for each in value if isinstance(value, tuple) else (value,):
                     self.histograms[key].add(each)
-            elif value is not None:
+            elif value is None:
+                values.pop(key, None)
+            else:
                 values[key] = float(value)
         if type(event) not in _EVERY_TURN:
             self._count_changes(event)
