@@ -1,4 +1,4 @@
-"""A process of a chaos run: a fallback worker with a consumer and a webhook.
+"""A process of a chaos run: a worker with a consumer and a webhook.
 
 ``python -m loadtest.chaos.worker DIRECTORY NAME SEED [ACTIVITY ...]``
 """
