@@ -104,6 +104,16 @@ async def test_all_that_a_client_gets_in_one_turn_is_one_write(serve, players, c
     assert [each.get("id") or [each["push"]["pub"]["data"]] for each in wire.take()] == [[1], 1, [2], [3]]
 
 
+async def test_a_write_from_another_thread_fails_and_does_not_silence_the_client(serve, players):
+    server = await serve()
+    (wire,) = await players(server, 1, "A")
+    with pytest.raises(RuntimeError):
+        await asyncio.to_thread(server.hub.members("room:A")[0].send, 1)
+    server.hub.send("room:A", 2)
+    await until(lambda: wire.messages)
+    assert wire.take()[-1]["push"]["pub"]["data"] == 2
+
+
 async def test_a_client_that_lags_gets_the_newest_of_a_kind_also_of_one_turn(serve, players):
     server = await serve()
     (wire,) = await players(server, 1, "A")

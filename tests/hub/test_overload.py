@@ -9,6 +9,7 @@ from collections import Counter
 import pytest
 from websockets.exceptions import InvalidStatus
 
+from tests.hub.test_overload_gate import Loop
 from tests.support.hub import add
 from tests.support.overload import ROOMY, flooded
 from tests.support.waiting import until
@@ -99,3 +100,11 @@ async def test_serve_lets_a_crowd_in_over_several_turns_and_refuses_the_rest(ser
         await until(lambda: not len(server.hub))
         listener.should_exit = True
         await serving
+
+
+def test_a_short_job_now_and_then_does_not_keep_an_overload_going():
+    loop = Loop().run(3, 2).run(0.5, 0.2)
+    assert loop.gate.overloaded
+    for _ in range(6):
+        loop.run(0.5, 0.2, paused_work=0.06)
+    assert (loop.last_refusal, loop.gate.overloaded) == (None, False)

@@ -132,8 +132,8 @@ class Client:
         self._queued.append(frames)
         self._queued_bytes += len(frames.wire)
         if not self._flush_is_due:
-            self._flush_is_due = True
             self._turns.at_end(self.flush)
+            self._flush_is_due = True
 
     def write_in_turn(self, channel: str, frames: Frames) -> None:
         """Write when it is the channel's turn, or with anything else that is written, so that the order stays."""

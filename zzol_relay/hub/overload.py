@@ -117,12 +117,16 @@ class Gate:
         period = self._last = self._now
         self._now = _Period()
         if self.overloaded:
-            self._adjust(period, work, reader_is_behind)
+            # Once all inputs fit again, one long period must not lower the limit, or the overload might never end.
+            presses = bool(period.refused_clients) or self._is_queueing(period, length, work, reader_is_behind)
+            if presses:
+                self._queueing = _Queueing()
+            self._adjust(period, work, reader_is_behind, may_lower=presses)
             self._grow_older(length)
         elif self._is_queueing(period, length, work, reader_is_behind):
             self.overloaded, self._calm, self._queueing = True, 0.0, _Queueing()
             period.taken_others = period.inputs
-            self._adjust(period, work, reader_is_behind)
+            self._adjust(period, work, reader_is_behind, may_lower=True)
         return self.overloaded or bool(period.inputs or period.connections or self._queueing.periods or self._excused)
 
     def _is_queueing(self, period: _Period, length: float, work: float, reader_is_behind: bool) -> bool:
@@ -144,10 +148,10 @@ class Gate:
         many_inputs = period.inputs > _FEW_INPUTS and queueing.inputs > _FEW_INPUTS * queueing.periods
         return many_inputs or queueing.connections > _FEW_CONNECTIONS
 
-    def _adjust(self, period: _Period, work: float, reader_is_behind: bool) -> None:
+    def _adjust(self, period: _Period, work: float, reader_is_behind: bool, *, may_lower: bool) -> None:
         factor = min(self._aim / max(work, 1e-6), 0.7 if reader_is_behind else 1.2)
         # If new clients make most of the work, those who are connected do not pay for it.
-        if factor >= 1 or period.inputs <= _CONNECTION_WORK * period.connections:
+        if factor >= 1 or not may_lower or period.inputs <= _CONNECTION_WORK * period.connections:
             self._allowance = self._allowance * max(factor, 1.0) + 1
         else:
             taken = min(self._allowance, period.taken_modest + period.taken_others)

@@ -114,7 +114,11 @@ class _Http(HttpToolsProtocol):
             while data:
                 data = self._parse(data)
         except httptools.HttpParserError:
-            self.send_400_response("Invalid HTTP request received.")
+            if self.cycle is None or self.cycle.response_complete or self.cycle.more_body:
+                self.send_400_response("Invalid HTTP request received.")
+            else:
+                # The request before is carried out. Its caller would take a 400 for its answer.
+                self.cycle.keep_alive = False
             return
         if self._head > _MAX_HEAD:
             self.send_400_response(f"The headers have over {_MAX_HEAD} bytes.")
