@@ -61,7 +61,7 @@ def compare_taps(names: Collection[str], rounds: int = 5, plan: Plan = FULL) -> 
 def plot(figures: Mapping[str, Figures]) -> str:
     """Latency against load, as an SVG. The colours can be read on white and on black."""
     lines = {
-        f"{'zzol-relay serve' if name == 'hub' else name}, {what}": [
+        f"{'zzol-relay' if name == 'hub' else name}, {what}": [
             (float(key.removeprefix(prefix)), ms) for key, ms in found.items() if key.startswith(prefix)
         ]
         for name, found in figures.items()
