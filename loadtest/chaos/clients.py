@@ -73,7 +73,8 @@ class _ServerListener(centrifuge.ClientEventHandler):
     async def on_subscribing(self, context: Any) -> None:
         self._listeners[context.channel]._write("waits")
 
-    on_unsubscribed = on_subscribing
+    async def on_unsubscribed(self, context: Any) -> None:
+        await self.on_subscribing(context)
 
     async def on_subscribed(self, context: Any) -> None:
         await self._listeners[context.channel].on_subscribed(context)

@@ -136,7 +136,8 @@ def _older_key(scope: Scope) -> bytes:
     scheme, _, key = next((value for name, value in scope["headers"] if name == b"authorization"), b"").partition(b" ")
     if scheme.lower() == b"apikey":
         return bytes(key.strip())
-    return dict(urllib.parse.parse_qsl(scope["query_string"].decode("latin-1"))).get("api_key", "").encode()
+    query: str = scope["query_string"].decode("latin-1")
+    return dict(urllib.parse.parse_qsl(query)).get("api_key", "").encode()
 
 
 def _decode(body: bytes | bytearray, kind: type[T]) -> T:
