@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from loadtest.bench import (
+    calls,
     cleanup,
     commit,
     consume,
@@ -38,6 +39,7 @@ _MODULES = (
     consume,
     fanout,
     taps,
+    calls,
     shards,
     slow,
     dashboard,
