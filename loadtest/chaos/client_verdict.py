@@ -1,22 +1,28 @@
 """Judges what a WebSocket client got.
 
 A client of a durable stream loads its room once, and then gets every recorded event. One of an ordinary stream may be
-told to load it again. Between two such moments it misses nothing, and afterwards it gets nothing old.
+told to load it again. Between two such moments it misses nothing, and afterwards it gets nothing old. The same holds
+for a player and the taps of its room.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Iterator
 
 from loadtest.chaos.delivery import once_in_order
 from loadtest.chaos.facts import Client, Evidence, Finding, Span, during, time_of
+from loadtest.chaos.shared import TAPS
 
 __all__ = ["judge_client"]
 
 
 def judge_client(evidence: Evidence, client: Client) -> Iterator[Finding]:
     """All faults of one client in one channel."""
+    if client.channel.startswith(f"{TAPS}:"):
+        evidence = dataclasses.replace(evidence, direct=[evidence.taps])
+        yield from _judge_player(evidence, client)
     path = "durable_client" if client.durable else "ordinary_client"
     if not client.subscribed:
         yield Finding(path, "stuck", "", f"{client.name} is not subscribed to {client.channel}")
@@ -35,6 +41,21 @@ def judge_client(evidence: Evidence, client: Client) -> Iterator[Finding]:
             if event_id not in reported:
                 loaded = f"it loaded the room at {span.began:.3f}" + f", up to #{span.after}" * (span.after is not None)
                 yield Finding(path, kind, event_id, f"{client.name} {about}; {loaded}")
+
+
+def _judge_player(evidence: Evidence, client: Client) -> Iterator[Finding]:
+    """The acknowledged taps of each player keep their order. In the end, presence names exactly who is there."""
+    for span in client.spans:
+        last: dict[str, int] = {}
+        for tap, _ in span.events:
+            player, number = tap.split("/")
+            if tap in evidence.sent and evidence.sent[tap].outcome == "acknowledged":
+                if int(number) < last.get(player, 0):
+                    yield Finding("ordinary_client", "out_of_order", tap, f"{client.name} got it after #{last[player]}")
+                last[player] = int(number)
+    there = sorted(each.id for each in evidence.clients if each.channel == client.channel)
+    if sorted(client.present) != there:
+        yield Finding("ordinary_client", "stuck", "", f"{client.name} sees {sorted(client.present)}, not {there}")
 
 
 def _wrong(evidence: Evidence, client: Client, span: Span) -> Iterator[tuple[str, str, str]]:

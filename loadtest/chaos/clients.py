@@ -3,6 +3,7 @@
 ``python -m loadtest.chaos.clients DIRECTORY NAME SEED [ACTIVITY ...]``
 
 Each is in one ordinary and one durable channel. They come at different times, and go offline now and then.
+``players`` has the clients that tap.
 """
 
 from __future__ import annotations
@@ -19,7 +20,18 @@ import centrifuge
 from sqlalchemy import Engine, text
 from sqlalchemy.exc import OperationalError
 
-from loadtest.chaos.shared import BUSY_ROOMS, CALM, DURABLE, RECEIVED, ActionLog, application_engine, stop_event
+from loadtest.chaos.players import PLAYERS, Player
+from loadtest.chaos.shared import (
+    BUSY_ROOMS,
+    CALM,
+    DURABLE,
+    RECEIVED,
+    TAPPED,
+    TAPS,
+    ActionLog,
+    application_engine,
+    stop_event,
+)
 from loadtest.harness.proxy import HOST
 from zzol_relay.cli.logs import configure
 
@@ -52,7 +64,9 @@ class _Listener(centrifuge.SubscriptionEventHandler):
         self._write(f"{'recovered' if context.recovered else 'subscribed'} {position.epoch} {position.offset}")
 
     async def on_publication(self, context: centrifuge.PublicationContext) -> None:
-        self._write(f"got {context.pub.tags['id']} {context.pub.offset}")
+        # A player does not learn the event id of its tap, so the data names it.
+        id_ = context.pub.data if self._channel.startswith(f"{TAPS}:") else context.pub.tags["id"]
+        self._write(f"got {id_} {context.pub.offset}")
 
     def loaded(self, position: centrifuge.StreamPosition) -> centrifuge.StreamPosition:
         self._write(f"loads {position.offset}")
@@ -105,12 +119,16 @@ async def _run_client(number: int, log: ActionLog, engine: Engine, rng: random.R
         await wait(rng.uniform(0.0, 8.0 if rng.random() < 0.3 else 1.0))
 
 
-async def _main(directory: str, name: str, seed: str, *_: str) -> None:
+async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
     configure("warning", json=False)
     stop = stop_event()
     log, engine, calm = ActionLog(Path(directory, RECEIVED)), application_engine(), Path(directory, CALM)
+    tapped = ActionLog(Path(directory, TAPPED))
+    players = [Player(number, log, tapped, _Listener) for number in range(PLAYERS if "taps" in activities else 0)]
     print("ready", flush=True)
     async with asyncio.TaskGroup() as tasks:
+        for player in players:
+            tasks.create_task(player.run(random.Random(f"{seed} {player.name}"), calm, stop))
         clients = [
             tasks.create_task(_run_client(number, log, engine, random.Random(f"{seed} {number}"), calm))
             for number in range(_CLIENTS)

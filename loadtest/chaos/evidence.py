@@ -16,7 +16,7 @@ from sqlalchemy import Connection, Engine, text
 
 from loadtest.chaos.facts import Client, Direct, Entry, Evidence, Handled, Row, Span
 from loadtest.chaos.projection import read_states
-from loadtest.chaos.shared import ALL_KEYS, DURABLE, HEARD, RECEIVED, TOLD
+from loadtest.chaos.shared import ALL_KEYS, DURABLE, HEARD, RECEIVED, TAPPED, TOLD
 from zzol_relay.streams.servers.cluster import Servers
 
 __all__ = ["collect", "count_actions", "find_in_logs", "read_entries", "read_outbox"]
@@ -50,6 +50,7 @@ def collect(engine: Engine, redis_url: str, directory: Path) -> Evidence:
         projected="room",
         states=read_states(directory),
         clients=_clients(directory / RECEIVED),
+        taps=_sent(directory / TAPPED),
     )
 
 
@@ -82,6 +83,11 @@ def count_actions(directory: Path) -> Counter[str]:
                 did["scheduled"] += about.count("scheduled ")
                 did["cancelled"] += about.count("cancelled ")
     del did["entry"]
+    for _, words in _lines(directory / TAPPED) if (directory / TAPPED).exists() else ():
+        if words[0] == "overload":
+            did["tap refused in an overload"] += 1
+        elif words[1] != "sends:":
+            did[f"tap {words[1].removesuffix(':')}"] += 1
     return did
 
 
@@ -133,6 +139,8 @@ def _clients(log: Path) -> list[Client]:
             client.spans.append(Span(at, None if words[0] == "-" else int(words[0])))
         elif what == "got":
             client.spans[-1].events.append((words[0], int(words[1])))
+        elif what == "sees":
+            client.id, client.present = words[0], words[1:]
         elif what != "error":
             client.subscribed = what != "waits"
             client.recoveries += what == "recovered"

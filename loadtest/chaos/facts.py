@@ -74,7 +74,10 @@ class Span:
 
 @dataclasses.dataclass(slots=True)
 class Client:
-    """A WebSocket client in one channel. ``subscribed`` is its state at the end."""
+    """A WebSocket client in one channel. ``subscribed`` is its state at the end.
+
+    A player also has the ``id`` of its last connection, and those that were ``present`` when it last asked.
+    """
 
     name: str
     channel: str
@@ -82,6 +85,8 @@ class Client:
     spans: list[Span] = dataclasses.field(default_factory=list)
     subscribed: bool = False
     recoveries: int = 0
+    id: str = ""
+    present: Collection[str] = ()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -93,6 +98,7 @@ class Evidence:
     - ``entries``: what the streams have at the end, one shard after the other. ``earlier``: what shards had before.
     - ``kept_from``: by stream, the time from which it must still have its entries.
     - ``direct``: the direct events of each process, in the order of sending.
+    - ``taps``: what the players sent, in order. The id of a tap is its player's name, a slash and a number.
     - ``heard``: (entry id, event id) as a subscription of all streams got them. ``told``: when it was told of losses.
     - ``states``: for each process with the projection of ``projected``, the sequences that it applied, by channel.
     - ``alerts``: what the operator is asked to do. ``notices``: the names of what the operator is only told.
@@ -112,6 +118,7 @@ class Evidence:
     projected: str = ""
     states: Mapping[str, Mapping[str, Sequence[int]]] = dataclasses.field(default_factory=dict)
     clients: Sequence[Client] = ()
+    taps: Sequence[Direct] = ()
     alerts: Sequence[str] = ()
     notices: Collection[str] = ()
     lossy: Sequence[Period] = ()

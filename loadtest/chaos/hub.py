@@ -1,4 +1,4 @@
-"""A process of a chaos run: a hub for both streams, and the projection.
+"""A process of a chaos run: a hub for both streams and the players' taps, and the projection.
 
 ``python -m loadtest.chaos.hub DIRECTORY NAME SEED [ACTIVITY ...]``
 
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
+import time
 from pathlib import Path
 
 from sqlalchemy import text
@@ -17,21 +18,32 @@ from sqlalchemy.orm import Session
 from websockets.asyncio.server import serve
 
 from loadtest.chaos.projection import project, report_states, write_states
-from loadtest.chaos.shared import stop_event, streams
+from loadtest.chaos.shared import TAPS, stop_event, streams
 from loadtest.harness.proxy import HOST
-from zzol_relay import Relay, Settings
+from zzol_relay import Relay, Settings, Stream
 from zzol_relay.cli.logs import configure
-from zzol_relay.hub import Member, Snapshot
+from zzol_relay.hub import Forward, Limits, Member, Snapshot
 
 __all__: list[str] = []
 
 _LAST = text("SELECT COALESCE(MAX(sequence), 0) FROM zzol_outbox_event WHERE channel = :channel")
+_LIMITS = Limits(max_delay=0.05, messages_per_second=10_000, frames_per_second=10_000)
+_TAP_WORK = 0.0003
+"""Seconds of CPU time for each accepted tap, so that a short burst is an overload."""
+
+
+def _allow(member: Member) -> bool:
+    end = time.thread_time() + _TAP_WORK
+    while time.thread_time() < end:
+        pass
+    return True
 
 
 async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
     configure("info", json=False)
     stop = stop_event()
-    relay = Relay(Settings.load().database_url, streams(activities), worker=False, name=name)
+    declared = (*streams(activities), Stream(name=TAPS, shards=4, retention=3600.0))
+    relay = Relay(Settings.load().database_url, declared, worker=False, name=name)
 
     async def snapshot(member: Member) -> Snapshot:
         def read(session: Session) -> dict[str, int]:
@@ -40,7 +52,10 @@ async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
         return await relay.snapshot(member.channel, read)
 
     projection = project(relay)
-    hub = relay.hub(*relay.streams, tokens=None, snapshot=snapshot if "snapshots" in activities else None)
+    hub = relay.hub(
+        *relay.streams, tokens=None, snapshot=snapshot if "snapshots" in activities else None,
+        publish=Forward("tap", allow=_allow), presence=True, limits=_LIMITS,
+    )  # fmt: skip
     port = int(os.environ["CHAOS_PORT"])
     async with (
         relay,

@@ -21,6 +21,7 @@ ACTIVITIES = {
     "deadlocks": "deadlocks that the application catches before it commits",
     "hidden-deadlocks": "deadlocks that a stored procedure catches, so that the application sees no error",
     "direct": "direct events beside the transactions",
+    "taps": "players whose taps the hubs forward, with bursts that overload them, and who ask for presence",
     "failing-handlers": "consumer handlers that raise after they have written",
     "lost-transactions": "consumer handlers that lose their transaction and go on, as after a caught deadlock",
     "scheduled": "events that are scheduled, and sometimes cancelled",

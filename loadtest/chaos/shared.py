@@ -28,6 +28,8 @@ __all__ = [
     "MAX_SHARDS",
     "RECEIVED",
     "TABLES",
+    "TAPPED",
+    "TAPS",
     "TOLD",
     "ActionLog",
     "application_engine",
@@ -38,6 +40,8 @@ __all__ = [
 
 DURABLE = "chat"
 """The durable stream. The ordinary one is ``room``."""
+TAPS = "taps"
+"""The stream of the players. Only the hubs declare it."""
 _SHARDS = 4
 MAX_SHARDS = 6
 CONSUMED = stream_keys("zzol", "room", _SHARDS)
@@ -49,6 +53,8 @@ TOLD = "told"
 """The file with the losses that they were told of."""
 RECEIVED = "received"
 """The file with what the WebSocket clients got."""
+TAPPED = "tapped"
+"""The file with what the players sent, and what they were answered."""
 CALM = "calm"
 """This file exists when the faults are over."""
 GENTLE = "gentle"
