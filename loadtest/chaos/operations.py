@@ -17,7 +17,7 @@ from zzol_relay.core.pauses import PauseKind
 
 __all__ = ["Operator"]
 
-_ABOUT_PROCESSES = ("health", "circuit", "stalled")
+_ABOUT_PROCESSES = ("health", "circuit", "stalled", "overload")
 """For half a minute, these findings repeat the last heartbeat of a process that was killed."""
 
 
