@@ -250,6 +250,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """If you set it, ``zzol-relay serve`` accepts only tokens that have it as ``iss``."""
     token_leeway: SecondsOrZero = 5.0
     """The clock of the service that signs tokens may differ by this much."""
+    token_subscriptions: bool = False
+    """``zzol-relay serve`` subscribes a client to the channels of its token's claims ``channels`` and ``subs``."""
     backend_secret: Secret = ""
     """``zzol-relay serve`` sends it with each call to your backend (``X-Zzol-Secret``). At least 20 characters."""
 

@@ -61,7 +61,7 @@ CALM = "calm"
 """This file exists when the faults are over."""
 GENTLE = "gentle"
 """While this file exists, the producers send so little that the consumer keeps up."""
-TOKENS = Tokens({"chaos": "the key of the tokens of a chaos run"})
+TOKENS = Tokens({"chaos": "the key of the tokens of a chaos run"}, subscriptions=True)
 ACCOUNTS = 4
 BUSY_ROOMS = 4
 

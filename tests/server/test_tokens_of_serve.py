@@ -2,10 +2,11 @@
 
 import time
 
+import jwt
 import pytest
 
 from tests.support.server import TOKEN_KEY, token
-from zzol_relay.hub import TokenError
+from zzol_relay.hub import TokenError, Tokens
 from zzol_relay.server.config import tokens_of
 from zzol_relay.settings import Settings
 
@@ -17,3 +18,13 @@ def test_audience_issuer_leeway_and_a_pasted_key():
     for claims in ({"aud": "other", "iss": "login"}, {"aud": "hub"}):
         with pytest.raises(TokenError):
             tokens.check(token(**claims))
+
+
+def test_the_claims_channels_and_subs_count_only_if_that_is_turned_on():
+    token = jwt.encode({"sub": "ann", "channels": ["room:A"], "subs": {"room:B": {}}}, TOKEN_KEY)
+    grants = [
+        Tokens({"k": TOKEN_KEY}).check(token),
+        tokens_of(Settings(token_key=TOKEN_KEY)).check(token),
+        tokens_of(Settings(token_key=TOKEN_KEY, token_subscriptions=True)).check(token),
+    ]
+    assert [[*grant.channels, *grant.subs] for grant in grants] == [[], [], ["room:A", "room:B"]]

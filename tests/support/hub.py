@@ -19,7 +19,7 @@ from zzol_relay.core.telemetry import HubClosed, HubRefused, HubSubscribed
 from zzol_relay.hub import Hub, Limits, Tokens
 from zzol_relay.streams.keys import shard_of, stream_key
 
-TOKENS = Tokens({"k": b"k" * 32}, leeway=0)
+TOKENS = Tokens({"k": b"k" * 32}, leeway=0, subscriptions=True)
 
 
 def key(room: str) -> str:

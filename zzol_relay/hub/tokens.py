@@ -1,7 +1,7 @@
 """Tokens say who a client is, and which channels it may enter. Your login service signs them.
 
 A token is a JWT with the claims of Centrifugo: ``sub`` (the user), ``exp``, ``info``, and ``channel`` if it is for one
-subscription. The server subscribes a connection to its ``channels`` and ``subs``. Our own claim ``allow`` lists the
+subscription. The server can subscribe a connection to its ``channels`` and ``subs``. Our own claim ``allow`` lists the
 channels to which it may subscribe itself, so that a client needs only one token.
 """
 
@@ -111,8 +111,9 @@ class _Claims(msgspec.Struct):
             return self.expire_at if self.expire_at > 0 else math.inf
         return math.inf if self.exp is None else self.exp
 
-    def grant(self) -> Grant:
-        info, named = _json(self.info, self.b64info), named_subscriptions(self.channels, self.subs)
+    def grant(self, subscriptions: bool) -> Grant:
+        info = _json(self.info, self.b64info)
+        named = named_subscriptions(self.channels, self.subs) if subscriptions else ((), {})
         return Grant(self.sub or "", self.channel or None, self.allow or (), self.expires, info, *named)
 
 
@@ -144,6 +145,9 @@ class Tokens:
 
     ``jwks_url`` adds the public keys of a login service. A running hub fetches them, and keeps them up to date.
 
+    With ``subscriptions``, the server subscribes a connection to the channels of the claims ``channels`` and ``subs``.
+    Otherwise these claims are ignored.
+
     Give ``audience`` and ``issuer`` if your keys also sign tokens for other services: only then are ``aud`` and ``iss``
     checked. ``leeway`` (seconds) allows for clocks that differ. Raises ``ConfigurationError`` if a key is unusable.
     """
@@ -156,6 +160,7 @@ class Tokens:
         issuer: str | None = None,
         leeway: float = 5.0,
         jwks_url: str | None = None,
+        subscriptions: bool = False,
     ) -> None:
         if not keys and not jwks_url:
             raise ConfigurationError("Tokens needs a key: Tokens({'2026-01': secret})")
@@ -165,6 +170,7 @@ class Tokens:
         self._audience = audience or None
         self._issuer = issuer or None
         self._leeway = leeway
+        self._subscriptions = subscriptions
         self._key_set = KeySet(jwks_url) if jwks_url else None
 
     def issue(
@@ -181,7 +187,7 @@ class Tokens:
 
         ``allow`` lists what the user may subscribe to: channels such as ``room:ABCD``, or whole streams such as
         ``chat``. With ``channel``, it is instead a token for one subscription. Presence shows ``info`` to others.
-        The server subscribes the connection to ``channels``.
+        The server subscribes the connection to ``channels``, if its own ``Tokens`` have ``subscriptions=True``.
         """
         name = next((name for name, forms in self._keys.items() if isinstance(forms[0].key, bytes)), None)
         if name is None:
@@ -210,7 +216,7 @@ class Tokens:
             raise TokenExpiredError("the token has expired")
         if claims.nbf is not None and claims.nbf > now + self._leeway:
             raise _NotValidYetError("the token is not valid yet (nbf)")
-        return claims.grant()
+        return claims.grant(self._subscriptions)
 
     def _read(self, token: str) -> _Claims:
         # "from None", because the text of an error may contain the token.

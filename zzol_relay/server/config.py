@@ -165,6 +165,7 @@ def tokens_of(settings: Settings, *, dev: bool = False) -> Tokens:
         issuer=settings.token_issuer or None,
         leeway=settings.token_leeway,
         jwks_url=settings.token_jwks_url or None,
+        subscriptions=settings.token_subscriptions,
     )
 
 

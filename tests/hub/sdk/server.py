@@ -14,7 +14,7 @@ from zzol_relay.core.telemetry import HubClosed
 from zzol_relay.hub import Limits, RefusedError, Snapshot, Tokens
 
 SECRET = "a secret of the tests, with enough characters"
-TOKENS = Tokens({"tests": SECRET})
+TOKENS = Tokens({"tests": SECRET}, subscriptions=True)
 STREAMS = [Stream(name="room", shards=4, retention=0), Stream(name="chat", retention=0)]
 
 
