@@ -105,6 +105,18 @@ async def test_a_block_of_one_channel_closes_every_way_in(backend):
     assert "epoch" in await ann.subscribe("A")
 
 
+async def test_a_kick_looks_at_no_anonymous_client_but_those_of_its_user(backend, monkeypatch):
+    looked_at, users = [], orders._users
+    monkeypatch.setattr(orders, "_users", lambda client: looked_at.append(client.id) or users(client))
+    served = await backend.serve(anonymous=True)
+    peers = [await served.open() for _ in range(3)]
+    ids = [(await peer.ask("connect"))["client"] for peer in peers]
+    for peer, user in zip(peers, ("ann", "bob"), strict=False):
+        await peer.subscribe(token=TOKENS.issue(user, channel="room:A"))
+    await served.hub.disconnect("ann")
+    assert (await peers[0].closed(), looked_at) == (3503, ids[:1])
+
+
 async def test_a_block_stops_a_client_that_is_entering(backend):
     asked, decided = asyncio.Event(), asyncio.Event()
 

@@ -143,7 +143,9 @@ async def test_an_order_loses_no_event_on_its_way(backend, channel):
     async def subscribe(member):
         return await entering.wait()
 
-    here, there = await backend.serve(), await backend.serve(subscribe=subscribe)
+    # The size of the history limits what clients ask for, and not an order.
+    rules = dict.fromkeys(("room", "log"), Rules(history=0))
+    here, there = await backend.serve(), await backend.serve(subscribe=subscribe, rules=rules)
     ann, bob = await player(there), await player(there, "bob")
     backend.record(channel, "before")
     await here.hub.subscribe(channel, "ann", data={"hello": 1})
@@ -154,6 +156,13 @@ async def test_an_order_loses_no_event_on_its_way(backend, channel):
     assert ((await ann.push())["subscribe"]["data"], bob.pushes) == ({"hello": 1}, [])
     await here.hub.subscribe(channel, client=bob.id, since=(0, ""))
     await bob.has("before", "after")
+
+
+async def test_an_order_means_the_same_channel_on_a_hub_with_another_default_stream(backend):
+    here, there = await backend.serve(default_stream="room"), await backend.serve(default_stream="user")
+    ann = await player(there)
+    await here.hub.subscribe("A", "ann")
+    assert ((await ann.push())["channel"], there.hub.members("user:A")) == ("room:A", ())
 
 
 async def test_an_ordered_subscription_moves_to_a_new_hub_until_it_is_ended(backend):

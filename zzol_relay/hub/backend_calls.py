@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from collections.abc import Mapping
 from typing import Annotated, Any
@@ -127,8 +126,11 @@ class BackendCalls:
             return grant, result.for_client(client)
 
         client.backend_meta = b""
-        given = {"name": request.name, "version": request.version, "channels": list(request.subs or ())}
-        body = self._body(client, request, self._rules.binary) | {key: each for key, each in given.items() if each}
+        body = self._body(client, request, self._rules.binary)
+        library = {"name": request.name, "version": request.version}
+        body |= {key: each for key, each in library.items() if each and isinstance(each, str)}
+        if request.subs:
+            body["channels"] = list(map(self._rules.channel, request.subs))
         return await self._endpoints["connect"].call(client, body, use)
 
     async def subscribe(self, room: Room, member: Member, request: Request) -> BackendState | None:
@@ -136,9 +138,8 @@ class BackendCalls:
         entry, head = room.shard.position, room.log.head if isinstance(room, DurableRoom) else 0
 
         def use(result: _Subscribed) -> BackendState | None:
-            old, info = member.grant or Grant(member.user, member.channel), result.shown_info
-            expires = min(old.expires, self._expires(result))
-            member.grant = dataclasses.replace(old, expires=expires, info=old.info if info is None else info)
+            member.terms = Grant(member.user, member.channel, expires=self._expires(result), info=result.shown_info)
+            member.take_grant(member.grant)
             start = result.for_client(member.client)
             if not start and result.offset is None:
                 return None
@@ -167,7 +168,8 @@ class BackendCalls:
 
     def _about(self, member: Member, request: Request) -> dict[str, Any]:
         body = self._body(member.client, request, bool(member.rules.binary))
-        return body | {"user": member.user, "channel": member.channel_name}
+        # The whole name: a client must not choose by which name the backend judges.
+        return body | {"user": member.user, "channel": member.channel}
 
     def _body(self, client: Client, request: Request, binary: bool) -> dict[str, Any]:
         body: dict[str, Any] = {

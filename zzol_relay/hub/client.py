@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import time
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any
@@ -252,6 +253,8 @@ class Member:
         self.by_server = False
         self.granted = grant is not None or client.grant.allows(channel) or self._is_own_channel(client.user)
         self.grant = grant
+        # The end and the info that the backend or an order has given it. No token changes them.
+        self.terms: Grant | None = None
         self.wants_join_leave = rules.joins == "always" or (rules.joins == "asked" and wants_join_leave)
         # Recorded events up to this one are in the client's snapshot.
         self.snapshot_sequence = 0
@@ -311,6 +314,13 @@ class Member:
             push = {"channel": self.channel_name, "unsubscribe": {"code": int(code), "reason": reason}}
             self.client.reply({"push": push})
         self.end()
+
+    def take_grant(self, grant: Grant | None) -> None:
+        if (terms := self.terms) is not None:
+            grant = grant or terms
+            info = grant.info if terms.info is None else terms.info
+            grant = dataclasses.replace(grant, expires=min(grant.expires, terms.expires), info=info)
+        self.grant = grant
 
     def begin(self, state: State, sequence: int) -> None:
         self._state, self.snapshot_sequence = state, sequence

@@ -130,9 +130,9 @@ class Commands:
         grant = await self._subscription_grant(request, member.channel_name, member.user)
         if not member.subscribed:
             raise RefusedError("permission denied: subscribe to the channel first")
-        member.grant = grant
+        member.take_grant(grant)
         self._membership.refreshed(member)
-        answer(_expiry(member.grant))
+        answer(_expiry(grant))
 
     async def unsubscribe(self, client: Client, request: Request, answer: Answer) -> None:
         member = client.members.get(self._rules.channel(request.channel))

@@ -39,14 +39,14 @@ class Moment(NamedTuple):
 
 
 async def missed_since(
-    room: DurableRoom, offset: int, epoch: str
+    room: DurableRoom, offset: int, epoch: str, *, ordered: bool = False
 ) -> LogPage | Literal["epoch", "future", "deleted", "far"]:
-    """The first page of what a client has missed, or why it cannot get all of it."""
+    """The first page of what a client has missed, or why it cannot get all of it. See ``recovery.missed_since``."""
     if epoch not in ("", room.epoch):
         return "epoch"
     if not await _exists(room, offset):
         return "future"
-    if offset < _first_position(room):
+    if not ordered and offset < _first_position(room):
         return "far"
     page = await room.log.after(offset)
     if page.hole is not None:

@@ -113,7 +113,9 @@ class Hub:
             self._rooms, self._presence, visits, callbacks, limits, observe, self._registry.blocks, self._calls
         )
         self._by_server = ServerSubscriptions(self._rooms, membership, self._registry.subscriptions, limits, observe)
-        self._orders = orders.Orders(self._registry, self._clients, self._rooms, self._by_server, limits, observe)
+        self._orders = orders.Orders(
+            self._registry, self._clients, self._rooms, membership, self._by_server, limits, observe
+        )
         forwarder = Forwarder(callbacks.publish, forward, limits) if isinstance(callbacks.publish, Forward) else None
         self._commands = Commands(
             authenticator,

@@ -15,7 +15,7 @@ from zzol_relay.hub import durable_recovery, recovery
 from zzol_relay.hub.backend_calls import BackendCalls
 from zzol_relay.hub.backend_state import BackendState
 from zzol_relay.hub.callbacks import Callbacks, result_of
-from zzol_relay.hub.client import Member
+from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, try_again
 from zzol_relay.hub.durable_room import DurableRoom
 from zzol_relay.hub.limits import Limits
@@ -61,6 +61,10 @@ class Membership:
         self._observe = observe
         # Half of the limit, so that new entries still fit after the missed ones.
         self._max_missed = limits.max_buffered // 2
+        self._entering: dict[str, set[Member]] = {}
+        """By channel. One that is taken out must ask again."""
+        self._of_anonymous: dict[str, set[Member]] = {}
+        """The members of anonymous clients, by the user of their own token."""
 
     async def enter(self, member: Member, request: Request, answer: Callable[[Reply], None]) -> None:
         """Raises ``RefusedError`` or ``BrokerError``.
@@ -68,6 +72,24 @@ class Membership:
         A client that may not enter does not even open the room, unless the backend decides: then the room must see what
         happens during the call.
         """
+        self._entering.setdefault(member.channel, set()).add(member)
+        try:
+            await self._enter(member, request, answer)
+        finally:
+            _discard(self._entering, member.channel, member)
+
+    def ask_again(self, channel: str, user: str, client: str) -> None:
+        """It was unsubscribed. What has allowed it to enter before, but has not let it in yet, may be out of date."""
+        for member in tuple(self._entering.get(channel, ())):
+            # Those of the server are in line with the order.
+            if not member.by_server and user in ("", member.user) and client in ("", member.client.id):
+                _discard(self._entering, channel, member)
+
+    def anonymous_clients_of(self, user: str) -> set[Client]:
+        """Those that have subscribed with a token of this user."""
+        return {member.client for member in self._of_anonymous.get(user, ())}
+
+    async def _enter(self, member: Member, request: Request, answer: Callable[[Reply], None]) -> None:
         subscribe = self._callbacks.subscribe
         await self._wait_for_turn(member)
         self.check_not_barred(member)
@@ -126,6 +148,11 @@ class Membership:
 
     def _changed(self, member: Member) -> None:
         self._presence.changed(member)
+        if member.user != member.client.user:
+            if member.subscribed:
+                self._of_anonymous.setdefault(member.user, set()).add(member)
+            else:
+                _discard(self._of_anonymous, member.user, member)
         if member.rules.record_joins:
             self._visits.changed(member)
 
@@ -199,7 +226,7 @@ class Membership:
                 start = _state(snapshot, member)
             position = offset = await durable_recovery.position_of(room, snapshot, asked)
             if snapshot is None and _has_start(member, request):
-                since = await durable_recovery.missed_since(room, request.offset, request.epoch)
+                since = await durable_recovery.missed_since(room, request.offset, request.epoch, ordered=True)
                 position = offset = request.offset if isinstance(since, LogPage) else position
             await self._wait_for_turn(member, len(start.get("data", b"")))
 
@@ -233,6 +260,8 @@ class Membership:
         self.check_not_barred(member)
         if member.revoked:
             raise try_again("the token has changed; try again")
+        if member not in self._entering.get(member.channel, ()):
+            raise try_again("the server has unsubscribed the client meanwhile; try again")
         self._check_space(member)
 
     def _add(self, room: Room, member: Member, how: str) -> None:
@@ -251,7 +280,9 @@ class Membership:
         snapshot = None if self._callbacks.snapshot is None else await result_of(self._callbacks.snapshot(member))
         if snapshot is None:
             if _has_start(member, request):
-                since = await recovery.missed_since(room, request.offset, request.epoch, self._max_missed, State.OWN)
+                since = await recovery.missed_since(
+                    room, request.offset, request.epoch, self._max_missed, State.OWN, ordered=True
+                )
                 if since.complete:
                     return {}, since
             return {}, Missed("fresh")
@@ -274,6 +305,13 @@ class Membership:
         for member in room.members_of(user)[: -self._limits.user_connections]:
             member.client.close(CloseCode.CONNECTION_LIMIT, "the same user has too many newer connections")
             member.end()
+
+
+def _discard(sets: dict[str, set[Member]], key: str, member: Member) -> None:
+    if (members := sets.get(key)) is not None:
+        members.discard(member)
+        if not members:
+            del sets[key]
 
 
 def _has_start(member: Member, request: Request) -> bool:

@@ -23,8 +23,10 @@ from zzol_relay.hub.client import Client
 from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError
 from zzol_relay.hub.last_events import send_last_events
 from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.membership import Membership
 from zzol_relay.hub.protocol import as_json
 from zzol_relay.hub.rooms import Rooms
+from zzol_relay.hub.rules import Rules
 from zzol_relay.hub.server_subscriptions import Options, ServerSubscriptions
 from zzol_relay.streams.hub.announcements import Disconnect, Order
 from zzol_relay.streams.hub.registry import HubRegistry
@@ -62,6 +64,7 @@ class Orders:
         registry: HubRegistry,
         clients: Mapping[str, Client],
         rooms: Rooms,
+        membership: Membership,
         subscriptions: ServerSubscriptions,
         limits: Limits,
         observe: Observer,
@@ -69,6 +72,7 @@ class Orders:
         self._registry = registry
         self._clients = clients
         self._rooms = rooms
+        self._membership = membership
         self._subscriptions = subscriptions
         self._blocks = registry.blocks
         self._ordered = registry.subscriptions
@@ -204,7 +208,11 @@ class Orders:
     def _carry_out(self, order: Order) -> list[asyncio.Task[None]]:
         """Returns the tasks that finish it. An action of a later release is ignored."""
         tasks: list[asyncio.Task[None] | None] = []
+        if order.action == "unsubscribe":
+            self._membership.ask_again(order.channel, order.user, order.client)
         for client in self._concerned(order):
+            if order.action == "block":
+                _silence(client, order.channel)
             if order.action == "disconnect":
                 tasks.append(self._close(client, order.code, order.reason))
             elif order.action == "block" and not order.channel:
@@ -220,9 +228,9 @@ class Orders:
         if order.client:
             found = [self._clients[order.client]] if order.client in self._clients else []
         elif order.action in ("subscribe", "refresh"):
-            found = by_user.get(order.user, [])
+            found = list(by_user.get(order.user, ()))
         else:
-            found = [*by_user.get(order.user, ()), *by_user.get("", ())]
+            found = [*by_user.get(order.user, ()), *self._membership.anonymous_clients_of(order.user)]
         return [
             client
             for client in found
@@ -248,8 +256,6 @@ class Orders:
 
     def _line_up(self, client: Client, order: Order) -> asyncio.Task[None] | None:
         lines, member = self._lines.get(client, {}), client.members.get(order.channel)
-        if order.action == "block" and member is not None:
-            member.rules = dataclasses.replace(member.rules, publish="nobody")
         if (line := lines.get(order.channel)) is not None:
             leaving = [each for each in line.waiting if each.action != "subscribe"]
             line.waiting[:] = [*leaving, order] if order.action == "subscribe" else [order]
@@ -289,7 +295,9 @@ class Orders:
             await connected.wait()
         if client.connected and (not order.user or order.user == client.user):
             options = Options(order.info, order.data.encode() or None, order.expires)
-            await self._subscriptions.add(client, order.name, options, order.offset, order.epoch)
+            # This hub may have another default stream.
+            name = order.name if self._rooms.rules.channel(order.name) == order.channel else order.channel
+            await self._subscriptions.add(client, name, options, order.offset, order.epoch)
 
     async def _send_last_events(self, client: Client, channel: str | None) -> None:
         if (connected := self._subscriptions.connecting.get(client)) is not None:
@@ -313,6 +321,19 @@ class Orders:
 def _users(client: Client) -> Collection[str]:
     """Only an anonymous client can have subscriptions of other users."""
     return (client.user,) if client.user else {member.user for member in client.members.values()}
+
+
+def _silence(client: Client, channel: str) -> None:
+    """In this channel, or in all. That includes the publications which wait for the backend."""
+    for member in client.members.values():
+        if channel in ("", member.channel):
+            member.rules = _without_publishing(member.rules)
+
+
+@functools.cache
+def _without_publishing(rules: Rules) -> Rules:
+    """Checking new rules takes long."""
+    return dataclasses.replace(rules, publish="nobody")
 
 
 def _check_future(moment: float) -> None:

@@ -49,8 +49,8 @@ class Request(Struct):
     limit: int = 0
     since: _Position | None = None
     reverse: bool = False
-    name: str = ""
-    version: str = ""
+    name: Any = None
+    version: Any = None
     subs: dict[str, _Recovery] | None = None
 
 

@@ -79,8 +79,13 @@ class Missed(NamedTuple):
         return self.how in ("memory", "stream")
 
 
-async def missed_since(room: Room, offset: int, epoch: str, max_bytes: int, state: State) -> Missed:
-    """All that a client has missed since its position, or nothing. ``state`` counts unless the epoch has a sequence."""
+async def missed_since(
+    room: Room, offset: int, epoch: str, max_bytes: int, state: State, *, ordered: bool = False
+) -> Missed:
+    """All that a client has missed since its position, or nothing. ``state`` counts unless the epoch has a sequence.
+
+    ``ordered``: the position is that of an order, which ``Rules.history`` does not limit.
+    """
     if not epoch and not offset:
         epoch = await room.shard.first_epoch()
         if not epoch:
@@ -95,16 +100,16 @@ async def missed_since(room: Room, offset: int, epoch: str, max_bytes: int, stat
     if room.shard.may_have_gap_before(after):
         return Missed("trimmed")
     # A whole room may come back from the same position. It is measured for the first one only.
-    if _is_too_far(room, after, sequence):
+    if not ordered and _is_too_far(room, after, sequence):
         return Missed("far")
     missed = await _read_after(room, after)
     if not missed.complete:
         return missed
-    if _is_too_far(room, after, sequence):
+    if not ordered and _is_too_far(room, after, sequence):
         return Missed("far")
     publications = missed.publications
     missed = _shorten(missed._replace(sequence=sequence, state=state), max_bytes)
-    if room.history_size is not None and len(missed.publications) > room.history_size:
+    if not ordered and room.history_size is not None and len(missed.publications) > room.history_size:
         missed = Missed("far")
     if missed.how == "far" and not any(each.former for each in publications):
         room.too_far = entry_order(after), sequence

@@ -63,7 +63,7 @@ class ServerSubscriptions:
     def __init__(
         self, rooms: Rooms, membership: Membership, ordered: UserTable, limits: Limits, observe: Observer
     ) -> None:
-        self.by_user: dict[str, list[Client]] = {}
+        self.by_user: dict[str, dict[Client, None]] = {}
         """The clients that are connected, or about to be."""
         self.connecting: dict[Client, asyncio.Event] = {}
         """The clients that are entering their first channels, with the end of that."""
@@ -83,7 +83,7 @@ class ServerSubscriptions:
             client.close(CloseCode.FORCE_DISCONNECT, "blocked")
             return None
         client.grant = grant
-        self.by_user.setdefault(client.user, []).append(client)
+        self.by_user.setdefault(client.user, {})[client] = None
         if wanted := self._wanted(client, request):
             self.connecting[client] = asyncio.Event()
             return functools.partial(self._connect, client, wanted, request, answer)
@@ -93,8 +93,8 @@ class ServerSubscriptions:
 
     def forget(self, client: Client) -> None:
         """It has gone, or its ``connect`` has failed."""
-        if client in (clients := self.by_user.get(client.user, [])):
-            clients.remove(client)
+        if client in (clients := self.by_user.get(client.user, {})):
+            del clients[client]
             if not clients:
                 del self.by_user[client.user]
         self._end_connecting(client)
@@ -229,7 +229,7 @@ class ServerSubscriptions:
         self._rooms.shard_of(channel)
         grant = Grant(client.user, channel, expires=options.expires or math.inf, info=options.info)
         member = Member(client, channel, grant, None, False, self._membership.leave, self._rules.of(channel), name)
-        member.by_server = True
+        member.by_server, member.terms = True, grant
         given = {} if options.data is None else {"data": Raw(as_json(options.data))}
         await self._membership.enter(member, request, lambda result: answer(given | result))
 

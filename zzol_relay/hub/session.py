@@ -29,6 +29,8 @@ _log = get_logger("zzol_relay.hub")
 _INPUTS = ("publish", "rpc", "send")
 """These have effects, so they run to their end even if the client has gone."""
 _UNREADABLE = "the command has invalid JSON or text, such as NaN or half an emoji, or is nested too deeply"
+_MESSAGES_BEHIND_CONNECT = 8
+"""So many of the largest size can wait. The client is not known yet, so it gets little memory."""
 # Made once, because refusing must cost little.
 _OVERLOAD = HubRefused("overload")
 _OVERLOADED = {"code": ErrorCode.INTERNAL.value, "message": "the server is overloaded; try again", "temporary": True}
@@ -52,6 +54,7 @@ class Session:
         """Those of them for which another command waits."""
         self._behind_connect: list[Command] | None = None
         """While a ``connect`` takes time, the commands that wait for it."""
+        self._bytes_behind_connect = 0
         self._logged: tuple[tuple[str, type], ...] = ()
 
     async def run(self) -> None:
@@ -86,6 +89,11 @@ class Session:
         if len(message) > self._limits.max_message:
             client.close(CloseCode.TOO_BIG, f"over {self._limits.max_message} bytes")
             return
+        if self._behind_connect is not None:
+            self._bytes_behind_connect += len(message)
+            if self._bytes_behind_connect > _MESSAGES_BEHIND_CONNECT * self._limits.max_message:
+                client.close(CloseCode.FLOOD, "far too many messages")
+                return
         try:
             commands = client.codec.decode(message)
         except ValueError:
@@ -170,6 +178,8 @@ class Session:
         except Exception:
             _log.exception("a session failed")
             self._client.close(CloseCode.SERVER_ERROR, "the server failed")
+        if self._behind_connect is None:
+            self._bytes_behind_connect = 0
 
     def _send(self, command: Command, request: Request) -> None:
         """This command has no answer, so the client does not learn of errors."""
