@@ -120,7 +120,7 @@ class Gate:
             # Once all inputs fit again, one long period must not lower the limit, or the overload might never end.
             presses = bool(period.refused_clients) or self._is_queueing(period, length, work, reader_is_behind)
             if presses:
-                self._queueing = _Queueing()
+                self._calm, self._queueing = 0.0, _Queueing()
             self._adjust(period, work, reader_is_behind, may_lower=presses)
             self._grow_older(length)
         elif self._is_queueing(period, length, work, reader_is_behind):

@@ -310,6 +310,7 @@ class _Reads:
         # What was read and waits for its epochs, by key.
         self._rows: dict[bytes, Any] = {}
         self._behind: list[bytes] = []
+        self._full = [shard for shard in shards if shard.read_was_full]
 
     def commands(self) -> tuple[Command, ...]:
         self._sending_at = time.monotonic()
@@ -338,6 +339,7 @@ class _Reads:
         self.sent_at = self._sending_at
         self.idle = not replies[0]
         self._rows = {key: rows for key, rows in replies[0] or () if rows and key in self._shards}
+        self._note_full_reads()
         if not self._rows:
             return False
         self._behind = [
@@ -348,6 +350,13 @@ class _Reads:
         ask_infos: list[Command] = [("XINFO", "STREAM", key) for key in self._behind]
         self._connection.send([*ask_infos, *(self._shards[key].ask_epoch for key in self._rows)])
         return True
+
+    def _note_full_reads(self) -> None:
+        for shard in self._full:
+            shard.read_was_full = False
+        self._full = [self._shards[key] for key, rows in self._rows.items() if len(rows) == self._count]
+        for shard in self._full:
+            shard.read_was_full = True
 
     def _deliver(self, epochs: dict[bytes, Any], infos: dict[bytes, Any]) -> bool:
         read, self._rows = self._rows, {}

@@ -175,6 +175,8 @@ class LiveShard:
         """Of all entries ever added, how many were read or were there before the start. None if unknown."""
         self.behind = False
         """Unread entries may have grown older than the retention."""
+        self.read_was_full = False
+        """The last read has brought as many entries as it could, so more may wait."""
         self.has_repeats = False
         """Whether some of the entries that are being delivered are repeats."""
         self._lost = lost

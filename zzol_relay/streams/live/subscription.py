@@ -192,7 +192,7 @@ class Subscription:
 
     def _is_behind(self) -> bool:
         """Whether the last read of a shard that can be read did not get to its end."""
-        return any(shard.behind and not shard.error for shard in self._open.values())
+        return any(shard.read_was_full and not shard.error for shard in self._open.values())
 
     async def open(self, key: str) -> None:
         """Deliver every entry of this shard behind ``position(key)``, from the moment this returns.
