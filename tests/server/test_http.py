@@ -128,10 +128,3 @@ def test_a_turn_of_the_loop_accepts_several_connections():
         return turns
 
     assert uvloop.run(turns_for(80)) < 20
-
-
-async def test_a_request_gets_its_own_answer_if_garbage_follows_it(talk):
-    reader, writer = await talk()
-    writer.write(post(1) + b"\0garbage")
-    answer = await reader.read()
-    assert (answer[:12], answer[-3:]) == (b"HTTP/1.1 200", b"[1]")

@@ -97,6 +97,8 @@ class _Http(HttpToolsProtocol):
         """Bytes that have come since the last piece of a body, or the end of a request."""
         self._in_head = True
         self._head_ends_with = b""
+        self._refusal = ""
+        """Of an invalid request. It waits for the answers to those before it."""
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
@@ -104,6 +106,8 @@ class _Http(HttpToolsProtocol):
         self._watch(True)
 
     def data_received(self, data: bytes) -> None:
+        if self._refusal:
+            return
         self._unset_keepalive_if_required()
         self._incomplete = True
         self._head += len(data)
@@ -114,16 +118,27 @@ class _Http(HttpToolsProtocol):
             while data:
                 data = self._parse(data)
         except httptools.HttpParserError:
-            if self.cycle is None or self.cycle.response_complete or self.cycle.more_body:
-                self.send_400_response("Invalid HTTP request received.")
-            else:
-                # The request before is carried out. Its caller would take a 400 for its answer.
-                self.cycle.keep_alive = False
+            self._refuse("Invalid HTTP request received.")
             return
         if self._head > _MAX_HEAD:
-            self.send_400_response(f"The headers have over {_MAX_HEAD} bytes.")
+            self._refuse(f"The headers have over {_MAX_HEAD} bytes.")
         self._head_ends_with = (self._head_ends_with + end)[-2:] if self._incomplete and self._in_head else b""
         self._watch(self._incomplete)
+
+    def _refuse(self, text: str) -> None:
+        """The requests before this one are carried out, and their callers must not take the 400 for their answer."""
+        if self.pipeline and self.cycle.more_body:
+            self.pipeline.popleft()
+        elif self.cycle is None or self.cycle.response_complete or self.cycle.more_body:
+            self.send_400_response(text)
+            return
+        self._refusal = text
+
+    def on_response_complete(self) -> None:
+        was_last = not self.pipeline
+        super().on_response_complete()
+        if self._refusal and was_last and not self.transport.is_closing():
+            self.send_400_response(self._refusal)
 
     def _parse(self, data: bytes) -> bytes:
         """Returns what must be parsed again."""
