@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import socket
+import time
 from collections import Counter
 
 import pytest
@@ -58,6 +59,17 @@ async def test_connections_are_refused_while_many_clients_are(serve, adapter, mo
     assert server.refused() == ["overload"]
     gate.end_period(0.01, 0.0, False)
     await server.peer("A")
+
+
+async def test_commands_that_have_waited_for_a_late_hub_are_no_flood(serve):
+    server = await serve(rpc=lambda client, method, data: time.sleep(data))
+    peer = await server.peer("A")
+    await peer.ask("rpc", method="block", data=1.1)
+    await until(lambda: server.hub._overload.is_late)
+    server.hub._overload._late_at += 600
+    answers = await asyncio.gather(*(peer.ask("rpc", method="quick", data=0) for _ in range(100)))
+    assert 111 in [answer.get("code") for answer in answers]
+    assert not server.closed()
 
 
 async def test_the_hub_knows_when_its_reader_is_behind(serve, redis_client):

@@ -72,6 +72,16 @@ def test_twice_the_capacity_is_refused_in_part_and_leaves_no_trace(loop):
     assert not loop.gate.end_period(0.01, 0.0, False)
 
 
+@pytest.mark.parametrize("load", [6, 10])
+def test_a_steep_overload_is_refused_before_a_third_long_turn_has_ended(load):
+    loop, turns = Loop(cost=0.002).run(1, 0.2), []
+    while not loop.gate.overloaded:
+        turns.append(loop.run(0.001, load).turn)
+    assert loop.counts["refused input"]
+    # Without refusals, the last turn would be ``load`` times as long as the one before it.
+    assert turns[-1] < load / 2 * turns[-2]
+
+
 @pytest.mark.parametrize("pause", [0.1, 0.3, 1.5])
 @pytest.mark.parametrize("loop", [{}, {"reads": 500}], ids=["", "behind in the stream"])
 def test_one_pause_is_no_overload(loop, pause):

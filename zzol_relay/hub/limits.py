@@ -9,6 +9,9 @@ from zzol_relay.core.values import read_limit
 
 __all__ = ["CommandLimiter", "Limits", "TokenBucket"]
 
+_LONGEST_DELAY = 15.0
+"""Seconds for which the commands of a client may pile up in a late hub without counting as strikes."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
@@ -115,6 +118,7 @@ class CommandLimiter:
         self._inputs = TokenBucket(rate, max(1.0, rate), now)
         self._others = TokenBucket(rate, self._burst, now)
         self._strikes = TokenBucket(limits.strikes / 20.0, limits.strikes, now)
+        self._piled_up = TokenBucket(rate, _LONGEST_DELAY * rate, now)
 
     def allows(self, is_input: bool, unanswered: int, now: float) -> bool:
         return unanswered < self._burst and (self._inputs if is_input else self._others).take(now)
@@ -122,6 +126,6 @@ class CommandLimiter:
     def has_room_for(self, waiting: int) -> bool:
         return waiting <= self._burst
 
-    def forgives(self, now: float) -> bool:
-        """Whether the client may stay after one more refusal."""
-        return self._strikes.take(now)
+    def forgives(self, now: float, *, hub_is_late: bool = False) -> bool:
+        """Whether the client may stay after one more refusal. What has waited for a late hub comes all at once."""
+        return (hub_is_late and self._piled_up.take(now)) or self._strikes.take(now)

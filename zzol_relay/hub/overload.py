@@ -27,6 +27,7 @@ _FEW_INPUTS = 32
 """With no more inputs in a period, there is no queue to shorten, however slow the process is."""
 _FEW_CONNECTIONS = 1000
 """So many may connect in one go, however long it takes."""
+_GROWTH = 1.25
 _LEAST_INPUTS = 4
 _LEAST_CONNECTIONS = 20
 """Accepted in each period of an overload. Refusing a handshake costs almost half as much as accepting it."""
@@ -79,12 +80,17 @@ class Gate:
         self._taken: dict[str, int] = {}
         """The accepted inputs of each client that has sent any lately."""
         self._all_taken = 0
+        self._last_work = 0.0
+        self._growing_from = math.inf
+        """With more inputs than these, a period would be longer still than one that was far too long."""
 
     def takes_input(self, client: str) -> bool:
         period = self._now
         period.inputs += 1
         if not self.overloaded:
-            return True
+            if period.inputs <= self._growing_from:
+                return True
+            self._begin(period, self._last_work, reader_is_behind=False)
         taken = self._taken.setdefault(client, 0)
         if not taken or taken * len(self._taken) < self._all_taken:
             period.modest += 1
@@ -124,10 +130,16 @@ class Gate:
             self._adjust(period, work, reader_is_behind, may_lower=presses)
             self._grow_older(length)
         elif self._is_queueing(period, length, work, reader_is_behind):
-            self.overloaded, self._calm, self._queueing = True, 0.0, _Queueing()
-            period.taken_others = period.inputs
-            self._adjust(period, work, reader_is_behind, may_lower=True)
+            self._begin(period, work, reader_is_behind)
+        # After a pause each period is shorter than the last. In a steep overload the next one may take many seconds.
+        is_steep = self._queueing.periods >= _FEW_PERIODS - 1 and work > self._pause and period.inputs > _FEW_INPUTS
+        self._growing_from, self._last_work = _GROWTH * period.inputs if is_steep else math.inf, work
         return self.overloaded or bool(period.inputs or period.connections or self._queueing.periods or self._excused)
+
+    def _begin(self, period: _Period, work: float, reader_is_behind: bool) -> None:
+        self.overloaded, self._calm, self._queueing = True, 0.0, _Queueing()
+        period.taken_others = period.inputs
+        self._adjust(period, work, reader_is_behind, may_lower=True)
 
     def _is_queueing(self, period: _Period, length: float, work: float, reader_is_behind: bool) -> bool:
         self._excused = max(0.0, self._excused - length)
@@ -173,7 +185,7 @@ class Overload:
     work_clock = staticmethod(time.thread_time)
 
     def __init__(self, max_delay: float, reader_is_behind: Callable[[], bool]) -> None:
-        self._refused_at = -math.inf
+        self._refused_at = self._late_at = self._began = -math.inf
         self._max_delay = max_delay
         self._reader_is_behind = reader_is_behind
         self._gate = Gate(max_delay)
@@ -183,6 +195,12 @@ class Overload:
     def is_recent(self) -> bool:
         """Whether it has refused something in the last minute. Any thread may ask."""
         return time.monotonic() - self._refused_at < _RECENT
+
+    @property
+    def is_late(self) -> bool:
+        """Whether commands may have piled up in the sockets, because a turn has just taken long."""
+        now = time.monotonic()
+        return now - self._late_at < _CALM or (self._timer is not None and now - self._began > _CALM)
 
     def takes_input(self, client: str) -> bool:
         if self._timer is None:
@@ -207,6 +225,7 @@ class Overload:
         return False
 
     def _begin_period(self, now: float, worked: float) -> None:
+        self._began = now
         try:
             self._timer = asyncio.get_running_loop().call_later(_PERIOD, self._end_period, now, worked)
         except RuntimeError:
@@ -216,5 +235,7 @@ class Overload:
     def _end_period(self, began: float, worked_before: float) -> None:
         self._timer = None
         now, worked = time.monotonic(), self.work_clock()
+        if now - began > _CALM:
+            self._late_at = now
         if self._gate.end_period(now - began, worked - worked_before, self._reader_is_behind()):
             self._begin_period(now, worked)

@@ -118,7 +118,7 @@ class Session:
         elif not self._limiter.allows(name in _INPUTS, unanswered, time.monotonic()):
             if command.id:
                 self._refuse(command.id, RefusedError("too many requests", ErrorCode.TOO_MANY_REQUESTS, temporary=True))
-            if not self._limiter.forgives(time.monotonic()):
+            if not self._limiter.forgives(time.monotonic(), hub_is_late=self._overload.is_late):
                 client.close(CloseCode.FLOOD, "far too many messages")
         elif name in _INPUTS and client.connected and not self._overload.takes_input(client.id):
             self._observe(_OVERLOAD)
