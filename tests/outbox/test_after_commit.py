@@ -315,7 +315,7 @@ def test_new_events_do_not_shorten_the_settlers_pause_after_an_error(engine, mak
     relay: Relay = make_relay(engine, STREAMS, worker=False)
     away = OperationalError("UPDATE", {}, Exception(2013, "Lost connection"))
     # Longer than the test, so a second try would come too early.
-    monkeypatch.setattr("zzol_relay.outbox.after_commit.backoff", lambda *args, **options: 60.0)
+    monkeypatch.setattr("zzol_relay.background.loops.backoff", lambda *args, **options: 60.0)
     with mock.patch.object(ClaimStore, "settle", side_effect=away) as settle:
         for number in range(10):
             commit(relay, engine, "A", number)

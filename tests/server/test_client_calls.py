@@ -143,6 +143,12 @@ def test_older_ways_to_pass_the_key(server):
     assert [status(Authorization=f"Bearer {API_KEY}"), status("?api_key=x"), status()] == [401] * 3
 
 
+def test_a_user_may_be_a_number(server):
+    assert server.post("block_user", {"user": 4711}).json() == {"result": {}}
+    with pytest.raises(ConnectionClosed, match=r"3503.*blocked"), server.client(token("4711")):
+        pass
+
+
 def test_a_kick_follows_its_event_and_holds_through_a_restart(serve, engine):
     server = serve(CONFIG)
     with server.client(token("eve"), "room:A") as eve, cent.Client(f"{server.url}/api", API_KEY, timeout=30) as api:

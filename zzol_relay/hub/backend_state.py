@@ -42,6 +42,13 @@ class BackendState(NamedTuple):
         if self.offset is None:
             return self.head
         if self.epoch not in ("", room.epoch) or not await durable_recovery.can_begin_at(room, self.offset):
-            _log.warning("the backend gave a position that the outbox lacks", extra={"stream": room.shard.stream})
+            _log.warning(
+                "the backend gave a position that the outbox lacks",
+                extra={
+                    "stream": room.shard.stream,
+                    "offset": self.offset,
+                    "fix": "answer with what zzol_position returns",
+                },
+            )
             raise try_again("the state of the room does not fit its events; try again")
         return self.offset

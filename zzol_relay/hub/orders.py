@@ -338,4 +338,4 @@ def _without_publishing(rules: Rules) -> Rules:
 
 def _check_future(moment: float) -> None:
     if isinstance(moment, bool) or not isinstance(moment, int | float) or not time.time() < moment <= _LATEST:
-        raise ValueError(f"{moment!r} is not a time in the future, in seconds since 1970")
+        raise ValueError(f"{moment!r} is not a time in the future, in seconds (not milliseconds) since 1970")

@@ -35,7 +35,7 @@ class Close(Struct):
 
 
 class Connections(Struct, kw_only=True):
-    user: str = ""
+    user: str | int = ""
     client: str | None = None
 
 
@@ -61,7 +61,7 @@ class Refresh(Connections, kw_only=True):
 
 
 class Unblock(Struct, kw_only=True):
-    user: str
+    user: str | int
     channel: str | None = None
 
 
@@ -105,34 +105,35 @@ class ClientCalls:
         self._looking = asyncio.Lock()
 
     async def disconnect(self, request: Disconnect) -> Reply:
-        if not request.user and not request.client:
+        if not str(request.user) and not request.client:
             raise RefusedError("name a user or a client", ErrorCode.BAD_REQUEST)
         close, keep = request.disconnect or Close(), request.whitelist or ()
-        return await _done(self._hub.disconnect(request.user, request.client, close.code, close.reason, keep=keep))
+        return await _done(self._hub.disconnect(str(request.user), request.client, close.code, close.reason, keep=keep))
 
     async def subscribe(self, request: Subscribe) -> Reply:
         data, since = bytes(request.data), request.recover_since
         order = self._hub.subscribe(
-            request.channel, request.user, request.client, info=request.info, data=None if data == b"null" else data,
+            request.channel, str(request.user), request.client, info=request.info,
+            data=None if data == b"null" else data,
             since=None if since is None else (since.offset, since.epoch), until=request.expire_at,
         )  # fmt: skip
         return await _done(order)
 
     async def unsubscribe(self, request: Unsubscribe) -> Reply:
-        return await _done(self._hub.unsubscribe(request.channel, request.user, request.client))
+        return await _done(self._hub.unsubscribe(request.channel, str(request.user), request.client))
 
     async def block_user(self, request: Block) -> Reply:
-        return await _done(self._hub.block(request.user, request.channel or None, until=request.expire_at or None))
+        return await _done(self._hub.block(str(request.user), request.channel or None, until=request.expire_at or None))
 
     async def unblock_user(self, request: Unblock) -> Reply:
-        return await _done(self._hub.unblock(request.user, request.channel or None))
+        return await _done(self._hub.unblock(str(request.user), request.channel or None))
 
     async def refresh(self, request: Refresh) -> Reply:
         if request.expired:
             return await _done(
-                self._hub.disconnect(request.user, request.client, CloseCode.EXPIRED, "connection expired")
+                self._hub.disconnect(str(request.user), request.client, CloseCode.EXPIRED, "connection expired")
             )
-        return await _done(self._hub.refresh(request.user, request.client, until=request.expire_at))
+        return await _done(self._hub.refresh(str(request.user), request.client, until=request.expire_at))
 
     async def presence_stats(self, request: Channel) -> Reply:
         present = await self._hub.presence(request.channel)
