@@ -53,14 +53,15 @@ def let_all_markings_commit(monkeypatch):
     monkeypatch.setattr(loss_check, "SLOWEST_MARKING", timedelta(0))
 
 
-def test_a_backlog_takes_one_lookup_for_each_call_of_the_script(here, looked_up, monkeypatch):
+def test_a_backlog_takes_one_lookup_for_each_call_of_the_script(here, engine, looked_up, monkeypatch):
     send_unchecked(here, "A", 600)
     here.worker.run_once()
     assert len(looked_up) == 6
     let_all_markings_commit(monkeypatch)
     here.worker.run_once()
     progress = here.worker._process.outbox.loss_check.store.read()
-    assert progress.rechecked == progress.checked == Cursor(progress.checked.at, 601)
+    (newest,) = column(engine, "SELECT MAX(id) FROM zzol_outbox_event")
+    assert progress.rechecked == progress.checked == Cursor(progress.checked.at, newest)
     assert len(looked_up) == 6
 
 
