@@ -137,7 +137,7 @@ def next_version(tmp_path) -> str:
     for script in package.rglob("*.lua"):
         # A line with flags has to stay the first.
         script.write_text(re.sub(r"\A(#!.*\n)?", r"\g<0>local next_version = true\n", script.read_text()))
-    procedures = package / "database/procedures.py"
+    procedures = package / "database/schema/procedures.py"
     procedures.write_text(re.sub(r"(?m)^VERSION = .*", f"VERSION = {VERSION + 1}", procedures.read_text()))
     return str(package.parent)
 
