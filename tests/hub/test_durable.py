@@ -312,6 +312,24 @@ async def test_direct_events_are_live_only_and_do_not_move_the_position(backend,
     assert offsets(await (await server.peer()).subscribe(**START)) == [1, 2]
 
 
+async def test_a_client_that_comes_back_gets_no_older_direct_event_from_a_hub_that_is_behind(
+    backend, redis_client, no_checks
+):
+    """It may have had that event from another hub."""
+    server = await backend.serve()
+    ann = await server.peer("A")
+    (first,) = add(redis_client, "A", "first")
+    await ann.has("first")
+    await asyncio.sleep(0.05)
+    bob = await server.peer()
+    assert (await bob.subscribe(**START))["recovered"]
+    # As if the hub read it only now.
+    redis_client.xadd(key("A"), {"type": "t", "subject": "room:A", "data": '"older"'}, id=first.replace("-", "-1"))
+    add(redis_client, "A", "new")
+    await ann.has("first", "older", "new")
+    await bob.has("new")
+
+
 async def test_entries_of_an_earlier_release_move_the_position(on_mysql, redis_client, no_checks):
     ann = await (await on_mysql.serve()).peer("A")
     with Session(on_mysql.engine) as session, session.begin():

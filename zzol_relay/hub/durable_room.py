@@ -8,6 +8,8 @@ fast as it reads, until it has reached the head.
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
@@ -36,6 +38,8 @@ _log = get_logger("zzol_relay.hub")
 LIVE_GRACE = 0.25
 """Seconds that a committed event has to come through Redis, before a room reads it from the outbox."""
 _RETRY = 0.5
+_LONGEST_LAG = 10.0
+"""If an entry seems older than a member by more seconds, the clock of Redis was set back."""
 _ENTRY_SIZE = 512
 """About so many bytes of an entry in memory are not its data."""
 
@@ -65,6 +69,8 @@ class DurableRoom(Room):
         self._render = render
         self._observe = observe
         self._behind: dict[Member, asyncio.Task[None]] = {}
+        self._returned: dict[Member, float] = {}
+        self._last_return = -math.inf
         # Entries with a sequence that may or may not be recorded, and the direct ones behind them.
         self._unsure: list[Entry] = []
         self._unsure_space = limits.max_buffered
@@ -83,8 +89,13 @@ class DurableRoom(Room):
 
     def leave(self, member: Member) -> None:
         super().leave(member)
+        self._returned.pop(member, None)
         if task := self._behind.pop(member, None):
             task.cancel()
+
+    def note_return(self, member: Member) -> None:
+        """It gets no direct event from before now. It may have had those from a hub that was further."""
+        self._returned[member] = self._last_return = time.monotonic()
 
     # The end of the channel
 
@@ -180,7 +191,13 @@ class DurableRoom(Room):
             sequence = entry.sequence or 0
             if before is None:
                 if (direct := self._render(entry)) and direct.data:
-                    publications.append(replace(direct, id="0-0", sequence=None, former="", repeat=False))
+                    direct = replace(direct, id="0-0", sequence=None, former="", repeat=False)
+                    if self._returned and 0 < self._last_return - (at := self.shard.added_by(entry.id)) < _LONGEST_LAG:
+                        self._publish(publications)
+                        publications = []
+                        self._publish_older(direct, at)
+                    else:
+                        publications.append(direct)
             elif sequence > log.head:
                 publication = log.render(entry, sequence)
                 unrecoverable = publication is not None and not publication.data
@@ -197,6 +214,13 @@ class DurableRoom(Room):
     def _publish(self, publications: Sequence[Publication]) -> None:
         if publications:
             self._observe(HubDelivered(self.shard.stream, len(publications), self.publish(publications)))
+
+    def _publish_older(self, direct: Publication, added_at: float) -> None:
+        members = [member for member in self.members if self._returned.get(member, -math.inf) <= added_at]
+        write = self.writer(len(members), direct.size)
+        for member in members:
+            write(member.client, pushes(member.client.codec, member.channel_name, [direct]))
+        self._observe(HubDelivered(self.shard.stream, 1, len(members)))
 
     def _hold(self, entry: Entry) -> None:
         """Direct events may have a sequence, and older releases do not name the one before. The outbox knows.

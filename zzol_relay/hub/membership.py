@@ -242,6 +242,8 @@ class Membership:
             **start,
         })  # fmt: skip
         room.follow(member, position)
+        if request.recover:
+            room.note_return(member)
         self._add(room, member, missed.source if isinstance(missed, LogPage) else missed)
 
     async def _wait_for_turn(self, member: Member, size: int = 0) -> None:

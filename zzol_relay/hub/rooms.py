@@ -261,6 +261,7 @@ class Rooms:
             else:
                 by_room.pop(room, None)
                 self._remove(room)
+        shard.note_time(entries[-1].id)
         for room, its_entries in durable.items():
             room.take(its_entries)
         count = deliveries = 0

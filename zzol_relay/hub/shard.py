@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import math
 import operator
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -30,6 +32,8 @@ NotedEpoch = Callable[[str], str | None]
 _CHECK_INTERVAL = 0.02
 _ITEM_WORK = 32
 """Looking at an entry takes about as long as writing so many bytes."""
+_CLOCK_DRIFT = 0.999
+"""The clock of Redis runs at least so fast, compared with ours."""
 _DATA = operator.attrgetter("data")
 
 
@@ -55,6 +59,7 @@ class Shard:
         self._subscription = subscription
         self._incomplete_until = "0-0"
         self._gap_noticed_at = ""
+        self._clock_offset = -math.inf
         self._asking = asyncio.Lock()
         self._asked_epoch = ""
         self._noted_epoch = noted_epoch
@@ -86,6 +91,15 @@ class Shard:
     def may_apply_repeats(self) -> bool:
         """Whether this process has a projection of the stream. Unlike listeners, it may need repeats."""
         return self._subscription._feed.has_projection
+
+    def note_time(self, entry_id: str) -> None:
+        """This entry was read just now, so the clock of Redis is at least at its id."""
+        offset = entry_order(entry_id)[0] / 1000 - _CLOCK_DRIFT * time.monotonic()
+        self._clock_offset = max(self._clock_offset, offset)
+
+    def added_by(self, entry_id: str) -> float:
+        """The ``time.monotonic()`` at which Redis had this entry at the latest."""
+        return ((entry_order(entry_id)[0] + 1) / 1000 - self._clock_offset) / _CLOCK_DRIFT
 
     async def ask_epoch(self) -> str:
         """Like ``epoch``, also if the shard is not read. Then an answer of Redis serves until ``close_if_unused``."""
