@@ -47,9 +47,11 @@ def line_chart(
         legend_font_size=13,
         title_font_size=15,
     )
+    # With a title under the axis, pygal puts the legend below the edge of the picture.
+    bottom = 44 if "x_title" in options else 16
     plot = XY(
         style=style, js=[], disable_xml_declaration=True, show_dots=False, width=900, legend_at_bottom=True,
-        legend_at_bottom_columns=len(lines) + 1, legend_box_size=10, margin=12, margin_bottom=16,
+        legend_at_bottom_columns=len(lines) + 1, legend_box_size=10, margin=12, margin_bottom=bottom,
         stroke_style={"width": 2.5, "linejoin": "round"}, no_data_text="nothing measured", range=y_range, **options,
     )  # fmt: skip
     for name, points in lines.items():

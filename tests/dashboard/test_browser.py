@@ -141,7 +141,7 @@ def test_the_figures_stay_on_the_first_screen_however_much_is_wrong(producer, da
     on_call.log_in()
     page = on_call.page
     expect(page.locator("#charts")).to_be_in_viewport(ratio=1)
-    page.set_viewport_size(SIZES["phone"])  # type: ignore[arg-type]
+    page.set_viewport_size(SIZES["phone"])
     expect(page.locator("#tiles")).to_be_in_viewport(ratio=1)
     on_call.fits()
     last = page.locator("[data-finding='failing:c8']")

@@ -324,6 +324,7 @@ def test_a_callback_that_blocks_the_loop_is_no_outage_of_redis(sqlite_engine, ma
             pipeline._watch()
             redis_server.resume()
             wait_until(lambda: redis_client.xlen("zzol:{room:0}") == 2)
+            # Blocks the loop past the timeout.
             time.sleep(0.06)
 
         async with relay:

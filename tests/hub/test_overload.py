@@ -62,6 +62,7 @@ async def test_connections_are_refused_while_many_clients_are(serve, adapter, mo
 
 
 async def test_commands_that_have_waited_for_a_late_hub_are_no_flood(serve):
+    """The callback sleeps in order to block the hub's loop."""
     server = await serve(rpc=lambda client, method, data: time.sleep(data))
     peer = await server.peer("A")
     await peer.ask("rpc", method="block", data=1.1)
