@@ -5,7 +5,13 @@ SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
 
-PYTHON ?= python3
+# pyenv builds Python without the compiler's optimisations, and tests and benchmarks then take a third longer. The
+# Python of the system is taken instead, if it is optimised and complete.
+IS_OPTIMISED := import ensurepip, sys, sysconfig; flags = sysconfig.get_config_var("CONFIG_ARGS") or ""; \
+	sys.exit(sys.version_info < (3, 11) or "pyenv" in flags and "--enable-optimizations" not in flags)
+ifndef PYTHON
+PYTHON := $(shell for each in python3 /usr/bin/python3; do $$each -c '$(IS_OPTIMISED)' 2>/dev/null && echo $$each && exit; done; echo python3)
+endif
 export VENV := .venv
 # Tests start hundreds of programs. Python should compile the code once, and not for each.
 unexport PYTHONDONTWRITEBYTECODE
