@@ -12,7 +12,8 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.grants import create_user
 from tests.support.outbox import column
 from tests.support.waiting import wait_until
-from zzol_relay import ConfigurationError, DeadLetterFilter, Stream
+from zzol_relay import ConfigurationError, DeadLetterFilter, Event, Stream
+from zzol_relay.core.client_info import ClientInfo
 from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed, LoopFailed
 
 
@@ -132,6 +133,16 @@ def test_a_rejected_event_alone_becomes_a_dead_letter_and_is_replayed(
     letters.replay([dead.id])
     wait_until(lambda: column(relay._process.database.engine, DONE) == [2])
     assert (backend.of("orders:A"), backend.accepted[-1]["replayed"]) == ([1, 3, 2], True)
+
+
+@ON_ONE_DATABASE
+def test_a_player_cannot_hold_up_a_room_with_data_that_the_backend_refuses(relay_tables, start, backend, redis_client):
+    backend.start().answer = refusing("bad", 400)
+    relay = start(retry_delay=600, retry_delay_max=600, max_attempts=10)
+    for data in ("bad", "bad", "good"):
+        relay.publish_sync(Event("orders:A", "client", data, sender=ClientInfo("c1", "ann")))
+    wait_until(lambda: backend.of("orders:A") == ["good"])
+    assert [each.deliveries for each in relay.consumer_dead_letters.list()] == [1, 1]
 
 
 DONE = "SELECT sequence FROM zzol_inbox_dead_letter WHERE status = 'DONE'"

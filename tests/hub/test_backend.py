@@ -271,6 +271,18 @@ async def test_bytes_travel_as_b64data_and_the_backend_may_add_tags(site, start)
     assert await (await served.peer()).ask("rpc") == {"data": {"b64data": "/wo="}}
 
 
+async def test_an_empty_list_is_an_empty_object_as_php_writes_it(site, start):
+    served = await start(*ALL)
+    for subs, channels in (([], []), ({"chat:A": []}, ["chat:A"])):
+        site.answers = {"connect": {"result": {"subs": subs}}}
+        peer = await served.open()
+        assert list((await peer.ask("connect")).get("subs", ())) == channels
+    site.answers = {"subscribe": {"result": []}, "publish": {"result": {"tags": []}}}
+    assert "epoch" in await peer.subscribe("B")
+    assert await peer.ask("publish", channel="room:B", data=1) == {}
+    assert not failures(served)
+
+
 async def test_each_failure_refuses_and_says_whether_to_try_again(site, start, caplog):
     served = await start(*ALL, max_buffered=64 * 1024, messages_per_second=1000)
     peer = await served.peer("A")

@@ -284,8 +284,8 @@ class Execution:
         del self._deadlocks[name]
         return False
 
-    async def _after_failure(self, batch: Batch, error: Exception) -> BatchResult:
-        """Decide what happens to the only entry of this batch, which has failed."""
+    async def _after_failure(self, batch: Batch, error: Exception, *, for_good: bool = False) -> BatchResult:
+        """Decide what happens to the only entry of this batch, which has failed. ``for_good``: it gets no retry."""
         (received,) = batch.entries
         if isinstance(error, PausedError):
             # The handler publishes to a paused stream. That costs no attempt, and other lanes go on.
@@ -314,7 +314,8 @@ class Execution:
         is_no_event = isinstance(error, InvalidEventError) and error.field == "entry"
         # Another attempt cannot succeed if the entry is not an event, or if events before it are missing.
         if (
-            is_no_event
+            for_good
+            or is_no_event
             or isinstance(error, OutOfOrderError)
             or is_last_attempt(received.deliveries, self._settings.max_attempts)
         ):

@@ -39,6 +39,8 @@ _MAX_BYTES = 64 * 1024
 _THREADS = 2
 """Each uses one connection of the relay's pool at a time."""
 _RETRY_BLOCKED = 2.0
+_BAD_CONTENT = (400, 413, 422)
+"""Web frameworks answer so if they do not accept a body, for example because it is nested too deeply."""
 
 
 class _Part(NamedTuple):
@@ -187,7 +189,10 @@ class WebhookExecution(Execution):
         if error.blame is Blame.UNREACHED:
             return [BatchResult(batch, alone=batch.alone, outage=str(error), stops_all=True) for batch in batches]
         if is_single and error.blame is Blame.EVENTS:
-            return [await self._after_failure(first, error)]
+            # With retries, one player could stop a room's events for minutes with each input that the backend refuses.
+            entry = first.entries[0].entry
+            is_bad_input = error.status in _BAD_CONTENT and entry is not None and entry.sender is not None
+            return [await self._after_failure(first, error, for_good=is_bad_input)]
         if is_single and (error.blame is Blame.LATER or error.status in (None, 502)):
             # It may fail for ever, for example if it crashes the backend. Operators can discard it in their list.
             await self._note(first.entries[0], error, self._settings.reconnect_delay_max)

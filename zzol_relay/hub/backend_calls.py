@@ -13,7 +13,7 @@ from zzol_relay.core.direct_fields import Fields, tag_fields
 from zzol_relay.core.errors import ConfigurationError, InvalidEventError
 from zzol_relay.core.telemetry import Observer
 from zzol_relay.hub.backend import CALLS, Backend
-from zzol_relay.hub.backend_endpoint import BackendEndpoint
+from zzol_relay.hub.backend_endpoint import BackendEndpoint, Empty
 from zzol_relay.hub.backend_state import BackendState
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.client_data import data_of, stored_data_of
@@ -48,7 +48,7 @@ class _Result(msgspec.Struct):
 
 
 class _Published(_Result):
-    tags: dict[str, str] | None = None
+    tags: dict[str, str] | Empty | None = None
 
 
 class _Admission(_Result):
@@ -66,7 +66,7 @@ class _Connected(_Admission):
     meta: Raw = Raw()
     allow: tuple[str, ...] | None = None
     channels: list[str] | None = None
-    subs: dict[str, dict[str, Any]] | None = None
+    subs: dict[str, dict[str, Any] | Empty] | Empty | None = None
 
 
 class _Subscribed(_Admission):
@@ -120,7 +120,8 @@ class BackendCalls:
 
         def use(result: _Connected) -> tuple[Grant, dict[str, Raw]]:
             user = "" if result.user is None else str(result.user)
-            named = named_subscriptions(result.channels, result.subs)
+            subs = {channel: dict(options) for channel, options in dict(result.subs or ()).items()}
+            named = named_subscriptions(result.channels, subs)
             grant = Grant(user, None, result.allow or (), self._expires(result), result.shown_info, *named)
             client.backend_meta = as_json(bytes(result.meta)) if result.meta else b""
             return grant, result.for_client(client)

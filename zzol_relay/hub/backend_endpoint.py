@@ -19,12 +19,15 @@ from zzol_relay.hub.client import Client
 from zzol_relay.hub.codes import ErrorCode, RefusedError, try_again
 from zzol_relay.hub.limits import Limits
 
-__all__ = ["BackendEndpoint"]
+__all__ = ["BackendEndpoint", "Empty"]
 
 _log = get_logger("zzol_relay.hub")
 
 R = TypeVar("R")
 T = TypeVar("T")
+
+Empty = tuple[()]
+"""PHP writes an empty object as ``[]``."""
 
 _LOG_INTERVAL = 10.0
 _SHARES = 16
@@ -43,7 +46,7 @@ class _Disconnect(msgspec.Struct):
 
 
 class _Answer(msgspec.Struct, Generic[R]):
-    result: R | None = None
+    result: R | Empty | None = None
     error: _Error | None = None
     disconnect: _Disconnect | None = None
 
@@ -69,6 +72,7 @@ class BackendEndpoint(Generic[R]):
         self._secret = {SECRET_HEADER: backend.secret}
         # Not strict: database drivers give large integers as strings.
         self._decode = msgspec.json.Decoder(_Answer[result], strict=False).decode  # type: ignore[valid-type]
+        self._empty_result = result
         self._in_flight = backend.in_flight
         self._places = asyncio.Semaphore(backend.in_flight)
         self._shares: dict[Hashable, _Share] = {}
@@ -133,7 +137,7 @@ class BackendEndpoint(Generic[R]):
         if answer.result is None:
             # Any other JSON, such as an error page, must not let a client in.
             raise ValueError('it has no result, error or disconnect; to agree, answer {"result": {}}')
-        return answer.result
+        return self._empty_result() if isinstance(answer.result, tuple) else answer.result
 
     def _failed(self, reason: str, text: str, *, sent: bool) -> RefusedError:
         self._observe(BackendFailed(self._name, reason))
