@@ -5,6 +5,7 @@ To read the code, begin with ``app``, which makes the parts. ``outbox`` publishe
 read it.
 """
 
+from zzol_relay import old_names
 from zzol_relay.app import Relay
 from zzol_relay.consumers.state_machine import StateMachine
 from zzol_relay.core.errors import (
@@ -109,3 +110,5 @@ __all__ = [
     "migrate",
     "stream_keys",
 ]
+
+old_names.attach()  # compat

@@ -6,13 +6,17 @@ import sys
 import warnings
 from types import FrameType
 
+__all__ = ["deprecated"]
+
+_NOT_THE_USER = {"zzol_relay", "dataclasses"}
+
 
 def deprecated(old: str, advice: str) -> None:
     """Warn that ``old`` is an old spelling. ``advice`` names the new one: ``"Use relay.subscribe()."``."""
     # Python shows the warning by default only if it points to the user's line.
     level = 1
     frame: FrameType | None = sys._getframe()
-    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] == "zzol_relay":
+    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _NOT_THE_USER:
         level += 1
         frame = frame.f_back
     warnings.warn(f"{old} is deprecated. {advice}", DeprecationWarning, stacklevel=level)

@@ -1,0 +1,104 @@
+"""Attaches adapters of ``zzol_relay.compat`` to today's modules, classes and functions, without importing them.
+
+``zzol_relay.old_names`` is the list of what is attached. An adapter is named by its place in ``compat``, such as
+``"events.OldEvent"``, and is imported on its first use. Type checkers and the API pages see none of this.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import inspect
+import sys
+from collections.abc import Callable
+from typing import Any
+
+__all__ = ["OldMember", "add_arguments", "add_members", "add_names", "load"]
+
+
+def load(adapter: str) -> Any:
+    """Import ``"module.name"`` from ``compat``."""
+    module, _, name = adapter.rpartition(".")
+    return getattr(importlib.import_module(f"zzol_relay.compat.{module}"), name)
+
+
+def add_names(module: str, adapters: str, /, **advice: str) -> None:
+    """Let ``module`` offer these names of the module ``adapters``. Each use warns, with its advice."""
+    namespace = vars(sys.modules[module])
+    others = namespace.get("__getattr__")
+
+    def find(name: str) -> Any:
+        if name in advice:
+            load("deprecation.deprecated")(f"{module}.{name}", advice[name])
+            return load(f"{adapters}.{name}")
+        if others is not None:
+            return others(name)
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+
+    namespace["__getattr__"] = find
+
+
+def add_members(owner: type, adapter: str, /, **advice: str) -> None:
+    """Give ``owner`` these methods and properties of the class ``adapter``. Each use warns, with its advice."""
+    for name, text in advice.items():
+        setattr(owner, name, OldMember(f"{owner.__name__}.{name}", adapter, text))
+
+
+class OldMember:
+    # A descriptor for each name, because __getattr__ would slow down all attributes of the class. It has no docstring,
+    # so Sphinx leaves it out.
+
+    def __init__(self, path: str, adapter: str, advice: str) -> None:
+        self._path, self._adapter, self._advice = path, adapter, advice
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        if instance is None:
+            # Tools that list the members of a class must neither warn nor import the adapter.
+            return self
+        load("deprecation.deprecated")(self._path, self._advice)
+        return self.definition().__get__(instance, owner)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """A call through the class, such as that of a class method."""
+        load("deprecation.deprecated")(self._path, self._advice)
+        return getattr(load(self._adapter), self._path.partition(".")[2])(*args, **kwargs)
+
+    def definition(self) -> Any:
+        return inspect.getattr_static(load(self._adapter), self._path.partition(".")[2])
+
+
+def add_arguments(owner: object, name: str, adapter: str, when: Callable[..., bool] | None = None) -> None:
+    """Let the function ``name`` of a class or module take its old arguments too.
+
+    A call that does not fit today's parameters goes to ``adapter(todays_function, *args, **kwargs)``, which warns. If
+    it does not fit there either, the caller gets today's ``TypeError``. ``when(*args, **kwargs)`` picks out old calls
+    that would fit today's parameters.
+    """
+    today = getattr(owner, name)
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if when is not None and when(*args, **kwargs):
+            return load(adapter)(today, *args, **kwargs)
+        try:
+            return today(*args, **kwargs)
+        except TypeError as error:
+            if not _is_old_call(error, adapter, args, kwargs):
+                raise
+        return load(adapter)(today, *args, **kwargs)
+
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        return await call(*args, **kwargs)
+
+    both: Any = functools.wraps(today)(call_async if inspect.iscoroutinefunction(today) else call)
+    both._adapter = adapter
+    setattr(owner, name, both)
+
+
+def _is_old_call(error: TypeError, adapter: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    if error.__traceback__ is None or error.__traceback__.tb_next is not None:
+        return False  # The arguments did fit: the error comes from inside the function.
+    try:
+        inspect.signature(load(adapter)).bind(None, *args, **kwargs)
+    except TypeError:
+        return False
+    return True
