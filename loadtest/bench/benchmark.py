@@ -8,8 +8,8 @@ from typing import Any, Literal, TypeVar
 
 from rich.table import Table
 
-from loadtest.harness.machine import machine_line
 from loadtest.harness.servers import Services
+from zzol_relay.loadtest.machine import machine_line
 
 __all__ = ["Aim", "Benchmark", "Findings", "Options", "Report", "overview"]
 

@@ -19,8 +19,8 @@ from websockets.asyncio.client import connect
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.tap_table import QUICK, SERVE, Program, Table
 from loadtest.harness.measuring import median_ratio, percentile
-from loadtest.harness.processes import Processes
 from loadtest.harness.servers import Services
+from zzol_relay.loadtest.processes import Processes
 
 __all__ = ["BENCHMARK"]
 

@@ -14,10 +14,10 @@ from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.game_events import GameEvents, repeat_in_threads
 from loadtest.bench.outbox_rows import Rows, add_rows
 from loadtest.harness.measuring import median_ratio, percentile
-from loadtest.harness.processes import Processes
 from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, Stream
 from zzol_relay.core.lifecycle import Status
+from zzol_relay.loadtest.processes import Processes
 
 __all__ = ["BENCHMARK"]
 

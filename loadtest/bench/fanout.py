@@ -23,8 +23,8 @@ from loadtest.harness.hub_processes import (
     server_usage,
 )
 from loadtest.harness.measuring import median_ratio
-from loadtest.harness.processes import Processes
 from loadtest.harness.servers import Services
+from zzol_relay.loadtest.processes import Processes
 
 __all__ = ["BENCHMARK", "measure"]
 

@@ -14,11 +14,11 @@ from sqlalchemy import Engine, text
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.outbox_rows import Rows, replace_rows
-from loadtest.harness.processes import Processes
 from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, TelemetryEvent
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.telemetry import Settled
+from zzol_relay.loadtest.processes import Processes
 from zzol_relay.streams.keys import stream_keys
 
 __all__ = ["BENCHMARK"]

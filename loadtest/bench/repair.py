@@ -18,12 +18,12 @@ from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.outbox_rows import Rows, replace_rows
 from loadtest.harness.hub_processes import JSON, clients, hub_server, receive_all
 from loadtest.harness.measuring import median_ratio, rates_of
-from loadtest.harness.processes import Processes
 from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, Stream
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.database.tables import Tables
 from zzol_relay.embedded import RedisServer
+from zzol_relay.loadtest.processes import Processes
 from zzol_relay.streams.keys import stream_keys
 
 __all__ = ["BENCHMARK"]

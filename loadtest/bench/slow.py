@@ -9,8 +9,8 @@ import redis
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.harness.hub_processes import clients, hub_server, publish, receive_all, server_usage
-from loadtest.harness.processes import Processes
 from loadtest.harness.servers import Services
+from zzol_relay.loadtest.processes import Processes
 
 __all__ = ["BENCHMARK"]
 

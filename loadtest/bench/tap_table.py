@@ -23,10 +23,10 @@ import redis
 
 from loadtest.bench.tap_players import API_KEY, CENTRIFUGE, ROOM, Dialect, Taps, players
 from loadtest.harness.measuring import interleave, percentile
-from loadtest.harness.processes import Processes
 from loadtest.harness.servers import Services
 from zzol_relay.embedded import free_port
 from zzol_relay.embedded.process import ChildProcess, tail
+from zzol_relay.loadtest.processes import Processes
 
 __all__ = [
     "ASGI", "BEARABLE_MS", "FLOOR", "FULL", "QUICK", "QUICK_MS", "SERVE", "Curve", "Figures", "Plan", "Program",

@@ -18,9 +18,9 @@ from sqlalchemy import Engine
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.harness.measuring import percentile
-from loadtest.harness.processes import Processes
 from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, Stream, sql_api, stream_keys
+from zzol_relay.loadtest.processes import Processes
 
 __all__ = ["BENCHMARK"]
 

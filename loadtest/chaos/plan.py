@@ -6,11 +6,11 @@ import dataclasses
 import itertools
 import random
 from collections.abc import Iterator, Sequence
-from typing import Literal, cast
+from typing import Literal
 
 from loadtest.chaos.shared import DURABLE
-from loadtest.harness.errors import PlanError
-from loadtest.harness.faults import Fault, Kind
+from zzol_relay.loadtest.errors import PlanError
+from zzol_relay.loadtest.faults import Fault
 
 __all__ = ["ACTIVITIES", "PARTS", "Plan", "operations", "schedule"]
 
@@ -129,7 +129,7 @@ def operations(plan: Plan) -> list[Fault]:
         if at > plan.seconds * 0.9:
             break
         if ("pauses" if kind.startswith("pause") else "reshard") not in plan.without:
-            steps.append(Fault(cast(Kind, kind), round(at, 1), seconds))
+            steps.append(Fault(kind, round(at, 1), seconds))
         at += (seconds or 3.0) + rng.uniform(0.5, 3.0)
     return steps
 
@@ -145,14 +145,14 @@ def _redis(rng: random.Random, last: float) -> Iterator[Fault]:
     for kind in _in_turns(rng, ("redis-down", "stall-redis", "cut-redis", *LOSSES)):
         # The copy may be older than other losses and than a change of shards.
         if not saved or rng.random() < 0.4:
-            yield Fault(cast(Kind, "save-redis"), round(at - 0.2, 1))
+            yield Fault("save-redis", round(at - 0.2, 1))
             at, saved = at + rng.uniform(0.2, 1.5), True
         # Half of the time Redis hangs for longer than the relay waits. Then it executes commands that the relay gave
         # up.
         seconds = 0.0 if kind in ("cut-redis", "flush-redis") else round(rng.uniform(0.2, 2.0), 1)
         if at + seconds > last:
             return
-        yield Fault(cast(Kind, kind), round(at, 1), seconds)
+        yield Fault(kind, round(at, 1), seconds)
         at += seconds + rng.uniform(0.5, 3.0)
 
 
@@ -174,21 +174,21 @@ def _replicated_redis(rng: random.Random, last: float, redis: str) -> Iterator[F
         if at > last:
             return
         seconds = round(rng.uniform(0.1, 1.0), 1) if kind in ("redis-failover", "move-redis-slot") else 0.0
-        yield Fault(cast(Kind, kind), round(at, 1), seconds)
+        yield Fault(kind, round(at, 1), seconds)
         at += takes.get(kind, 2.0) + rng.uniform(0.0, 1.0)
 
 
 def _database_pair(rng: random.Random, last: float) -> Iterator[Fault]:
     at, failover = rng.uniform(1.0, 2.0), rng.uniform(0.7, 0.8) * last
     while at < failover - 2.0:
-        yield Fault(cast(Kind, "mysql-switchover"), round(at, 1))
+        yield Fault("mysql-switchover", round(at, 1))
         at += rng.uniform(4.0, 12.0)
-    yield Fault(cast(Kind, "mysql-failover"), round(failover, 1))
+    yield Fault("mysql-failover", round(failover, 1))
 
 
 def _processes(rng: random.Random, last: float) -> Iterator[Fault]:
     at = rng.uniform(1.0, 3.0)
     while at < last - 1.0:
-        kind: Kind = rng.choice(("kill-instance", "kill-instance", "kill-worker"))
+        kind = rng.choice(("kill-instance", "kill-instance", "kill-worker"))
         yield Fault(kind, round(at, 1), round(rng.uniform(0.0, 1.0), 1))
         at += rng.uniform(2.0, 5.0)

@@ -9,7 +9,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import cast
 
 import redis
 from sqlalchemy.exc import SQLAlchemyError
@@ -22,9 +21,9 @@ from loadtest.chaos.shared import CALM, DURABLE, GENTLE, ActionLog, streams
 from loadtest.chaos.stack import Stack, stop_all
 from loadtest.chaos.verdict import judge
 from loadtest.chaos.views import watch_streams
-from loadtest.harness.faults import Fault, FaultRunner, Kind, Occurrence, Targets
-from loadtest.harness.program import Program
+from loadtest.harness.faults import FaultRunner
 from zzol_relay import RelayError, Settings
+from zzol_relay.loadtest.faults import Fault, Killable, Occurrence, Targets
 
 __all__ = ["Outcome", "run", "settle"]
 
@@ -57,8 +56,8 @@ class _Faults(FaultRunner):
         self, stack: Stack, faults: Sequence[Fault], own: Mapping[str, Callable[[float], None]], began: float, seed: int
     ) -> None:
         # Hubs are killed more often than the others.
-        targets = Targets(stack.redis, stack.database, stack.proxy, [*stack.servers, *stack.hubs], stack.workers)
-        super().__init__(targets, faults, began, seed)
+        targets = Targets(stack.redis, stack.database, [*stack.servers, *stack.hubs], stack.workers)
+        super().__init__(targets, faults, began, seed, proxy=stack.proxy)
         self._own = own
 
     def cancel(self) -> None:
@@ -71,7 +70,7 @@ class _Faults(FaultRunner):
         for thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))
 
-    def _do(self, fault: Fault, killed: Sequence[Program]) -> None:
+    def _do(self, fault: Fault, killed: Sequence[Killable]) -> None:
         if fault.kind in self._own:
             self._own[fault.kind](fault.seconds)
         else:
@@ -141,7 +140,7 @@ def _reshard_first(plan: Plan, stack: Stack, operator: Operator, progress: Calla
     if not plan.reshards_first:
         return []
     progress("changing the number of shards")
-    steps = [Fault(cast(Kind, f"reshard-{name}"), 0.0) for name in ("room", DURABLE)]
+    steps = [Fault(f"reshard-{name}", 0.0) for name in ("room", DURABLE)]
     commands = _Faults(stack, steps, operator.actions, time.time(), plan.seed)
     operator.give_up_in(_LONGEST_WAIT * plan.patience)
     commands.start()

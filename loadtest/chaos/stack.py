@@ -21,11 +21,12 @@ from loadtest.chaos.redises import ClusterRedis, SentinelRedis
 from loadtest.chaos.shared import TABLES, streams
 from loadtest.harness.program import Program
 from loadtest.harness.proxy import TcpProxy
-from loadtest.harness.servers import DURABLE, start_database, through
+from loadtest.harness.servers import start_database, through
 from loadtest.harness.waiting import wait_until
 from zzol_relay import Settings, migrate, sql_api
 from zzol_relay.embedded import RedisServer, free_port
 from zzol_relay.embedded.process import HOST
+from zzol_relay.loadtest.faults import DURABLE
 
 __all__ = ["Stack", "stop_all"]
 

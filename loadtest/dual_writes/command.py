@@ -14,7 +14,7 @@ from loadtest.dual_writes.backend import WAYS
 from loadtest.dual_writes.plot import plot
 from loadtest.dual_writes.session import Outcome, Schedule, run
 from loadtest.harness.commands import Database, console_for, exit_on_errors, write_json
-from loadtest.harness.machine import machine_line
+from zzol_relay.loadtest.machine import machine_line
 
 __all__ = ["compare"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from loadtest.dual_writes.session import Outcome, Schedule
-from loadtest.harness.charts import line_chart
+from zzol_relay.loadtest.charts import line_chart
 
 __all__ = ["plot"]
 

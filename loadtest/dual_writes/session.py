@@ -16,10 +16,10 @@ from loadtest.dual_writes.backend import TABLE, WAYS, Requests, Way, create_room
 from loadtest.dual_writes.clients import listen
 from loadtest.harness.hub_processes import KEY, hub_server
 from loadtest.harness.measuring import percentile
-from loadtest.harness.processes import Processes
 from loadtest.harness.servers import Services
 from zzol_relay import Settings, migrate
 from zzol_relay.embedded import RedisServer
+from zzol_relay.loadtest.processes import Processes
 
 __all__ = ["Outcome", "Schedule", "outcome_of", "run"]
 

@@ -6,7 +6,7 @@ import contextlib
 import os
 from collections.abc import Iterator
 
-from loadtest.harness.errors import PlanError
+from zzol_relay.loadtest.errors import PlanError
 
 __all__ = ["reserve_cores"]
 

@@ -10,8 +10,8 @@ from typing import Literal
 import msgspec
 
 from game_server.rules.settings import Rules
-from loadtest.harness.errors import PlanError
-from loadtest.harness.faults import ERASES_MEMORY, Fault
+from zzol_relay.loadtest.errors import PlanError
+from zzol_relay.loadtest.faults import ERASES_MEMORY, Fault
 
 __all__ = ["Pace", "Plan", "Thresholds"]
 

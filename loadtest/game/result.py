@@ -13,7 +13,8 @@ from loadtest.game.plan import Plan, Thresholds
 from loadtest.game.player import PlayerLog
 from loadtest.game.player_process import ProcessLog
 from loadtest.game.samples import COMMIT, CREATE, INPUT, MOVE, Samples, Summary
-from loadtest.harness.faults import Occurrence, recovered_after
+from loadtest.harness.faults import recovered_after
+from zzol_relay.loadtest.faults import Occurrence
 
 __all__ = [
     "Judgement",

@@ -22,11 +22,12 @@ from loadtest.game.result import Judgement, Result, add_commit_samples, check_th
 from loadtest.game.samples import VIEW
 from loadtest.game.stack import Stack
 from loadtest.game.work import read_work
-from loadtest.harness.faults import FaultRunner, Occurrence, Targets
-from loadtest.harness.machine import describe_machine, stolen_seconds
+from loadtest.harness.faults import FaultRunner
 from loadtest.harness.outbox import wait_until_published
-from loadtest.harness.processes import Processes
 from zzol_relay import __version__
+from zzol_relay.loadtest.faults import Occurrence, Targets
+from zzol_relay.loadtest.machine import describe_machine, stolen_seconds
+from zzol_relay.loadtest.processes import Processes
 
 __all__ = ["Progress", "run"]
 
@@ -61,8 +62,8 @@ def _run(plan: Plan, stack: Stack | None, engine: Engine | None, urls: Sequence[
         began, stolen_before = time.time(), stolen_seconds()
         faults = None
         if stack is not None and engine is not None:
-            targets = Targets(stack.redis, stack.database, stack.proxy, stack.servers, stack.workers, stack.flush)
-            faults = FaultRunner(targets, plan.faults, began + plan.ramp, plan.seed, engine)
+            targets = Targets(stack.redis, stack.database, stack.servers, stack.workers, stack.flush)
+            faults = FaultRunner(targets, plan.faults, began + plan.ramp, plan.seed, engine, proxy=stack.proxy)
             occurrences = faults.occurrences
         players.send("go")
         if faults is not None:

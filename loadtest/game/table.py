@@ -13,7 +13,7 @@ from loadtest.game.monitor import Reading
 from loadtest.game.player_process import Counts
 from loadtest.game.result import Result, means, peaks
 from loadtest.game.samples import WAYS
-from loadtest.harness.machine import machine_line
+from zzol_relay.loadtest.machine import machine_line
 
 __all__ = ["conclusion", "progress_line"]
 

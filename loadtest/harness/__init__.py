@@ -2,10 +2,10 @@
 
 - Servers: ``servers.py`` starts a database and a Redis. ``cluster.py``, ``sentinel.py`` and ``mysql9.py`` start other
   kinds, and ``prepare.sh`` installs them.
-- Processes: ``program.py`` runs a command line, and ``processes.py`` a function. ``hub_processes.py`` has a hub and
-  cheap clients for it.
-- Faults: ``faults.py`` breaks servers at planned times, and ``proxy.py`` breaks connections.
-- Results: ``waiting.py`` and ``outbox.py`` wait for the end, ``tally.py`` counts what arrived, ``measuring.py``
-  compares variants, ``machine.py`` says where they ran, and ``charts.py`` draws them.
-- The command line: ``commands.py`` and ``errors.py``.
+- Processes: ``program.py`` runs a command line. ``hub_processes.py`` has a hub and cheap clients for it.
+- Faults: ``faults.py`` adds kinds to those of the package, and ``proxy.py`` breaks connections.
+- Results: ``waiting.py`` and ``outbox.py`` wait for the end, and ``measuring.py`` compares variants.
+- The command line: ``commands.py``.
+
+What the installed load test needs too is in ``zzol_relay.loadtest``: child processes, faults, the tally and charts.
 """

@@ -12,8 +12,8 @@ import orjson
 import typer
 from rich.console import Console
 
-from loadtest.harness.errors import PlanError
 from zzol_relay import EmbeddedServiceError
+from zzol_relay.loadtest.errors import PlanError
 
 __all__ = ["Database", "console_for", "exit_on_errors", "write_json"]
 

@@ -23,10 +23,10 @@ from websockets.asyncio.server import Server, ServerConnection, broadcast, serve
 
 from game_server.runtime import event_loop_factory
 from loadtest.harness.measuring import percentile
-from loadtest.harness.processes import Processes
 from zzol_relay import Relay, Stream, TelemetryEvent
 from zzol_relay.core.telemetry import HubClosed
 from zzol_relay.hub import Member
+from zzol_relay.loadtest.processes import Processes
 
 __all__ = [
     "JSON",

@@ -12,19 +12,17 @@ from typing import Any, Literal, Self, cast
 
 from sqlalchemy import Engine, create_engine, make_url, text
 
-from loadtest.harness.machine import describe_machine
 from loadtest.harness.mysql9 import DEFAULT_ROOT, ChrootMySQL, why_not
 from loadtest.harness.proxy import TcpProxy
 from zzol_relay import __version__
 from zzol_relay.core.errors import EmbeddedServiceError
 from zzol_relay.database.tables import Tables
 from zzol_relay.embedded import DatabaseServer, RedisServer, sqlite_url
+from zzol_relay.loadtest.faults import DURABLE
+from zzol_relay.loadtest.machine import describe_machine
 
-__all__ = ["DURABLE", "Services", "create_tables", "start_database", "through"]
+__all__ = ["Services", "create_tables", "start_database", "through"]
 
-DURABLE = {"appendonly": "yes", "appendfsync": "no", "auto-aof-rewrite-percentage": "0"}
-"""With these settings Redis loses no acknowledged write when it is killed, because it hands each write to the kernel
-before it replies. With ``everysec`` a write may wait in the process for two seconds."""
 _PACKAGES = ("SQLAlchemy", "PyMySQL", "redis", "hiredis", "orjson")
 _VARIABLES = ("innodb_flush_log_at_trx_commit", "innodb_buffer_pool_size", "log_bin", "sync_binlog")
 _CONNECTIONS = 10

@@ -9,9 +9,9 @@ import typer
 from typer import Option
 
 from loadtest.harness.commands import console_for, exit_on_errors, write_json
-from loadtest.harness.machine import machine_line
 from loadtest.hub.plan import Plan
 from loadtest.hub.session import run
+from zzol_relay.loadtest.machine import machine_line
 
 __all__ = ["rooms"]
 

@@ -14,14 +14,14 @@ from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.connection import Connection
 from typing import Any
 
-from loadtest.harness.errors import PlanError
 from loadtest.harness.hub_processes import hub_server
 from loadtest.harness.measuring import percentile
-from loadtest.harness.processes import Processes
-from loadtest.harness.tally import FLAWS, tally
 from loadtest.hub.plan import Plan
 from loadtest.hub.subscriber import Subscriber
 from zzol_relay.embedded import RedisServer, sqlite_url
+from zzol_relay.loadtest.errors import PlanError
+from zzol_relay.loadtest.processes import Processes
+from zzol_relay.loadtest.tally import FLAWS, tally
 
 __all__ = ["run"]
 

@@ -9,11 +9,11 @@ import typer
 from typer import Option
 
 from loadtest.harness.commands import console_for, exit_on_errors, write_json
-from loadtest.harness.machine import machine_line
 from loadtest.rivals import to_clients, to_stream
 from loadtest.rivals.installed import INSTALL, require
 from loadtest.rivals.outboxes import OUTBOXES
 from loadtest.rivals.taps import compare_taps, plot
+from zzol_relay.loadtest.machine import machine_line
 
 __all__ = ["rivals"]
 

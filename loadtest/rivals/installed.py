@@ -6,7 +6,7 @@ import os
 import shutil
 from pathlib import Path
 
-from loadtest.harness.errors import PlanError
+from zzol_relay.loadtest.errors import PlanError
 
 __all__ = ["HOME", "INSTALL", "PROGRAMS", "environment", "require"]
 

@@ -20,9 +20,9 @@ from loadtest.bench.tap_table import (
     medians,
     ratio,
 )
-from loadtest.harness.charts import line_chart
 from loadtest.harness.servers import Services
 from loadtest.rivals.installed import PROGRAMS, environment
+from zzol_relay.loadtest.charts import line_chart
 
 __all__ = ["compare_taps", "plot"]
 

@@ -18,13 +18,13 @@ import redis
 
 from loadtest.bench.fanout import measure
 from loadtest.harness.hub_processes import JSON, KEY, Dialect, hub_server, publish
-from loadtest.harness.processes import Processes
 from loadtest.harness.proxy import TcpProxy
 from loadtest.harness.servers import Services
-from loadtest.harness.tally import tally
 from loadtest.rivals.installed import PROGRAMS, environment
 from zzol_relay.embedded import RedisServer, free_port, sqlite_url
 from zzol_relay.embedded.process import ChildProcess
+from zzol_relay.loadtest.processes import Processes
+from zzol_relay.loadtest.tally import tally
 
 __all__ = ["SERVERS", "faults", "speed"]
 

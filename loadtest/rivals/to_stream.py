@@ -18,14 +18,14 @@ from sqlalchemy import create_engine
 
 from loadtest.harness.hub_processes import KEY
 from loadtest.harness.measuring import percentile
-from loadtest.harness.processes import Processes
 from loadtest.harness.proxy import TcpProxy
 from loadtest.harness.servers import start_database
-from loadtest.harness.tally import tally
 from loadtest.rivals.installed import environment
 from loadtest.rivals.outboxes import OUTBOXES, Outbox, Site
 from zzol_relay.embedded import RedisServer
 from zzol_relay.embedded.process import ChildProcess, tail
+from zzol_relay.loadtest.processes import Processes
+from zzol_relay.loadtest.tally import tally
 
 __all__ = ["faults", "speed"]
 

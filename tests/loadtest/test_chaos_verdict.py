@@ -10,7 +10,7 @@ from loadtest.chaos.facts import Client, Direct, Entry, Evidence, Finding, Handl
 from loadtest.chaos.plan import LOSSES, PARTS, Plan, operations, schedule
 from loadtest.chaos.session import settle
 from loadtest.chaos.verdict import judge
-from loadtest.harness.errors import PlanError
+from zzol_relay.loadtest.errors import PlanError
 
 # One event in each second: the recorded a, b and c, and the direct tap and tip.
 SECONDS = {"a": 1, "tap": 2, "b": 3, "tip": 4, "c": 5, "x": 6, "no": 7}

@@ -23,10 +23,11 @@ from loadtest.game.player import PlayerLog
 from loadtest.game.player_process import ProcessLog
 from loadtest.game.result import Judgement, Result, add_commit_samples, check_thresholds, judgement_of, recoveries
 from loadtest.game.samples import COMMIT, INPUT, MOVE, Samples
-from loadtest.harness.errors import PlanError
-from loadtest.harness.faults import FAULTS, Fault, Occurrence, parse_fault, recovered_after
-from loadtest.harness.machine import stolen_seconds
+from loadtest.harness.faults import FAULTS, parse_fault, recovered_after
 from tests.support.processes import ROOT
+from zzol_relay.loadtest.errors import PlanError
+from zzol_relay.loadtest.faults import Fault, Occurrence
+from zzol_relay.loadtest.machine import stolen_seconds
 
 FAULT = Fault("redis-down", 10.0, 5.0)
 

@@ -6,8 +6,8 @@ import json
 from typer.testing import CliRunner
 
 from loadtest.cli import app
-from loadtest.harness.tally import tally
 from tests.support.hub import serving
+from zzol_relay.loadtest.tally import tally
 
 
 def rooms(options: str):

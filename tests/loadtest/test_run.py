@@ -13,8 +13,8 @@ from typer.testing import CliRunner, Result
 from loadtest.cli import app
 from loadtest.game.plan import Plan
 from loadtest.game.stack import Stack
-from loadtest.harness.errors import PlanError
 from zzol_relay.embedded import free_port
+from zzol_relay.loadtest.errors import PlanError
 
 # With these rules an evening takes two or three seconds.
 RULES = json.dumps(

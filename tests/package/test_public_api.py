@@ -66,7 +66,7 @@ def test_the_package_needs_nothing_but_its_dependencies(run_child):
         for name in sys.argv[1:]:
             importlib.import_module(name)
     """
-    extras = ("zzol_relay.testing.plugin", "zzol_relay.dashboard", "zzol_relay.server")
+    extras = ("zzol_relay.testing.plugin", "zzol_relay.dashboard", "zzol_relay.loadtest", "zzol_relay.server")
     needed = [name for name in MODULES if not name.startswith(extras)]
     run_child(script, *needed).output()
 

@@ -1,0 +1,5 @@
+"""``python -m zzol_relay`` runs ``zzol-relay``."""
+
+from zzol_relay.cli.program import main
+
+main()

@@ -1,0 +1,122 @@
+"""Draws line charts as SVG without scripts."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from markupsafe import Markup
+from pygal import XY
+from pygal.style import Style
+
+__all__ = ["TEMPLATES", "distribution_chart", "line_chart", "linear_chart", "log_chart"]
+
+# pygal leaves a finder for plugins here, which Python 3.12 does not support: every failed import would warn.
+sys.meta_path[:] = [finder for finder in sys.meta_path if type(finder).__name__ != "PluginImportFixer"]
+
+TEMPLATES = Path(__file__).with_name("templates")
+
+_Point = tuple[float, float | None]
+_Lines = Mapping[str, Sequence[_Point]]
+_MIN_MS = 0.1
+_SHARES = (0.0, 0.25, 0.5, 0.75, 0.9, 0.95, 0.99, 0.995, 0.999)
+
+
+def line_chart(
+    lines: Mapping[str, Sequence[_Point]],
+    *,
+    y_range: tuple[float, float],
+    marks: tuple[str, Sequence[float]] = ("", ()),
+    text: str,
+    grid: str,
+    colors: Sequence[str],
+    **options: Any,
+) -> str:
+    """Lines over x. ``marks`` are a name, and the x of vertical dashed lines.
+
+    ``text``, ``grid`` and ``colors`` are CSS colours. ``options`` go to pygal.
+    """
+    style = Style(
+        background="transparent",
+        plot_background="transparent",
+        foreground=text,
+        foreground_strong=text,
+        foreground_subtle=grid,
+        guide_stroke_color=grid,
+        major_guide_stroke_color=grid,
+        colors=tuple(colors),
+        opacity="1",
+        font_family=options.pop("font_family", "inherit"),
+        label_font_size=12,
+        major_label_font_size=12,
+        legend_font_size=13,
+        title_font_size=15,
+    )
+    # With a title under the axis, pygal puts the legend below the edge of the picture.
+    bottom = 44 if "x_title" in options else 16
+    plot = XY(
+        style=style, js=[], disable_xml_declaration=True, show_dots=False, width=900, legend_at_bottom=True,
+        legend_at_bottom_columns=len(lines) + 1, legend_box_size=10, margin=12, margin_bottom=bottom,
+        stroke_style={"width": 2.5, "linejoin": "round"}, no_data_text="nothing measured", range=y_range, **options,
+    )  # fmt: skip
+    for name, points in lines.items():
+        plot.add(name, points, allow_interruptions=True)
+    name, times = marks
+    if times:
+        low, high = y_range
+        vertical = [point for x in times for point in ((x, low), (x, high), (x, None))]
+        plot.add(name, vertical, stroke_style={"width": 1.2, "dasharray": "4,3"}, allow_interruptions=True)
+    plot.add_xml_filter(_remove_scripts)
+    return str(plot.render(is_unicode=True))
+
+
+def distribution_chart(percentiles: Mapping[str, Callable[[float], float]]) -> Markup:
+    """Percentiles, with the same distance between 90 %, 99 % and 99.9 %, so that the slowest samples can be seen."""
+    lines = {name: [(float(at), of(share)) for at, share in enumerate(_SHARES)] for name, of in percentiles.items()}
+    labels = [{"value": at, "label": f"{share * 100:g} %"} for at, share in enumerate(_SHARES)]
+    return log_chart(lines, (), x_labels=labels)
+
+
+def linear_chart(lines: _Lines, faults: Sequence[float]) -> Markup:
+    """For a page with ``base.css``. ``faults`` are the x of dashed lines."""
+    high = max((y for points in lines.values() for _, y in points if y is not None), default=1.0) or 1e-9
+    labels = [{"value": high * n / 4, "label": f"{high * n / 4:.3g}"} for n in range(5)]
+    return _draw(lines, (0.0, high), labels, faults)
+
+
+def log_chart(lines: _Lines, faults: Sequence[float], **options: Any) -> Markup:
+    """The y axis is logarithmic. pygal's own logarithm would apply to x as well."""
+    scaled = {
+        name: [(x, None if y is None else math.log10(max(y, _MIN_MS))) for x, y in points]
+        for name, points in lines.items()
+    }
+    values = [y for points in scaled.values() for _, y in points if y is not None] or [0.0]
+    low = math.floor(min(values))
+    high = max(math.ceil(max(values)), low + 1)
+    labels = [{"value": n, "label": f"{10.0**n:g}"} for n in range(low, high + 1)]
+    return _draw(scaled, (low, high), labels, faults, **options)
+
+
+def _draw(
+    lines: _Lines, y_range: tuple[float, float], y_labels: Sequence[Any], faults: Sequence[float], **options: Any
+) -> Markup:
+    measured = {name: points for name, points in lines.items() if any(y is not None for _, y in points)}
+    # The colours are variables of the page, so that they follow its light and dark mode.
+    colors = [*(f"var(--c{1 + index % 6})" for index in range(len(measured))), "var(--cm)"]
+    svg = line_chart(
+        measured, y_range=y_range, marks=("faults", faults), text="var(--quiet)", grid="var(--line)", colors=colors,
+        height=300, y_labels=y_labels, **options,
+    )  # fmt: skip
+    # The library escapes what it is given.
+    return Markup(svg)  # noqa: S704
+
+
+def _remove_scripts(root: Any) -> Any:
+    for parent in root.iter():
+        # Comments have no name.
+        for child in [each for each in parent if str(each.tag).rpartition("}")[2] == "script"]:
+            parent.remove(child)
+    return root

@@ -1,0 +1,200 @@
+"""Breaks private servers at the planned times. It takes the servers themselves, so it cannot reach any others."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import random
+import re
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Protocol
+
+from zzol_relay.embedded import DatabaseServer, RedisServer
+from zzol_relay.loadtest.errors import PlanError
+
+__all__ = [
+    "DURABLE",
+    "ERASES_MEMORY",
+    "FAULTS",
+    "Fault",
+    "FaultRunner",
+    "Killable",
+    "Kinds",
+    "Occurrence",
+    "Targets",
+    "parse_fault",
+]
+
+Kinds = Mapping[str, tuple[float | None, str]]
+"""For each kind: its usual length in seconds, or None if it has no length, and what happens."""
+FAULTS: Kinds = {
+    "redis-restart": (None, "Redis is killed, and started at once with everything that it had acknowledged"),
+    "redis-down": (5.0, "Redis is killed, and started when the time is over"),
+    "stall-redis": (2.0, "Redis hangs: connections stay open, but nothing answers (SIGSTOP)"),
+    "cut-redis": (None, "every connection to Redis is closed; new ones work"),
+    "flush-redis": (None, "Redis loses its memory (FLUSHALL)"),
+    "mysql-restart": (None, "the database is killed, and started at once"),
+    "kill-instance": (1.0, "a server is killed, and started when the time is over"),
+}
+ERASES_MEMORY = frozenset(("flush-redis",))
+"""These faults also delete direct events that Redis had acknowledged, so losing them is no fault of the relay."""
+DURABLE = {"appendonly": "yes", "appendfsync": "no", "auto-aof-rewrite-percentage": "0"}
+"""With these settings Redis loses no acknowledged write when it is killed, because it hands each write to the kernel
+before it replies. With ``everysec`` a write may wait in the process for two seconds."""
+
+_FAULT = re.compile(r"^([a-z-]+)@(\d+(?:\.\d+)?)(?::(\d+(?:\.\d+)?))?$")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Fault:
+    """``at`` counts the seconds after the ramp. ``seconds`` is its length, or 0 if it has none."""
+
+    kind: str
+    at: float
+    seconds: float = 0.0
+
+    def __str__(self) -> str:
+        return f"{self.kind}@{self.at:g}" + (f":{self.seconds:g}" if self.seconds else "")
+
+
+def parse_fault(text: str, kinds: Kinds = FAULTS) -> Fault:
+    """``kind@second[:seconds]``. Raises ``PlanError``."""
+    match = _FAULT.match(text)
+    if match is None:
+        raise PlanError(f"{text!r} is no fault; write KIND@SECOND or KIND@SECOND:SECONDS, for example redis-down@30:15")
+    kind, at, seconds = match.groups()
+    if kind not in kinds:
+        raise PlanError(f"{kind!r} is no fault; choose one of: {', '.join(kinds)}")
+    default, _ = kinds[kind]
+    if default is None and seconds is not None:
+        raise PlanError(f"{kind} has no length; write {kind}@{at}")
+    return Fault(kind, float(at), float(seconds) if seconds is not None else default or 0.0)
+
+
+class Killable(Protocol):
+    """A process of the relay. ``busy`` is held while a fault kills it and starts it again."""
+
+    name: str
+    busy: threading.Lock
+
+    def kill(self) -> None: ...
+
+    def start(self) -> object: ...
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Targets:
+    """What can be broken. ``servers`` are killed one at a time, ``workers`` together. ``flush`` erases Redis."""
+
+    redis: RedisServer
+    database: DatabaseServer | None
+    servers: Sequence[Killable]
+    workers: Sequence[Killable] = ()
+    flush: Callable[[], object] = lambda: None
+
+
+@dataclasses.dataclass(slots=True)
+class Occurrence:
+    """A fault as it happened, in Unix seconds. ``over`` is when everything was started again, or 0 before that.
+
+    ``settled_in`` are the seconds from then until the outbox was empty. ``killed`` are the names of our processes.
+    """
+
+    fault: Fault
+    began: float
+    killed: Sequence[str] = ()
+    over: float = 0.0
+    settled_in: float | None = None
+    went_wrong: str = ""
+
+
+class FaultRunner:
+    """Runs each fault in a thread of its own, because faults may overlap. Two faults of the same server never do: the
+    second one waits. ``began`` is in Unix seconds."""
+
+    def __init__(self, targets: Targets, faults: Sequence[Fault], began: float, seed: int) -> None:
+        self.occurrences: list[Occurrence] = []
+        self._targets = targets
+        self._stopping, self._hurrying = threading.Event(), threading.Event()
+        self._busy = {"redis": threading.Lock(), "mysql": threading.Lock()}
+        rng = random.Random(seed)
+        self._threads = []
+        for fault in sorted(faults, key=lambda fault: fault.at):
+            killed = {"kill-instance": [rng.choice(targets.servers)], "kill-worker": targets.workers}.get(
+                fault.kind, ()
+            )
+            self._threads.append(
+                threading.Thread(target=self._run, args=(fault, killed, began + fault.at), name=str(fault), daemon=True)
+            )
+
+    def start(self) -> None:
+        """Start the threads. They wait for their time."""
+        for thread in self._threads:
+            thread.start()
+
+    @property
+    def running(self) -> bool:
+        """Whether a fault is still to come, or not over."""
+        return any(thread.is_alive() for thread in self._threads)
+
+    def hurry(self) -> None:
+        """Cancel the faults that have not begun, and cut the others short."""
+        self._stopping.set()
+        self._hurrying.set()
+
+    def finish(self) -> None:
+        """Cancel the faults that have not begun, and wait until the others are over."""
+        self._stopping.set()
+        for thread in self._threads:
+            thread.join(90.0)
+
+    def _run(self, fault: Fault, killed: Sequence[Killable], at: float) -> None:
+        if self._stopping.wait(max(0.0, at - time.time())):
+            return
+        with contextlib.ExitStack() as held:
+            for lock in [program.busy for program in killed] or [
+                self._busy["redis" if "redis" in fault.kind else "mysql"]
+            ]:
+                held.enter_context(lock)
+            if self._stopping.is_set():
+                return
+            occurrence = Occurrence(fault, time.time(), killed=[program.name for program in killed])
+            self.occurrences.append(occurrence)
+            try:
+                self._do(fault, killed)
+            except Exception as error:
+                occurrence.went_wrong = f"{type(error).__name__}: {error}"
+            occurrence.over = time.time()
+        self._after(occurrence)
+
+    def _after(self, occurrence: Occurrence) -> None:
+        """Called when a fault is over."""
+
+    def _do(self, fault: Fault, killed: Sequence[Killable]) -> None:
+        targets = self._targets
+        match fault.kind:
+            case "redis-restart" | "redis-down":
+                targets.redis.kill()
+                self._hurrying.wait(fault.seconds)
+                targets.redis.start()
+            case "stall-redis":
+                targets.redis.pause()
+                self._hurrying.wait(fault.seconds)
+                targets.redis.resume()
+            case "cut-redis":
+                targets.redis._ask(["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"], timeout=30.0)
+            case "flush-redis":
+                targets.flush()
+            case "mysql-restart":
+                assert targets.database is not None
+                targets.database.kill()
+                targets.database.start()
+            case "kill-instance" | "kill-worker":
+                for program in killed:
+                    program.kill()
+                self._hurrying.wait(fault.seconds)
+                with ThreadPoolExecutor(len(killed)) as pool:
+                    list(pool.map(lambda program: program.start(), killed))
