@@ -17,6 +17,7 @@ from zzol_relay.app.process import Process
 from zzol_relay.app.snapshots import take_snapshot
 from zzol_relay.consumers.consumer import Consumer, Handler, UnknownPolicy, known_types
 from zzol_relay.consumers.sequence_check import GapPolicy, ReplayPolicy
+from zzol_relay.consumers.sessions import SessionClass
 from zzol_relay.consumers.webhook import Webhook
 from zzol_relay.core.client_info import ClientInfo, Sends
 from zzol_relay.core.errors import ConfigurationError, UnknownStreamError
@@ -396,6 +397,7 @@ class Relay:
         on_replay: ReplayPolicy = "apply",
         upcast: Callable[[InboundEvent], InboundEvent] | None = None,
         start: Literal["begin", "end"] = "begin",
+        session_class: SessionClass | None = None,
     ) -> Callable[[H], H]:
         """Handle each event of a stream once, in a database transaction. Declare consumers before the relay starts.
 
@@ -430,6 +432,8 @@ class Relay:
 
         ``start``: a new consumer begins with the events that are in the stream (``"begin"``), or with new ones
         (``"end"``).
+
+        ``session_class``: the handler gets this subclass of ``Session`` or ``AsyncSession``, such as that of SQLModel.
         """
 
         def declare(handler: H) -> H:
@@ -446,6 +450,7 @@ class Relay:
                     on_replay=on_replay,
                     upcast=upcast,
                     start=start,
+                    session_class=session_class,
                 )
             )
             return handler

@@ -9,7 +9,8 @@ An entry's way from Redis to the commit of your handler, file by file:
 5. ``execution``: runs the transaction, and decides what happens to entries that fail.
 6. ``transaction``: checks the inbox, calls your handler and updates the inbox, all in one transaction.
 7. ``sequence_check``: decides whether an event is applied, ignored, or waits for an earlier one.
-8. ``savepoint``: undoes a handler that fails, and notices if the transaction has ended under it.
+8. ``savepoint``: undoes a handler that fails, and notices if the transaction has ended under it. ``sessions`` has
+   the session that a handler gets.
 
 A webhook is a consumer without a handler. ``webhook_execution`` takes the place of steps 5 and 8 for it.
 ``webhook`` makes its requests.

@@ -5,9 +5,14 @@ from __future__ import annotations
 import dataclasses
 import inspect
 from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager
 from typing import Any, Literal
 
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+
 from zzol_relay.consumers.sequence_check import GapPolicy, ReplayPolicy
+from zzol_relay.consumers.sessions import Scope, SessionClass
 from zzol_relay.consumers.webhook import Webhook
 from zzol_relay.core.errors import ConfigurationError, InvalidEventError
 from zzol_relay.core.events import validate_name
@@ -41,6 +46,9 @@ class Consumer:
     start: Literal["begin", "end"] = "begin"
     webhook: Webhook | None = None
     """If it is set, the events go there, and not to ``handler``."""
+    session_class: SessionClass | None = None
+    begin: Callable[[], AbstractContextManager[Scope]] | None = None
+    """If it is set, it begins each transaction, in place of a session: the handler uses another ORM."""
 
     def __post_init__(self) -> None:
         try:
@@ -55,6 +63,14 @@ class Consumer:
             raise ConfigurationError(
                 f"consumer {self.name!r}: its handler must take (session, event), as in 'def handle(session, event)'"
             ) from None
+        base = AsyncSession if self.is_async else Session
+        chosen = self.session_class
+        if chosen is not None and not (isinstance(chosen, type) and issubclass(chosen, base)):
+            raise ConfigurationError(
+                f"consumer {self.name!r}: for {'an async def' if self.is_async else 'a plain def'} handler,"
+                f" session_class must be a subclass of SQLAlchemy's {base.__name__};"
+                " if you have a sessionmaker, pass its attribute class_"
+            )
         if not self.stream.groups:
             raise ConfigurationError(
                 f"consumer {self.name!r}: declare Stream(name={self.stream.name!r}, groups=True) in every process;"

@@ -24,8 +24,8 @@ from sqlalchemy.util.concurrency import await_
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.lanes import Batch, BatchResult, Lanes
 from zzol_relay.consumers.repaired import RepairedEntries
+from zzol_relay.consumers.sessions import Scope, SessionScope, handler_session_class
 from zzol_relay.consumers.transaction import (
-    HandlerSession,
     OutOfOrderError,
     Transaction,
     decode_or_none,
@@ -175,12 +175,16 @@ class Execution:
                 return True
 
     async def _in_transaction(self, work: Callable[[Transaction], T]) -> T:
-        handler = self._consumer.handler
+        handler, begin = self._consumer.handler, self._consumer.begin
+        chosen: Any = self._consumer.session_class
         if not self._consumer.is_async:
 
             def run() -> T | TimeoutError:
                 try:
-                    with HandlerSession(self._bind, expire_on_commit=False) as session:
+                    if begin is not None:
+                        with keep_thread_alive(), begin() as scope:
+                            return self._work_in(scope, work)
+                    with handler_session_class(chosen)(self._bind, expire_on_commit=False) as session:
                         return self._transact(session, functools.partial(handler, session), work)
                 except TimeoutError as error:
                     # asyncio would replace it with a new one, which has no traceback.
@@ -190,7 +194,8 @@ class Execution:
             if isinstance(result, TimeoutError):
                 raise result
             return result
-        async with AsyncSession(self._bind, expire_on_commit=False, sync_session_class=HandlerSession) as session:
+        make: type[AsyncSession] = chosen or AsyncSession
+        async with make(self._bind, expire_on_commit=False, sync_session_class=handler_session_class(chosen)) as session:
 
             def call_handler(event: InboundEvent) -> None:
                 await_(handler(session, event))
@@ -205,16 +210,20 @@ class Execution:
                 if self._has_own_level:
                     # SQLAlchemy applies the option of the application's engine after ours.
                     session.connection(execution_options={"isolation_level": "READ COMMITTED"})
-                return work(
-                    Transaction(self._consumer, self._inbox, self._dead_letters, self._repaired, session, call_handler)
-                )
+                return self._work_in(SessionScope(session, call_handler), work)
             except StatementError as error:
-                # The error will be logged, and its parameters may come from the payload.
-                error.hide_parameters = True
                 if is_read_only(error):
                     # Otherwise the application's pool would keep this connection to a server that became read-only.
                     session.invalidate()
                 raise
+
+    def _work_in(self, scope: Scope, work: Callable[[Transaction], T]) -> T:
+        try:
+            return work(Transaction(self._consumer, self._inbox, self._dead_letters, self._repaired, scope))
+        except StatementError as error:
+            # The error will be logged, and its parameters may come from the payload.
+            error.hide_parameters = True
+            raise
 
     def _handle(
         self, batches: list[Batch], failures: list[tuple[Received, Exception]], transaction: Transaction

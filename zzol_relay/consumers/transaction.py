@@ -16,12 +16,10 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from sqlalchemy import Connection
-from sqlalchemy.orm import Session
 
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.lanes import Batch, BatchResult, channel_of, lane_of
 from zzol_relay.consumers.repaired import RepairedEntries
-from zzol_relay.consumers.savepoint import run_in_savepoint
 from zzol_relay.consumers.sequence_check import (
     Decision,
     checkpoint_after_ignored,
@@ -31,7 +29,8 @@ from zzol_relay.consumers.sequence_check import (
     must_wait,
     next_checkpoint,
 )
-from zzol_relay.core.errors import ForbiddenTransitionError, InvalidEventError, RelayError
+from zzol_relay.consumers.sessions import Scope
+from zzol_relay.core.errors import ForbiddenTransitionError, InvalidEventError
 from zzol_relay.core.inbound_event import InboundEvent, decode_event
 from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter, DeadLetterQueue
 from zzol_relay.database.consumers.inbox import Inbox, Progress
@@ -40,7 +39,6 @@ from zzol_relay.streams.entry import Entry
 
 __all__ = [
     "HandlerExitError",
-    "HandlerSession",
     "OutOfOrderError",
     "Transaction",
     "decode_or_none",
@@ -50,22 +48,6 @@ __all__ = [
 
 _TURN = 0.5
 """Seconds after which a lane begins no further event in this transaction, if other lanes wait for a worker."""
-
-
-class HandlerSession(Session):
-    """The session that a handler gets. The relay commits it together with the inbox."""
-
-    def commit(self) -> None:
-        raise RelayError(
-            "a consumer's handler must not commit: the relay commits when the handler returns;"
-            " use begin_nested() to undo only a part"
-        )
-
-    def rollback(self) -> None:
-        raise RelayError(
-            "a consumer's handler must not roll back: raise an exception to undo everything;"
-            " use begin_nested() to undo only a part"
-        )
 
 
 class HandlerExitError(Exception):
@@ -104,7 +86,7 @@ def _current_task() -> asyncio.Task[Any] | None:
 class Transaction:
     """The steps of one open transaction. ``execution`` begins, commits or rolls it back.
 
-    ``call_handler`` runs the consumer's handler in this transaction. ``applied`` counts the handlers that have
+    ``scope`` runs the consumer's handler in this transaction. ``applied`` counts the handlers that have
     succeeded. ``failure`` is the entry that failed and its error; what came before it can still be committed.
     ``was_committed``: a handler ran a statement that commits, and so the lane is no longer locked.
     """
@@ -115,15 +97,13 @@ class Transaction:
         inbox: Inbox,
         dead_letters: DeadLetterQueue,
         repaired: RepairedEntries,
-        session: Session,
-        call_handler: Callable[[InboundEvent], object],
+        scope: Scope,
     ) -> None:
         self._consumer = consumer
         self._inbox = inbox
         self._dead_letters = dead_letters
         self._repaired = repaired
-        self._session = session
-        self._call_handler = call_handler
+        self._scope = scope
         self.applied = 0
         self.failure: tuple[Received, Exception] | None = None
         self.was_committed = False
@@ -134,7 +114,7 @@ class Transaction:
 
     @property
     def connection(self) -> Connection:
-        return self._session.connection()
+        return self._scope.connection
 
     def handle(self, batch: Batch, retry_in: float, others_wait: Callable[[], bool]) -> BatchResult:
         """Handle the entries of one lane in order. A lane that must stop waits ``retry_in`` seconds."""
@@ -314,11 +294,9 @@ class Transaction:
     def _apply(self, event: InboundEvent, progress: Progress) -> Exception | None:
         """Run the handler. Returns its error if only its own changes were undone."""
         connection = self.connection
-        # The session itself commits through its transaction, not through these.
-        vars(connection).update(commit=self._session.commit, rollback=self._session.rollback)
         self._inbox.mark(connection, progress)
-        error, self.was_committed = run_in_savepoint(
-            self._session, lambda: self._call(event), lambda: self._inbox.has_mark(connection, progress)
+        error, self.was_committed = self._scope.run_in_savepoint(
+            lambda: self._call(event), lambda: self._inbox.has_mark(connection, progress)
         )
         self.applied += error is None
         return error
@@ -326,7 +304,7 @@ class Transaction:
     def _call(self, event: InboundEvent) -> None:
         try:
             with keep_thread_alive():
-                self._call_handler(event)
+                self._scope.call_handler(event)
         except ForbiddenTransitionError as error:
             if event.gap:
                 advice = "events before it are missing: replay them first, then this one"

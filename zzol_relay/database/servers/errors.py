@@ -65,11 +65,16 @@ def error_code(error: BaseException) -> int | None:
     return args[0] if args and isinstance(args[0], int) else None
 
 
+def _is_of_statement(error: BaseException) -> bool:
+    """Whether it wraps an error of the driver. Django's errors have the driver's arguments."""
+    return isinstance(error, DBAPIError) or type(error).__module__ == "django.db.utils"
+
+
 def is_retryable(error: BaseException) -> bool:
     """Whether the same transaction can succeed if it runs again: after a conflict with another one."""
-    if not isinstance(error, DBAPIError):
+    if not _is_of_statement(error):
         return isinstance(error, RolledBackError)
-    return error_code(error) in _CONFLICT or "database is locked" in str(error.orig)
+    return error_code(error) in _CONFLICT or "database is locked" in str(getattr(error, "orig", error))
 
 
 def is_read_only(error: BaseException) -> bool:
@@ -83,6 +88,9 @@ def is_outage(error: BaseException) -> bool:
         return True
     if isinstance(error, DBAPIError):
         if error.connection_invalidated or isinstance(error, InterfaceError):
+            return True
+    elif _is_of_statement(error):
+        if type(error).__name__ == "InterfaceError":
             return True
     # SQLAlchemy passes the driver's own error on if the connection breaks while it sets the isolation level.
     elif type(error).__module__.partition(".")[0] not in _DRIVERS:
@@ -105,7 +113,9 @@ def outage_text(error: BaseException) -> str | None:
 
 def is_missing_table(error: BaseException) -> bool:
     """Whether the statement named a table that does not exist."""
-    return isinstance(error, DBAPIError) and (error_code(error) == _NO_TABLE or "no such table" in str(error.orig))
+    return _is_of_statement(error) and (
+        error_code(error) == _NO_TABLE or "no such table" in str(getattr(error, "orig", error))
+    )
 
 
 def is_missing_column(error: BaseException) -> bool:

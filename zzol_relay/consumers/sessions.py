@@ -1,0 +1,77 @@
+"""The session that a handler gets, and what a transaction needs from it or from another ORM."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Callable
+from typing import Protocol
+
+from sqlalchemy import Connection
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+
+from zzol_relay.consumers.savepoint import Ending, run_in_savepoint
+from zzol_relay.core.errors import RelayError
+from zzol_relay.core.inbound_event import InboundEvent
+
+__all__ = ["HandlerSession", "Scope", "SessionClass", "SessionScope", "handler_session_class"]
+
+SessionClass = type[Session] | type[AsyncSession]
+
+
+class Scope(Protocol):
+    """An open transaction, which the inbox shares with the handler."""
+
+    @property
+    def connection(self) -> Connection:
+        """For the statements of the inbox."""
+        ...
+
+    def call_handler(self, event: InboundEvent, /) -> object: ...
+
+    def run_in_savepoint(self, handler: Callable[[], None], was_committed: Callable[[], bool]) -> Ending:
+        """See the function in ``savepoint``."""
+        ...
+
+
+@dataclasses.dataclass(slots=True)
+class SessionScope:
+    """The transaction of a session of SQLAlchemy."""
+
+    session: Session
+    call_handler: Callable[[InboundEvent], object]
+
+    @property
+    def connection(self) -> Connection:
+        return self.session.connection()
+
+    def run_in_savepoint(self, handler: Callable[[], None], was_committed: Callable[[], bool]) -> Ending:
+        # The session itself commits through its transaction, not through these.
+        vars(self.connection).update(commit=self.session.commit, rollback=self.session.rollback)
+        return run_in_savepoint(self.session, handler, was_committed)
+
+
+class HandlerSession(Session):
+    """The session that a handler gets. The relay commits it together with the inbox."""
+
+    def commit(self) -> None:
+        raise RelayError(
+            "a consumer's handler must not commit: the relay commits when the handler returns;"
+            " use begin_nested() to undo only a part"
+        )
+
+    def rollback(self) -> None:
+        raise RelayError(
+            "a consumer's handler must not roll back: raise an exception to undo everything;"
+            " use begin_nested() to undo only a part"
+        )
+
+
+@functools.cache
+def handler_session_class(chosen: SessionClass | None) -> type[Session]:
+    """A ``HandlerSession`` that is also the chosen class, or the session inside the chosen ``AsyncSession``."""
+    base = chosen.sync_session_class if chosen is not None and issubclass(chosen, AsyncSession) else chosen
+    if base is None or base is Session:
+        return HandlerSession
+    return type(base.__name__, (HandlerSession, base), {})
