@@ -195,7 +195,9 @@ class Execution:
                 raise result
             return result
         make: type[AsyncSession] = chosen or AsyncSession
-        async with make(self._bind, expire_on_commit=False, sync_session_class=handler_session_class(chosen)) as session:
+        async with make(
+            self._bind, expire_on_commit=False, sync_session_class=handler_session_class(chosen)
+        ) as session:
 
             def call_handler(event: InboundEvent) -> None:
                 await_(handler(session, event))
