@@ -89,7 +89,7 @@ class Recorder:
         # ``zzol_relay.testing`` adds listeners.
         self.listeners: list[RecordingListener] = []
 
-    def record_all(self, target: Target, events: Iterable[Event]) -> list[Event]:
+    def record_all(self, target: Target | OpenTransaction, events: Iterable[Event]) -> list[Event]:
         given = list(events)
         rows = [self._prepare(event) for event in given]
         if not rows:
@@ -121,14 +121,14 @@ class Recorder:
             listener.recorded(completed)
         return completed
 
-    def schedule(self, target: Target, event: Event, at: datetime | timedelta) -> Event:
+    def schedule(self, target: Target | OpenTransaction, event: Event, at: datetime | timedelta) -> Event:
         row = self._prepare(occurring_at(event, at))
         with self._connection_of(target) as connection:
             _refuse_character_set(connection, [event])
             self._stores_for(connection)[1].add(connection, row, at)
         return row.event
 
-    def cancel(self, target: Target, event_id: uuid.UUID | str) -> bool:
+    def cancel(self, target: Target | OpenTransaction, event_id: uuid.UUID | str) -> bool:
         try:
             parsed = uuid.UUID(str(event_id))
         except ValueError:
@@ -137,7 +137,7 @@ class Recorder:
             return self._stores_for(connection)[1].cancel(connection, parsed)
 
     @contextmanager
-    def _connection_of(self, target: Target) -> Iterator[Connection]:
+    def _connection_of(self, target: Target | OpenTransaction) -> Iterator[Connection]:
         connection = self._transaction_of(target() if isinstance(target, scoped_session) else target).connection
         _refuse_autocommit(connection)
         try:
@@ -153,16 +153,19 @@ class Recorder:
             self._stores = self._writer.for_tables(tables), ScheduledStore(self._database, tables)
         return self._stores
 
-    def _nothing_recorded(self, connection: Connection) -> OpenTransaction:
+    def join(self, connection: Connection) -> OpenTransaction:
+        """A transaction without events. Call its ``check`` before the commit, and its ``on_commit`` after it."""
         return OpenTransaction(connection, self._stores_for(connection)[0], self._committed)
 
-    def _transaction_of(self, target: Session | Connection) -> OpenTransaction:
+    def _transaction_of(self, target: Session | Connection | OpenTransaction) -> OpenTransaction:
+        if isinstance(target, OpenTransaction):
+            return target
         if isinstance(target, Session):
             if target.autoflush and not target._flushing:
                 # Write your rows first, so that the channel is locked only for the rest of the transaction.
                 target.flush()
             connection = self._session_connection(target)
-            recorded = events_of(target).setdefault(self, self._nothing_recorded(connection))
+            recorded = events_of(target).setdefault(self, self.join(connection))
             recorded.connection = connection
             return recorded
         if not isinstance(target, Connection):
@@ -181,7 +184,7 @@ class Recorder:
     def begin(self, engine: Engine) -> Iterator[Connection]:
         self._check_database(engine)
         with engine.connect() as connection:
-            recorded = self._connections[connection] = self._nothing_recorded(connection)
+            recorded = self._connections[connection] = self.join(connection)
             try:
                 with connection.begin():
                     yield connection
@@ -288,5 +291,5 @@ def _refuse_character_set(connection: Connection, events: Iterable[Event]) -> No
             if character_set != "utf8mb4":
                 raise RecordingError(
                     f"this connection uses the character set {character_set}, which may not have all characters of"
-                    f" {value!r}. Add charset=utf8mb4 to the engine's URL"
+                    f" {value!r}. Add charset=utf8mb4 to the engine's URL, or to OPTIONS in Django"
                 )

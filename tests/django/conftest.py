@@ -1,0 +1,71 @@
+"""Django in the process of the tests.
+
+Django can be set up only once, so that happens on import, without a database. ``project`` gives it the servers of one
+test and takes them away afterwards. The plugin of pytest-django is switched off: it would act on all other tests too.
+"""
+
+from contextlib import ExitStack
+
+import django
+import pytest
+from django.conf import settings
+from django.db import connections
+from django.test import override_settings
+
+from tests.conftest import FAST
+from tests.django.project import settings as project_settings
+
+if not settings.configured:
+    # Unlike a module of settings, this leaves the time zone of the process alone.
+    _given = {name: value for name, value in vars(project_settings).items() if name.isupper()}
+    settings.configure(**_given | {"DATABASES": {}})
+    django.setup()
+
+
+def use_databases(databases):
+    """Replace DATABASES, and close this thread's connections."""
+    for wrapper in connections.all(initialized_only=True):
+        wrapper.close()
+        del connections[wrapper.alias]
+    connections.settings = connections.configure_settings(databases)
+
+
+@pytest.fixture
+def configure(redis_server, _relays):
+    """``configure(databases, *outboxes, **django_settings)``. An outbox is a dict of ZZOL_RELAY."""
+
+    def apply(databases, *outboxes, **others):
+        # Tests look for the event in Redis right after the commit. On a slow machine that takes longer.
+        usual = {"streams": ["room"], "redis_url": redis_server.url, "commit_wait": 1.8, **FAST}
+        stack = _relays.enter_context(ExitStack())
+        stack.callback(use_databases, {})
+        use_databases(databases)
+        stack.enter_context(override_settings(ZZOL_RELAY=[usual | each for each in outboxes or [{}]], **others))
+
+    return apply
+
+
+@pytest.fixture
+def default_database(engine):
+    """The entry of DATABASES for the test's database. With ``ON_MYSQLDB_TOO``, it has each driver in turn."""
+    return project_settings.database(engine.url)
+
+
+@pytest.fixture
+def project(configure, default_database, relay_tables):
+    """Django has the test's database, with the tables of the relay and of ``Order``, and a stream ``room``.
+
+    ``project(**keys)`` changes keys of ZZOL_RELAY. The relay starts at the first event, as it does outside of tests.
+    """
+    from tests.django.project.shop.models import Order
+
+    configure({"default": default_database})
+    with connections["default"].schema_editor() as editor:
+        editor.create_model(Order)
+    return lambda **keys: configure({"default": default_database}, keys)
+
+
+@pytest.fixture
+def django_env(child_env):
+    """Environment variables with which a program of ``run_child`` runs the test project."""
+    return child_env | {"DJANGO_SETTINGS_MODULE": "tests.django.project.settings"}

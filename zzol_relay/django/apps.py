@@ -1,0 +1,39 @@
+"""Connects the relay to Django's signals."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.apps import AppConfig
+from django.core import signals
+from django.db.models.signals import pre_migrate
+
+from zzol_relay.django.config import SETTING, configs
+from zzol_relay.django.relays import reset_relays, running_relay
+from zzol_relay.django.tables import create_tables
+
+__all__ = ["RelayConfig"]
+
+
+class RelayConfig(AppConfig):
+    name = "zzol_relay.django"
+    label = "zzol_relay"
+    verbose_name = "zzol_relay"
+
+    def ready(self) -> None:
+        # Before the project's migrations, so that they can record events.
+        pre_migrate.connect(create_tables, sender=self)
+        signals.request_started.connect(_start_relays)
+        signals.setting_changed.connect(_follow_setting)
+
+
+def _start_relays(**signal: Any) -> None:
+    """A web process polls too, so it starts before it has an event of its own, and outside any transaction."""
+    for alias, config in configs().items():
+        if config.autostart:
+            running_relay(alias)
+
+
+def _follow_setting(setting: str, **signal: Any) -> None:
+    if setting == SETTING:
+        reset_relays()

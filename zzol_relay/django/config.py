@@ -1,0 +1,155 @@
+"""Reads the setting ``ZZOL_RELAY``: a dict, or a list with a dict for each database that has an outbox."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import sys
+import uuid
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import msgspec
+from django.conf import settings as django_settings
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.utils.module_loading import import_string
+
+from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.telemetry import Observer
+from zzol_relay.core.values import read, suggestion
+from zzol_relay.settings import Settings, Stream, by_name
+
+__all__ = ["SETTING", "Config", "alias_of", "configs", "forget_configs", "in_tests"]
+
+SETTING = "ZZOL_RELAY"
+_OWN_KEYS = ("database", "streams", "worker", "autostart", "observers")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Config:
+    """One outbox. ``database`` is its alias in ``DATABASES``."""
+
+    database: str
+    streams: Mapping[str, Stream]
+    settings: Settings
+    worker: bool
+    autostart: bool
+    observers: tuple[Observer, ...]
+
+
+def in_tests() -> bool:
+    """Whether Django's test runner or pytest-django has set up its environment."""
+    utils = sys.modules.get("django.test.utils")
+    return hasattr(getattr(utils, "_TestState", None), "saved_data")
+
+
+def configs() -> Mapping[str, Config]:
+    """The outboxes, by alias. Raises ``ConfigurationError`` if the setting is missing or wrong."""
+    return _configs(in_tests())
+
+
+def forget_configs() -> None:
+    """Read the setting again when it is needed next."""
+    _configs.cache_clear()
+
+
+def alias_of(using: str | None, stream: str | None = None) -> str:
+    """``using``, if it has an outbox. Without it, the first database that has the stream, or else the first of all."""
+    known = configs()
+    if using is None:
+        return next((alias for alias in known if stream in known[alias].streams), next(iter(known)))
+    if using not in known:
+        raise ConfigurationError(
+            f"the database {using!r} has no outbox; {SETTING} has one in {', '.join(map(repr, known))}"
+        )
+    return using
+
+
+@functools.cache
+def _configs(testing: bool) -> dict[str, Config]:
+    given = getattr(django_settings, SETTING, None)
+    parts = given if isinstance(given, list | tuple) else [given]
+    if not parts or not all(isinstance(part, Mapping) for part in parts):
+        raise ConfigurationError(f'add a dict to your settings, such as {SETTING} = {{"streams": ["room"]}}')
+    found: dict[str, Config] = {}
+    for part in parts:
+        try:
+            config = _config({str(key).lower(): value for key, value in part.items()}, testing)
+            _refuse_sharing(config, found.values())
+        except ConfigurationError as error:
+            raise ConfigurationError(f"{SETTING}: {error}") from None
+        found[config.database] = config
+    return {alias: _for_tests(config) for alias, config in found.items()} if testing else found
+
+
+def _config(values: dict[str, Any], testing: bool) -> Config:
+    known = (*_OWN_KEYS, *Settings.__struct_fields__)
+    for key in values:
+        if key == "database_url":
+            raise ConfigurationError('the database comes from DATABASES; name its alias, as in "database": "default"')
+        if key not in known:
+            raise ConfigurationError(f"{key!r} is unknown{suggestion(key, known)}")
+    alias = values.pop("database", DEFAULT_DB_ALIAS)
+    if not isinstance(alias, str) or alias not in connections.settings:
+        raise ConfigurationError(f"database must be one of the aliases in DATABASES: {', '.join(connections.settings)}")
+    return Config(
+        database=alias,
+        streams=by_name(_streams(values.pop("streams", ()))),
+        worker=read("worker", values.pop("worker", True), bool),
+        autostart=read("autostart", values.pop("autostart", not testing), bool),
+        observers=tuple(map(_observer, _listed("observers", values.pop("observers", ())))),
+        settings=Settings.load(**values, database_url=""),
+    )
+
+
+def _listed(key: str, given: Any) -> list[Any]:
+    if isinstance(given, str) or not isinstance(given, Iterable):
+        raise ConfigurationError(f"{key} must be a list; put [ and ] around its value")
+    return list(given)
+
+
+def _streams(given: Any) -> list[Stream]:
+    if isinstance(given, Mapping):
+        return [_stream(name, options) for name, options in given.items()]
+    return [each if isinstance(each, Stream) else _stream(each, {}) for each in _listed("streams", given)]
+
+
+def _stream(name: Any, options: Any) -> Stream:
+    if not isinstance(name, str) or not isinstance(options, Mapping):
+        raise ConfigurationError('write the streams as ["room"], or as {"room": {"shards": 4}}')
+    values = {str(key).lower(): value for key, value in options.items()}
+    known = [field for field in Stream.__struct_fields__ if field != "name"]
+    for key in values.keys() - known:
+        hint = suggestion(key, known) or f"; there are {', '.join(known)}"
+        raise ConfigurationError(f"stream {name!r}: {key!r} is unknown{hint}")
+    return Stream(name=name, **values)
+
+
+def _observer(given: Any) -> Observer:
+    try:
+        observer: Observer = import_string(given) if isinstance(given, str) else given
+    except ImportError as error:
+        raise ConfigurationError(f"observers: cannot import {given!r}: {error}") from None
+    if not callable(observer):
+        raise ConfigurationError(f"observers: {given!r} is not a function")
+    return observer
+
+
+def _refuse_sharing(config: Config, others: Iterable[Config]) -> None:
+    for other in others:
+        if other.database == config.database:
+            raise ConfigurationError(f'two outboxes are in {config.database!r}; give each its own "database"')
+        if (other.settings.redis_url, other.settings.key_prefix) == (
+            config.settings.redis_url,
+            config.settings.key_prefix,
+        ):
+            raise ConfigurationError(
+                f"the outboxes in {other.database!r} and {config.database!r} would share their keys in Redis;"
+                ' give one of them another "key_prefix"'
+            )
+
+
+def _for_tests(config: Config) -> Config:
+    """Tests must reach neither the real tables in another schema nor the real streams."""
+    settings = msgspec.structs.replace(config.settings, schema=None, key_prefix=f"test-{uuid.uuid4().hex[:12]}")
+    return dataclasses.replace(config, settings=settings)

@@ -1,0 +1,42 @@
+"""Turns the values that Django programs use into plain JSON values, spelled as ``JsonResponse`` spells them."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from typing import Any
+
+import orjson
+from django.core.serializers.json import DjangoJSONEncoder
+
+from zzol_relay.core.data import JsonText, decode_data, encode_data
+from zzol_relay.core.errors import InvalidEventError
+
+__all__ = ["plain"]
+
+
+class _Encoder(DjangoJSONEncoder):
+    def default(self, o: Any) -> Any:
+        try:
+            return super().default(o)
+        except TypeError:
+            pass
+        if dataclasses.is_dataclass(o) and not isinstance(o, type):
+            return {each.name: getattr(o, each.name) for each in dataclasses.fields(o) if not each.name.startswith("_")}
+        # What the relay accepts without Django. The size is checked later, for the whole.
+        return decode_data(encode_data(o, 2**63))
+
+
+_encode = _Encoder().encode
+
+
+def plain(data: Any) -> Any:
+    """``data`` as its readers get it. Raises ``InvalidEventError`` if it cannot be JSON."""
+    if data is None or isinstance(data, JsonText | orjson.Fragment | bytes):
+        return data
+    try:
+        return json.loads(_encode(data))
+    except InvalidEventError:
+        raise
+    except (TypeError, ValueError, RecursionError) as error:
+        raise InvalidEventError("data", f"not JSON: {error}") from None

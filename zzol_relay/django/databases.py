@@ -1,0 +1,81 @@
+"""Django's databases as SQLAlchemy sees them: an engine for the relay's own connections, and a borrowed connection."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django import db
+from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+from sqlalchemy import URL, Connection, Engine, create_engine, event
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.pool import NullPool
+
+from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.database.servers.borrowed import borrow
+
+__all__ = ["borrowed", "django_error", "engine_of"]
+
+_DRIVERS = {"MySQLdb": "mysqldb", "pymysql": "pymysql"}
+_ONLY_FOR_DJANGO = ("conv", "cursorclass", "autocommit")
+"""Connect arguments that change what statements return, or when they commit."""
+
+
+def engine_of(alias: str) -> Engine:
+    """An engine that connects as Django does. Raises ``ConfigurationError`` for a database that is not supported."""
+    wrapper: Any = connections[alias]
+    values = wrapper.settings_dict
+    if wrapper.vendor == "sqlite":
+        if wrapper.is_in_memory_db():
+            raise ConfigurationError(
+                f"the database {alias!r} is SQLite in memory, but the outbox needs a file. For tests, add"
+                f' "TEST": {{"NAME": "test.sqlite3"}} to DATABASES["{alias}"]'
+            )
+        return create_engine(URL.create("sqlite", database=str(values["NAME"])), poolclass=NullPool)
+    # The URL only names the database in messages. The listener gives the arguments.
+    on_socket = values["HOST"].startswith("/")
+    url = URL.create(
+        f"mysql+{_driver(wrapper)}",
+        username=values["USER"] or None,
+        host=None if on_socket else values["HOST"] or None,
+        port=int(values["PORT"]) if values["PORT"] else None,
+        database=values["NAME"] or None,
+    )
+    engine = create_engine(url, poolclass=NullPool)
+
+    def as_django(dialect: object, entry: object, arguments: list[Any], keywords: dict[str, Any]) -> None:
+        # Ask each time: a backend may make a new password for each connection.
+        given = type(wrapper)(values, alias).get_connection_params()
+        keywords.clear()
+        keywords.update({name: value for name, value in given.items() if name not in _ONLY_FOR_DJANGO})
+
+    event.listen(engine, "do_connect", as_django)
+    return engine
+
+
+def borrowed(wrapper: Any) -> Connection:
+    """Django's open connection, for our statements. They raise the errors of SQLAlchemy: see ``django_error``."""
+    if wrapper.vendor == "sqlite":
+        return borrow(wrapper.connection, "sqlite")
+    return borrow(wrapper.connection, f"{'mariadb' if wrapper.mysql_is_mariadb else 'mysql'}+{_driver(wrapper)}")
+
+
+def django_error(wrapper: BaseDatabaseWrapper, error: DBAPIError) -> Exception:
+    """The error that Django would have raised for this statement. Django notes that the connection may be broken."""
+    assert error.orig is not None
+    try:
+        with wrapper.wrap_database_errors:
+            raise error.orig
+    except db.Error as translated:
+        return translated
+
+
+def _driver(wrapper: Any) -> str:
+    # After pymysql.install_as_MySQLdb(), the module that Django has imported keeps its own name.
+    driver = _DRIVERS.get(getattr(getattr(wrapper, "Database", None), "__name__", ""))
+    if wrapper.vendor != "mysql" or driver is None:
+        raise ConfigurationError(
+            f"the database {wrapper.alias!r} has the ENGINE {wrapper.settings_dict['ENGINE']}, but the outbox needs"
+            " django.db.backends.mysql, with mysqlclient or PyMySQL"
+        )
+    return driver

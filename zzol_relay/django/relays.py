@@ -1,0 +1,130 @@
+"""The ``Relay`` of this process, for each database that has an outbox. It starts when it is first used.
+
+Nothing starts while Django loads: servers fork after that, and most management commands need no relay.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from django.db import connections
+
+from zzol_relay.app import Relay
+from zzol_relay.app.forks import notice_fork
+from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.django.config import Config, alias_of, configs, forget_configs
+from zzol_relay.django.databases import engine_of
+
+__all__ = ["get_relay", "new_relay", "reset_relays", "running_relay", "stop_relays"]
+
+
+class _Made(NamedTuple):
+    """``name`` is the NAME of the database. Django changes it when tests begin, and in each process of tests."""
+
+    relay: Relay
+    config: Config
+    name: object
+
+
+_made: dict[str, _Made] = {}
+_locks: dict[tuple[int, str], Any] = {}
+
+
+def get_relay(using: str | None = None) -> Relay:
+    """The relay of this process for the database ``using``, by default for the first one in ``ZZOL_RELAY``.
+
+    This call does not start it. Raises ``ConfigurationError`` if the setting is wrong.
+    """
+    return _current(alias_of(using)).relay
+
+
+def new_relay(using: str | None = None, *, worker: bool | None = None) -> Relay:
+    """Stop the relay of this process, and put a new one in its place. ``worker`` overrides the setting."""
+    alias = alias_of(using)
+    with _lock("make"):
+        return _make(configs()[alias], worker).relay
+
+
+def running_relay(alias: str) -> Relay:
+    """Like ``get_relay``, and start it unless ``autostart`` is off. That waits briefly for servers that are away."""
+    notice_fork()
+    relay, config, _ = _current(alias)
+    if config.autostart and (relay._process._state == "new" or _lock(f"start {alias}").locked()):
+        _start(relay, _lock(f"start {alias}"))
+    return relay
+
+
+def stop_relays(**signal: object) -> None:
+    """Stop all relays of this process."""
+    for made in tuple(_made.values()):
+        made.relay.stop()
+
+
+def reset_relays() -> None:
+    """Stop all relays. The next ones are made from the settings as they are then."""
+    stop_relays()
+    _made.clear()
+    forget_configs()
+
+
+def _current(alias: str) -> _Made:
+    config = configs()[alias]
+    if (made := _if_current(config)) is None:
+        with _lock("make"):
+            # Another thread may have read the setting too, and made the relay.
+            config = configs()[alias]
+            made = _if_current(config) or _make(config, None)
+    return made
+
+
+def _if_current(config: Config) -> _Made | None:
+    made = _made.get(config.database)
+    name = connections.settings[config.database]["NAME"]
+    return made if made is not None and made.config == config and made.name == name else None
+
+
+def _make(config: Config, worker: bool | None) -> _Made:
+    alias = config.database
+    if alias in _made:
+        _made.pop(alias).relay.stop()
+    relay = Relay(
+        engine_of(alias),
+        config.streams.values(),
+        settings=config.settings,
+        observers=config.observers,
+        worker=config.worker if worker is None else worker,
+    )
+    made = _made[alias] = _Made(relay, config, connections.settings[alias]["NAME"])
+    return made
+
+
+def _start(relay: Relay, lock: Any) -> None:
+    # Other threads do not wait long for a start that hangs. The poller publishes their events.
+    if not lock.acquire(timeout=relay.settings.commit_wait):
+        return
+    try:
+        # ConfigurationError: the application has started it just now. RuntimeError: the interpreter is ending.
+        with suppress(ConfigurationError, RuntimeError):
+            if relay._process._state == "new":
+                _stop_at_exit()
+                relay.start()
+    finally:
+        lock.release()
+
+
+def _stop_at_exit() -> None:
+    # From Python 3.12 on, the functions of atexit cannot start threads, and stopping needs one.
+    threading._register_atexit(stop_relays)  # type: ignore[attr-defined]
+    # The children of Celery's prefork pool end with os._exit().
+    if (celery := sys.modules.get("celery.signals")) is not None:
+        celery.worker_process_shutdown.connect(stop_relays)
+
+
+def _lock(purpose: str) -> Any:
+    """Each process has its own, because a lock that was inherited may be held."""
+    key = os.getpid(), purpose
+    return _locks.get(key) or _locks.setdefault(key, threading.Lock())
