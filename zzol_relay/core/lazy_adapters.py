@@ -6,14 +6,18 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import importlib
 import inspect
 import sys
 from collections.abc import Callable
+from types import ModuleType
 from typing import Any
 
-__all__ = ["OldMember", "add_arguments", "add_members", "add_names", "load"]
+__all__ = ["OldMember", "add_arguments", "add_fields", "add_members", "add_module", "add_names", "load"]
+
+_MISSING = object()
 
 
 def load(adapter: str) -> Any:
@@ -36,6 +40,21 @@ def add_names(module: str, adapters: str, /, **advice: str) -> None:
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
     namespace["__getattr__"] = find
+
+
+def add_module(module: str, adapters: str, advice: str) -> None:
+    """Let ``import module`` work again, with the names in ``__all__`` of the module ``adapters``."""
+
+    def find(name: str) -> Any:
+        if name.startswith("_") or name not in load(f"{adapters}.__all__"):
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        load("deprecation.deprecated")(module, advice)
+        return load(f"{adapters}.{name}")
+
+    sys.modules[module] = ModuleType(module)
+    vars(sys.modules[module])["__getattr__"] = find
+    package, _, name = module.rpartition(".")
+    setattr(sys.modules[package], name, sys.modules[module])
 
 
 def add_members(owner: type, adapter: str, /, **advice: str) -> None:
@@ -92,6 +111,37 @@ def add_arguments(owner: object, name: str, adapter: str, when: Callable[..., bo
     both: Any = functools.wraps(today)(call_async if inspect.iscoroutinefunction(today) else call)
     both._adapter = adapter
     setattr(owner, name, both)
+
+
+def add_fields(owner: Any, adapter: str) -> None:
+    """Like ``add_arguments``, for the constructor of a frozen dataclass with slots that is made for every event.
+
+    A wrapper would slow it down. So this writes the constructor anew, as ``dataclasses`` does. Calls with an unknown
+    keyword, or without a required field, go to ``adapter(todays_constructor, self, **given)``.
+    """
+    today, fields = owner.__init__, dataclasses.fields(owner)
+
+    def otherwise(self: object, /, **given: Any) -> None:
+        load(adapter)(today, self, **{name: value for name, value in given.items() if value is not _MISSING})
+
+    names: dict[str, Any] = {"otherwise": otherwise, "MISSING": _MISSING, "__name__": __name__}
+    positional, keywords, unusual = [], [], ["others"]
+    for field in fields:
+        required = field.default is dataclasses.MISSING
+        names[f"default_{field.name}"] = _MISSING if required else field.default
+        # Quicker than object.__setattr__, which dataclasses uses. That pays for the check.
+        names[f"set_{field.name}"] = getattr(owner, field.name).__set__
+        (keywords if field.kw_only else positional).append(f"{field.name}=default_{field.name}")
+        unusual += [f"{field.name} is MISSING"] * required
+    lines = [
+        f"def __init__(self, {', '.join([*positional, '*', *keywords])}, **others):",
+        f"    if {' or '.join(unusual)}:",
+        f"        return otherwise(self, {', '.join(f'{field.name}={field.name}' for field in fields)}, **others)",
+        *(f"    set_{field.name}(self, {field.name})" for field in fields),
+    ]
+    exec("\n".join(lines), names)  # noqa: S102 - only the names of our own fields
+    owner.__init__ = functools.wraps(today)(names["__init__"])
+    owner.__init__._adapter = adapter
 
 
 def _is_old_call(error: TypeError, adapter: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:

@@ -6,6 +6,7 @@ without pytest.
 To read the code, begin with ``recorded`` and ``publishing``. ``plugin`` builds on them.
 """
 
+from zzol_relay.core.lazy_adapters import add_arguments, add_names
 from zzol_relay.testing.publishing import publish_uncommitted_for_tests, run_relay_once, stream_entries
 from zzol_relay.testing.recorded import RecordedEvents, recorded_events
 
@@ -16,3 +17,11 @@ __all__ = [
     "run_relay_once",
     "stream_entries",
 ]
+
+add_names(__name__, "fake_broker", FakeBroker="Use zzol_relay.embedded.RedisServer.")  # compat
+add_arguments(  # compat
+    RecordedEvents,
+    "matching",
+    "events.matching",
+    when=lambda *args, **fields: not fields.keys().isdisjoint(("stream", "aggregate_type", "aggregate_id")),
+)

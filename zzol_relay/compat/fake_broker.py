@@ -1,0 +1,74 @@
+"""``FakeBroker`` was a Redis in memory. Now it starts a real one."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable
+from typing import Self
+
+from zzol_relay.compat.deprecation import deprecated
+from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.embedded import RedisServer
+from zzol_relay.settings import Settings
+from zzol_relay.streams.entry import Entry
+from zzol_relay.streams.operations.diagnostics import read_entries
+from zzol_relay.streams.servers.cluster import Servers
+
+__all__ = ["FakeBroker"]
+
+
+class FakeBroker:
+    """A private Redis that keeps its data while it is stopped. It ends with this object, or with this process."""
+
+    def __init__(self, clock: Callable[[], float] = time.time) -> None:
+        if clock is not time.time:
+            deprecated("FakeBroker(clock=...)", "Redis uses its own clock. Use short retentions instead.")
+        self._server = RedisServer()
+        self._at_stop: dict[str, list[Entry]] = {}
+
+    @property
+    def url(self) -> str:
+        """It stays the same from the first ``start()`` on."""
+        return self._server.url
+
+    def start(self) -> Self:
+        self._server.start()
+        return self
+
+    def stop(self) -> None:
+        """An outage. Safe to call twice."""
+        if self._server.running:
+            self._at_stop = self._streams()
+            self._server.stop(keep_data=True)
+
+    def clear(self) -> None:
+        """Lose everything, like a Redis that comes back empty."""
+        self._at_stop = {}
+        if self._server.running:
+            with self._connected() as servers:
+                servers.of("").flushall()
+        else:
+            self._server.stop()
+
+    def entries(self, stream: str, *, key_prefix: str = Settings().key_prefix) -> list[Entry]:
+        """All entries of a stream in the order of their ids, also while it is stopped."""
+        streams = self._streams() if self._server.running else self._at_stop
+        found = [
+            each for key in sorted(streams) if key.startswith(f"{key_prefix}:{{{stream}:") for each in streams[key]
+        ]
+        return sorted(found, key=lambda entry: entry_order(entry.id))
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.stop()
+
+    def _streams(self) -> dict[str, list[Entry]]:
+        with self._connected() as servers:
+            keys = set(servers.of("").scan_iter("*}", count=1000, _type="stream"))
+        return {key: read_entries(Settings(redis_url=self.url), [(key, "-", "+")]) for key in keys}
+
+    def _connected(self) -> contextlib.closing[Servers]:
+        return contextlib.closing(Servers(self.url, timeout=10.0))

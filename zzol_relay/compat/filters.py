@@ -1,0 +1,75 @@
+"""``DeadLetterFilter`` with a stream and an aggregate in place of a channel."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+from sqlalchemy import ColumnElement, func, or_
+
+from zzol_relay.compat.channels import aggregate_of, channel_of
+from zzol_relay.compat.deprecation import deprecated
+from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.database.operations.failures.failure_list import DeadLetterFilter, FailureList
+from zzol_relay.old_names import ANY_STREAM
+
+__all__ = ["OldFilter", "make_filter", "matching", "split_aggregate"]
+
+_UNCHANGED: Any = object()
+
+
+def make_filter(
+    today: Callable[..., None], self: object, *, stream: Any = _UNCHANGED, aggregate: Any = _UNCHANGED, **fields: Any
+) -> None:
+    """``dataclasses.replace()`` passes a channel too. Then the old fields change their parts of it."""
+    if stream is not _UNCHANGED or aggregate is not _UNCHANGED:
+        deprecated("DeadLetterFilter(stream=, aggregate=)", 'Use channel="room" or channel="room:ABCD".')
+        stream = _stream(fields.get("channel")) if stream is _UNCHANGED else stream
+        aggregate = _aggregate(fields.get("channel")) if aggregate is _UNCHANGED else aggregate
+        if aggregate is None:
+            fields["channel"] = stream
+        else:
+            fields["channel"] = channel_of(ANY_STREAM if stream is None else stream, *split_aggregate(aggregate))
+    today(self, **fields)
+
+
+def split_aggregate(aggregate: str) -> tuple[str, str]:
+    kind, _, id = aggregate.partition(":")
+    if not kind or not id:
+        raise ConfigurationError(f"aggregate {aggregate!r} is not of the form type:id")
+    return kind, id
+
+
+def matching(today: Callable[..., Any], self: FailureList[Any, Any], wanted: DeadLetterFilter) -> Any:
+    """The conditions of a filter that names an aggregate and no stream."""
+    assert wanted.channel is not None
+    column, (kind, id) = self._t.c.channel, aggregate_of(wanted.channel)
+    key = func.substr(column, func.instr(column, ":") + 1)
+    # In the stream that is named like its type, the key is only the id. In all others it is the same.
+    conditions: list[ColumnElement[bool]] = [
+        or_(column == channel_of(kind or "", kind, id), key == wanted.channel.partition(":")[2])
+    ]
+    return conditions + today(self, dataclasses.replace(wanted, channel=None))
+
+
+class OldFilter:
+    channel: str | None
+
+    @property
+    def stream(self) -> str | None:
+        return _stream(self.channel)
+
+    @property
+    def aggregate(self) -> str | None:
+        return _aggregate(self.channel)
+
+
+def _stream(channel: str | None) -> str | None:
+    stream = (channel or ANY_STREAM).partition(":")[0]
+    return None if stream == ANY_STREAM else stream
+
+
+def _aggregate(channel: str | None) -> str | None:
+    kind, id = aggregate_of(channel or "")
+    return None if id is None else f"{kind}:{id}"

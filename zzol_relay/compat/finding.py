@@ -1,0 +1,63 @@
+"""The old methods of ``relay.events``, and old attributes of what the operator's tools return."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterator
+from datetime import datetime
+from typing import Any
+
+from sqlalchemy import select
+
+from zzol_relay.compat.channels import channel_of
+from zzol_relay.compat.filters import split_aggregate
+from zzol_relay.core.lifecycle import UNPUBLISHED, Status
+from zzol_relay.database.operations.find_events import EventFinder
+from zzol_relay.database.outbox.writer import OutboxRecord
+from zzol_relay.operations.event_history import EventHistory as Story
+
+__all__ = ["OldEvents", "OldRecord", "OldStatus", "Story"]
+
+
+class OldEvents:
+    def story(self: Any, event_id: uuid.UUID, *, audited: int = 10_000) -> Any:
+        # A story knows neither direct events nor what an event has caused, so those searches get no time.
+        return self.find(event_id) and self.history(event_id, audited=audited, seconds=0.0)
+
+    def of_aggregate(self: Any, aggregate: str, *, stream: str | None = None, limit: int = 100) -> list[OutboxRecord]:
+        kind, id = split_aggregate(aggregate)
+        streams = sorted(_streams(self._finder)) if stream is None else [stream]
+        return [each for name in streams for each in self._finder.by_channel(channel_of(name, kind, id), limit=limit)]
+
+
+def _streams(finder: EventFinder) -> Iterator[str]:
+    """The streams in which the outbox has channels with a key. It jumps from one to the next in their index."""
+    channel, last = finder._t.c.channel, ""
+    while rows := finder._read(select(channel).where(channel > last).order_by(channel).limit(1)):
+        stream, colon, _ = rows[0].channel.partition(":")
+        if colon:
+            yield stream
+        # The semicolon follows the colon.
+        last = f"{stream};" if colon else stream
+
+
+class OldRecord:
+    status: Status
+    created_at: datetime
+    due_at: datetime
+
+    @property
+    def updated_at(self) -> datetime:
+        """A row that waits to be published does not note when it last changed."""
+        return self.created_at if self.status in UNPUBLISHED else self.due_at
+
+    @property
+    def claimed_by(self) -> None:
+        """The outbox does not store the name of the process any more."""
+        return None
+
+
+class OldStatus:
+    @property
+    def loops(self: Any) -> Any:
+        return self.health.loops

@@ -1,0 +1,19 @@
+"""Subscriptions were called tails."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from zzol_relay.streams.live.subscription import Listener
+from zzol_relay.streams.live.subscription import Subscription as Tail
+from zzol_relay.streams.live.subscription import SubscriptionState as TailState
+
+__all__ = ["OldRelay", "Tail", "TailState"]
+
+
+class OldRelay:
+    def tail(self: Any, stream: str, *listeners: Listener) -> Any:
+        return self.subscribe(stream, *listeners)
+
+    def tails(self: Any) -> Any:
+        return self.subscriptions()
