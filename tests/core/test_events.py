@@ -139,6 +139,7 @@ def test_an_entry_has_the_attributes_of_cloudevents():
         "time": "2026-01-02T03:00:00.000000Z",
         "datacontenttype": "application/json",
         "schemaversion": "1",
+        "zzolformat": "1",
         "subject": "room:방-1",
         "sequence": "00000000000000000012",
         "correlationid": "c",

@@ -25,6 +25,7 @@ from zzol_relay.core.telemetry import ConsumerBehind, EntriesTakenOver, GroupRes
 from zzol_relay.database.consumers.groups import GroupStore
 from zzol_relay.settings import Settings
 from zzol_relay.streams.consumers.group import Group, GroupGone, Received
+from zzol_relay.streams.formats import UnknownFormatError
 
 __all__ = ["ShardReader"]
 
@@ -82,6 +83,8 @@ class ShardReader:
         self._began_behind: str | None = None
         """The end at which this process has created the group, until the database has it."""
         self._trimmed_after = 0.0
+        self._unreadable = ""
+        """An entry of an unknown format. This process stays out of the shard until another one has handled it."""
 
     @property
     def has_lease(self) -> bool:
@@ -89,7 +92,21 @@ class ShardReader:
 
     async def read(self) -> None:
         """Read entries until another process takes over the shard, or something fails."""
+        try:
+            await self._read()
+        except UnknownFormatError as error:
+            # What was read stays pending. Make way for a process of a later release.
+            self._unreadable = error.entry_id or self._unreadable
+            self._has_lease = False
+            self._lanes.drop_shard(self.group.key)
+            await self.group.leave(self._token, self._lease_number)
+            raise
+
+    async def _read(self) -> None:
         await self._ensure_group()
+        if self._unreadable:
+            await self.group.check_format(self._unreadable)
+            self._unreadable = ""
         if not self.group.member:
             await self._take_name()
         # Always ask for a new lease. After the old one ended, another process may have read entries and died; these

@@ -216,6 +216,7 @@ def attribute_fields(id: str, time: str, channel: str, type: str, source: str, v
         "time", time,
         "datacontenttype", "application/json",
         "schemaversion", version,
+        "zzolformat", "1",
     ]  # fmt: skip
 
 

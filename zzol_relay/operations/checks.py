@@ -10,6 +10,7 @@ from zzol_relay.operations.deployment_state import Sampler
 from zzol_relay.operations.diagnosis import diagnose
 from zzol_relay.operations.operator import DashboardTools, Operator
 from zzol_relay.settings import Settings
+from zzol_relay.streams.operations.diagnostics import unknown_formats
 from zzol_relay.streams.outbox.publisher import OutboxPublisher
 
 __all__ = ["check_delivery"]
@@ -37,7 +38,15 @@ def check_delivery(settings: Settings) -> list[Check]:
             return Check(name, "ok", if_well)
         return Check(name, "fail" if fails else "warn", " ".join(each.problem for each in found[:5]), found[0].advice)
 
+    of_shards = [each.unknown_format for each in sample.redis.streams if each.unknown_format]
+    formats = Check("formats", "ok", "none that this release does not know")
+    if unknown := list(dict.fromkeys(of_shards + unknown_formats(settings))):
+        formats = Check(
+            "formats", "fail", ". ".join(unknown[:5]), "upgrade all processes, and do not delete these keys"
+        )
+
     return [
+        formats,
         line("stream keys", ("shard",), "no other program uses them", fails=True),
         line("shared streams", ("shared-streams",), "no other deployment of this service uses them"),
         line("waiting events", _CAUSES if waiting else (), "nothing holds them up"),

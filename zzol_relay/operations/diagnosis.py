@@ -130,6 +130,13 @@ def _servers(sample: Sample) -> Iterator[Finding]:
 
 def _streams(sample: Sample) -> Iterator[Finding]:
     for stream in sample.redis.streams if sample.redis is not None else ():
+        if stream.unknown_format:
+            yield Finding(
+                f"format:{stream.key}", "critical", f"A later release has written to a shard: {stream.unknown_format}.",
+                "Upgrade all processes, and do not delete the key. Processes of this release leave the shard alone, and"
+                " its events wait. The other shards go on.",
+                "#streams",
+            )  # fmt: skip
         if stream.fault:
             yield Finding(
                 f"shard:{stream.key}", "critical", f"A shard cannot take events: the key {stream.fault}.",

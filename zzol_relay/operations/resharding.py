@@ -24,6 +24,7 @@ from zzol_relay.operations.formatting import format_error
 from zzol_relay.operations.moved_rows import update_moved_rows
 from zzol_relay.operations.reshard_drafts import LOOK_EVERY, Change, Drafts, StartAgainError, change_id
 from zzol_relay.settings import Settings
+from zzol_relay.streams.formats import UnknownFormatError
 from zzol_relay.streams.keys import stream_keys
 from zzol_relay.streams.operations.resharding.shards import Plan, ShardMover, States
 from zzol_relay.streams.servers.cluster import Servers
@@ -93,7 +94,8 @@ class Resharding:
                 try:
                     pause, plan, states = drafts.prepare(self.actor)
                 except (Exception, KeyboardInterrupt) as error:
-                    if not isinstance(error, StartAgainError | BrokerUnavailableError):
+                    passes = isinstance(error, StartAgainError | BrokerUnavailableError)
+                    if not passes or isinstance(error, UnknownFormatError):
                         self._give_up(error)
                     raise
                 return self._finish(change, pause, plan, states)

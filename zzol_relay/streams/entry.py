@@ -13,6 +13,7 @@ from zzol_relay.core.data import decode_data
 from zzol_relay.core.direct_fields import bytes_of, sender_of, tags_of
 from zzol_relay.core.errors import InvalidEventError
 from zzol_relay.core.events import Event
+from zzol_relay.streams.formats import check_format
 
 __all__ = ["Entry", "former_ids", "has_tags_or_bytes", "is_repeat", "previous_sequence"]
 
@@ -35,6 +36,8 @@ class Entry:
         # The names stay bytes, because decoding all of them for each entry is slow.
         pairs = iter(raw)
         by_name = self._by_name = dict(zip(pairs, pairs, strict=False))
+        if by_name.get(b"zzolformat", b"1") != b"1":
+            check_format(by_name[b"zzolformat"], entry_id=id)
         self._repeat = False
         self.id = id
         self.milliseconds = int(id.partition("-")[0])

@@ -2,7 +2,7 @@
 -- Read the epoch of a shard, and begin a new one if Redis has lost entries or may have.
 --
 -- KEYS  1 the stream
---       2 hash of the shard (epoch, cause, birth, earlier, server, lost_to, moved, retention_ms)
+--       2 hash of the shard (format, epoch, cause, birth, earlier, server, lost_to, moved, retention_ms)
 -- ARGV  1 name for a new epoch
 --       2 an entry that Redis is known to have had, or ''
 --       3 epoch in which that entry was seen, or ''
@@ -17,8 +17,16 @@
 --   restart  another process of Redis holds the shard now. It may lack entries that nobody has read.
 --   other    a process of an earlier release began it
 -- If the known entry is gone, the cause is "behind" or "hole" even if the epoch began as "restart".
+-- It replies with the error FORMAT, and changes nothing, if this release does not know the shard's format.
 
 -- include entry_ids.lua
+-- include formats.lua
+
+local format = redis.call('HGET', KEYS[2], 'format')
+local refusal = unknown_format(KEYS[2], format)
+if refusal then
+  return refusal
+end
 
 local function later(a, b)
   return below(a, b) and b or a
@@ -62,6 +70,9 @@ end
 
 -- Later epochs do not change it. So readers can tell an older copy of the shard from one that began empty.
 redis.call('HSETNX', KEYS[2], 'birth', ARGV[1])
+if not format then
+  redis.call('HSET', KEYS[2], 'format', FORMAT)
+end
 local cause = begins
 if begins then
   epoch = ARGV[1]

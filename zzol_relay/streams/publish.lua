@@ -1,7 +1,7 @@
 -- Publish events of one shard: each once within the deduplication window, and in sequence order within its channel.
 --
 -- KEYS  1 the stream
---       2 hash of the shard (epoch, retention_ms)
+--       2 hash of the shard (epoch, retention_ms, format)
 --       and for each event:
 --       1 memory of the event's id
 --       2 last sequence of the channel (unused in the modes replay, restore and unordered)
@@ -28,8 +28,15 @@
 --
 -- Redis does not roll a script back. So this one reads first, then adds the entry, and then writes its other keys: if
 -- XADD fails (no memory, wrong type), the event must not be remembered as published.
+
+-- include formats.lua
+
 local KEYS, call = KEYS, redis.call
-local shard = call('HMGET', KEYS[2], 'epoch', 'retention_ms')
+local shard = call('HMGET', KEYS[2], 'epoch', 'retention_ms', 'format')
+local refusal = unknown_format(KEYS[2], shard[3])
+if refusal then
+  return refusal
+end
 local retention = tonumber(shard[2] or '0')
 local must_trim = retention > 0
 

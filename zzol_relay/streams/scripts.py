@@ -6,6 +6,7 @@ import hashlib
 from importlib.resources import files
 
 __all__ = [
+    "CHECK_FORMAT",
     "ENTRIES_PRESENT",
     "EPOCH",
     "FIND_MOVED",
@@ -40,6 +41,7 @@ def _read(name: str) -> str:
     return "\n".join(line for line in lines if not line.lstrip().startswith("--"))
 
 
+CHECK_FORMAT = _read("check_format.lua")
 EPOCH = _read("epochs.lua")
 ENTRIES_PRESENT = _read("operations/entries_present.lua")
 FIND_MOVED = _read("operations/resharding/find_moved.lua")

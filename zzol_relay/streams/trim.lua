@@ -11,6 +11,7 @@
 -- missing entries from trimmed_from up to trimmed_to were trimmed, not lost.
 
 -- include entry_ids.lua
+-- include formats.lua
 
 local function fields(reply)
   local found = {}
@@ -22,6 +23,10 @@ end
 
 if redis.call('TYPE', KEYS[1]).ok == 'none' then
   return {0, 0}
+end
+local refusal = unknown_format(KEYS[2], redis.call('HGET', KEYS[2], 'format'))
+if refusal then
+  return refusal
 end
 local by_time = tonumber(redis.call('HGET', KEYS[2], 'retention_ms') or '0')
 local now = redis.call('TIME')

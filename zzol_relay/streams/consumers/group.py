@@ -16,6 +16,7 @@ from zzol_relay.settings import Settings
 from zzol_relay.streams import scripts
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.epochs import epoch_command
+from zzol_relay.streams.formats import format_command
 from zzol_relay.streams.info import group_infos, member_infos
 from zzol_relay.streams.keys import ShardKeys
 from zzol_relay.streams.operations.diagnostics import GroupLag, group_lag
@@ -98,6 +99,11 @@ class Group:
         if missing and (await self._execute(*epoch_command(self.key, "")))[0].decode() == known.epoch:
             return frozenset()
         return missing
+
+    async def check_format(self, entry_id: str) -> None:
+        """Raises ``UnknownFormatError`` if this entry is pending and has a format that this release does not know."""
+        if await self._execute("XPENDING", self.key, self.name, entry_id, entry_id, 1):
+            await self._execute(*format_command(self.key, entry_id))
 
     async def take_lease(self, token: str, lease: int, number: int) -> ShardLease:
         """Ask for a new lease on the shard. Only one member has it at a time.

@@ -7,7 +7,7 @@
 -- KEYS  1 the stream
 --       2 the member that reads now (a lease)
 --       3 all living members (sorted set: token, end of its lease in milliseconds)
---       4 hash of the shard (birth)
+--       4 hash of the shard (birth, format)
 -- ARGV  1 action  2 token of the member  3 number of this lease, counted by the member  4 and more: arguments
 --         create group, id of the entry to begin after        create the group; replies that id, or nil if it exists
 --         take   lease in milliseconds, number of the shard   start a new lease; replies {ours, due, life}
@@ -26,7 +26,14 @@
 --
 -- The life changes when Redis is emptied, restarted or replaced. It ends the lease, which an older copy may still have.
 -- An entry id of another life may be missing, or may belong to another event.
+
+-- include formats.lua
+
 local action, token = ARGV[1], ARGV[2]
+local refusal = unknown_format(KEYS[4], redis.pcall('HGET', KEYS[4], 'format'))
+if refusal and action ~= 'give' and action ~= 'leave' then
+  return refusal
+end
 local lease = token .. ':' .. ARGV[3]
 local holder = redis.call('GET', KEYS[2])
 

@@ -25,6 +25,7 @@ from zzol_relay.background.loops import LoopHealth
 from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.log import get_logger
 from zzol_relay.settings import Settings
+from zzol_relay.streams.formats import REFUSED
 from zzol_relay.streams.info import stream_info
 from zzol_relay.streams.live.shard import LiveShard, SubscriptionState
 from zzol_relay.streams.servers.async_client import Command, Connection, Connector, checked
@@ -50,7 +51,7 @@ _MAX_RECONNECT_DELAY = 0.5
 """Players watch, so waiting longer would cost more than another attempt does."""
 _RECONNECT_SPREAD = 0.01
 """Average seconds between the readers of a process when they all reconnect."""
-_ERRORS_OF_ONE_SHARD = ("WRONGTYPE", "NOPERM")
+_ERRORS_OF_ONE_SHARD = ("WRONGTYPE", "NOPERM", REFUSED)
 _WAKE = "redis.call('XADD', KEYS[1], '*', 'wake', '') redis.call('PEXPIRE', KEYS[1], 10000)"
 
 
@@ -228,7 +229,7 @@ class _Reader:
             await connection.follow(reads.commands(), reads.on_replies, _BLOCK + self._timeout)
         finally:
             self._reads, self._sent_at = None, reads.sent_at
-        self._unchecked += reads.in_new_epoch
+        self._unchecked += reads.to_check
         if not self._due and (reads.idle or self.read_at >= self._next_checks):
             # If a stream was emptied, its new entries may be below our position. Only a check finds that.
             self._due, self._next_checks = list(self.shards), self.read_at + _CHECK_INTERVAL
@@ -295,7 +296,7 @@ class _Reads:
         self._patience = min(shard.patience for shard in shards)
         self.wake_key = f"{shards[0].key}:wake:{secrets.token_hex(8)}"
         self.idle = False
-        self.in_new_epoch: list[LiveShard] = []
+        self.to_check: list[LiveShard] = []
         self._connection = connection
         self._answered = answered
         self._shards = {shard.key.encode(): shard for shard in shards}
@@ -364,7 +365,7 @@ class _Reads:
             self._positions[key] = rows[-1][0]
             if (shard := self._shards.get(key)) and not shard.is_in(epochs[key]):
                 # Redis has lost entries. The check reports that; these entries are read again afterwards.
-                self.in_new_epoch.append(shard)
+                self.to_check.append(shard)
                 self.drop(shard)
         go_on = time.monotonic() < self.until
         if go_on:
@@ -374,6 +375,7 @@ class _Reads:
             if shard := self._shards.get(key):
                 kept = shard.after_gap(rows, infos[key]) if key in infos else rows
                 shard.behind = shard.behind or len(rows) == self._count
-                if kept:
-                    shard.deliver(kept)
+                if kept and not shard.deliver(kept):
+                    self.to_check.append(shard)
+                    self.drop(shard)
         return go_on

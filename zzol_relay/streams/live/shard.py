@@ -30,6 +30,7 @@ from zzol_relay.core.telemetry import (
 )
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.epochs import LOSS_REASONS, epoch_command
+from zzol_relay.streams.formats import UnknownFormatError, format_command
 from zzol_relay.streams.info import stream_info
 from zzol_relay.streams.keys import ShardKeys
 from zzol_relay.streams.live.seen_events import SeenEvents
@@ -200,6 +201,8 @@ class LiveShard:
         self._seen = SeenEvents.up_to("0-0")
         # Entries up to this id are older than our start.
         self._began = ""
+        # The next entry, if its format is unknown.
+        self._unreadable = ""
 
     @property
     def epoch(self) -> str:
@@ -234,11 +237,13 @@ class LiveShard:
             epoch_command(self.key, self._acknowledged, seen_in=self.epoch),
             ("HMGET", ShardKeys(self.key).shard, *_FIELDS),
             ("XINFO", "STREAM", self.key),
+            *([format_command(self.key, self._unreadable)] if self._unreadable else ()),
         )
 
     async def checked(self, replies: Sequence[Any], ask: Ask) -> None:
         """Find our position, or find out whether it is still valid. ``ask`` sends a command to the same server."""
-        (epoch, _, verdict), fields, info = replies
+        (epoch, _, verdict), fields, info = replies[:3]
+        self._unreadable = ""
         lost_to, retention_ms, shards, moved, moved_count, ended = ((each or b"").decode() for each in fields[1:])
         before = self.check
         shard = self.check = _Check(
@@ -298,13 +303,23 @@ class LiveShard:
             self.position, self.behind = rows[-1][0].decode(), True
         return kept
 
-    def deliver(self, rows: Sequence[Any]) -> None:
-        """Move behind the rows of a read, and deliver those that are new."""
+    def deliver(self, rows: Sequence[Any]) -> bool:
+        """Move behind the rows of a read, and deliver those that are new.
+
+        Returns False if it has stopped before an entry of an unknown format. Check the shard then.
+        """
         started = time.monotonic()
+        try:
+            entries = [Entry(id_.decode(), raw or ()) for id_, raw in rows]
+        except UnknownFormatError as error:
+            if before := rows[: [row[0].decode() for row in rows].index(error.entry_id)]:
+                self.deliver(before)
+            self._unreadable = error.entry_id
+            return False
         self.position = self._acknowledged = rows[-1][0].decode()
         if self.counted is not None:
             self.counted += len(rows)
-        new = self._delivered.new([Entry(id_.decode(), raw or ()) for id_, raw in rows])
+        new = self._delivered.new(entries)
         self.has_repeats = False
         for entry in new:
             if self._seen.is_repeat(entry):
@@ -313,6 +328,7 @@ class LiveShard:
             self._deliver(self.key, new)
         self._observe(SubscriptionRead(self.key, len(new), self.position))
         self.succeeded(time.monotonic() - started)
+        return True
 
     def _end_attempt(self, error: str) -> None:
         self.error = error

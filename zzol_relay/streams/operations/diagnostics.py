@@ -5,6 +5,7 @@ Nothing here changes the streams.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import itertools
 import time
@@ -20,11 +21,24 @@ from zzol_relay.core.server_requirements import RedisFacts
 from zzol_relay.settings import Settings
 from zzol_relay.streams import scripts
 from zzol_relay.streams.entry import Entry
+from zzol_relay.streams.formats import REFUSED, UnknownFormatError, check_format, format_command
 from zzol_relay.streams.keys import ShardKeys, stream_key
 from zzol_relay.streams.servers.cluster import Servers
-from zzol_relay.streams.servers.errors import describe, is_outage
+from zzol_relay.streams.servers.errors import describe, error_code, is_outage
+from zzol_relay.streams.servers.sync_client import exchange
 
-__all__ = ["GroupLag", "Inspector", "RedisState", "StreamLength", "group_lag", "read_entries", "read_redis"]
+__all__ = [
+    "GroupLag",
+    "Inspector",
+    "RedisState",
+    "StreamLength",
+    "group_lag",
+    "read_entries",
+    "read_redis",
+    "unknown_formats",
+]
+
+_SEARCH = 2.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -44,13 +58,15 @@ class GroupLag:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class StreamLength:
-    """One shard. ``length`` is None if the stream does not exist. ``fault``: why it cannot take entries."""
+    """One shard. ``length`` is None if the stream does not exist. ``fault``: why it cannot take entries.
+    ``unknown_format``: why this release cannot read it."""
 
     key: str
     length: int | None
     last_id: str
     groups: tuple[GroupLag, ...]
     fault: str = ""
+    unknown_format: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -87,9 +103,12 @@ class Inspector:
                     if groups:
                         pipeline.eval(scripts.STREAM_STATE, 1, keys[index])
                 replies = iter(pipeline.execute())
-                for key in (keys[index] for index in indexes):
+                own = [keys[index] for index in indexes]
+                for key, reply in zip(own, exchange(client, map(format_command, own)), strict=True):
                     fault = _fault(key, next(replies), next(replies))
-                    streams[key] = dataclasses.replace(_stream(key, next(replies) if groups else ()), fault=fault)
+                    unknown = str(reply).removeprefix(f"{REFUSED} ") if error_code(reply) == REFUSED else ""
+                    stream = _stream(key, next(replies) if groups else ())
+                    streams[key] = dataclasses.replace(stream, fault=fault, unknown_format=unknown)
         except RedisError as error:
             self.servers.refresh()
             raise BrokerUnavailableError(describe(error)) from error
@@ -130,6 +149,31 @@ def read_redis(settings: Settings, role: Role = "app", consumed: Collection[str]
     finally:
         servers.close()
     return found
+
+
+def unknown_formats(settings: Settings) -> list[str]:
+    """Why this release cannot read some shards or snapshots. It searches the keys of each server for two seconds.
+
+    It finds nothing if Redis does not answer, or does not allow SCAN.
+    """
+    found: list[str] = []
+    servers = Servers(settings.redis_url, timeout=settings.redis_timeout)
+    with contextlib.closing(servers), contextlib.suppress(RedisError):
+        for client in servers.all():
+            for name in _hashes(client, f"{settings.key_prefix}:{{*", time.monotonic() + _SEARCH):
+                try:
+                    if name.partition("}")[2].startswith((":shard", ":projection:")):
+                        check_format(cast("str | None", client.hget(name, "format")), key=name)
+                except UnknownFormatError as error:
+                    found.append(str(error))
+    return found
+
+
+def _hashes(client: redis.Redis, pattern: str, until: float) -> Iterator[str]:
+    cursor = None
+    while cursor != 0 and time.monotonic() < until:
+        cursor, names = cast("tuple[int, list[str]]", client.scan(cursor or 0, pattern, 5000, "hash"))
+        yield from names
 
 
 def read_entries(settings: Settings, ranges: Iterable[tuple[str, str, str]]) -> list[Entry]:

@@ -25,6 +25,7 @@ from zzol_relay.core.telemetry import DataLossDetected, Observer
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams import scripts
 from zzol_relay.streams.epochs import LOSS_REASONS, epoch_command
+from zzol_relay.streams.formats import REFUSED, format_command
 from zzol_relay.streams.keys import ShardKeys, stream_keys
 from zzol_relay.streams.outbox.outcome import EntryState, Outcome, OutcomeKind
 from zzol_relay.streams.servers.cluster import Servers
@@ -294,6 +295,8 @@ class OutboxPublisher:
             # Trims nothing, but fails if the key is not a stream.
             ("XTRIM", key, "MINID", "~", "0"),
             ("HGET", ShardKeys(key).shard, "epoch"),
+            # No entry has this id, so only the shard's own format counts.
+            format_command(key, "0-0"),
         ])  # fmt: skip
         for reply in replies:
             if isinstance(reply, ResponseError) and not is_outage(reply):
@@ -327,8 +330,9 @@ class OutboxPublisher:
             try:
                 epoch, _, cause = connection.read_response()
             except ResponseError as error:
-                # Another program has overwritten the shard's hash. Only the events of this shard have to wait.
-                if error_code(error) == "WRONGTYPE":
+                # Another program has overwritten the shard's hash, or a later release has. Only the events of this
+                # shard have to wait.
+                if error_code(error) in ("WRONGTYPE", REFUSED):
                     continue
                 raise
             with self._lock:

@@ -3,12 +3,19 @@
 --
 -- It also runs while Redis is full: projections must go on.
 --
--- KEYS  1 hash of the projection in this shard (snapshot, notes, state:<key>, owner, used, ends)
+-- KEYS  1 hash of the projection in this shard (format, snapshot, notes, state:<key>, owner, used, ends)
 -- ARGV  1 name of the process
 --       2 '1' if the process needs the shard itself. It then takes the lease from an owner that does not.
 --       3 milliseconds for which the lease lasts; 0 gives it up
 --
 -- Replies {1 if the process is the owner, Unix milliseconds, header of the snapshot or ''}.
+
+-- include formats.lua
+
+local refusal = unknown_format(KEYS[1], redis.call('HGET', KEYS[1], 'format'))
+if refusal then
+  return refusal
+end
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 local owner, used, ends, header = unpack(redis.call('HMGET', KEYS[1], 'owner', 'used', 'ends', 'snapshot'))

@@ -13,6 +13,14 @@
 --       6... pairs of a channel's key and its state; '' removes the state
 --
 -- Replies 1 if it was updated.
+
+-- include formats.lua
+
+local refusal = unknown_format(KEYS[1], redis.call('HGET', KEYS[1], 'format'))
+  or unknown_format(KEYS[2], redis.call('HGET', KEYS[2], 'format'))
+if refusal then
+  return refusal
+end
 if redis.call('HGET', KEYS[2], 'epoch') ~= ARGV[1] or (redis.call('HGET', KEYS[1], 'snapshot') or '') ~= ARGV[2] then
   return 0
 end
@@ -36,5 +44,5 @@ for _, field in ipairs(old_fields) do
     redis.call('HDEL', KEYS[1], field)
   end
 end
-redis.call('HSET', KEYS[1], 'snapshot', ARGV[3], 'notes', ARGV[5])
+redis.call('HSET', KEYS[1], 'snapshot', ARGV[3], 'notes', ARGV[5], 'format', FORMAT)
 return 1

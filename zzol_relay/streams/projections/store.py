@@ -14,6 +14,7 @@ from zzol_relay.settings import Settings
 from zzol_relay.streams import scripts
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.epochs import epoch_command
+from zzol_relay.streams.formats import check_format
 from zzol_relay.streams.info import stream_info
 from zzol_relay.streams.keys import ShardKeys
 from zzol_relay.streams.live.seen_events import SeenEvents
@@ -96,6 +97,7 @@ class ProjectionStore:
             ("HGETALL", shard + self._suffix), wait=self._settings.redis_timeout
         )
         fields = {name.decode(): value for name, value in zip(reply[::2], reply[1::2], strict=True)}
+        check_format(fields.get("format"), key=shard + self._suffix)
         states = {name.removeprefix("state:"): value for name, value in fields.items() if name.startswith("state:")}
         header = _header(fields.get("snapshot"))
         notes = msgspec.json.decode(fields["notes"], type=Notes) if "notes" in fields else Notes(header)

@@ -19,8 +19,9 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import InvalidResponse, RedisError, ResponseError
 
 from zzol_relay.core.errors import BrokerError, BrokerUnavailableError
+from zzol_relay.streams.formats import REFUSED, UnknownFormatError
 from zzol_relay.streams.servers.cluster import ClusterNodes
-from zzol_relay.streams.servers.errors import describe, is_moved, is_outage
+from zzol_relay.streams.servers.errors import describe, error_code, is_moved, is_outage
 from zzol_relay.streams.servers.failovers import FailoverWatch
 from zzol_relay.streams.servers.sentinel import Primary, primary_of
 from zzol_relay.streams.servers.url import Address, read_url
@@ -314,6 +315,8 @@ class AsyncClient:
             except ResponseError as error:
                 if is_moved(error):
                     self.close()
+                if error_code(error) == REFUSED:
+                    raise UnknownFormatError(str(error).removeprefix(f"{REFUSED} ")) from None
                 if is_outage(error):
                     raise BrokerUnavailableError(f"Redis refuses commands: {describe(error)}") from error
                 raise

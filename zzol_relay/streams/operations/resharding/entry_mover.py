@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerError, BrokerUnavailableError
+from zzol_relay.streams.formats import check_format
 from zzol_relay.streams.keys import ShardKeys
 from zzol_relay.streams.operations.resharding.shards import DRAFT, broker_errors
 from zzol_relay.streams.servers.cluster import Servers
@@ -99,6 +100,7 @@ class EntryMover:
         memories = []
         for order, source, fields in batch:
             named = dict(zip(fields[::2], fields[1::2], strict=True))
+            check_format(named.get(b"zzolformat"), entry_id="{}-{}".format(*order))
             channel, event_id = named.get(b"subject", b""), named.get(b"id", b"")
             # As ``shard_of`` does with ``Event.partition``.
             target = self._targets[zlib.crc32(channel if b":" in channel else event_id) % len(self._targets)]

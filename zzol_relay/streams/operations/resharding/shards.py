@@ -19,6 +19,7 @@ from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.streams import scripts
 from zzol_relay.streams.epochs import epoch_command
+from zzol_relay.streams.formats import check_format
 from zzol_relay.streams.info import group_infos
 from zzol_relay.streams.keys import ShardKeys
 from zzol_relay.streams.projections.store import Header
@@ -150,7 +151,9 @@ class ShardMover:
         return found
 
     def saved(self, key: str, projection: str) -> Saved:
-        ((header, ends),) = self.ask(key, ("HMGET", key + _PROJECTION + projection, "snapshot", "ends"))
+        name = key + _PROJECTION + projection
+        ((header, ends, mark),) = self.ask(key, ("HMGET", name, "snapshot", "ends", "format"))
+        check_format(mark, key=name)
         running = ends is not None and int(ends) > self.now(key)
         return Saved(msgspec.json.decode(header, type=Header) if header else Header(), running)
 
@@ -173,7 +176,7 @@ class ShardMover:
             commands: list[tuple[Any, ...]] = [("DEL", draft)]
             if states is not None and name in states:
                 fields = itertools.chain.from_iterable((f"state:{each}", state) for each, state in states[name].items())
-                commands.append(("HSET", draft, "snapshot", msgspec.json.encode(header)))
+                commands.append(("HSET", draft, "snapshot", msgspec.json.encode(header), "format", "1"))
                 while some := list(itertools.islice(fields, 2 * _AT_ONCE)):
                     commands.append(("HSET", draft, *some))
             self.ask(key, *commands)

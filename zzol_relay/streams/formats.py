@@ -1,0 +1,47 @@
+"""The format of what is stored in Redis. ``formats.lua`` is the same for scripts; docs/formats.md has the rules.
+
+A shard and a snapshot name their format in the field ``format`` of their hash, and an entry in ``zzolformat``. Without
+that field, the format is 1.
+"""
+
+from __future__ import annotations
+
+from zzol_relay.core.errors import BrokerUnavailableError
+from zzol_relay.streams import scripts
+from zzol_relay.streams.keys import ShardKeys
+
+__all__ = ["REFUSED", "UnknownFormatError", "check_format", "format_command"]
+
+REFUSED = "FORMAT"
+"""The code of the error with which a script refuses an unknown format."""
+
+
+class UnknownFormatError(BrokerUnavailableError):
+    """A later release has stored this. Like in an outage, the work waits and nothing is lost.
+
+    ``entry_id`` is '' unless it is about an entry.
+    """
+
+    def __init__(self, message: str, entry_id: str = "") -> None:
+        super().__init__(message)
+        self.entry_id = entry_id
+
+
+def check_format(mark: bytes | str | None, *, key: str = "", entry_id: str = "") -> None:
+    """Raises ``UnknownFormatError`` unless this release reads the ``key`` or the entry with this mark."""
+    found = mark.decode(errors="replace") if isinstance(mark, bytes) else mark
+    if found not in (None, "1"):
+        shown = found if found.isascii() and found.isdecimal() and len(found) < 10 else "?"
+        raise UnknownFormatError(
+            f"{key or f'the entry {entry_id}'} has format {shown}, and this release of zzol-relay reads only format 1;"
+            " upgrade this process",
+            entry_id,
+        )
+
+
+def format_command(stream_key: str, entry_id: str = "") -> tuple[str | int, ...]:
+    """A command that fails with ``REFUSED`` if the shard, or this entry of it, has an unknown format.
+
+    Without ``entry_id`` it looks at the newest entry.
+    """
+    return ("EVAL", scripts.CHECK_FORMAT, 2, stream_key, ShardKeys(stream_key).shard, entry_id)
