@@ -19,6 +19,7 @@ import msgspec
 import orjson
 
 from zzol_relay.core.errors import InvalidEventError, PayloadTooLargeError
+from zzol_relay.core.pydantic_models import dump_model, is_model
 
 __all__ = ["JsonText", "check_json", "decode_data", "encode_data", "format_data", "read_data"]
 
@@ -99,8 +100,8 @@ def check_json(text: bytes) -> None:
 def encode_data(data: object, limit: int) -> bytes:
     """Encode ``data`` as JSON. Raises ``PayloadTooLargeError`` if the result has more than ``limit`` bytes.
 
-    Accepts what orjson accepts, and longer integers. But datetimes need a time zone, and NaN and infinities are
-    refused: orjson would silently write ``null``. Raises ``InvalidEventError`` for everything else.
+    Accepts what orjson accepts, longer integers, and Pydantic models. But datetimes need a time zone, and NaN and
+    infinities are refused: orjson would silently write ``null``. Raises ``InvalidEventError`` for everything else.
     """
     if type(data) is JsonText:
         encoded = data.text
@@ -124,6 +125,8 @@ def _encode_other(value: object) -> object:
         if value.utcoffset() is None:
             raise InvalidEventError("data", f"the datetime {value.isoformat()} has no time zone")
         return value.isoformat()
+    if is_model(value):
+        return dump_model(value)
     raise InvalidEventError("data", f"a value of type {type(value).__name__} is not JSON")
 
 
@@ -146,6 +149,8 @@ def _with_integers_as_text(value: object) -> object:
         if abs(value) >= _TOO_LARGE:
             raise InvalidEventError("data", "a number is over 1.8e308")
         return orjson.Fragment(int.__repr__(value))
+    if is_model(value):
+        return _with_integers_as_text(dump_model(value))
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         names = getattr(value, "__dict__", None) or [field.name for field in dataclasses.fields(value)]
         # As orjson does it.

@@ -14,6 +14,7 @@ import msgspec
 from zzol_relay.core.client_info import ClientInfo
 from zzol_relay.core.data import check_json
 from zzol_relay.core.errors import InvalidEventError
+from zzol_relay.core.pydantic_models import encode_model
 
 __all__ = ["BINARY", "Fields", "bytes_of", "sender_fields", "sender_of", "stored_form", "tag_fields", "tags_of"]
 
@@ -60,9 +61,9 @@ def sender_fields(sender: ClientInfo) -> Fields:
         if sender.user:
             fields += ("senderuser", sender.user.encode())
         if sender.conn_info is not None:
-            fields += ("senderconninfo", msgspec.json.encode(sender.conn_info))
+            fields += ("senderconninfo", msgspec.json.encode(sender.conn_info, enc_hook=encode_model))
         if sender.chan_info is not None:
-            fields += ("senderchaninfo", msgspec.json.encode(sender.chan_info))
+            fields += ("senderchaninfo", msgspec.json.encode(sender.chan_info, enc_hook=encode_model))
     except (TypeError, ValueError, RecursionError, msgspec.EncodeError) as error:
         raise InvalidEventError("sender", f"not JSON: {error}") from None
     return fields

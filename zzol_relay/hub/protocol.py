@@ -9,13 +9,15 @@ from typing import Annotated, Any, Protocol
 import msgspec
 from msgspec import Meta, Raw, Struct
 
+from zzol_relay.core.pydantic_models import encode_model
+
 __all__ = ["JSON", "Codec", "Command", "Reply", "Request", "UnreadableCommand", "as_json"]
 
 Reply = dict[str, Any]
 """A message to a client, with the protocol's field names. Data of the application is in it as ``Raw`` JSON."""
 
 _Offset = Annotated[int, Meta(ge=0, lt=1 << 53)]
-_encode = msgspec.json.Encoder().encode
+_encode = msgspec.json.Encoder(enc_hook=encode_model).encode
 # All of a command but the inside of its request. Libraries write the id before the request, or behind it.
 _OUTLINE = re.compile(
     rb'\s*\{\s*(?:"id"\s*:\s*(?P<before>\d{1,10})\s*,\s*)?"(?P<name>\w+)"\s*:\s*\{'

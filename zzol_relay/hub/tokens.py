@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import base64
 import dataclasses
+import json
 import math
 import re
 import time
@@ -21,6 +22,7 @@ import msgspec
 
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.key_forms import key_forms
+from zzol_relay.core.pydantic_models import encode_model
 from zzol_relay.hub.codes import try_again
 from zzol_relay.hub.jwks import ALGORITHMS, KeySet
 
@@ -135,6 +137,11 @@ def _json(plain: Any, encoded: object) -> Any:
     return plain
 
 
+class _ClaimsEncoder(json.JSONEncoder):
+    def default(self, o: object) -> object:
+        return encode_model(o)
+
+
 class Tokens:
     """Issues and checks tokens.
 
@@ -200,7 +207,7 @@ class Tokens:
             "info": info, "aud": self._audience, "iss": self._issuer, "channels": list(channels) or None,
         }  # fmt: skip
         given = {claim: value for claim, value in claims.items() if value is not None}
-        return jwt.encode(given, self._keys[name][0].key, "HS256", headers={"kid": name})
+        return jwt.encode(given, self._keys[name][0].key, "HS256", headers={"kid": name}, json_encoder=_ClaimsEncoder)
 
     def check(self, token: str | None) -> Grant:
         """What ``token`` says. Raises ``TokenExpiredError``, or ``TokenError`` if anything else is wrong."""

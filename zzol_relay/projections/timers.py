@@ -20,6 +20,7 @@ from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError, PausedError, PublishUncertainError
 from zzol_relay.core.events import Event
+from zzol_relay.core.pydantic_models import encode_model
 
 __all__ = ["Clock", "Timer", "Timers"]
 
@@ -132,7 +133,7 @@ class Timers:
 
     async def _fire(self, key: str, timer: Timer) -> None:
         channel = f"{timer.stream or self._stream}:{key}"
-        data = msgspec.json.encode(timer.data, order="deterministic")
+        data = msgspec.json.encode(timer.data, enc_hook=encode_model, order="deterministic")
         event_id = uuid.uuid5(_NAMESPACE, repr((self._name, channel, timer.at, timer.type, data)))
         while True:
             entry = await self._publish(Event(channel, timer.type, orjson.Fragment(data), event_id=event_id), once=True)

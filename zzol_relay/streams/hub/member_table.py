@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from zzol_relay.core.client_info import ClientInfo
+from zzol_relay.core.pydantic_models import encode_model
 from zzol_relay.streams import scripts
 from zzol_relay.streams.keys import shard_of, stream_key
 from zzol_relay.streams.servers.async_client import Command
@@ -146,7 +147,8 @@ class MemberTable:
                 self._sent.discard(place)
             else:
                 self._sent.add(place)
-            changes += " ".join(place), msgspec.json.encode(info) if info else b"", int(self._changed.pop(place))
+            encoded = msgspec.json.encode(info, enc_hook=encode_model) if info else b""
+            changes += " ".join(place), encoded, int(self._changed.pop(place))
         stays = bool(self.layout is None or self.members or self._changed)
         now, self._next_version, self.doubtful = time.monotonic(), next(_versions) if stays else 0, True
         removes = now - self._written_at < _PATIENCE < now - self._healthy_since
