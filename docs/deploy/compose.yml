@@ -1,5 +1,5 @@
-# A whole deployment on one host. Start it with `docker compose up`. Each secret is a file in ./secrets;
-# docs/serve.md shows how to make them.
+# A whole deployment on one host. Start it with `docker compose up`. Each secret is a file in ./secrets.
+# `zzol-relay init --compose` writes this file with new secrets.
 x-relay: &relay
   build: {context: ../.., dockerfile: docs/deploy/Dockerfile}
   environment: &environment

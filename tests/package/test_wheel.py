@@ -1,19 +1,43 @@
 """The wheel has all files that it needs, and works without the repository."""
 
 import os
+import re
+import shutil
 import subprocess
 import sys
 import sysconfig
+import tomllib
 import zipfile
 from pathlib import Path
 
 import pytest
 
+from tests.support.cli import run_cli
 from tests.support.processes import ROOT
+from tests.support.streams import entries
+from zzol_relay.settings_file import read_file
 
 DASHBOARD = ROOT / "zzol_relay" / "dashboard"
+INCLUDED = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"][
+    "force-include"
+]
+
+BEFORE_THE_EXAMPLE = """
+import sys
+from sqlalchemy import create_engine, text
+from sqlalchemy.orm import Session
+import zzol_relay
+from zzol_relay import Relay, Stream
+print(zzol_relay.__file__)
+engine = create_engine(sys.argv[1])
+with engine.begin() as connection:
+    connection.execute(text("CREATE TABLE room (code VARCHAR(8))"))
+"""
 
 PIP = (sys.executable, "-m", "pip", "--isolated", "--disable-pip-version-check")
+OFFLINE = ("--no-index", "--no-deps", "--no-build-isolation", "--no-cache-dir")
+OF_THE_BUILD = ("/WHEEL", "/RECORD", "/METADATA")
+"""An editable install keeps the METADATA of the day when it was made."""
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -27,21 +51,42 @@ def run(*argv: str | Path, **env: str) -> subprocess.CompletedProcess[str]:
     return done
 
 
+def package_in(wheel: Path) -> dict[str, bytes]:
+    """All that pip installs from it."""
+    with zipfile.ZipFile(wheel) as archive:
+        return {name: archive.read(name) for name in archive.namelist() if not name.endswith(OF_THE_BUILD)}
+
+
+def git_url(folder: Path) -> str:
+    """A repository with the files as they are now, committed or not."""
+    if shutil.which("git") is None:
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("git is not installed")
+    own = {"GIT_CONFIG_GLOBAL": os.devnull, "GIT_DIR": str(folder), "GIT_INDEX_FILE": str(folder / "index")}
+    git = ("git", "-C", ROOT, "--work-tree", ROOT, "-c", "user.name=test", "-c", "user.email=test@example.org")
+    run("git", "init", "--bare", **own)
+    run(*git, "add", "--all", **own)
+    run(*git, "commit", "--message", "All files", **own)
+    return f"git+{folder.as_uri()}"
+
+
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The wheel, built without network access."""
     out = tmp_path_factory.mktemp("dist")
-    run(*PIP, "wheel", "--no-index", "--no-deps", "--no-build-isolation", "--wheel-dir", out, ROOT)
+    run(*PIP, "wheel", *OFFLINE, "--wheel-dir", out, ROOT)
     (wheel,) = out.glob("*.whl")
     return wheel
 
 
-@pytest.fixture(scope="module")
-def clean_bin(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The programs of a virtual environment with the wheel and its dependencies."""
+@pytest.fixture(scope="module", params=["wheel", "git"])
+def clean_bin(request: pytest.FixtureRequest, wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The programs of a virtual environment with the package, from the wheel or a git URL, and its dependencies."""
     home = tmp_path_factory.mktemp("venv")
+    source = wheel if request.param == "wheel" else git_url(tmp_path_factory.mktemp("git"))
     run(sys.executable, "-m", "venv", "--without-pip", home)
-    run(*PIP, "--python", home / "bin" / "python", "install", "--no-index", "--no-deps", wheel)
+    # The build needs hatchling. --ignore-installed keeps pip away from the zzol-relay that is beside it.
+    install = ("install", *OFFLINE, "--no-compile", "--ignore-installed", source)
+    run(home / "bin" / "python", *PIP[1:], *install, PYTHONPATH=sysconfig.get_path("purelib"))
     (site,) = (home / "lib").glob("python*/site-packages")
     # Python does not read the .pth files in there, such as that of an editable install.
     (site / "dependencies.pth").write_text(sysconfig.get_path("purelib") + "\n")
@@ -53,13 +98,14 @@ def test_it_has_the_files_of_the_package_and_no_others(wheel):
     info = f"{'-'.join(wheel.name.split('-')[:2])}.dist-info/"
     assert {name.partition("/")[0] + "/" for name in names} == {"zzol_relay/", info}
     package = [name for name in names if name.startswith("zzol_relay/")]
-    suffixes = {Path(name).suffix for name in package}
-    assert suffixes == {".py", ".sql", ".typed", ".lua", ".mako", ".html", ".css", ".js", ".svg"}
     assert {name for name in package if not name.endswith(".py")} == {
         "zzol_relay/_migrations/script.py.mako",
         *(f"zzol_relay/dashboard/{path.relative_to(DASHBOARD)}" for path in DASHBOARD.glob("[st]*/*")),
         "zzol_relay/py.typed",
+        "zzol_relay/cli/init/configuration.toml",
+        *(target for source, target in INCLUDED.items() if (ROOT / source).is_file()),
         "zzol_relay/database/schema/procedures.sql",
+        *(str(path.relative_to(ROOT)) for path in ROOT.glob("zzol_relay/loadtest/templates/*")),
         *(str(path.relative_to(ROOT)) for path in ROOT.glob("zzol_relay/server/static/*")),
         *(str(path.relative_to(ROOT)) for path in ROOT.glob("zzol_relay/streams/**/*.lua")),
     }
@@ -69,8 +115,39 @@ def test_it_has_the_files_of_the_package_and_no_others(wheel):
     assert f"{info}licenses/LICENSE" in names
 
 
-def test_it_runs_without_the_repository(clean_bin, sqlite_url):
-    where = run(clean_bin / "python", "-c", "import zzol_relay; print(zzol_relay.__file__)")
-    assert where.stdout.startswith(str(clean_bin.parent)), where.stderr
+def test_the_dockerfile_copies_all_that_the_wheel_is_built_from():
+    copies = re.findall(
+        r"(?m)^COPY (.*) (\S+)$", (ROOT / "docs/deploy/Dockerfile").read_text().partition("RUN python3")[0]
+    )
+    copied = {
+        Path(target) if path.is_dir() else Path(target, path.name)
+        for sources, target in copies
+        for source in sources.split()
+        for path in ROOT.glob(source)
+    }
+    assert [each for each in INCLUDED if copied.isdisjoint({Path(each), *Path(each).parents})] == []
+
+
+def test_the_image_of_a_clone_has_the_same_package(wheel, tmp_path):
+    assert run_cli("init", str(tmp_path), "--compose").code == 0
+    assert package_in(tmp_path / "relay-image" / wheel.name) == package_in(wheel)
+
+
+def test_it_runs_without_the_repository(clean_bin, sqlite_url, redis_server, redis_client):
+    """The README's example, after ``migrate``."""
     answer = run(clean_bin / "zzol-relay", "migrate", ZZOL_DATABASE_URL=sqlite_url)
-    assert (answer.returncode, answer.stdout, answer.stderr) == (0, "applied 0001, 0002, 0003, 0004\n", "")
+    assert (answer.stdout, answer.stderr) == ("applied 0001, 0002, 0003, 0004\n", "")
+    example = (ROOT / "README.md").read_text(encoding="utf-8").partition("```python\n")[2].partition("```")[0]
+    program = BEFORE_THE_EXAMPLE + example.replace("redis://127.0.0.1:6379/0", redis_server.url)
+    answer = run(clean_bin / "python", "-c", program, sqlite_url, ZZOL_COMMIT_WAIT="9", ZZOL_POLLER_DELAY="10")
+    assert answer.stdout.startswith(str(clean_bin.parent))
+    assert [(each.type, each.data) for each in entries(redis_client)] == [("created", {"host": "ann"})]
+
+
+def test_init_needs_no_repository(clean_bin, wheel, tmp_path):
+    run(clean_bin / "zzol-relay", "init", tmp_path, "--compose", "--kubernetes", "--alerts", "--grafana")
+    for copy in ("alerts.yml", "grafana.json", "relay-kubernetes/kubernetes-serve.yml", "relay-image/relay.toml"):
+        (original,) = (ROOT / each for each in INCLUDED if Path(each).name == Path(copy).name)
+        assert (tmp_path / copy).read_bytes() == original.read_bytes()
+    assert read_file(tmp_path / "relay.toml")["token_key"]
+    assert package_in(tmp_path / "relay-image" / wheel.name) == package_in(wheel)

@@ -14,6 +14,7 @@ from zzol_relay.cli.database_restored import database_restored
 from zzol_relay.cli.dead_letters import app as dead_letters
 from zzol_relay.cli.failures import reported
 from zzol_relay.cli.find import find
+from zzol_relay.cli.init import init
 from zzol_relay.cli.migrate import migrate
 from zzol_relay.cli.pause import pause, resume
 from zzol_relay.cli.republish import dismiss_loss, republish
@@ -51,6 +52,7 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
+app.command("init")(init)
 app.command("migrate")(migrate)
 app.add_typer(sql_api, name="sql-api")
 app.command("worker")(worker)

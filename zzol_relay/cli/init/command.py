@@ -1,0 +1,106 @@
+"""The options of ``zzol-relay init``, and what it tells the user."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+import typer
+from sqlalchemy import URL
+
+from zzol_relay.cli.context import make_relay, options_of
+from zzol_relay.cli.failures import Exit
+from zzol_relay.cli.init import contents
+from zzol_relay.cli.init.contents import COMPOSE, IMAGE, KUBERNETES
+from zzol_relay.cli.init.installation import shipped
+from zzol_relay.cli.init.new_files import File, Folder, create
+
+__all__ = ["init"]
+
+_CONFIGURATION = "relay.toml"
+_NEXT = {
+    _CONFIGURATION: """Run the server on this machine. Keep {path} out of version control: it has the keys.
+  1. {servers}
+  2. zzol-relay serve --config {path} --migrate
+  3. zzol-relay serve --config {path} --check""",
+    COMPOSE: """Run it in containers, with their own MariaDB and Redis. Their keys are in {path}/secrets.
+  1. Set your streams and origins in {path}/relay.toml.
+  2. docker compose -f {path}/compose.yml up""",
+    KUBERNETES: """Run it on Kubernetes. Its keys are in {path}/secrets/zzol-relay.env.
+  1. docker build -t REGISTRY/zzol-relay {image} && docker push REGISTRY/zzol-relay
+  2. Set that image, your streams and your origins in {path}/kubernetes-serve.yml.
+  3. Set the URLs of your database and Redis in {path}/secrets/*.env.
+  4. kubectl create secret generic zzol-relay --from-env-file {path}/secrets/zzol-relay.env
+  5. kubectl create secret generic zzol-relay-migrator --from-env-file {path}/secrets/zzol-relay-migrator.env
+  6. kubectl apply -f {path}/kubernetes-serve.yml
+  For a Python backend that embeds the relay, use kubernetes.yml and zzol-relay-worker.env instead.""",
+    "alerts.yml": "Add {path} to rule_files in the configuration of Prometheus.",
+    "grafana.json": "Import {path} as a dashboard in Grafana.",
+}
+
+
+def init(
+    context: typer.Context,
+    folder: Annotated[Path, typer.Argument(help="Where to write. It is created if necessary.")] = Path(),
+    compose: Annotated[bool, typer.Option("--compose", help="Add a compose file, its secrets and the image.")] = False,
+    kubernetes: Annotated[
+        bool, typer.Option("--kubernetes", help="Add Kubernetes manifests, their secrets and the image.")
+    ] = False,
+    alerts: Annotated[bool, typer.Option("--alerts", help="Add the alert rules for Prometheus.")] = False,
+    grafana: Annotated[bool, typer.Option("--grafana", help="Add the dashboard for Grafana.")] = False,
+) -> None:
+    """Write a configuration with new keys, and files to deploy it.
+
+    It overwrites nothing, and connects to nothing. relay.toml gets the URLs, schema and prefixes that are set now, as
+    in: zzol-relay --database-url mysql://app@127.0.0.1/game init
+    """
+    settings = options_of(context).settings
+    servers = "Look at the URLs, the origins and the streams in the file."
+    if not settings.database_url:
+        url = URL.create("sqlite", database=str(folder.resolve() / "relay.db")).render_as_string()
+        settings = msgspec.structs.replace(settings, database_url=url)
+        servers = (
+            "Set database_url and redis_url in the file. Until then it uses SQLite, which has no CALL zzol_record."
+        )
+    else:
+        # Checks the URLs.
+        make_relay(settings).stop()
+    items: dict[str, File | Folder] = {_CONFIGURATION: contents.configuration(settings)}
+    if compose or kubernetes:
+        items[IMAGE] = contents.image()
+    if compose:
+        items[COMPOSE] = contents.compose()
+    if kubernetes:
+        items[KUBERNETES] = contents.kubernetes()
+    for name, wanted in (("alerts.yml", alerts), ("grafana.json", grafana)):
+        if wanted:
+            items[name] = File(shipped(f"docs/{name}"))
+    written = _write(folder, items)
+    for name in written:
+        if name in _NEXT:
+            path, image = (shlex.quote(str(folder / each)) for each in (name, IMAGE))
+            print("\n" + _NEXT[name].format(path=path, image=image, servers=servers))
+    if len(written) < len(items):
+        print("\nTo get a new copy of what was left alone, run init with another folder.")
+
+
+def _write(folder: Path, items: dict[str, File | Folder]) -> list[str]:
+    """Returns the names that were free."""
+    written = []
+    path = folder
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        for name, item in items.items():
+            if create(path := folder / name, item):
+                written.append(name)
+                print(f"wrote {path}")
+            else:
+                print(f"left alone {path}: it exists")
+    except OSError as error:
+        reason = "it is not a folder" if isinstance(error, FileExistsError) else error.strerror
+        print(f"zzol-relay: cannot write {path}: {reason}", file=sys.stderr)
+        raise typer.Exit(Exit.FAILED) from None
+    return written

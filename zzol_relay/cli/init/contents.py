@@ -1,0 +1,98 @@
+"""What ``init`` writes. The files for containers are those of docs/deploy, with what a clone would have beside them."""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+from importlib import resources
+from string import Template
+
+from zzol_relay.cli.init.installation import shipped, wheel
+from zzol_relay.cli.init.new_files import File, Folder
+from zzol_relay.settings import Settings
+
+__all__ = ["COMPOSE", "IMAGE", "KUBERNETES", "compose", "configuration", "image", "kubernetes"]
+
+COMPOSE = "relay-compose"
+KUBERNETES = "relay-kubernetes"
+IMAGE = "relay-image"
+
+_KEYS = ("token_key", "api_key", "dashboard_password")
+
+
+def configuration(settings: Settings) -> File:
+    """With the servers and names of ``settings``, and new keys."""
+    values = {name: getattr(settings, name) for name in ("database_url", "redis_url", "table_prefix", "key_prefix")}
+    values |= _new_keys() | {"schema": settings.schema or "relay"}
+    lines = {name: f"{name} = {_toml_string(value)}" for name, value in values.items()}
+    if not settings.schema:
+        lines["schema"] = f"# {lines['schema']}"
+    template = resources.files("zzol_relay.cli.init").joinpath("configuration.toml").read_text(encoding="utf-8")
+    return File(Template(template).substitute(lines).encode(), 0o600)
+
+
+def image() -> Folder:
+    """The context for ``docker build``. It has no secrets. The Dockerfile installs a wheel in place of a clone."""
+    name, content = wheel()
+    dockerfile = _changed(
+        "Dockerfile",
+        (r"# Build it from a clone.*", "# Build it in this folder: docker build -t zzol-relay ."),
+        (r"COPY LICENSE .*\n(COPY .*\n)+", f"COPY constraints.txt {name} ./\n"),
+        (r"'\.\[serve\]'", f"'./{name}[serve]'"),
+        (r"COPY docs/deploy/relay\.toml", "COPY relay.toml"),
+    )
+    constraints = File(shipped("constraints.txt"))
+    return Folder(
+        {"Dockerfile": dockerfile, name: File(content), "constraints.txt": constraints, "relay.toml": _in_container()}
+    )
+
+
+def compose() -> Folder:
+    password = secrets.token_hex(32)
+    values = _new_keys() | {"database_password": password, "database_url": f"mysql://app:{password}@mariadb/game"}
+    # Compose mounts each file as it is, and the containers run as other users. The folder keeps the host's users out.
+    files = {name: File(f"{value}\n".encode(), 0o644) for name, value in values.items()}
+    file = _changed("compose.yml", (r"build: \{context: .*", f"build: ../{IMAGE}"))
+    return Folder({"compose.yml": file, "relay.toml": _in_container(), "secrets": _secrets(files)})
+
+
+def kubernetes() -> Folder:
+    def variables(database_user: str, **more: str) -> File:
+        values = {"database_url": f"mysql://{database_user}:change-me@mysql/game", **more}
+        return File("".join(f"ZZOL_{name.upper()}={value}\n" for name, value in values.items()).encode(), 0o600)
+
+    redis_url = "redis://redis:6379/0"
+    files = {
+        "zzol-relay.env": variables("zzol_app", redis_url=redis_url, **_new_keys()),
+        "zzol-relay-migrator.env": variables("zzol_migrate"),
+        "zzol-relay-worker.env": variables("zzol_worker", redis_url=redis_url),
+    }
+    manifests = {name: _changed(name) for name in ("kubernetes-serve.yml", "kubernetes.yml")}
+    return Folder({**manifests, "secrets": _secrets(files)})
+
+
+def _new_keys() -> dict[str, str]:
+    return {name: secrets.token_hex(32) for name in _KEYS}
+
+
+def _secrets(files: dict[str, File]) -> Folder:
+    return Folder({".gitignore": File(b"*\n"), **files}, 0o700)
+
+
+def _in_container() -> File:
+    """The server's configuration. It has no secrets, and the container's user must be able to read it."""
+    return File(shipped("docs/deploy/relay.toml"), 0o644)
+
+
+def _changed(name: str, *changes: tuple[str, str]) -> File:
+    text = shipped(f"docs/deploy/{name}").decode()
+    for pattern, replacement in changes:
+        text, count = re.subn(pattern, replacement, text)
+        assert count == 1, f"{name} has no {pattern}"
+    return File(text.encode())
+
+
+def _toml_string(value: str) -> str:
+    # TOML has the escapes of JSON, but needs one for DEL too.
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")

@@ -1,0 +1,68 @@
+"""The files of this installation: those that the wheel takes from the repository, and the wheel itself."""
+
+from __future__ import annotations
+
+import base64
+import csv
+import hashlib
+import io
+import tomllib
+import zipfile
+from collections.abc import Iterator
+from importlib import metadata
+from pathlib import Path
+
+from zzol_relay.core.errors import ConfigurationError
+
+__all__ = ["shipped", "wheel"]
+
+_PACKAGE = Path(__file__).parents[2]
+_SHIPPED = _PACKAGE / "_shipped"
+"""pyproject.toml says what a wheel has in here. A clone has no such folder."""
+_WHEEL = b"Wheel-Version: 1.0\nGenerator: zzol-relay\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
+
+
+def shipped(path: str) -> bytes:
+    """A file by its path in the repository."""
+    return ((_SHIPPED if _SHIPPED.is_dir() else _PACKAGE.parent) / path).read_bytes()
+
+
+def wheel() -> tuple[str, bytes]:
+    """The name and the content of a wheel with the code that runs now.
+
+    An image cannot get it anywhere else: the package is not on PyPI, and pip keeps neither the wheel nor the clone.
+    """
+    try:
+        installed = metadata.distribution("zzol-relay")
+    except metadata.PackageNotFoundError:
+        raise ConfigurationError("the image is made from the installed package: install zzol-relay first") from None
+    name = f"zzol_relay-{installed.version}"
+    files = dict(_package_files())
+    for each in ("METADATA", "entry_points.txt", "licenses/LICENSE"):
+        if (text := installed.read_text(each)) is not None:
+            files[f"{name}.dist-info/{each}"] = text.encode()
+    files[f"{name}.dist-info/WHEEL"] = _WHEEL
+    record = f"{name}.dist-info/RECORD"
+    rows = io.StringIO()
+    csv.writer(rows).writerows([*((path, _hash(data), len(data)) for path, data in files.items()), (record, "", "")])
+    files[record] = rows.getvalue().encode()
+    packed = io.BytesIO()
+    with zipfile.ZipFile(packed, "w", zipfile.ZIP_DEFLATED) as archive:
+        for path, data in files.items():
+            archive.writestr(path, data)
+    return f"{name}-py3-none-any.whl", packed.getvalue()
+
+
+def _package_files() -> Iterator[tuple[str, bytes]]:
+    sources = {_PACKAGE: "zzol_relay"}
+    if not _SHIPPED.is_dir():
+        build = tomllib.loads(shipped("pyproject.toml").decode())["tool"]["hatch"]["build"]["targets"]["wheel"]
+        sources |= {_PACKAGE.parent / source: target for source, target in build["force-include"].items()}
+    for source, target in sources.items():
+        for path in (source, *sorted(source.rglob("*"))):
+            if path.is_file() and path.suffix != ".pyc":
+                yield (target / path.relative_to(source)).as_posix(), path.read_bytes()
+
+
+def _hash(data: bytes) -> str:
+    return "sha256=" + base64.urlsafe_b64encode(hashlib.sha256(data).digest()).decode().rstrip("=")
