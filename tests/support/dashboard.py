@@ -18,10 +18,10 @@ TOKEN = "a-script-with-a-token"
 
 
 @contextlib.contextmanager
-def served(app: Any, **options: Any) -> Iterator[int]:
+def served(app: Any, lifespan: str = "off", **options: Any) -> Iterator[int]:
     """Serve an ASGI application on a free port; yields the port."""
     config = uvicorn.Config(
-        app, host="127.0.0.1", port=0, log_config=None, lifespan="off", timeout_graceful_shutdown=1, **options
+        app, host="127.0.0.1", port=0, log_config=None, lifespan=lifespan, timeout_graceful_shutdown=1, **options
     )
     server = uvicorn.Server(config)
     sock = config.bind_socket()
