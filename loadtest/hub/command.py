@@ -1,17 +1,20 @@
-"""``python -m loadtest rooms``."""
+"""``python -m loadtest rooms``: the load of ``zzol-relay loadtest``, with other options and a stricter verdict."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 from typer import Option
 
 from loadtest.harness.commands import console_for, exit_on_errors, write_json
-from loadtest.hub.plan import Plan
-from loadtest.hub.session import run
+from zzol_relay.loadtest.errors import EntryError, PlanError
 from zzol_relay.loadtest.machine import machine_line
+from zzol_relay.loadtest.meter import Meter
+from zzol_relay.loadtest.plan import Plan, Private
+from zzol_relay.loadtest.result import BUSY, Result
+from zzol_relay.loadtest.session import run
 
 __all__ = ["rooms"]
 
@@ -52,18 +55,47 @@ def rooms(
     if not all(url.startswith(("ws://", "wss://")) for url in target or ()):
         raise typer.BadParameter("--target must begin with ws:// or wss://")
     plan = Plan(
-        targets=tuple(target or ()), stream=stream, rooms=rooms, subscribers=subscribers, publishers=publishers,
-        rate=rate, size=size, seconds=seconds, drops=drops, patience=patience, protobuf=protobuf, processes=processes,
-        secret=secret, api=api, api_key=api_key,
+        targets=tuple(target or ()), private=Private(database="sqlite"), stream=stream, rooms=rooms,
+        players=subscribers, publishers=publishers, rate=rate, size=size, seconds=seconds, drops=drops,
+        publishers_drop=False, patience=patience, protobuf=protobuf, processes=processes, secret=secret, api=api,
+        api_key=api_key,
     )  # fmt: skip
     with exit_on_errors():
-        result = run(plan)
+        try:
+            outcome = run(plan, try_first=False)
+        except EntryError as error:
+            raise PlanError(f"A client could not subscribe ({error}). Check --target, --stream and --secret.") from None
+    result = _figures(outcome)
     lines = [_REPORT.format(**result), *(f"{count:,} × {error}" for error, count in result["errors"].items())]
     lines.append(f"machine     {machine_line()}")
     if not result["published"]:
         lines.append("Nothing was published. Let clients publish, or pass --api and --api-key.")
-    if result["client_cpu"] > 0.7:
+    if result["client_cpu"] > BUSY:
         lines.append("The clients were busy, which adds to the latency. Use more --processes.")
     console_for(json).print("\n".join(lines), markup=False)
     write_json(json, result)
-    raise typer.Exit(0 if result["exact"] else 1)
+    raise typer.Exit(130 if outcome.interrupted else 0 if result["exact"] else 1)
+
+
+def _figures(result: Result) -> dict[str, Any]:
+    """Here every missed message is lost, and the latency includes the time for which a client was away."""
+    plan, counts, verdict = result.plan, result.total.counts, result.verdict
+    lost = sum(verdict[name] for name in ("lost", "announced", "live_only", "unreached"))
+    meter = Meter()
+    for way in ("tap", "missed"):
+        meter.took["all"].update(result.total.took[way])
+    return {
+        "exact": counts["acknowledged"] > 0 and not (lost or verdict["duplicated"] or verdict["inverted"]),
+        "clients": plan.clients,
+        "planned": round(plan.rooms * plan.publishers * plan.rate * plan.seconds),
+        "published": counts["acknowledged"],
+        "unacknowledged": counts["sent"] - counts["acknowledged"],
+        "expected": verdict["expected"],
+        "lost": lost,
+        **{name: verdict[name] for name in ("duplicated", "inverted")},
+        **{name: counts[name] for name in ("recovered", "not_recovered")},
+        "deliveries_per_s": round(counts["delivered"] / result.seconds),
+        **{f"{name}_ms": meter.percentile("all", share) for name, share in (("p50", 0.5), ("p99", 0.99), ("max", 1.0))},
+        "client_cpu": result.client_cpu,
+        "errors": dict(result.total.errors.most_common(10)),
+    }

@@ -1,45 +1,232 @@
-"""``python -m loadtest rooms`` drives a hub, and notices what goes wrong."""
+"""``zzol-relay loadtest`` and ``python -m loadtest rooms`` drive a deployment, and notice what goes wrong."""
 
 import asyncio
 import json
+import os
+import resource
+import signal
+import socket
+import sys
 
+import pytest
+from sqlalchemy import text
 from typer.testing import CliRunner
 
 from loadtest.cli import app
+from tests.support.cli import Answer, run_cli
+from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import serving
-from zzol_relay.loadtest.tally import tally
+from tests.support.server import API_KEY, TOKEN_KEY, Server, line_with, program
+from zzol_relay import Stream
+from zzol_relay.hub import Forward, RefusedError, Rules
+
+KEY = "k" * 32
+SMALL = "--rooms 1 --players 2 --publishers 1 --rate 20 --seconds 1 --drops 0 --patience 30"
 
 
-def rooms(options: str):
-    arguments = f"rooms --rooms 2 --subscribers 3 --seconds 2 --rate 10 --patience 30 --json - {options}"
-    return CliRunner().invoke(app, arguments.split(), catch_exceptions=False)
+@pytest.fixture(autouse=True)
+def _reports_go_elsewhere(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
 
 
-def test_tally():
-    # 1 and 6 were not acknowledged, so they may be late or missing.
-    counts = tally([0, 2, 3, 4, 5, 7], [0, 2, 1, 4, 3, 3, 0, 7])
-    assert dict(counts) == {"expected": 6, "lost": 1, "duplicated": 2, "inverted": 1}
+@pytest.fixture
+def relay(make_relay, sqlite_engine):
+    return make_relay(sqlite_engine, worker=False, redis_timeout=10)
 
 
-def test_its_own_hub_is_exact_while_clients_come_and_go():
-    done = rooms("--drops 600 --publishers 2 --processes 2 --protobuf")
+@pytest.fixture
+def dead_port():
+    """It is ours, and nothing listens there."""
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        yield bound.getsockname()[1]
+
+
+async def loadtest(options: str, **env: str) -> Answer:
+    return await asyncio.to_thread(run_cli, "loadtest", "--json", *f"{SMALL} {options}".split(), **env)
+
+
+async def rooms(options: str):
+    arguments = f"rooms --rooms 2 --subscribers 3 --seconds 1 --rate 20 --patience 30 --json - {options}"
+    return await asyncio.to_thread(CliRunner().invoke, app, arguments.split(), catch_exceptions=False)
+
+
+def is_load(member) -> bool:
+    """The room of the first try comes after the only room."""
+    return member.channel.endswith("-0")
+
+
+async def test_each_flaw_is_found_and_refusals_are_none(relay, tmp_path):
+    held = []
+
+    async def publish(member, data):
+        number = data["number"] if is_load(member) else None
+        if number == 3:
+            held.append(data)
+        for each in {1: [], 2: [data, data], 3: [], 4: [data, *held], 6: []}.get(number, [data]):
+            await relay.publish(member.channel, "t", each)
+        if number in (5, 6):
+            raise RefusedError("<script>busy\x1b", 100, temporary=True)
+
+    async with serving(relay, publish=publish, messages_per_second=1000) as served:
+        answer = await loadtest(f"--target {served.url}?secret=hush-hush --token-key {KEY} --seconds 2")
+    found = answer.json
+    assert [found[name] for name in ("lost", "duplicated", "out_of_order", "invented")] == [2, 2, 2, 2]
+    assert (answer.code, found["exact"], found["taps"]["refused"]) == (1, False, 2)
+    assert "Failed: 2 lost, 2 duplicated" in answer.err
+    (report,) = tmp_path.glob("loadtest-*.html")
+    page = report.read_text()
+    assert page.count("<svg") == 6
+    assert "&lt;script&gt;busy" in page
+    for secret in ("<script", "\x1b", "hush-hush", KEY):
+        assert secret not in page + answer.err.replace("<script>", "")
+
+
+async def test_an_announced_loss_passes_but_not_in_the_old_command(relay):
+    # Who misses more than one tap cannot recover.
+    options = {"publish": Forward(), "rules": {"room": Rules(history=1)}, "messages_per_second": 1000}
+    async with serving(relay, **options) as served:
+        answer = await loadtest(f"--target {served.url} --players 8 --publishers 8 --drops 600", ZZOL_TOKEN_KEY=KEY)
+        done = await rooms(f"--target {served.url} --secret {KEY} --drops 600")
+    assert (answer.code, answer.json["lost"]) == (0, 0), answer.err
+    assert answer.json["announced"] > 0
+    assert "told so" in answer.err
+    assert (done.exit_code, json.loads(done.stdout)["lost"] > 0) == (1, True)
+
+
+async def test_a_player_that_is_sent_away_has_lost_nothing(relay):
+    async def publish(member, data):
+        await relay.publish(member.channel, "t", data)
+        if is_load(member) and data["number"] == 0:
+            member.client.disconnect(4500, "out")
+
+    async with serving(relay, publish=publish) as served:
+        answer = await loadtest(f"--target {served.url} --token-key {KEY}")
+    assert (answer.code, answer.json["stranded"], answer.json["lost"]) == (1, 1, 0)
+    assert "4500 out" in answer.err
+
+
+async def test_the_old_command_keeps_its_output(relay):
+    done = await rooms("--drops 600 --publishers 2 --processes 2 --protobuf")
     assert done.exit_code == 0, done.output
     result = json.loads(done.stdout)
+    assert " ".join(result) == (
+        "exact clients planned published unacknowledged expected lost duplicated inverted recovered not_recovered"
+        " deliveries_per_s p50_ms p99_ms max_ms client_cpu errors"
+    )
     assert result["expected"] == 3 * result["published"]
     assert result["recovered"] > 0
     assert 0 < result["p50_ms"] <= result["max_ms"]
+    assert "verdict     0 lost, 0 duplicated, 0 out of order" in done.stderr
+    async with serving(relay) as served:
+        done = await rooms(f"--target {served.url}")
+    assert (done.exit_code, "--secret" in done.stderr) == (2, True)
 
 
-async def test_a_faulty_target_fails(make_relay, sqlite_engine):
-    relay = make_relay(sqlite_engine, worker=False, redis_timeout=10)
-
+async def test_a_first_try_says_what_to_change(make_relay, sqlite_engine, dead_port):
     async def publish(member, data):
-        for _ in range(2 if data["number"] == 0 else 1):
-            await relay.publish(member.channel, "t", data)
+        if len(data["pad"]) == 100:
+            await relay.publish(member.channel, "t", {"wrapped": data})
 
-    async with serving(relay, publish=publish) as served:
-        done = await asyncio.to_thread(rooms, f"--target {served.url} --secret {'k' * 32}")
-        assert (done.exit_code, json.loads(done.stdout)["duplicated"]) == (1, 6)
-        done = await asyncio.to_thread(rooms, f"--target {served.url} --patience 1")
-        assert done.exit_code == 2
-        assert "--secret" in done.stderr
+    rules = {"shut": Rules(subscribe="nobody"), "read": Rules(publish="nobody")}
+    relay = make_relay(sqlite_engine, [Stream(name=name) for name in ("room", *rules)], worker=False, redis_timeout=10)
+    async with serving(relay, publish=publish, rules=rules) as served:
+        for options, code, said in [
+            ("", 2, "It needs tokens"),
+            (f"--token-key {'w' * 32}", 2, "key is not the server's"),
+            (f"--token-key {KEY} --stream chat", 2, "no stream 'chat'"),
+            (f"--token-key {KEY} --stream shut", 2, "Let tokens subscribe"),
+            (f"--token-key {KEY} --stream read", 2, "may not publish"),
+            (f"--token-key {KEY} --size 20000", 2, "Check --size"),
+            (f"--token-key {KEY} --size 155", 2, "unchanged"),
+            (f"--token-key {KEY} --patience 2", 2, "did not reach"),
+            (f"--token-key {KEY} --target 127.0.0.1:{dead_port}", 3, "Start the server"),
+        ]:
+            answer = await loadtest(f"--target {served.url} {options}")
+            assert (answer.code, answer.out, said in answer.err) == (code, "", True), answer.err
+
+
+@pytest.mark.parametrize(
+    ("options", "file", "said"),
+    [
+        ("--target 127.0.0.1:PORT --fault flush-redis@0", "", "never breaks yours"),
+        ("--fault flush-redis@0", "port = PORT\n[streams.room]", "never breaks yours"),
+        ("--fault flood@0", "", "choose one of"),
+        ("--fault flush-redis@5", "", "after the load"),
+        (f"--token-key {KEY}", "", "address of your deployment"),
+        ("--target ftp://127.0.0.1:PORT", "", "not the address"),
+        ("--target 127.0.0.1:PORT --transactions 5", "", "needs the database"),
+        ("--publishers 3", "", "must not exceed"),
+        ("--seconds inf", "", "must be a number"),
+        ("--html no/where.html", "", "cannot write"),
+        ("--stream chat", "port = PORT\n[streams.room]", "it has room"),
+        ("", "port = PORT\n[streams.room]\ngroups = true", "consumers, webhooks or backend"),
+        ("", 'port = PORT\ntoken_key = "-----BEGIN PUBLIC KEY-----"\n[streams.room]', "second_token_key"),
+        ("--rooms 200", "", "ulimit -n 464"),
+    ],
+)
+async def test_wrong_options_start_nothing(options, file, said, dead_port, tmp_path, monkeypatch):
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: (256, 256))
+    (tmp_path / "relay.toml").write_text(file.replace("PORT", str(dead_port)))
+    answer = await loadtest(options.replace("PORT", str(dead_port)) + " --config relay.toml" * bool(file))
+    assert (answer.code, said in answer.err, len(answer.err.splitlines())) == (2, True, 1), answer.err
+    assert not list(tmp_path.glob("*.html"))
+
+
+async def test_without_the_extra_it_says_what_to_install(monkeypatch):
+    monkeypatch.delitem(sys.modules, "zzol_relay.loadtest.page", raising=False)
+    monkeypatch.setitem(sys.modules, "jinja2", None)
+    answer = await loadtest("")
+    assert (answer.code, "extra [loadtest]" in answer.err) == (2, True)
+
+
+@ON_ONE_DATABASE
+async def test_it_records_beside_real_rooms_and_changes_nothing(make_relay, engine, relay_tables, database_url):
+    """An embedded hub: it has no procedures, and its clients may not publish."""
+    relay = make_relay(engine, [Stream(name="room", shards=2, retention=777, groups=True)], redis_timeout=10)
+    async with serving(relay) as served:
+        real = await served.peer("A")
+        options = f"--target {served.url} --token-key {KEY} --rooms 2 --transactions 40"
+        answer = await loadtest(options, ZZOL_DATABASE_URL=database_url)
+    assert answer.code == 0, answer.err
+    assert "only listen to recorded events" in answer.err
+    assert answer.json["expected"] == 2 * answer.json["transactions"]["committed"] > 0
+    assert real.data == []
+    with engine.connect() as connection:
+        layout = connection.execute(text(f"SELECT shards, retention_ms, has_groups FROM {relay_tables.layout.name}"))
+        assert layout.all() == [(2, 777_000, 1)]
+
+
+async def test_the_file_of_a_server_is_enough(database_url, redis_server, tmp_path):
+    """Its only quiet stream forbids publishing, so the taps take the HTTP API."""
+    values = {"database_url": database_url, "redis_url": redis_server.url, "api_key": API_KEY, "token_key": TOKEN_KEY}
+    lines = [f'{name} = "{value}"' for name, value in (values | {"token_audience": "game"}).items()]
+    file = tmp_path / "relay.toml"
+    file.write_text("\n".join([*lines, '[streams.order]\ngroups = true\npublish = "user"\n[streams.news]']))
+    with Server("--config", str(file), "--migrate") as server:
+        answer = await loadtest("--config relay.toml --transactions 40", ZZOL_PORT=str(server.port))
+        wrong = await loadtest(f"--config relay.toml --api-key {'w' * 20}", ZZOL_PORT=str(server.port))
+    assert answer.code == 0, answer.err
+    assert answer.json["channels"].startswith("news:load-")
+    assert "through the HTTP API" in answer.err
+    assert "no zzol_record" not in answer.err
+    assert {"tap", "recorded", "commit"} <= answer.json["latency_ms"].keys()
+    assert (wrong.code, "refuses the key" in wrong.err) == (2, True)
+
+
+def test_it_breaks_its_own_deployment_and_has_a_verdict_after_ctrl_c(own_redis, own_client, tmp_path):
+    own_client.set("mine", 1)
+    options = "--db sqlite --durable --rooms 2 --drops 60 --seconds 100 --fault flush-redis@0.5 --fault redis-down@1:90"
+    command = sys.executable, "-m", "zzol_relay", "loadtest", *options.split(), "--json", "--html", tmp_path / "a.html"
+    with program(*command, ZZOL_REDIS_URL=own_redis.url) as child:
+        line_with(child, "Fault: redis-down")
+        # A terminal sends it to all processes of the group.
+        os.killpg(child.pid, signal.SIGINT)
+        assert child.wait(100) == 130, child.lines
+    found = json.loads("".join(child.lines[child.lines.index("{") : child.lines.index("}") + 1]))
+    assert (found["exact"], found["interrupted"]) == (True, True)
+    assert [fault["kind"] for fault in found["faults"]] == ["flush-redis", "redis-down"]
+    assert found["latency_ms"]["tap"]["count"] > 0 < found["transactions"]["committed"]
+    assert "Traceback" not in "".join(child.lines)
+    assert (tmp_path / "a.html").exists()
+    assert own_client.keys() == ["mine"]

@@ -15,6 +15,7 @@ from zzol_relay.cli.dead_letters import app as dead_letters
 from zzol_relay.cli.failures import reported
 from zzol_relay.cli.find import find
 from zzol_relay.cli.init import init
+from zzol_relay.cli.loadtest import loadtest
 from zzol_relay.cli.migrate import migrate
 from zzol_relay.cli.pause import pause, resume
 from zzol_relay.cli.republish import dismiss_loss, republish
@@ -58,6 +59,7 @@ app.add_typer(sql_api, name="sql-api")
 app.command("worker")(worker)
 app.command("serve")(serve)
 app.command("dashboard")(dashboard)
+app.command("loadtest")(loadtest)
 app.command("check")(check)
 app.command("status")(status)
 app.command("pause")(pause)

@@ -1,15 +1,15 @@
 """The errors that keep a load test from starting."""
 
-__all__ = ["EntryError", "PlanError"]
+__all__ = ["EntryError", "PlanError", "UnreachableError"]
 
 
 class PlanError(ValueError):
     """The options are wrong. The message says which and why."""
 
 
-class EntryError(PlanError):
-    """A player could not get into its room. ``problem`` is what it was told, and ``code`` the number in that."""
+class UnreachableError(PlanError):
+    """The target does not answer."""
 
-    def __init__(self, problem: str, code: int = 0, target: str = "") -> None:
-        super().__init__(problem, code, target)
-        self.problem, self.code, self.target = problem, code, target
+
+class EntryError(PlanError):
+    """A player could not get into its room. The message is what it was told."""

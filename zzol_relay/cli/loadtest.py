@@ -1,0 +1,187 @@
+"""``zzol-relay loadtest``."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import os
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NoReturn
+
+import typer
+from typer import Option
+
+from zzol_relay.cli.context import Json, Options, options_of
+from zzol_relay.cli.failures import Exit
+from zzol_relay.cli.output import print_json
+from zzol_relay.core.errors import ConfigurationError, EmbeddedServiceError
+from zzol_relay.http_client import checked_url
+from zzol_relay.loadtest.errors import EntryError, PlanError, UnreachableError
+from zzol_relay.loadtest.faults import FAULTS, parse_fault
+from zzol_relay.loadtest.plan import Plan, Private, socket_url
+from zzol_relay.loadtest.target import address_of, claims_of, secret_of, stream_of
+from zzol_relay.server.config import load_config
+from zzol_relay.settings import Stream, server_variables
+from zzol_relay.settings_file import load_settings, read_file
+
+if TYPE_CHECKING:
+    from zzol_relay.loadtest.result import Result
+
+__all__ = ["loadtest"]
+
+_INTERRUPTED = 130
+_TRANSACTIONS = 20.0
+_FAULT_HELP = f"Private: KIND@SECOND or KIND@SECOND:SECONDS. You can repeat it. Kinds: {', '.join(FAULTS)}."
+
+
+def loadtest(
+    context: typer.Context,
+    path: Annotated[Path | None, Option("--config", "-c", metavar="FILE", help="The TOML file of your server.")] = None,
+    target: Annotated[list[str] | None, Option(metavar="URL", help="Your server. You can repeat it.")] = None,
+    token_key: Annotated[str | None, Option(help="Secret that signs tokens. Safer: ZZOL_TOKEN_KEY.")] = None,
+    stream: Annotated[str | None, Option(metavar="NAME", help="Default: one of the file, or else room.")] = None,
+    api: Annotated[str, Option(metavar="URL", help="Tap through this HTTP API: http://127.0.0.1:8000/api.")] = "",
+    api_key: Annotated[str | None, Option(help="Key of the HTTP API. Safer: ZZOL_API_KEY.")] = None,
+    rooms: Annotated[int, Option(min=1, help="Channels.")] = 20,
+    players: Annotated[int, Option("--players", "--subscribers", min=1, help="Players in each room.")] = 5,
+    publishers: Annotated[int | None, Option(min=0, help="How many players of a room tap. Default: all.")] = None,
+    rate: Annotated[float, Option(min=0.01, help="Taps a second of each of them.")] = 2.0,
+    size: Annotated[int, Option(min=60, help="Bytes of a message, roughly.")] = 130,
+    drops: Annotated[float, Option(min=0, help="How often in a minute each player drops out and comes back.")] = 2.0,
+    transactions: Annotated[
+        float | None, Option(min=0, help="Transactions a second that record an event. Default: 20 with a database.")
+    ] = None,
+    seconds: Annotated[float, Option(min=1, help="How long the load lasts.")] = 20.0,
+    patience: Annotated[float, Option(min=1, help="Seconds to wait for a join, and for missing events.")] = 10.0,
+    protobuf: Annotated[bool, Option("--protobuf", help="Speak Protobuf instead of JSON.")] = False,
+    processes: Annotated[int, Option(min=1, help="Processes for the players.")] = 1,
+    servers: Annotated[int | None, Option(min=1, help="Private: how many servers. Default: 2; 1 on SQLite.")] = None,
+    db: Annotated[
+        Literal["mariadb", "mysql", "sqlite"] | None,
+        Option(case_sensitive=False, help="Private: the database. Default: the first that is installed."),
+    ] = None,
+    durable: Annotated[bool, Option("--durable", help="Private: make the stream durable.")] = False,
+    fault: Annotated[list[str] | None, Option(metavar="KIND@SECOND", help=_FAULT_HELP)] = None,
+    html: Annotated[Path | None, Option(metavar="FILE", help="The report. Default: loadtest-ID.html.")] = None,
+    json: Json = False,
+) -> None:
+    """Put simulated players on your deployment, and check that nothing is lost, duplicated or out of order.
+
+    Name it with --config, or with --target and its token key. The players use channels of their own. Without either,
+    this starts a private deployment, which --fault can break.
+
+    The exit code is 0 if it passes, 1 if it fails, 2 or 3 if it cannot start, and 130 if you interrupt it.
+    """
+    options = options_of(context)
+    options.start_logging("warning")
+    file = options.file if path is None else read_file(path)
+    try:
+        plan = Plan(
+            private=Private(servers=servers, database=db, durable=durable, faults=tuple(map(parse_fault, fault or ()))),
+            rooms=rooms, players=players, publishers=players if publishers is None else publishers, rate=rate,
+            size=size, seconds=seconds, drops=drops, patience=patience, protobuf=protobuf, processes=processes,
+            transactions=_TRANSACTIONS if transactions is None else transactions, api=api and checked_url("--api", api),
+        )  # fmt: skip
+        keys = {name: key for name, key in (("token_key", token_key), ("api_key", api_key)) if key is not None}
+        if target or path or file:
+            plan = _aimed(plan, options, file, keys, target or [], stream)
+        elif keys or api or options.given & {"database_url", "redis_url"}:
+            raise PlanError("give the address of your deployment too, with --target or --config")
+        else:
+            plan = dataclasses.replace(plan, stream=Stream(name=stream or plan.stream).name)
+        _check(plan, needs_database=bool(transactions))
+        html = _writable(html or Path(f"loadtest-{plan.run_id}.html"))
+        result = _run(plan, html, json)
+    except UnreachableError as error:
+        _fail(str(error), Exit.UNREACHABLE)
+    except EntryError as error:
+        _fail(
+            f"not all players could join ({error}). The servers are full or overloaded: look at their limit"
+            " 'connections' and their ulimit -n. Or raise --patience.",
+            Exit.USAGE,
+        )
+    except (PlanError, EmbeddedServiceError) as error:
+        _fail(str(error), Exit.USAGE)
+    except KeyboardInterrupt:
+        _fail("interrupted, so there is no verdict", _INTERRUPTED)
+    if result.interrupted and not any(result.flaws.values()):
+        raise typer.Exit(_INTERRUPTED)
+    raise typer.Exit(Exit.OK if result.exact else Exit.FAILED)
+
+
+def _aimed(
+    plan: Plan, options: Options, file: Mapping[str, Any], keys: dict[str, str], targets: list[str], stream: str | None
+) -> Plan:
+    """The plan for the user's own deployment."""
+    if plan.private != Private():
+        raise PlanError(
+            "--fault, --servers, --db and --durable are for a private deployment: leave out --target and --config."
+            " This command never breaks yours, but you can do that while it runs."
+        )
+    settings = load_settings(file, {name: getattr(options.settings, name) for name in options.given} | keys)
+    if file.get("streams"):
+        config = load_config({**file, **server_variables(os.environ)}, {})
+        targets, stream = targets or [address_of(config)], stream_of(config, stream)
+    elif not targets:
+        raise PlanError("the file has no [streams.NAME], so give the server with --target and its stream with --stream")
+    return dataclasses.replace(
+        plan, targets=tuple(map(socket_url, targets)), stream=Stream(name=stream or plan.stream).name,
+        secret=secret_of(settings), claims=claims_of(settings), api_key=settings.api_key.strip(),
+        settings=settings if settings.database_url else None,
+    )  # fmt: skip
+
+
+def _check(plan: Plan, *, needs_database: bool) -> None:
+    for name in ("rate", "drops", "transactions", "seconds", "patience"):
+        if not math.isfinite(getattr(plan, name)):
+            raise PlanError(f"--{name} must be a number")
+    has_database = plan.settings is not None or not plan.targets
+    if plan.publishers > plan.players:
+        raise PlanError("--publishers must not exceed --players, because publishers are players too")
+    if needs_database and not has_database:
+        raise PlanError("--transactions needs the database of the target: set ZZOL_DATABASE_URL, or use --config")
+    if not plan.publishers and not (plan.transactions and has_database):
+        raise PlanError("there is nothing to send: --publishers 0 needs a database and --transactions")
+    if plan.api and not plan.api_key:
+        raise PlanError("--api needs its key: set ZZOL_API_KEY, or use --config")
+    for fault in plan.private.faults:
+        if fault.at >= plan.seconds:
+            raise PlanError(f"the fault {fault} would come after the load, which lasts {plan.seconds:g} --seconds")
+
+
+def _writable(path: Path) -> Path:
+    """Find that out before the run, not after it."""
+    existed = os.path.lexists(path)
+    try:
+        path.open("a").close()
+    except OSError as error:
+        raise PlanError(f"cannot write the report to {path}: {error.strerror}. Choose a file with --html.") from None
+    if not existed:
+        path.unlink()
+    return path
+
+
+def _run(plan: Plan, html: Path, json: bool) -> Result:
+    try:
+        from zzol_relay.loadtest.page import render
+        from zzol_relay.loadtest.session import run
+        from zzol_relay.loadtest.terminal import Progress, print_result
+    except ModuleNotFoundError as error:
+        raise ConfigurationError(
+            f"the load test needs {error.name}: install zzol-relay with its extra [loadtest]"
+        ) from None
+    with Progress() as progress:
+        result = run(plan, progress)
+    print_result(result, stderr=json)
+    if json:
+        print_json(result.as_json())
+    html.write_text(render(result), encoding="utf-8")
+    print(f"Report: {html}", file=sys.stderr if json else sys.stdout)
+    return result
+
+
+def _fail(text: str, code: int) -> NoReturn:
+    print(f"zzol-relay: {text}", file=sys.stderr)
+    raise typer.Exit(code)

@@ -1,0 +1,1 @@
+"""What a load test does in the database: ``calls`` records events, and ``backlog`` finds those that still wait."""

@@ -1,0 +1,117 @@
+"""A private deployment: a database, a Redis, and processes of ``zzol-relay serve``."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+import secrets
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import IO, NamedTuple
+
+import orjson
+
+from zzol_relay.embedded import RedisServer, Server, start_database
+from zzol_relay.embedded.process import HOST, ChildProcess, tail
+from zzol_relay.loadtest.errors import PlanError
+from zzol_relay.loadtest.faults import DURABLE, Targets
+from zzol_relay.loadtest.plan import SOCKET_PATH, Plan
+from zzol_relay.server import schema
+from zzol_relay.server.config import load_config
+from zzol_relay.settings import ENV_PREFIX, Settings
+
+__all__ = ["Deployment", "private_deployment"]
+
+
+class _Serve(Server):
+    name = "server"
+
+    def __init__(self, config: str) -> None:
+        super().__init__()
+        self.busy = threading.Lock()
+        self._config = config
+
+    def _prepare(self) -> list[str]:
+        file = self.directory / "relay.toml"
+        file.write_text(f"port = {self.port}\n{self._config}", encoding="utf-8")
+        return [sys.executable, "-P", "-m", "zzol_relay", "serve", "--config", str(file)]
+
+    def _run(self, argv: list[str], log: IO[bytes]) -> ChildProcess:
+        # The user's variables would override the file, and lead to the user's own database and Redis.
+        env = {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)}
+        watchdog = self._resources.watchdog
+        return ChildProcess(argv, watchdog=watchdog, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def _answers(self) -> bool:
+        with contextlib.suppress(OSError), socket.create_connection((HOST, self.port), 1.0):
+            return True
+        return False
+
+    def _save(self) -> None:
+        """It has no data."""
+
+    def _delete_data(self) -> None:
+        """It has no data."""
+
+
+class Deployment(NamedTuple):
+    """``plan`` leads to it."""
+
+    plan: Plan
+    description: str
+    targets: Targets
+    servers: Sequence[Server]
+
+    def crashes(self) -> list[str]:
+        """The servers that have ended by themselves, each with the end of its log."""
+        return [f"A server has ended. Its log ends:\n{tail(each.log)}" for each in self.servers if not each.running]
+
+
+@contextlib.contextmanager
+def private_deployment(plan: Plan) -> Iterator[Deployment]:
+    """Start it. Raises ``EmbeddedServiceError`` if a program is missing, and ``PlanError``."""
+    private = plan.private
+    stream = {"publish": "user", "durable": private.durable}
+    config = load_config({"streams": {plan.stream: stream}}, {})
+    with contextlib.ExitStack() as exits:
+        redis = exits.enter_context(RedisServer(config=DURABLE))
+        database = exits.enter_context(start_database(private.database))
+        count = private.servers or (2 if database.server else 1)
+        if database.server is None and (count > 1 or any("mysql" in fault.kind for fault in private.faults)):
+            raise PlanError(f"several servers and mysql-restart need MariaDB or MySQL; this is {database.description}")
+        settings = Settings(database_url=database.url, redis_url=redis.url, token_key=secrets.token_hex(32))
+        schema.install(settings, config)
+        tables = {
+            "": {name: getattr(settings, name) for name in ("database_url", "redis_url", "token_key")},
+            f'[streams."{plan.stream}"]': stream,
+            # The limits for one client must not cut the plan down. The protection from overload stays as it is.
+            "[limits]": {
+                "connections": max(10_000, 2 * plan.clients),
+                "room_connections": max(2_000, 2 * plan.players),
+                "messages_per_second": max(20.0, 2 * plan.rate),
+                "frames_per_second": max(200.0, 4 * plan.rate),
+            },
+        }
+        text = "".join(
+            f"{title}\n" + "".join(f"{name} = {orjson.dumps(value).decode()}\n" for name, value in table.items())
+            for title, table in tables.items()
+        )
+        servers = [_Serve(text) for _ in range(count)]
+        for server in servers:
+            exits.callback(server.stop)
+            # Nobody needs them to drain.
+            exits.callback(server.kill)
+        with ThreadPoolExecutor(count) as pool:
+            list(pool.map(_Serve.start, servers))
+        urls = tuple(f"ws://{HOST}:{server.port}{SOCKET_PATH}" for server in servers)
+        yield Deployment(
+            dataclasses.replace(plan, targets=urls, secret=settings.token_key, claims={}, settings=settings),
+            f"{count} private server{'s' * (count > 1)}, {database.description}, Redis {redis.version}",
+            Targets(redis, database.server, servers, flush=lambda: redis._ask(["FLUSHALL"], timeout=30.0)),
+            servers,
+        )

@@ -1,0 +1,134 @@
+"""Before the load, one tap and one recorded event go to a player of each target. If that fails, it says why."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import time
+from collections.abc import Sequence
+
+from zzol_relay.hub.codes import CloseCode, ErrorCode
+from zzol_relay.loadtest.errors import EntryError, PlanError, UnreachableError
+from zzol_relay.loadtest.meter import Meter
+from zzol_relay.loadtest.plan import SOCKET_PATH, Plan, shown
+from zzol_relay.loadtest.player import ALTERED, Player, Trouble, api_of
+from zzol_relay.loadtest.recorder import Recorder
+
+__all__ = ["first_try"]
+
+_MAY_NOT_PUBLISH = (ErrorCode.PERMISSION_DENIED, ErrorCode.METHOD_NOT_FOUND, ErrorCode.NOT_AVAILABLE)
+_TRY_AGAIN = (ErrorCode.INTERNAL, ErrorCode.TOO_MANY_REQUESTS, 429, 503)
+_KEY = "ZZOL_TOKEN_KEY, --token-key or --config"
+
+
+class _ForbiddenError(PlanError):
+    pass
+
+
+def first_try(plan: Plan, recorder: Recorder | None) -> tuple[Plan, list[str]]:
+    """The plan as the target allows it, and what it has changed. Raises ``PlanError``."""
+    try:
+        asyncio.run(_try(plan, recorder))
+    except _ForbiddenError as error:
+        forbidden = f"Players may not publish in the stream {plan.stream!r} ({error})"
+    else:
+        return plan, []
+    if plan.api_key and (first := shown(plan.targets[0])).endswith(SOCKET_PATH):
+        plan = dataclasses.replace(plan, api=f"http{first.removeprefix('ws').removesuffix(SOCKET_PATH)}/api")
+        note = f"{forbidden}, so the taps go through the HTTP API at {plan.api}."
+    elif recorder:
+        # The seat of the recorded events follows from the number of publishers.
+        plan = dataclasses.replace(plan, publishers=0)
+        note = f"{forbidden}, so they only listen to recorded events. With ZZOL_API_KEY, taps go through the HTTP API."
+    else:
+        raise PlanError(
+            f'{forbidden}. Choose a --stream that has publish = "user", or set ZZOL_API_KEY to tap through the HTTP'
+            " API, or set ZZOL_DATABASE_URL to send only recorded events."
+        )
+    asyncio.run(_try(plan, recorder))
+    return plan, [note]
+
+
+async def _try(plan: Plan, recorder: Recorder | None) -> None:
+    meter, api, room = Meter(), api_of(plan), plan.rooms
+    players = [Player(plan, room, seat, meter, api) for seat in range(len(plan.targets))]
+    try:
+        for player in players:
+            try:
+                await player.enter(gives_up=lambda trouble: trouble.code not in _TRY_AGAIN)
+            except EntryError:
+                raise _why_not_in(plan, player) from None
+        if plan.publishers:
+            await _tap(plan, players[0])
+            cause = "Your publish callback must pass it on, and all targets must belong to one deployment."
+            await _arrives(plan, players, meter, 0, "A tap was acknowledged", cause)
+        if recorder:
+            recorder.record(plan.channel(room), plan.message(plan.publishers, 0, time.monotonic()))
+            cause = (
+                "Check that a worker runs, that the stream is not paused, and that the database, table_prefix and"
+                " key_prefix are those of the target. --transactions 0 leaves the database out."
+            )
+            await _arrives(plan, players, meter, plan.publishers, "A recorded event was committed", cause)
+    finally:
+        await asyncio.gather(*(player.leave() for player in players))
+        if api:
+            await api.close()
+        # The SDK closes its connections in tasks of its own.
+        if closing := asyncio.all_tasks() - {asyncio.current_task()}:
+            await asyncio.wait(closing, timeout=2.0)
+
+
+async def _tap(plan: Plan, player: Player) -> None:
+    deadline = time.monotonic() + plan.patience
+    while trouble := await player.tap():
+        if trouble.code in _TRY_AGAIN and time.monotonic() < deadline:
+            await asyncio.sleep(0.2)
+        elif not plan.api and trouble.code in _MAY_NOT_PUBLISH:
+            raise _ForbiddenError(str(trouble))
+        elif plan.api and trouble.code == 401:
+            raise PlanError(f"The HTTP API at {shown(plan.api)} refuses the key. Check ZZOL_API_KEY or --api-key.")
+        elif plan.api and trouble.code in (0, 200, 403, 404, 405):
+            raise PlanError(f"There is no HTTP API at {shown(plan.api)} ({trouble}). Give its address with --api.")
+        elif trouble.code in (*_TRY_AGAIN, 0):
+            raise UnreachableError(f"The server takes no taps ({trouble}). Look at 'zzol-relay status' and its log.")
+        else:
+            raise PlanError(
+                f"The server refuses a tap ({trouble}). Check --size, and what your publish callback accepts."
+                " --publishers 0 sends only recorded events."
+            )
+
+
+async def _arrives(plan: Plan, players: Sequence[Player], meter: Meter, seat: int, what: str, cause: str) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(plan.patience):
+            while not (all(player.heard[seat].numbers for player in players) or meter.errors[ALTERED]):
+                await asyncio.sleep(0.01)
+    if waiting := [player for player in players if not player.heard[seat].numbers]:
+        if meter.errors[ALTERED]:
+            raise PlanError(f"{what}, but players got other data. Your publish and render must pass it on unchanged.")
+        raise PlanError(f"{what}, but did not reach {shown(waiting[0].target)} within {plan.patience:g} s. {cause}")
+
+
+def _why_not_in(plan: Plan, player: Player) -> PlanError:
+    trouble, target = player.trouble or Trouble("no answer"), shown(player.target)
+    match trouble.code:
+        case CloseCode.INVALID_TOKEN | ErrorCode.PERMISSION_DENIED if not plan.secret:
+            advice = f"It needs tokens: give its key with {_KEY}."
+        case CloseCode.INVALID_TOKEN:
+            advice = f"The key is not the server's: check {_KEY}, and also token_audience and token_issuer."
+        case ErrorCode.TOKEN_EXPIRED:
+            advice = "The clock of this machine is far behind that of the server."
+        case ErrorCode.UNKNOWN_CHANNEL:
+            advice = f"It has no stream {plan.stream!r}: name one of its streams with --stream."
+        case ErrorCode.PERMISSION_DENIED:
+            advice = f"Let tokens subscribe to channels such as {plan.channel(0)}, or choose another --stream."
+        case code if code in _TRY_AGAIN or code in (502, 504):
+            return UnreachableError(f"{target} lets no player in ({trouble}). It is full, overloaded or not ready.")
+        case 0:
+            return UnreachableError(f"{target} does not answer ({trouble}). Start the server, or check --target.")
+        case code if 200 <= code < 500 and "HTTP" in str(trouble):
+            advice = f"Check the path in --target; that of 'zzol-relay serve' is {SOCKET_PATH}."
+        case _:
+            advice = "Check --target, --stream and the key, and look at the server's log."
+    return PlanError(f"{target} lets no player in ({trouble}). {advice}")

@@ -1,0 +1,62 @@
+"""Counts and latencies, in a form that can be added up and does not grow with the number of messages."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections import Counter, defaultdict
+
+__all__ = ["Latencies", "Meter"]
+
+_STEPS = 100
+"""For each factor of e, so a latency is exact to half a percent."""
+_MOST_ERRORS = 100
+"""Further texts of errors are counted together."""
+
+
+class Latencies(Counter[int]):
+    """A histogram."""
+
+    def add(self, seconds: float) -> None:
+        self[round(_STEPS * math.log(max(seconds * 1000, 0.001)))] += 1
+
+    def percentile(self, share: float) -> float:
+        """The milliseconds that ``share`` (0 to 1) of the samples do not exceed. There must be one."""
+        left = min(self.total() - 1, int(self.total() * share))
+        for step in sorted(self):
+            left -= self[step]
+            if left < 0:
+                return math.exp(step / _STEPS)
+        raise ValueError("there are no samples")
+
+
+@dataclasses.dataclass(slots=True)
+class Meter:
+    """What has happened in some time."""
+
+    counts: Counter[str] = dataclasses.field(default_factory=Counter)
+    took: defaultdict[str, Latencies] = dataclasses.field(default_factory=lambda: defaultdict(Latencies))
+    errors: Counter[str] = dataclasses.field(default_factory=Counter)
+
+    def note_error(self, text: str, count: int = 1) -> None:
+        # The text may come from the server. Control characters must not reach the terminal.
+        text = "".join(char if char.isprintable() else " " for char in text[:200])
+        self.errors[text if text in self.errors or len(self.errors) < _MOST_ERRORS else "other errors"] += count
+
+    def add(self, other: Meter) -> None:
+        self.counts.update(other.counts)
+        for way, latencies in other.took.items():
+            self.took[way].update(latencies)
+        for text, count in other.errors.items():
+            self.note_error(text, count)
+
+    def take(self) -> Meter:
+        """What it has so far. It begins again."""
+        taken, new = Meter(self.counts, self.took, self.errors), Meter()
+        self.counts, self.took, self.errors = new.counts, new.took, new.errors
+        return taken
+
+    def percentile(self, way: str, share: float) -> float | None:
+        """In milliseconds. None without samples."""
+        latencies = self.took.get(way)
+        return round(latencies.percentile(share), 2) if latencies else None

@@ -1,0 +1,67 @@
+"""The result as one HTML file, which needs nothing else."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Callable
+from datetime import datetime
+
+from jinja2 import Environment, FileSystemLoader
+
+from zzol_relay.loadtest.charts import TEMPLATES, distribution_chart, linear_chart, log_chart
+from zzol_relay.loadtest.machine import machine_line
+from zzol_relay.loadtest.meter import Meter
+from zzol_relay.loadtest.result import FLAWS, WAYS, Result
+from zzol_relay.version import __version__
+
+__all__ = ["render"]
+
+_PAGES = Environment(loader=FileSystemLoader(TEMPLATES), autoescape=True, trim_blocks=True, lstrip_blocks=True)
+_MOST_POINTS = 300
+
+
+def render(result: Result) -> str:
+    seconds = result.whole_seconds
+    step = max(1, -(-seconds // _MOST_POINTS))
+    spans = [range(first, min(seconds, first + step)) for first in range(0, seconds, step)]
+    meters = [Meter() for _ in spans]
+    for meter, span in zip(meters, spans, strict=True):
+        for second in span:
+            meter.add(result.timeline[second])
+
+    def over_time(value: Callable[[Meter, range], float | None]) -> list[tuple[float, float | None]]:
+        """Each value lasts for its time, so that a single one can be seen too."""
+        values = [(span, value(meter, span)) for meter, span in zip(meters, spans, strict=True)]
+        return [(float(x), y) for span, y in values for x in (span.start, span.stop)]
+
+    def latency(way: str, share: float) -> list[tuple[float, float | None]]:
+        return over_time(lambda meter, _: meter.percentile(way, share))
+
+    def rates(**names: str) -> dict[str, list[tuple[float, float | None]]]:
+        def of(name: str) -> list[tuple[float, float | None]]:
+            return over_time(lambda meter, span: meter.counts[name] / len(span))
+
+        return {label: of(name) for name, label in names.items() if result.total.counts[name]}
+
+    marks = [moment for _, at, over in result.faults for moment in (at, over)]
+    took = result.total.took
+    latencies = {f"{way} p{p}": latency(way, p / 100) for way in ("tap", "recorded") for p in (50, 99)}
+    ways = {way: took[way].percentile for way in ("tap", "recorded", "commit", "join", "return") if took.get(way)}
+    inputs = rates(acknowledged="taps", refused="refused", uncertain="uncertain", committed="commits", failed="failed")
+    cpu = over_time(
+        lambda _, span: max(100 * statistics.fmean(of[span.start : span.stop]) for of in result.cpu.values())
+    )
+    return _PAGES.get_template("loadtest.html").render(
+        result=result,
+        ways=WAYS,
+        flaws=FLAWS,
+        footer=f"{datetime.now().astimezone():%Y-%m-%d %H:%M %Z} · zzol-relay {__version__} · {machine_line()}",
+        plots=[
+            ("Latency in each second, ms", log_chart(latencies, marks)),
+            ("Latency as a distribution, ms", distribution_chart(ways)),
+            ("Sent in each second", linear_chart(inputs, marks)),
+            ("Delivered in each second", linear_chart(rates(delivered="deliveries"), marks)),
+            ("Players in their rooms", linear_chart(rates(inside="players"), marks)),
+            ("The load generator, % of a core", linear_chart({"busiest process": cpu}, marks)),
+        ],
+    )

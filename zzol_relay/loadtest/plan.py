@@ -1,0 +1,107 @@
+"""What a load test does."""
+
+from __future__ import annotations
+
+import dataclasses
+import secrets
+import time
+from collections.abc import Mapping
+from typing import Literal
+from urllib.parse import urlsplit
+
+import jwt
+
+from zzol_relay.loadtest.errors import PlanError
+from zzol_relay.loadtest.faults import Fault
+from zzol_relay.settings import Settings
+
+__all__ = ["SOCKET_PATH", "Plan", "Private", "shown", "socket_url"]
+
+SOCKET_PATH = "/connection/websocket"
+
+_SCHEMES = {"ws": "ws", "wss": "wss", "http": "ws", "https": "wss"}
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Private:
+    """What a run without targets starts. Without ``database``, it takes the first one that is installed."""
+
+    servers: int | None = None
+    database: Literal["mariadb", "mysql", "sqlite"] | None = None
+    durable: bool = False
+    faults: tuple[Fault, ...] = ()
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """The options of the command; its help explains them. ``players`` and ``publishers`` are those of one room."""
+
+    targets: tuple[str, ...] = ()
+    private: Private = Private()
+    stream: str = "room"
+    rooms: int
+    players: int
+    publishers: int
+    rate: float
+    size: int
+    seconds: float
+    drops: float
+    publishers_drop: bool = True
+    transactions: float = 0.0
+    patience: float
+    protobuf: bool = False
+    processes: int = 1
+    api: str = dataclasses.field(default="", repr=False)
+    api_key: str = dataclasses.field(default="", repr=False)
+    secret: str = dataclasses.field(default="", repr=False)
+    claims: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    """Each token has them."""
+    settings: Settings | None = None
+    """They name the database of the transactions."""
+    run_id: str = dataclasses.field(default_factory=lambda: secrets.token_hex(3))
+
+    @property
+    def clients(self) -> int:
+        return self.rooms * self.players
+
+    @property
+    def prefix(self) -> str:
+        """The beginning of its channels. Neither real users nor other runs use them."""
+        return f"{self.stream}:load-{self.run_id}-"
+
+    def channel(self, room: int) -> str:
+        return f"{self.prefix}{room}"
+
+    def user(self, room: int, seat: int) -> str:
+        return f"load-{self.run_id}-{room}-{seat}"
+
+    def message(self, seat: int, number: int, sent: float) -> dict[str, object]:
+        """The data of a tap. Recorded events have the seat after the last publisher."""
+        return {"seat": seat, "number": number, "sent": sent, "pad": "x" * (self.size - 55)}
+
+    def token(self, **claims: str) -> str:
+        """A token in Centrifugo's format that outlasts the run. Empty without a secret."""
+        expires = int(time.time() + self.seconds) + 3600
+        # HMAC fills a short key up with zeros anyway. PyJWT would warn about it.
+        key = self.secret.encode().ljust(64, b"\0")
+        return self.secret and jwt.encode({**self.claims, **claims, "exp": expires}, key)
+
+
+def socket_url(address: str) -> str:
+    """The WebSocket URL of a server. An address without a path gets that of ``serve``. Raises ``PlanError``."""
+    address = address.strip()
+    try:
+        parts = urlsplit(address if "://" in address else f"ws://{address}")
+        if parts.scheme in _SCHEMES and parts.hostname and parts.port != 0:
+            has_path = parts.path not in ("", "/") or (parts.path and parts.scheme.startswith("ws"))
+            path = parts.path if has_path else SOCKET_PATH
+            return parts._replace(scheme=_SCHEMES[parts.scheme], path=path, fragment="").geturl()
+    except ValueError:
+        pass
+    raise PlanError(f"--target is not the address of a server; write it like ws://127.0.0.1:8000{SOCKET_PATH}")
+
+
+def shown(url: str) -> str:
+    """The URL without its login and its query, which may hold secrets."""
+    parts = urlsplit(url)
+    return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"

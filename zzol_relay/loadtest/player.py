@@ -1,0 +1,236 @@
+"""A player in a room. It uses the official Python SDK, and logs what it sends and gets."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import time
+from collections.abc import Callable
+from typing import Any
+
+import centrifuge
+import orjson
+
+from zzol_relay.http_client import Endpoint, NoAnswerError
+from zzol_relay.hub.codes import ErrorCode
+from zzol_relay.loadtest.errors import EntryError
+from zzol_relay.loadtest.meter import Meter
+from zzol_relay.loadtest.plan import Plan
+from zzol_relay.loadtest.tally import Heard, Sent
+
+__all__ = ["ALTERED", "API_CONNECTIONS", "Player", "Trouble", "api_of"]
+
+API_CONNECTIONS = 50
+ALTERED = "a publication is not what was published"
+
+_TIMEOUT = 10.0
+
+
+class Trouble(Exception):  # noqa: N818
+    """What a player was told. ``code`` is a number of the protocol or an HTTP status, or 0 if there was no answer."""
+
+    def __init__(self, text: str, code: int = 0, *, refused: bool = False) -> None:
+        super().__init__(text)
+        self.code = code
+        self.refused = refused
+        """The command certainly had no effect."""
+
+
+def api_of(plan: Plan) -> Endpoint | None:
+    """Where the players of one process send their taps, if not to their WebSockets."""
+    url = f"{plan.api.rstrip('/')}/publish"
+    return Endpoint("--api", url, timeout=_TIMEOUT, connections=API_CONNECTIONS) if plan.api else None
+
+
+def _trouble(what: str, error: BaseException) -> Trouble:
+    if isinstance(error, centrifuge.ReplyError):
+        refused = error.temporary or error.code != ErrorCode.INTERNAL
+        return Trouble(f"{what}: {error.code} {error.message}", error.code, refused=refused)
+    status = getattr(getattr(error, "response", None), "status_code", 0)
+    if isinstance(error, centrifuge.ClientDisconnectedError | centrifuge.OperationTimeoutError):
+        # Their texts have the number of the command.
+        lost = isinstance(error, centrifuge.ClientDisconnectedError)
+        return Trouble(f"{what}: {'the connection ended before the answer' if lost else 'no answer in time'}")
+    if isinstance(error, ConnectionRefusedError):
+        return Trouble(f"{what}: connection refused")
+    return Trouble(f"{what}: {str(error) or type(error).__name__}", status)
+
+
+class _ConnectionEvents(centrifuge.ClientEventHandler):
+    def __init__(self, note: Callable[[Trouble, bool], None]) -> None:
+        self._note = note
+
+    async def on_error(self, ctx: centrifuge.ErrorContext) -> None:
+        self._note(_trouble("connect", ctx.error), False)
+
+    async def on_disconnected(self, ctx: centrifuge.DisconnectedContext) -> None:
+        if ctx.code:
+            self._note(Trouble(f"disconnected: {ctx.code} {ctx.reason}", ctx.code), True)
+
+
+class Player(centrifuge.SubscriptionEventHandler):
+    """The player on one ``seat`` of a room. Those on the first seats also tap."""
+
+    def __init__(self, plan: Plan, room: int, seat: int, meter: Meter, api: Endpoint | None) -> None:
+        self.sent = Sent()
+        self.heard = [Heard() for _ in range(plan.publishers + 1)]
+        """From each publisher, and then from the transactions."""
+        self.inside = asyncio.Event()
+        self.durable = False
+        self.trouble: Trouble | None = None
+        """The last one of its connection or subscription."""
+        self.sent_away = False
+        self.target = plan.targets[(room + seat) % len(plan.targets)]
+        self._plan, self._seat, self._channel, self._meter, self._api = plan, seat, plan.channel(room), meter, api
+        self._news = asyncio.Event()
+        self._came_at = self._knocked_at = 0.0
+        self._has_left = False
+        user = plan.user(room, seat)
+        self._client = centrifuge.Client(
+            self.target, _ConnectionEvents(self._note), plan.token(sub=user), use_protobuf=plan.protobuf,
+            timeout=_TIMEOUT, max_reconnect_delay=2.0, proxy=None, name="zzol-relay loadtest",
+        )  # fmt: skip
+        self._subscription = self._client.new_subscription(
+            self._channel, self, plan.token(sub=user, channel=self._channel), max_resubscribe_delay=2.0
+        )
+
+    async def enter(self, gives_up: Callable[[Trouble], bool] = lambda trouble: False) -> None:
+        """Connect and subscribe. Raises ``EntryError``."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._plan.patience):
+                await self._subscription.subscribe()
+                await self._connect()
+                while not (self.inside.is_set() or self.sent_away or (self.trouble and gives_up(self.trouble))):
+                    self._news.clear()
+                    await self._news.wait()
+        if not self.inside.is_set():
+            raise EntryError(str(self.trouble or "no answer"))
+
+    async def leave(self) -> None:
+        self._has_left = True
+        await self._client.disconnect()
+
+    async def come_back(self) -> None:
+        """Connect again, if it has left by its own will."""
+        if self._has_left:
+            self._has_left = False
+            await self._connect()
+
+    async def play(self, end: float) -> None:
+        """Tap, and leave and come back now and then, until the time is over."""
+        taps = self._seat < self._plan.publishers
+        async with asyncio.TaskGroup() as tasks:
+            if taps:
+                tasks.create_task(self._tap_until(end))
+            if self._plan.drops and (self._plan.publishers_drop or not taps):
+                tasks.create_task(self._drop_until(end))
+
+    async def tap(self) -> Trouble | None:
+        """Send the next tap, and wait for its answer."""
+        now = time.monotonic()
+        number = self.sent.begin(now)
+        self._meter.counts["sent"] += 1
+        try:
+            await self._send(self._plan.message(self._seat, number, now))
+        except Trouble as trouble:
+            self._meter.note_error(str(trouble))
+            self._meter.counts["refused" if trouble.refused else "uncertain"] += 1
+            if trouble.refused:
+                self.sent.refused.append(number)
+            return trouble
+        self.sent.acknowledged.append(number)
+        self._meter.counts["acknowledged"] += 1
+        return None
+
+    async def _connect(self) -> None:
+        self._knocked_at = time.monotonic()
+        await self._client.connect()
+
+    async def _drop_until(self, end: float) -> None:
+        while time.monotonic() + (pause := random.expovariate(self._plan.drops / 60)) < end:
+            await asyncio.sleep(pause)
+            if self.inside.is_set():
+                await self.leave()
+                await asyncio.sleep(random.uniform(0.1, 0.5))
+                await self.come_back()
+
+    async def _tap_until(self, end: float) -> None:
+        """Each tap waits for the answer to the one before, so that their order is defined."""
+        pause = 1 / self._plan.rate
+        due = time.monotonic() + random.random() * pause
+        while due < end:
+            await asyncio.sleep(due - time.monotonic())
+            if self._api or self.inside.is_set():
+                await self.tap()
+            due += pause
+            if (now := time.monotonic()) > due + pause:
+                skipped = int((min(now, end) - due) / pause)
+                self._meter.counts["held_back"] += max(0, skipped)
+                due += int((now - due) / pause) * pause
+
+    async def _send(self, data: Any) -> None:
+        if self._api is None:
+            try:
+                await self._subscription.publish(orjson.dumps(data) if self._plan.protobuf else data)
+            except (centrifuge.CentrifugeError, OSError) as error:
+                raise _trouble("publish", error) from None
+            return
+        body = orjson.dumps({"channel": self._channel, "data": data})
+        try:
+            answer = await self._api.post(body, {"X-API-Key": self._plan.api_key})
+        except NoAnswerError as error:
+            raise Trouble(f"publish: {error}", refused=not error.sent) from None
+        if answer.status != 200:
+            raise Trouble(f"publish: HTTP {answer.status}", answer.status, refused=answer.status < 500)
+        try:
+            if not (refusal := orjson.loads(answer.body).get("error")):
+                return
+            code, message = int(refusal["code"]), refusal["message"]
+        except (AttributeError, LookupError, TypeError, ValueError):
+            raise Trouble("publish: the answer is not one of the HTTP API", answer.status) from None
+        raise Trouble(f"publish: {code} {message}", code, refused=code != ErrorCode.INTERNAL)
+
+    def _note(self, trouble: Trouble, for_good: bool) -> None:
+        self._meter.note_error(str(trouble))
+        self.trouble = trouble
+        if for_good:
+            self.sent_away = True
+            self.inside.clear()
+        self._news.set()
+
+    async def on_publication(self, ctx: centrifuge.PublicationContext) -> None:
+        now = time.monotonic()
+        try:
+            data = orjson.loads(ctx.pub.data) if self._plan.protobuf else ctx.pub.data
+            seat, sent = data["seat"], data["sent"]
+            way = "missed" if sent < self._came_at else "tap" if seat < self._plan.publishers else "recorded"
+            self.heard[seat].add(data["number"])
+        except (LookupError, OverflowError, TypeError, ValueError):
+            self._meter.note_error(ALTERED)
+        else:
+            self._meter.took[way].add(now - sent)
+            self._meter.counts["delivered"] += 1
+
+    async def on_subscribed(self, ctx: centrifuge.SubscribedContext) -> None:
+        now, is_back = time.monotonic(), bool(self._came_at)
+        self.durable = ctx.stream_position is not None and ctx.stream_position.epoch.startswith("db-")
+        self._meter.took["return" if is_back else "join"].add(now - self._knocked_at)
+        if is_back:
+            self._meter.counts["recovered" if ctx.recovered else "not_recovered"] += 1
+            # A durable stream recovers no tap, and owes every recorded event whatever it says.
+            for heard in self.heard[:-1] if self.durable else () if ctx.recovered else self.heard:
+                heard.begin_again("live_only" if self.durable else "announced", now)
+        self._came_at = now
+        self.inside.set()
+        self._news.set()
+
+    async def on_subscribing(self, ctx: centrifuge.SubscribingContext) -> None:
+        self._knocked_at = time.monotonic()
+        self.inside.clear()
+
+    async def on_unsubscribed(self, ctx: centrifuge.UnsubscribedContext) -> None:
+        self._note(Trouble(f"unsubscribed: {ctx.code} {ctx.reason}", ctx.code), True)
+
+    async def on_error(self, ctx: centrifuge.SubscriptionErrorContext) -> None:
+        self._note(_trouble("subscribe", ctx.error), False)

@@ -1,0 +1,156 @@
+"""Transactions that record events in the rooms of the players, as a backend does.
+
+It never talks to Redis, and declares no stream. A relay that started here with another retention, or with another
+Redis, would change the deployment for its real users.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import threading
+import time
+from collections.abc import Mapping
+from typing import Self
+
+import msgspec
+import orjson
+from sqlalchemy.exc import SQLAlchemyError
+
+from zzol_relay.app import Relay
+from zzol_relay.core.errors import RelayError
+from zzol_relay.database.app.layouts import LayoutStore
+from zzol_relay.database.loadtest.backlog import waiting_events
+from zzol_relay.database.loadtest.calls import RecordCall
+from zzol_relay.database.servers.connection import Database
+from zzol_relay.loadtest.errors import PlanError
+from zzol_relay.loadtest.meter import Meter
+from zzol_relay.loadtest.plan import Plan
+from zzol_relay.loadtest.tally import Sent
+from zzol_relay.operations.formatting import format_error
+from zzol_relay.settings import Settings, Stream
+
+__all__ = ["Recorder"]
+
+_TYPE = "loadtest"
+_THREADS = 8
+_ROLL_BACK_EVERY = 20
+
+
+class _RollBackError(Exception):
+    pass
+
+
+class Recorder:
+    """Each room has one thread, so the order of its events is defined. Raises the errors of the database."""
+
+    def __init__(self, plan: Plan, settings: Settings) -> None:
+        self.sent: Mapping[int, Sent] = {room: Sent() for room in range(plan.rooms)}
+        self.plan = plan
+        self._settings = msgspec.structs.replace(settings, mode="polling", database_pool=_THREADS)
+        self._database = Database(settings.database_url, self._settings)
+        self._call = RecordCall(self._database)
+        self._relay: Relay | None = None
+        self._meter, self._lock = Meter(), threading.Lock()
+        self._stopping = threading.Event()
+        self._threads: list[threading.Thread] = []
+
+    def __enter__(self) -> Self:
+        try:
+            if not self._call.works(self.plan.channel(0)):
+                self._relay = self._relay_without_redis()
+        except BaseException:
+            self._database.engine.dispose()
+            raise
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.stop()
+        for thread in self._threads:
+            thread.join(2.0)
+        if self._relay:
+            self._relay.stop()
+        self._database.engine.dispose()
+
+    @property
+    def uses_procedure(self) -> bool:
+        return self._relay is None
+
+    @property
+    def running(self) -> bool:
+        return any(thread.is_alive() for thread in self._threads)
+
+    def start(self, began: float) -> None:
+        count = min(_THREADS, self.plan.rooms)
+        for number in range(count):
+            self._threads.append(threading.Thread(target=self._run, args=(number, count, began), daemon=True))
+            self._threads[-1].start()
+
+    def stop(self) -> None:
+        """Begin no more transactions."""
+        self._stopping.set()
+
+    def take(self) -> Meter:
+        with self._lock:
+            return self._meter.take()
+
+    def waiting(self) -> dict[str, int]:
+        """How many events of each channel the outbox has still to publish. Empty if the database does not tell."""
+        try:
+            return waiting_events(self._database, self.plan.prefix)
+        except (SQLAlchemyError, RelayError):
+            return {}
+
+    def excuse(self, waiting: Mapping[str, int]) -> None:
+        """Make the last events of these channels uncertain: they are late, but not lost."""
+        for room, sent in self.sent.items():
+            if count := waiting.get(self.plan.channel(room)):
+                del sent.acknowledged[-count:]
+
+    def record(self, channel: str, data: object, *, commit: bool = True) -> None:
+        engine = self._database.engine
+        with contextlib.suppress(_RollBackError), self._relay.begin(engine) if self._relay else engine.begin() as open_:
+            if self._relay:
+                self._relay.record(open_, channel, _TYPE, data)
+            else:
+                self._call(open_, channel, _TYPE, orjson.dumps(data).decode())
+            if not commit:
+                raise _RollBackError
+
+    def _relay_without_redis(self) -> Relay:
+        name, shards = self.plan.stream, LayoutStore(self._database).shards()
+        if name not in shards:
+            raise PlanError(
+                f"the database {self._database.url} knows no stream {name!r} (it has: {', '.join(shards) or 'none'})."
+                " Check --stream, and that this is the database of the target. --transactions 0 leaves it out."
+            )
+        stream = Stream(name=name, shards=shards[name])
+        return Relay(self._settings.database_url, [stream], settings=self._settings, worker=False)
+
+    def _run(self, first: int, step: int, began: float) -> None:
+        plan, pause = self.plan, step / self.plan.transactions
+        due, end = began + first / plan.transactions, began + plan.seconds
+        for count, room in enumerate(itertools.cycle(range(first, plan.rooms, step)), first + 1):
+            if due >= end or self._stopping.wait(max(0.0, due - time.monotonic())):
+                return
+            self._transact(room, commit=count % _ROLL_BACK_EVERY != 0)
+            # No burst after a delay.
+            due = max(due + pause, time.monotonic() - pause)
+
+    def _transact(self, room: int, *, commit: bool) -> None:
+        plan, sent, now = self.plan, self.sent[room], time.monotonic()
+        number = sent.begin(now)
+        if not commit:
+            sent.refused.append(number)
+        try:
+            self.record(plan.channel(room), plan.message(plan.publishers, number, now), commit=commit)
+        except (SQLAlchemyError, RelayError, OSError) as error:
+            with self._lock:
+                self._meter.counts["failed"] += 1
+                self._meter.note_error(f"transaction: {format_error(error)}")
+            return
+        with self._lock:
+            self._meter.counts["committed" if commit else "rolled_back"] += 1
+            if commit:
+                sent.acknowledged.append(number)
+                self._meter.took["commit"].add(time.monotonic() - now)

@@ -1,0 +1,243 @@
+"""The result of a load test, and what it means."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import statistics
+from collections import Counter, defaultdict
+from typing import Any, Literal
+
+from zzol_relay.loadtest.machine import describe_machine
+from zzol_relay.loadtest.meter import Meter
+from zzol_relay.loadtest.plan import Plan, shown
+from zzol_relay.version import __version__
+
+__all__ = ["BUSY", "FLAWS", "WAYS", "Result"]
+
+WAYS = {
+    "tap": "tap, to each player",
+    "recorded": "recorded event, to each player",
+    "commit": "transaction",
+    "join": "connect and join",
+    "return": "come back",
+    "missed": "what a player had missed",
+}
+FLAWS = {
+    "lost": "lost",
+    "duplicated": "duplicated",
+    "out_of_order": "out of order",
+    "invented": "invented",
+    "stuck": "stuck in the outbox",
+    "stranded": "players not back",
+}
+BUSY = 0.7
+"""A process that uses more of a core adds to the latencies."""
+
+_LATE_MS = 25.0
+_SHORTFALL = 0.1
+_SHARES = {"p50": 0.5, "p95": 0.95, "p99": 0.99, "max": 1.0}
+
+
+@dataclasses.dataclass(slots=True)
+class Result:
+    """It fills while the test runs."""
+
+    plan: Plan
+    where: str
+    notes: list[str] = dataclasses.field(default_factory=list)
+    recording: Literal["", "procedure", "library"] = ""
+    seconds: float = 0.0
+    """How long the load has lasted."""
+    interrupted: bool = False
+    durable: bool = False
+    total: Meter = dataclasses.field(default_factory=Meter)
+    timeline: defaultdict[int, Meter] = dataclasses.field(default_factory=lambda: defaultdict(Meter))
+    whole_seconds: int = 0
+    """So many of the timeline are complete."""
+    cpu: defaultdict[int, list[float]] = dataclasses.field(default_factory=lambda: defaultdict(list))
+    """Of each process of the players, in each second."""
+    verdict: Counter[str] = dataclasses.field(default_factory=Counter)
+    examples: list[str] = dataclasses.field(default_factory=list)
+    faults: list[tuple[str, float, float]] = dataclasses.field(default_factory=list)
+    """The kind, and the seconds at which it began and was over."""
+    problems: list[str] = dataclasses.field(default_factory=list)
+    """Of the private deployment."""
+
+    def __post_init__(self) -> None:
+        self.seconds = self.plan.seconds
+
+    def add(self, second: int, meter: Meter) -> None:
+        self.total.add(meter)
+        self.timeline[second].add(meter)
+
+    @property
+    def description(self) -> str:
+        plan = self.plan
+        load = [f"{plan.rooms * plan.publishers * plan.rate:,g} taps"] * bool(plan.publishers)
+        load += [f"{plan.transactions:,g} transactions"] * bool(self.recording)
+        return (
+            f"{plan.clients:,} players in {plan.rooms:,} room{'s' * (plan.rooms > 1)}"
+            f" ({plan.prefix}*), {' and '.join(load)} a second for {round(self.seconds, 1):g} s,"
+            f" on {self.where}."
+        )
+
+    @property
+    def flaws(self) -> dict[str, int]:
+        return {name: self.verdict["inverted" if name == "out_of_order" else name] for name in FLAWS}
+
+    @property
+    def exact(self) -> bool:
+        return self.verdict["expected"] > 0 and not any(self.flaws.values()) and not self.problems
+
+    @property
+    def headline(self) -> str:
+        if flaws := [f"{count:,} {FLAWS[name]}" for name, count in self.flaws.items() if count]:
+            return f"Failed: {', '.join(flaws)}."
+        if self.problems:
+            return "Failed: the private deployment broke."
+        if not self.exact:
+            return "Failed: no tap was acknowledged and no event committed, so nothing was tested."
+        if self.verdict["announced"] or self.verdict["live_only"]:
+            return "Passed: nothing was lost silently, duplicated or out of order."
+        return "Passed: nothing was lost, duplicated or out of order."
+
+    @property
+    def client_cpu(self) -> float:
+        """The share of a core that the busiest process of the players has used under load."""
+        loaded = [each[: math.ceil(self.seconds)] for each in self.cpu.values()]
+        return round(max(map(statistics.fmean, loaded), default=0.0), 2)
+
+    @property
+    def latencies(self) -> dict[str, dict[str, Any]]:
+        return {
+            way: {"count": took.total()} | {name: self.total.percentile(way, share) for name, share in _SHARES.items()}
+            for way in WAYS
+            if (took := self.total.took.get(way))
+        }
+
+    @property
+    def remarks(self) -> list[str]:
+        """What the figures mean, and what to do."""
+        return [
+            *self.problems,
+            *list(dict.fromkeys(self.examples))[:3],
+            *self.notes,
+            *self._on_deliveries(),
+            *self._on_load(),
+        ]
+
+    def _on_deliveries(self) -> list[str]:
+        verdict, counts, remarks = self.verdict, self.total.counts, []
+        if self.interrupted:
+            remarks.append("The run was interrupted. The verdict is about what was sent until then.")
+        if verdict["stuck"]:
+            remarks.append(
+                f"{verdict['stuck']:,} recorded events still wait in the outbox. 'zzol-relay status' says why."
+            )
+        if verdict["stranded"]:
+            remarks.append(
+                f"{verdict['stranded']:,} players were not in their rooms at the end, and lack {verdict['unreached']:,}"
+                " deliveries. The errors say why. If the servers only need more time, raise --patience."
+            )
+        if verdict["lost"] and self.durable and self.plan.publishers:
+            remarks.append("On a durable stream, players are not told if a failure of Redis has taken taps.")
+        if verdict["announced"]:
+            remarks.append(
+                f"Players missed {verdict['announced']:,} deliveries, and were told so (recovered: false). A real"
+                " client then loads its room again. A durable stream would bring the recorded events."
+            )
+        if verdict["live_only"]:
+            remarks.append(
+                f"Players missed {verdict['live_only']:,} taps while they or Redis were away. A durable stream"
+                " recovers only recorded events."
+            )
+        if counts["refused"]:
+            too_fast = any(error.startswith("publish: 111") for error in self.total.errors)
+            why = (
+                "--rate is above the server's limit for one client" if too_fast else "it was overloaded or lacked Redis"
+            )
+            remarks.append(
+                f"The server refused {counts['refused']:,} of {counts['sent']:,} taps: {why}. Their players were told,"
+                " so these are not lost."
+            )
+        return remarks
+
+    def _on_load(self) -> list[str]:
+        plan, counts, remarks = self.plan, self.total.counts, []
+        lag = self.total.percentile("lag", 0.95) or 0.0
+        if self.client_cpu > BUSY:
+            remarks.append(
+                f"The load generator was the bottleneck: a process of the players used {self.client_cpu:.0%} of a"
+                " core, so the latencies are too high. Use more --processes (at most one for each room), or a larger"
+                " machine."
+            )
+        elif lag > _LATE_MS:
+            remarks.append(
+                f"The load generator had to wait for the CPU ({lag:.0f} ms at p95), so the latencies are too high."
+                " Run it on a machine that has nothing else to do."
+            )
+        if counts["held_back"] > _SHORTFALL * counts["sent"]:
+            remarks.append(
+                f"{counts['held_back']:,} taps were left out, because a player waits for the answer to its last one."
+                " So the load was lower than planned."
+            )
+        done, planned = counts["committed"] + counts["rolled_back"], plan.transactions * self.seconds
+        if self.recording and done + 1 < (1 - _SHORTFALL) * planned:
+            remarks.append(f"Only {done:,} of {planned:,.0f} planned transactions were made: the others failed, or the"
+                           " database was too slow.")  # fmt: skip
+        if self.recording == "library":
+            remarks.append(
+                "This database has no zzol_record for the stream, so the recorded events waited for the poller. A"
+                " running Relay sends its own events sooner."
+            )
+        return remarks
+
+    def as_json(self) -> dict[str, Any]:
+        plan, counts = self.plan, self.total.counts
+        return {
+            "exact": self.exact,
+            **self.flaws,
+            **{name: self.verdict[name] for name in ("expected", "announced", "live_only", "unreached")},
+            **{name: counts[name] for name in ("delivered", "recovered", "not_recovered")},
+            "taps": {name: counts[name] for name in ("sent", "acknowledged", "refused", "uncertain", "held_back")},
+            "transactions": {name: counts[name] for name in ("committed", "rolled_back", "failed")},
+            "latency_ms": self.latencies,
+            "faults": [{"kind": kind, "at": round(at, 2), "over": round(over, 2)} for kind, at, over in self.faults],
+            "errors": dict(self.total.errors.most_common(10)),
+            "remarks": self.remarks,
+            "client_cpu": self.client_cpu,
+            "targets": [shown(url) for url in plan.targets],
+            "channels": f"{plan.prefix}*",
+            "rooms": plan.rooms,
+            "players": plan.clients,
+            "seconds": round(self.seconds, 2),
+            "interrupted": self.interrupted,
+            "machine": describe_machine(),
+            "version": __version__,
+        }
+
+    @property
+    def summary(self) -> list[tuple[str, str]]:
+        """The counts, for people."""
+        counts, verdict = self.total.counts, self.verdict
+
+        def line(*parts: tuple[int, str]) -> str:
+            return ", ".join(f"{count:,} {what}" for count, what in parts)
+
+        lines = []
+        if self.plan.publishers:
+            lines.append(("taps", line(*((counts[n], n) for n in ("sent", "acknowledged", "refused", "uncertain")))))
+        if self.recording:
+            rolled_back = counts["rolled_back"], "rolled back on purpose"
+            lines.append(
+                ("transactions", line((counts["committed"], "committed"), rolled_back, (counts["failed"], "failed")))
+            )
+        missed = [(verdict["announced"], "missed and announced"), (verdict["live_only"], "missed and live only")]
+        a_second = round(counts["delivered"] / self.seconds), "a second"
+        return [
+            *lines,
+            ("deliveries", line((verdict["expected"], "expected"), a_second, *(each for each in missed if each[0]))),
+            ("came back", line((counts["recovered"], "recovered"), (counts["not_recovered"], "told to load again"))),
+            ("verdict", line(*((count, FLAWS[name]) for name, count in self.flaws.items()))),
+        ]

@@ -1,0 +1,57 @@
+"""Finds the address, the stream and the key of a deployment in its file and its settings."""
+
+from __future__ import annotations
+
+from zzol_relay.loadtest.errors import PlanError
+from zzol_relay.loadtest.plan import SOCKET_PATH
+from zzol_relay.server.config import Config
+from zzol_relay.settings import Settings
+
+__all__ = ["address_of", "claims_of", "secret_of", "stream_of"]
+
+_ANY_ADDRESS = {"0.0.0.0": "127.0.0.1", "": "127.0.0.1", "::": "::1"}  # noqa: S104
+_OWN_STREAM = '[streams.loadtest] with publish = "user"'
+
+
+def address_of(config: Config) -> str:
+    """Where a server with this file listens."""
+    if not config.port:
+        raise PlanError("the file has port = 0, so give the server's address with --target")
+    host = _ANY_ADDRESS.get(config.host, config.host)
+    return f"ws://{f'[{host}]' if ':' in host else host}:{config.port}{SOCKET_PATH}"
+
+
+def stream_of(config: Config, wanted: str | None) -> str:
+    """The ``wanted`` stream, or the best one whose events do not reach the user's backend."""
+    if wanted is not None:
+        if wanted not in config.streams:
+            raise PlanError(f"--stream: the file has no stream {wanted!r}; it has {', '.join(config.streams)}")
+        return wanted
+    usable = [each for each in config.streams.values() if each.subscribe != "nobody"]
+    quiet = [
+        each for each in usable if not (each.groups or each.record_joins or "backend" in (each.subscribe, each.publish))
+    ]
+    if not usable:
+        raise PlanError(f"players may not subscribe to any stream of the file; add {_OWN_STREAM}")
+    if not quiet:
+        raise PlanError(
+            f"your consumers, webhooks or backend would get the load of each stream of the file. Add {_OWN_STREAM}, or"
+            f" choose one all the same: --stream {usable[0].name}"
+        )
+    return min(quiet, key=lambda each: (each.name != "loadtest", each.publish == "nobody", bool(each.durable))).name
+
+
+def secret_of(settings: Settings) -> str:
+    """A key that can sign tokens. Empty if there is no key."""
+    keys = [key for key in (settings.token_key, settings.second_token_key) if key]
+    secrets = [key for key in keys if "-----BEGIN" not in key]
+    if not secrets and (keys or settings.token_jwks_url):
+        raise PlanError(
+            "the players need tokens, and a public key or a JWKS URL cannot sign any. For the test, give your servers"
+            " a secret as second_token_key ('openssl rand -hex 32' makes one), and give it here too."
+        )
+    return secrets[0] if secrets else ""
+
+
+def claims_of(settings: Settings) -> dict[str, str]:
+    return {name: value for name, value in (("aud", settings.token_audience), ("iss", settings.token_issuer)) if value}

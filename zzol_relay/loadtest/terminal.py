@@ -1,0 +1,80 @@
+"""The progress and the result as text."""
+
+from __future__ import annotations
+
+import math
+import time
+from typing import Self
+
+from rich.console import Console
+from rich.live import Live
+from rich.progress_bar import ProgressBar
+from rich.table import Table
+from rich.text import Text
+
+from zzol_relay.loadtest.machine import machine_line
+from zzol_relay.loadtest.result import WAYS, Result
+from zzol_relay.loadtest.session import Watcher
+
+__all__ = ["Progress", "print_result"]
+
+
+class Progress(Watcher):
+    """On standard error: a bar on a terminal, and otherwise a line every few seconds."""
+
+    def __init__(self) -> None:
+        self._console = Console(stderr=True, highlight=False, markup=False, emoji=False)
+        self._live = Live(console=self._console, transient=True, auto_refresh=False, redirect_stdout=False)
+        self._said_at = time.monotonic()
+
+    def __enter__(self) -> Self:
+        if self._console.is_interactive:
+            self._live.start()
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self._live.stop()
+
+    def say(self, text: str) -> None:
+        self._said_at = time.monotonic()
+        self._console.print(text, soft_wrap=True)
+
+    def joined(self, players: int, of: int) -> None:
+        self._show(players / of, f"{players:,} of {of:,} players have joined", time.monotonic() > self._said_at + 2)
+
+    def second(self, result: Result, number: int) -> None:
+        meter, seconds = result.timeline[number], math.ceil(result.seconds)
+        counts = meter.counts
+        parts = [f"{counts['inside']:,} players", f"{counts['delivered']:,} deliveries/s"]
+        if (p99 := meter.percentile("tap" if result.plan.publishers else "recorded", 0.99)) is not None:
+            parts.append(f"p99 {p99:,.1f} ms")
+        if errors := result.total.errors.total():
+            parts.append(f"{errors:,} errors")
+        if waiting := result.verdict["stuck"]:
+            parts.append(f"{waiting:,} in the outbox")
+        when = f"{number + 1:>{len(str(seconds))}}/{seconds} s" if number < seconds else "waiting for the rest"
+        every = min(10, max(1, seconds // 10))
+        self._show(min(1.0, (number + 1) / seconds), f"{when}: {', '.join(parts)}", (number + 1) % every == 0)
+
+    def _show(self, share: float, text: str, as_line: bool) -> None:
+        if self._live.is_started:
+            row = Table.grid(padding=(0, 1))
+            row.add_row(ProgressBar(1.0, share, width=12), Text(text))
+            self._live.update(row, refresh=True)
+        elif as_line:
+            self.say(text)
+
+
+def print_result(result: Result, *, stderr: bool) -> None:
+    console = Console(stderr=stderr, highlight=False, markup=False, emoji=False, soft_wrap=True)
+    console.print(f"\n{'latency, ms':<31}{'samples':>10}{'p50':>9}{'p95':>9}{'p99':>9}{'max':>9}", style="bold")
+    for way, figures in result.latencies.items():
+        count, *values = figures.values()
+        console.print(f"{WAYS[way]:<31}{count:>10,}" + "".join(f"{value:>9,.1f}" for value in values))
+    console.print()
+    errors = [("errors", f"{count:,} × {text}") for text, count in result.total.errors.most_common(10)]
+    for name, text in (*result.summary, *errors, ("machine", machine_line())):
+        console.print(f"{name:<14}{text}")
+    for remark in result.remarks:
+        console.print(f"\n{remark}", style="yellow")
+    console.print(f"\n{result.headline}", style="bold green" if result.exact else "bold red")
