@@ -102,10 +102,11 @@ def problems(
         return [*map(str, faults), *unknown, *_differences(streams, known, settings)]
 
 
-def check(settings: Settings, running: Iterable[Stream]) -> Check:
+def check(settings: Settings, running: Iterable[Stream], engine: Engine | None = None) -> Check:
     """The line of ``zzol-relay check``. ``running`` are the streams of the processes that run."""
-    running = _following(settings.database_url, settings, running, LayoutStore.shards)
-    with _procedures(settings.database_url, settings) as procedures:
+    source = engine or settings.database_url
+    running = _following(source, settings, running, LayoutStore.shards)
+    with _procedures(source, settings) as procedures:
         known = procedures.streams()
         if not known:
             return Check("procedures", "ok", "not installed; only other languages need them")

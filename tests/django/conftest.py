@@ -10,8 +10,8 @@ import django
 import pytest
 from django.conf import settings
 from django.db import connections
-from django.test import override_settings
 
+from loadtest.harness.django_setup import using_django
 from tests.conftest import FAST
 from tests.django.project import settings as project_settings
 
@@ -22,25 +22,17 @@ if not settings.configured:
     django.setup()
 
 
-def use_databases(databases):
-    """Replace DATABASES, and close this thread's connections."""
-    for wrapper in connections.all(initialized_only=True):
-        wrapper.close()
-        del connections[wrapper.alias]
-    connections.settings = connections.configure_settings(databases)
-
-
 @pytest.fixture
 def configure(redis_server, _relays):
     """``configure(databases, *outboxes, **django_settings)``. An outbox is a dict of ZZOL_RELAY."""
+    current = _relays.enter_context(ExitStack())
 
     def apply(databases, *outboxes, **others):
         # Tests look for the event in Redis right after the commit. On a slow machine that takes longer.
         usual = {"streams": ["room"], "redis_url": redis_server.url, "commit_wait": 1.8, **FAST}
-        stack = _relays.enter_context(ExitStack())
-        stack.callback(use_databases, {})
-        use_databases(databases)
-        stack.enter_context(override_settings(ZZOL_RELAY=[usual | each for each in outboxes or [{}]], **others))
+        setting = [usual | each for each in outboxes or [{}]]
+        current.close()
+        current.enter_context(using_django(databases, ZZOL_RELAY=setting, **others))
 
     return apply
 

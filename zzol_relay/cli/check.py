@@ -6,6 +6,7 @@ import dataclasses
 from typing import Annotated
 
 import typer
+from sqlalchemy import Engine
 
 from zzol_relay import sql_api
 from zzol_relay.cli.context import Json, make_relay, options_of
@@ -18,7 +19,7 @@ from zzol_relay.operations.checks import check_delivery
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams.operations.diagnostics import read_redis
 
-__all__ = ["check", "check_servers"]
+__all__ = ["check", "check_all", "check_servers"]
 
 _NEEDED_FOR_DELIVERY = ("database", "redis", "schema", "privileges")
 
@@ -38,9 +39,7 @@ def check(
     # Checks the URLs.
     make_relay(options.settings).stop()
     options.start_logging("warning")
-    checks = check_servers(options.settings, role)
-    if not any(each.verdict == "fail" and each.name in _NEEDED_FOR_DELIVERY for each in checks):
-        checks += check_delivery(options.settings)
+    checks = check_all(options.settings, role)
     if json:
         print_json(checks)
     else:
@@ -49,13 +48,22 @@ def check(
         raise typer.Exit(Exit.FAILED)
 
 
-def check_servers(settings: Settings, role: Role = "app") -> list[Check]:
+def check_all(settings: Settings, role: Role = "app", engine: Engine | None = None) -> list[Check]:
+    """All lines of the report. ``engine`` takes the place of ``settings.database_url``."""
+    checks = check_servers(settings, role, engine)
+    if not any(each.verdict == "fail" and each.name in _NEEDED_FOR_DELIVERY for each in checks):
+        checks += check_delivery(settings, engine)
+    return checks
+
+
+def check_servers(settings: Settings, role: Role = "app", engine: Engine | None = None) -> list[Check]:
     """Check both servers with the privileges of ``role``. A server that does not answer is a failed check too.
 
     Raises ``ConfigurationError`` for a wrong URL.
     """
-    facts = read_database(settings, role)
+    facts = read_database(settings, role, engine)
     database = judge_database(facts, max_payload_bytes=settings.max_payload_bytes)
     if not facts.sqlite and all(each.verdict != "fail" for each in database):
-        database.append(sql_api.check(settings, [Stream(name=name, shards=shards) for name, shards in facts.declared]))
+        running = [Stream(name=name, shards=shards) for name, shards in facts.declared]
+        database.append(sql_api.check(settings, running, engine))
     return database + judge_redis(read_redis(settings, role, facts.consumed))

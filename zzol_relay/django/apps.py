@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from django.apps import AppConfig
-from django.core import signals
+from django.core import checks, signals
 from django.db.models.signals import pre_migrate
 
+from zzol_relay.django.checks import check_relay
 from zzol_relay.django.config import SETTING, configs
 from zzol_relay.django.relays import reset_relays, running_relay
 from zzol_relay.django.tables import create_tables
@@ -21,6 +22,7 @@ class RelayConfig(AppConfig):
     verbose_name = "zzol_relay"
 
     def ready(self) -> None:
+        checks.register(check_relay, "zzol_relay")
         # Before the project's migrations, so that they can record events.
         pre_migrate.connect(create_tables, sender=self)
         signals.request_started.connect(_start_relays)

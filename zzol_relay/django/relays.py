@@ -54,7 +54,10 @@ def running_relay(alias: str) -> Relay:
     notice_fork()
     relay, config, _ = _current(alias)
     if config.autostart and (relay._process._state == "new" or _lock(f"start {alias}").locked()):
-        _start(relay, _lock(f"start {alias}"))
+        # Starting writes to the database, and SQLite has one writer at a time. The commit will call this again.
+        wrapper = connections[alias]
+        if wrapper.vendor != "sqlite" or not wrapper.in_atomic_block:
+            _start(relay, _lock(f"start {alias}"))
     return relay
 
 

@@ -1,4 +1,4 @@
-"""The relay's tables in ``manage.py migrate``.
+"""The relay's tables in ``manage.py migrate`` and ``manage.py flush``.
 
 They have their own revisions and their own version table, which ``zzol-relay migrate`` uses too. So Django has no
 migrations for them, and each ``manage.py migrate`` applies the revisions that are missing.
@@ -9,13 +9,15 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from django.db import router
+from django.db import connections, router
 
 from zzol_relay.database.migrate import upgrade
-from zzol_relay.django.config import configs
+from zzol_relay.database.tables import Tables
+from zzol_relay.django.config import configs, in_tests
 from zzol_relay.django.databases import engine_of
+from zzol_relay.django.relays import reset_relays
 
-__all__ = ["create_tables"]
+__all__ = ["create_tables", "flush_statements"]
 
 
 def create_tables(using: str, verbosity: int = 1, stdout: Any = None, **signal: Any) -> None:
@@ -29,3 +31,22 @@ def create_tables(using: str, verbosity: int = 1, stdout: Any = None, **signal: 
         done = f"Skipped, because a router does not allow the app 'zzol_relay' in the database {using!r}."
     if verbosity >= 1:
         (stdout or sys.stdout).write(f"Tables of zzol_relay:\n  {done}\n")
+
+
+def flush_statements(alias: str) -> list[str]:
+    """The SQL that removes the events from this database.
+
+    The counters of the channels stay, because Redis would refuse a sequence that it has seen. After a test everything
+    goes: the relay is stopped, and the next one has other keys in Redis.
+    """
+    config = configs().get(alias)
+    if config is None or config.settings.schema is not None:
+        return []
+    tables = Tables(config.settings.table_prefix, None)
+    chosen = [tables.outbox, tables.scheduled, tables.inbox_dead_letter, tables.failure]
+    if in_tests():
+        reset_relays()
+        chosen = tables.metadata.sorted_tables
+    wrapper = connections[alias]
+    existing = wrapper.introspection.table_names()
+    return [f"DELETE FROM {wrapper.ops.quote_name(each.name)}" for each in chosen if each.name in existing]  # noqa: S608

@@ -17,6 +17,7 @@ from sqlalchemy.exc import DBAPIError
 from zzol_relay.core.errors import RecordingError, SchemaError
 from zzol_relay.django.config import in_tests
 from zzol_relay.django.databases import borrowed, django_error
+from zzol_relay.django.relays import running_relay
 from zzol_relay.outbox.recorder import Recorder
 from zzol_relay.outbox.transactions import OpenTransaction
 
@@ -55,9 +56,8 @@ def joined(wrapper: Any, recorder: Recorder) -> OpenTransaction:
     return watch.recorded
 
 
-def commit_in_test(alias: str) -> None:
+def commit_in_test(wrapper: Any) -> None:
     """``TestCase`` never commits. Report the events that would be committed by now without its transaction."""
-    wrapper = connections[alias]
     watch: _Watch | None = vars(wrapper).get(_KEY)
     if watch is not None and wrapper.in_atomic_block and not wrapper.needs_rollback and not _in_own_block(wrapper):
         watch.end()
@@ -84,6 +84,8 @@ class _Watch:
         self.end()
         self.check()
         self._wrapper.commit()
+        if self._wrapper.vendor == "sqlite":
+            running_relay(self._wrapper.alias)
         if self.recorded.events:
             self.recorded.on_commit(self.recorded.events, False)
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from contextlib import closing
 
+from sqlalchemy import Engine
+
 from zzol_relay.core.lifecycle import UNPUBLISHED
 from zzol_relay.core.server_requirements import Check
 from zzol_relay.operations.deployment_state import Sampler
@@ -19,10 +21,11 @@ _CAUSES = ("paused", "no-worker", "circuit", "health", "stalled", "blocked", "re
 """The findings that explain why events wait in the outbox."""
 
 
-def check_delivery(settings: Settings) -> list[Check]:
-    """Call it when both servers have answered."""
+def check_delivery(settings: Settings, engine: Engine | None = None) -> list[Check]:
+    """Call it when both servers have answered. ``engine`` takes the place of ``settings.database_url``."""
+    source = engine or settings.database_url
     with closing(OutboxPublisher(settings)) as publisher:
-        operator = Operator(lambda: DashboardTools(settings.database_url, settings, publisher, lambda: None), settings)
+        operator = Operator(lambda: DashboardTools(source, settings, publisher, lambda: None), settings)
         with closing(operator):
             # A worker's user may not read consumer groups.
             sample = Sampler(operator, groups=False).look()

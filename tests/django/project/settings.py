@@ -3,23 +3,7 @@
 import json
 import os
 
-from sqlalchemy import make_url
-
-
-def database(url):
-    """An entry of DATABASES. The URL's scheme chooses the driver."""
-    url = make_url(url)
-    if url.get_backend_name() == "sqlite":
-        return {"ENGINE": "django.db.backends.sqlite3", "NAME": url.database}
-    return {
-        "ENGINE": "tests.django.project.pymysql" if "pymysql" in url.drivername else "django.db.backends.mysql",
-        "NAME": url.database,
-        "USER": url.username,
-        "PASSWORD": url.password or "",
-        "HOST": url.host,
-        "PORT": url.port,
-    }
-
+from loadtest.harness.django_setup import database_entry as database
 
 SECRET_KEY = "only for tests"
 ALLOWED_HOSTS = ["127.0.0.1", "localhost", "testserver"]

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Any
 
-from sqlalchemy import Connection, Table, delete, false, func, insert, literal, select, text, update
+from sqlalchemy import Connection, Engine, Table, delete, false, func, insert, literal, select, text, update
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from zzol_relay.core.errors import RelayError
@@ -34,12 +34,12 @@ _VARIABLES = (
 )  # fmt: skip
 
 
-def read_database(settings: Settings, role: Role = "app") -> DatabaseFacts:
-    """Ask the database at ``settings.database_url`` with the privileges of a process in this role.
+def read_database(settings: Settings, role: Role = "app", engine: Engine | None = None) -> DatabaseFacts:
+    """Ask the database of ``engine``, or at ``settings.database_url``, with the privileges of a process in this role.
 
     If the database fails, the result says so in ``error``.
     """
-    database = Database(settings.database_url, settings)
+    database = Database(engine or settings.database_url, settings)
     try:
         return _read(database, settings, role)
     except (SQLAlchemyError, RelayError, RuntimeError) as error:
@@ -71,9 +71,9 @@ def _read(database: Database, settings: Settings, role: Role) -> DatabaseFacts:
         pxc_strict_mode=variables.get("pxc_strict_mode"),
         max_packet=None if packet is None else int(packet),
         clock_ahead=clock_ahead,
-        revision=current_revision(settings.database_url, settings),
+        revision=current_revision(database.source, settings),
         head=head_revision(),
-        pending=pending_revisions(settings.database_url, settings),
+        pending=pending_revisions(database.source, settings),
         schema_fault=fault,
         denied=denied,
         consumed=_consumed_streams(database) if fault is None and not denied else (),

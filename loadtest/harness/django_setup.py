@@ -1,0 +1,54 @@
+"""Django without a project, on the servers of a run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import django
+from django.conf import settings
+from django.db import connections
+from sqlalchemy import URL, make_url
+
+__all__ = ["database_entry", "using_django"]
+
+
+def database_entry(url: URL | str, **options: Any) -> dict[str, Any]:
+    """An entry of DATABASES. The URL's scheme chooses the driver."""
+    url = make_url(url)
+    if url.get_backend_name() == "sqlite":
+        return {"ENGINE": "django.db.backends.sqlite3", "NAME": url.database}
+    return {
+        "ENGINE": "loadtest.harness.django_pymysql" if "pymysql" in url.drivername else "django.db.backends.mysql",
+        "NAME": url.database,
+        "USER": url.username,
+        "PASSWORD": url.password or "",
+        "HOST": url.host,
+        "PORT": url.port,
+        "OPTIONS": options,
+    }
+
+
+@contextmanager
+def using_django(databases: dict[str, Any], **others: Any) -> Iterator[None]:
+    """Within the block, Django has these DATABASES and other settings. Its relays stop at the end."""
+    # Not at the top: modules of settings import this one.
+    from django.test import override_settings
+
+    if not settings.configured:
+        settings.configure(INSTALLED_APPS=["zzol_relay.django"], USE_I18N=False, LOGGING_CONFIG=None)
+        django.setup()
+    _replace(databases)
+    try:
+        with override_settings(**others):
+            yield
+    finally:
+        _replace({})
+
+
+def _replace(databases: dict[str, Any]) -> None:
+    for wrapper in connections.all(initialized_only=True):
+        wrapper.close()
+        del connections[wrapper.alias]
+    vars(connections)["settings"] = connections.configure_settings(databases)

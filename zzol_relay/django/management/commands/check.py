@@ -1,0 +1,18 @@
+"""Django's ``manage.py check``, and what ``zzol-relay check`` reports. Other commands must work without Redis."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from typing import Any
+
+from django.core.management.commands import check
+
+from zzol_relay.django.checks import asking_servers
+from zzol_relay.django.config import in_tests
+
+
+class Command(check.Command):
+    def handle(self, *app_labels: Any, **options: Any) -> None:
+        # The test runner calls this command.
+        with nullcontext() if in_tests() else asking_servers():
+            super().handle(*app_labels, **options)
