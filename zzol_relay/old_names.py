@@ -8,10 +8,11 @@ from zzol_relay.core import telemetry
 from zzol_relay.core.errors import SequenceError
 from zzol_relay.core.events import Event
 from zzol_relay.core.inbound_event import InboundEvent
-from zzol_relay.core.lazy_adapters import add_arguments, add_fields, add_members, add_module, add_names
+from zzol_relay.core.lazy_adapters import add_arguments, add_factory, add_fields, add_members, add_module, add_names
 from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter
 from zzol_relay.database.operations.failures.failure_list import DeadLetterFilter, FailureList
 from zzol_relay.database.outbox.writer import OutboxRecord
+from zzol_relay.hub import Client, Grant, Hub, Limits, Snapshot, Tokens
 from zzol_relay.operations.dead_letters import DeadLetters
 from zzol_relay.operations.find import Events
 from zzol_relay.operations.process_health import RelayStatus
@@ -28,6 +29,8 @@ def attach() -> None:
     """``import zzol_relay`` calls this once."""
     _events()
     _subscriptions()
+    _hub()
+    _hub_values()
     _operator_tools()
     _telemetry()
 
@@ -49,6 +52,87 @@ def _events() -> None:
 def _subscriptions() -> None:
     add_names("zzol_relay", "tails", Tail="Use Subscription.", TailState="Use SubscriptionState.")
     add_members(Relay, "tails.OldRelay", tail="Use relay.subscribe().", tails="Use relay.subscriptions().")
+
+
+def _hub() -> None:
+    callbacks, refused = "Use the callbacks of relay.hub().", "Use zzol_relay.hub.RefusedError."
+    add_names("zzol_relay", "hub.codes", AttachRefusedError=refused)
+    codes = (
+        "ENDED EXPIRED FLOOD FORBIDDEN HANDSHAKE IDLE INTERNAL LOST PROTOCOL REPLACED RESTART SLOW TOO_BIG TRY_LATER"
+    )
+    names = ["Family", "family", "CLOSE_UNAUTHORIZED", *(f"CLOSE_{code}" for code in codes.split())]
+    add_names("zzol_relay.hub", "hub.codes", **dict.fromkeys(names, "Use CloseCode."))
+    add_names("zzol_relay.hub", "hub.codes", AttachRefusedError=refused, DisconnectedError="Use Connection.read().")
+    add_names(
+        "zzol_relay.hub",
+        "hub",
+        AsgiConnection="Use hub.asgi(socket).",
+        Attached="Use Member.",
+        MAX_BUFFERED="Use Limits().max_buffered.",
+        RoomHub="Use Hub.",
+        Rooms="Use relay.hub(), and hub.send(channel, data).",
+        Session=f"{callbacks} They get a Member or a Client.",
+        StreamHub="Use Hub.",
+        WebSocketConnection="Use hub.websocket_handler.",
+        origin_allowed="Use hub.admission().",
+        render_event="Let render return entry.data.",
+        text_frame="Use Frames([message]).wire.",
+    )
+
+    add_arguments(Relay, "hub", "hub.methods.relay_hub")
+    add_arguments(Hub, "__init__", "hub.methods.plain_rooms")
+    add_factory(
+        Hub, "websocket_handler", "hub.methods.websocket_handler",
+        when=lambda play=None, **_: callable(play) and not hasattr(play, "transport"),
+    )  # fmt: skip
+    add_arguments(Hub, "asgi", "hub.methods.asgi")
+    add_arguments(Hub, "serve", "hub.methods.serve", when=lambda *args, **_: len(args) == 3 and callable(args[2]))
+    add_arguments(
+        Hub, "send", "hub.methods.send", when=lambda *args, **_: args[1:] != () and hasattr(args[1], "closed")
+    )
+    add_members(
+        Hub,
+        "hub.methods.OldHub",
+        attach="Use hub.serve(connection), or hub.subscribe().",
+        connections="Use hub.clients.",
+        detach="Use member.unsubscribe().",
+        lost="The hub notices losses by itself.",
+        process_request="Use hub.websocket_options.",
+        refused="Raise RefusedError in a callback.",
+        size="Use len(hub.members(channel)).",
+        stream="Use hub.streams.",
+    )
+    plain = dict.fromkeys(("drop", "forget", "join", "leave", "rooms"), callbacks)
+    add_members(Hub, "hub.rooms.Rooms", **plain, publish="Use relay.publish(), or hub.send(channel, data).")
+    add_members(Client, "hub.client.OldClient", buffered="Use unsent.", sent="Use unsent.")
+    add_members(Client, "hub.client.OldClient", abort="Use disconnect().", receive=callbacks)
+
+
+def _hub_values() -> None:
+    add_arguments(Tokens, "__init__", "hub.tokens.tokens")
+    add_arguments(Tokens, "issue", "hub.tokens.issue")
+    add_arguments(
+        Grant,
+        "__init__",
+        "hub.tokens.grant",
+        when=lambda *args, **_: len(args) == 4 and isinstance(args[3], int | float),
+    )
+    add_members(Grant, "hub.tokens.OldGrant", subject="Use user.", room="Use allow.")
+    add_arguments(Limits, "__init__", "hub.values.limits")
+    add_members(
+        Limits,
+        "hub.values.OldLimits",
+        attach_timeout="Use command_timeout.",
+        idle_timeout="Use ping_timeout.",
+        ring_bytes="Use replay_bytes.",
+        ring_entries="Use replay_entries.",
+        ring_linger="Use replay_linger.",
+        rings_bytes="Use replay_total_bytes.",
+        stall_timeout="Use ping_timeout.",
+        subject_connections="Use user_connections.",
+    )
+    add_arguments(Snapshot, "__init__", "hub.values.snapshot", when=lambda *args, id=None, **_: "" in (*args[2:3], id))
+    add_members(Snapshot, "hub.values.OldSnapshot", messages="Use data.", committed="Use relay.snapshot().")
 
 
 def _operator_tools() -> None:

@@ -360,8 +360,9 @@ class Relay:
         - ``unsubscribe(member)`` is called when a member that was allowed in has gone. It cannot be async.
         - ``render(entry)`` returns the JSON that clients get instead of the event's data, or None. It cannot be async.
         """
+        asks_backend = backend is not None and backend.connect is not None
         return self._process.realtime.hub(
-            ClientAuthenticator(tokens, anonymous, streams, backend is not None and backend.connect is not None),
+            ClientAuthenticator(tokens, anonymous, streams, asks_backend, default_stream),
             Callbacks(subscribe, snapshot, unsubscribe, publish, rpc, render, send),
             origins=origins,
             backend=backend,

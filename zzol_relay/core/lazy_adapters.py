@@ -15,7 +15,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
-__all__ = ["OldMember", "add_arguments", "add_fields", "add_members", "add_module", "add_names", "load"]
+__all__ = ["OldMember", "add_arguments", "add_factory", "add_fields", "add_members", "add_module", "add_names", "load"]
 
 _MISSING = object()
 
@@ -111,6 +111,28 @@ def add_arguments(owner: object, name: str, adapter: str, when: Callable[..., bo
     both: Any = functools.wraps(today)(call_async if inspect.iscoroutinefunction(today) else call)
     both._adapter = adapter
     setattr(owner, name, both)
+
+
+def add_factory(owner: Any, name: str, adapter: str, when: Callable[..., bool]) -> None:
+    """The coroutine method ``name`` was once a plain one that made a handler: ``adapter(self, *args, **kwargs)``.
+
+    An ``async def`` cannot return that. So each object gets a ``partial``, which still counts as a coroutine function.
+    """
+    init = owner.__init__
+
+    class Either(functools.partial[Any]):
+        def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+            return (load(adapter) if when(*args, **kwargs) else self.func)(*self.args, *args, **kwargs)
+
+    @functools.wraps(init)
+    def init_with_factory(self: object, /, *args: Any, **kwargs: Any) -> None:
+        init(self, *args, **kwargs)
+        either = Either(getattr(type(self), name), self)
+        for attribute in functools.WRAPPER_ASSIGNMENTS:
+            setattr(either, attribute, getattr(either.func, attribute))
+        setattr(self, name, either)
+
+    owner.__init__ = init_with_factory
 
 
 def add_fields(owner: Any, adapter: str) -> None:

@@ -27,7 +27,7 @@ class Frames:
 
     __slots__ = ("binary", "kinds", "messages", "wire")
 
-    def __init__(self, messages: Sequence[bytes], binary: bool, kinds: Mapping[int, Hashable] = {}) -> None:
+    def __init__(self, messages: Sequence[bytes], binary: bool = False, kinds: Mapping[int, Hashable] = {}) -> None:
         self.messages = messages
         self.binary = binary
         self.kinds = kinds

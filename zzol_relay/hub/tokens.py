@@ -22,6 +22,7 @@ import msgspec
 
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.key_forms import key_forms
+from zzol_relay.core.lazy_adapters import load
 from zzol_relay.core.pydantic_models import encode_model
 from zzol_relay.hub.codes import try_again
 from zzol_relay.hub.jwks import ALGORITHMS, KeySet
@@ -105,6 +106,7 @@ class _Claims(msgspec.Struct):
     b64info: str | None = None
     channels: Any = None
     subs: Any = None
+    room: Any = None  # compat
 
     @property
     def expires(self) -> float:
@@ -203,7 +205,7 @@ class Tokens:
             if isinstance(value, str):
                 raise ConfigurationError(f"{what} must be a list: {what}=[{value!r}]")
         claims = {
-            "sub": user, "exp": math.ceil(time.time() + lifetime), "allow": list(allow) or None, "channel": channel,
+            "sub": user, "exp": math.ceil(self._now() + lifetime), "allow": list(allow) or None, "channel": channel,
             "info": info, "aud": self._audience, "iss": self._issuer, "channels": list(channels) or None,
         }  # fmt: skip
         given = {claim: value for claim, value in claims.items() if value is not None}
@@ -218,12 +220,18 @@ class Tokens:
             raise TokenError("the token is not for this audience (aud)")
         if self._issuer and not _matches(claims.iss, self._issuer):
             raise TokenError("the token is not from the expected issuer (iss)")
-        now = time.time()
+        now = self._now()
         if min(claims.expires, math.inf if claims.exp is None else claims.exp) <= now - self._leeway:
             raise TokenExpiredError("the token has expired")
         if claims.nbf is not None and claims.nbf > now + self._leeway:
             raise _NotValidYetError("the token is not valid yet (nbf)")
-        return claims.grant(self._subscriptions)
+        grant = claims.grant(self._subscriptions)
+        if claims.room is not None:
+            grant = load("hub.tokens.with_room")(self, token, claims, grant)  # compat
+        return grant
+
+    def _now(self) -> float:
+        return time.time()
 
     def _read(self, token: str) -> _Claims:
         # "from None", because the text of an error may contain the token.
@@ -303,6 +311,7 @@ class ClientAuthenticator:
     streams: tuple[str, ...]
     asks_backend: bool = False
     """The backend decides about clients without a token. So nobody is let in here without one."""
+    default_stream: str | None = None
 
     @property
     def key_set(self) -> KeySet | None:
@@ -333,6 +342,8 @@ class ClientAuthenticator:
             raise TokenError("the token is for a subscription, not for a connection")
         if user not in (None, grant.user):
             raise TokenError("the token is for another user")
+        if hasattr(grant.allow, "room"):
+            grant = load("hub.tokens.in_stream")(grant, self)  # compat
         return grant
 
     def subscription(self, token: str | None, channel: str, user: str) -> Grant | None:

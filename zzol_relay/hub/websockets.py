@@ -82,6 +82,8 @@ class BoundedServerConnection(ServerConnection):
     block the event loop with pings, and fill the memory with answers that it does not read.
     """
 
+    flood_code: int = CloseCode.FLOOD  # compat
+
     def __init__(
         self,
         protocol: ServerProtocol,
@@ -143,7 +145,7 @@ class BoundedServerConnection(ServerConnection):
         self._flooded, self._between_frames = True, False
         self._refused("frames")
         if self.protocol.state is OPEN:
-            self.protocol.send_close(CloseCode.FLOOD, "far too many frames")
+            self.protocol.send_close(self.flood_code, "far too many frames")
             self.send_data()
         self.loop.call_later(_FLOOD_CLOSE_TIMEOUT, self.transport.abort)
 

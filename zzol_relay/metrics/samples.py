@@ -136,7 +136,10 @@ class Samples:
     def count(self, event: telemetry.TelemetryEvent) -> None:
         """Update all metrics of a telemetry event."""
         values = self.values
-        for name, kind, label_names, field in self._counted.get(type(event), ()):
+        counted = (
+            self._counted.get(type(event)) or self._counted.get(type(event).__mro__[1]) or ()
+        )  # compat: subclasses
+        for name, kind, label_names, field in counted:
             labels: Labels = ()
             for label in label_names:
                 # Events of publish() have no path.

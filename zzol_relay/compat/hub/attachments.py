@@ -1,0 +1,316 @@
+"""Lets old connections into the rooms of today's hub, and watches them."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import dataclasses
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import msgspec
+
+from zzol_relay.background.loops import LoopHealth, repeat
+from zzol_relay.compat.channels import aggregate_of, channel_of
+from zzol_relay.compat.hub import messages
+from zzol_relay.compat.hub.client import AttachClient, AttachMember
+from zzol_relay.compat.hub.codes import CLOSE_FORBIDDEN, CLOSE_RESTART, CLOSE_TRY_LATER, AttachRefusedError
+from zzol_relay.compat.hub.connections import OldConnection
+from zzol_relay.compat.hub.rooms import Rooms
+from zzol_relay.compat.hub.values import timeouts_of
+from zzol_relay.compat.telemetry import HubDetached, HubRefusedInStream
+from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.errors import BrokerError, ConfigurationError
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.telemetry import (
+    HubClosed,
+    HubConnected,
+    HubRefused,
+    HubSubscribed,
+    HubUnsubscribed,
+    TelemetryEvent,
+)
+from zzol_relay.hub.callbacks import result_of
+from zzol_relay.hub.client import Member
+from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, name_of
+from zzol_relay.hub.connection import Frames
+from zzol_relay.hub.durable_room import DurableRoom
+from zzol_relay.hub.hub import Hub
+from zzol_relay.hub.protocol import Reply, as_json
+from zzol_relay.hub.recovery import Snapshot
+from zzol_relay.hub.tokens import Grant
+
+__all__ = ["Attached", "Attachments", "SnapshotSource"]
+
+_log = get_logger("zzol_relay.hub")
+
+SnapshotSource = Callable[[str], Snapshot | Awaitable[Snapshot | None] | None]
+
+_ATTEMPTS = 3
+_DURABLE = "durable"
+"""The epoch for clients of a durable stream. Its positions are no entry ids, so they must never match."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Attached:
+    """A client has entered a room. ``recovered``: it has missed nothing. ``how`` is as in ``HubSubscribed``."""
+
+    room: str
+    epoch: str
+    id: str
+    recovered: bool
+    how: str
+
+
+class Attachments:
+    """The ``attach`` clients of a hub. A hub gets this at the first use of an old method: ``Attachments.of(hub)``."""
+
+    def __init__(self, hub: Hub) -> None:
+        streams = hub.streams
+        stream = streams[0] if len(streams) == 1 else hub._rules.default_stream
+        if stream is None:
+            raise ConfigurationError("attach clients name no stream: give a hub of several streams a default_stream")
+        self.hub, self.stream = hub, stream
+        self.aggregate_type: str | None = None
+        self.decoder: msgspec.json.Decoder[Any] = msgspec.json.Decoder()
+        self.authenticator = hub._commands._authenticator
+        self._membership = hub._commands._membership
+        self.snapshot: Any = self._membership._callbacks.snapshot
+        self._rooms = hub._rooms
+        self._clients: dict[OldConnection, AttachClient] = {}
+        self._watcher: asyncio.Task[None] | None = None
+        self._quiet: dict[str, tuple[str, float]] = {}
+        """For each channel: its newest entry, and when its clients last got an id."""
+        renderer = self._rooms._renderer
+        self._codec = messages.AttachCodec(self._room_of, rendered=renderer._render is not None)
+        if renderer._render is not None:
+            renderer._render = messages.with_any_text(renderer._render, lambda: self.aggregate_type is not None)
+        self._observe_today, hub._observe = hub._observe, self._observe
+
+    @classmethod
+    def of(cls, hub: Hub) -> Attachments:
+        if not hasattr(hub, "_attachments"):
+            setattr(hub, "_attachments", cls(hub))  # noqa: B010
+        found: Attachments = getattr(hub, "_attachments")  # noqa: B009
+        return found
+
+    def channel(self, room: str) -> str:
+        if self.aggregate_type is None:
+            return f"{self.stream}:{room}"
+        return channel_of(self.stream, self.aggregate_type, room)
+
+    def _room_of(self, channel: str) -> str:
+        return channel.partition(":")[2] if self.aggregate_type is None else aggregate_of(channel)[1] or ""
+
+    def _observe(self, event: TelemetryEvent) -> None:
+        self._observe_today(HubRefusedInStream(event.reason, self.stream) if type(event) is HubRefused else event)
+
+    # Connections
+
+    def connections(self) -> tuple[OldConnection, ...]:
+        return tuple(own for own, client in self._clients.items() if client.members and client.closed_with is None)
+
+    def size(self, room: str) -> int:
+        return sum(member.client.closed_with is None for member in self._rooms.members(self.channel(room)))
+
+    def send(self, connection: OldConnection, message: bytes) -> bool:
+        client = connection if isinstance(connection, AttachClient) else self._clients.get(connection)
+        if client is None:
+            return Rooms(self.hub.limits.max_buffered).send(connection, Frames((messages.as_text(message),), False))
+        return client.send_now(messages.as_text(message))
+
+    @contextmanager
+    def client_of(self, connection: OldConnection) -> Iterator[AttachClient]:
+        """The connection is a client of the hub during the block, and afterwards for as long as it is in a room."""
+        hub = self.hub
+        if (client := self._clients.get(connection)) is None:
+            id_, turns = hub._registry.new_client_id(), self._rooms.turns
+            client = AttachClient(id_, connection, self._codec, hub.limits, turns, self._detach)
+            hub._clients[client.id] = self._clients[connection] = client
+            self._observe(HubConnected())
+            self._keep_watching()
+        client.users += 1
+        try:
+            yield client
+        finally:
+            client.users -= 1
+            self._forget_if_unused(client)
+
+    def admit(self, client: AttachClient, grant: Grant) -> None:
+        """From now on, orders for the user reach the client."""
+        client.grant = grant
+        self.hub._by_server.by_user.setdefault(client.user, {})[client] = None
+
+    def detach(self, connection: OldConnection, reason: str) -> None:
+        if client := connection if isinstance(connection, AttachClient) else self._clients.get(connection):
+            client.flush()
+            client.why = client.why or reason
+            self._detach(client)
+            client.why = ""
+
+    def _detach(self, client: AttachClient) -> None:
+        for member in tuple(client.members.values()):
+            member.end()
+        self._forget_if_unused(client)
+
+    def _forget_if_unused(self, client: AttachClient) -> None:
+        if not client.users and not client.members and self._clients.get(client.own) is client:
+            del self._clients[client.own], self.hub._clients[client.id]
+            self.hub._by_server.forget(client)
+            self._observe(HubClosed("left" if client.closed_with is None else name_of(CloseCode, client.closed_with)))
+
+    # Entering a room
+
+    async def attach(
+        self, client: AttachClient, room: str, resume: str | None, snapshot: SnapshotSource | None
+    ) -> Attached:
+        """Raises ``AttachRefusedError``, and whatever the application's callbacks raise."""
+        hub, channel = self.hub, self.channel(room)
+        if (member := client.members.get(channel)) is not None:
+            client.flush()
+            member.end()
+        attempts, is_behind = 0, False
+        try:
+            async with asyncio.timeout(hub.limits.command_timeout):
+                while True:
+                    attempts += 1
+                    self._check_open(client)
+                    try:
+                        self._rooms.shard_of(channel)
+                        return await self._enter(client, room, resume, snapshot, is_behind)
+                    except RefusedError as error:
+                        self._check_open(client)
+                        if error.code != ErrorCode.INTERNAL or attempts == _ATTEMPTS:
+                            later = error.temporary or error.code == ErrorCode.LIMIT_EXCEEDED
+                            reason = str(error).encode()[:123].decode(errors="ignore")
+                            raise AttachRefusedError(CLOSE_TRY_LATER if later else CLOSE_FORBIDDEN, reason) from None
+                        is_behind = attempts == _ATTEMPTS - 1 and "is behind" in str(error)
+        except BrokerError as error:
+            raise AttachRefusedError(CLOSE_TRY_LATER, "the stream cannot be read now") from error
+        except TimeoutError as error:
+            reason = f"the room could not be entered within {hub.limits.command_timeout:g} s"
+            raise AttachRefusedError(CLOSE_TRY_LATER, reason) from error
+
+    def _check_open(self, client: AttachClient) -> None:
+        hub = self.hub
+        if hub.draining or not hub._running:
+            raise AttachRefusedError(CLOSE_RESTART, "the server restarts")
+        if client.closed:
+            raise AttachRefusedError(CLOSE_TRY_LATER, "the connection has closed meanwhile")
+        if not client.members and len(self._clients) > hub.limits.connections <= len(self.connections()):
+            raise AttachRefusedError(CLOSE_TRY_LATER, "the server is full")
+
+    async def _enter(
+        self, client: AttachClient, room: str, resume: str | None, source: SnapshotSource | None, is_behind: bool
+    ) -> Attached:
+        channel, request = self.channel(room), messages.recovery_from(resume)
+        state: list[bytes] = []
+        told: Reply = {}
+
+        async def snapshot(member: Member) -> Snapshot | None:
+            if source is None or (given := await result_of(source(room))) is None:
+                return None
+            state[:] = _messages_of(given)
+            return dataclasses.replace(given, data=None, id=await self._reachable(channel, given.id, is_behind))
+
+        def answer(result: Reply) -> None:
+            self._check_open(client)
+            is_durable = isinstance(self._rooms.get(channel), DurableRoom)
+            epoch, id_ = _DURABLE if is_durable else result["epoch"], messages.id_at(result["offset"])
+            told.update(room=room, epoch=epoch, id=id_, recovered=result["recovered"])
+            missed = [self._codec.publication(channel, each) for each in result.get("publications", ())]
+            client.write(Frames((messages.encode({"op": "attached", **told}), *state, *missed), False))
+
+        def observe(event: TelemetryEvent) -> None:
+            if isinstance(event, HubSubscribed):
+                told["how"] = "invalid" if resume is not None and not request.recover else event.how
+                event = HubSubscribed(event.stream, told["how"])
+            elif isinstance(event, HubUnsubscribed):
+                event = HubDetached(event.stream, client.why or ("left" if self.hub._running else "stopped"))
+            self._observe(event)
+
+        # The hub's own membership, with the snapshot of this call and the old telemetry.
+        membership = copy.copy(self._membership)
+        membership._callbacks = dataclasses.replace(membership._callbacks, snapshot=snapshot if source else None)
+        membership._observe = observe
+        member = AttachMember(client, channel, membership.leave, self.hub._rules.of(channel))
+        await membership.enter(member, request, answer)
+        state.clear()
+        client.flush()
+        return Attached(**told)
+
+    async def _reachable(self, channel: str, entry_id: str | None, is_behind: bool) -> str | None:
+        """Where to go on after a snapshot.
+
+        The id of a quiet room's snapshot may be further back than the hub reads. Today's clients wait for a newer one.
+        Old programs never make one, and expect the hub to go on with what it can reach.
+        """
+        room = self._rooms.get(channel)
+        if not is_behind or entry_id is None or room is None or isinstance(room, DurableRoom):
+            return entry_id
+        await room.load_history()
+        return max(entry_id, room.buffer.start, key=entry_order)
+
+    # From time to time
+
+    def _keep_watching(self) -> None:
+        hub = self.hub
+        if hub._running and self._watcher not in hub._tasks:
+            interval = min(2.0, timeouts_of(hub.limits)[1] / 4, hub.limits.position_interval / 2)
+            loop = repeat(
+                self._watch, interval, LoopHealth(f"hub {self.stream}", _log, self._observe, pauses=(0.5, 0.5))
+            )
+            self._watcher = asyncio.create_task(loop, name="zzol-relay-hub attach clients")
+            hub._tasks.append(self._watcher)
+
+    async def _watch(self) -> None:
+        now = time.monotonic()
+        for client in tuple(self._clients.values()):
+            try:
+                self._check_progress(client, now)
+            except Exception:
+                # A broken connection must not stop the check of the others.
+                _log.warning("a connection cannot be checked", exc_info=True)
+                client.close(CloseCode.WRITE_ERROR, "write failed", abort=True)
+        self._tell_positions(now)
+
+    def _check_progress(self, client: AttachClient, now: float) -> None:
+        """WebSocket pings cannot find a client that does not read, because they wait behind its unsent bytes."""
+        connection = client.own
+        if connection.closed:
+            self._detach(client)
+        elif not connection.buffered:
+            client.stuck = None
+        elif client.stuck is None or connection.sent > client.stuck[0]:
+            client.stuck = connection.sent, now
+        elif now - client.stuck[1] >= timeouts_of(self.hub.limits)[1]:
+            client.why = "stalled"
+            client.close(CloseCode.SLOW, "nothing was read", abort=True)
+
+    def _tell_positions(self, now: float) -> None:
+        before, self._quiet = self._quiet, {}
+        for channel in {channel for client in self._clients.values() for channel in client.members}:
+            room = self._rooms.get(channel)
+            if room is None or isinstance(room, DurableRoom):
+                continue
+            newest, since = before.get(channel, ("", now))
+            if newest != room.buffer.newest:
+                since = now
+            elif now - since >= self.hub.limits.position_interval:
+                since = now
+                position = {"op": "position", "room": self._room_of(channel), "id": room.shard.position}
+                frames = Frames((messages.encode(position),), False)
+                for member in tuple(room.members):
+                    if isinstance(member, AttachMember):
+                        member.client.write(frames)
+            self._quiet[channel] = room.buffer.newest, since
+
+
+def _messages_of(snapshot: Snapshot) -> list[bytes]:
+    """A snapshot of today's form is one message."""
+    data = snapshot.data
+    if isinstance(data, list | tuple) and all(isinstance(each, bytes) for each in data):
+        return [messages.as_text(each) for each in data]
+    return [as_json(data)]

@@ -1,0 +1,126 @@
+"""An ``attach`` client, as today's hub and its rooms see it."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from typing import Any, cast
+
+from zzol_relay.compat.hub.codes import old_code
+from zzol_relay.compat.hub.connections import OldConnection
+from zzol_relay.compat.hub.messages import AttachCodec
+from zzol_relay.hub.client import Client, Member
+from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, UnsubscribeCode
+from zzol_relay.hub.connection import Frames
+from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.protocol import Reply
+from zzol_relay.hub.rules import Rules
+from zzol_relay.hub.turns import Turns
+
+__all__ = ["AttachClient", "AttachMember", "OldClient"]
+
+_WHY: dict[int, str] = {
+    CloseCode.SLOW: "slow",
+    CloseCode.WRITE_ERROR: "failed",
+    CloseCode.INSUFFICIENT_STATE: "lost",
+    CloseCode.CONNECTION_LIMIT: "replaced",
+}
+_FORM = 4
+"""A ``Member.form`` that none of today's members has."""
+
+
+class _WithOldCodes:
+    """Today's ``Connection`` around an old one."""
+
+    def __init__(self, connection: OldConnection) -> None:
+        self._connection = connection
+
+    @property
+    def buffered(self) -> int:
+        return self._connection.buffered
+
+    @property
+    def closed(self) -> bool:
+        return self._connection.closed
+
+    def write(self, frames: Frames) -> None:
+        self._connection.write(frames)
+
+    def close(self, code: int, reason: str) -> None:
+        self._connection.close(old_code(code), reason)
+
+    def abort(self, code: int, reason: str) -> None:
+        self._connection.abort(old_code(code), reason)
+
+
+class AttachClient(Client):
+    """``own`` is the connection that the application knows. ``on_close`` is called soon after the hub has closed it."""
+
+    def __init__(
+        self,
+        id: str,
+        own: OldConnection,
+        codec: AttachCodec,
+        limits: Limits,
+        turns: Turns,
+        on_close: Callable[[AttachClient], None],
+    ) -> None:
+        super().__init__(id, cast("Any", _WithOldCodes(own)), cast("Any", codec), limits, turns)
+        self.own = own
+        self.connected = True
+        # The protocol has no pings.
+        self.pinged_at = math.inf
+        self.users = 0
+        """The calls of ``serve`` and ``attach`` that are running for it."""
+        self.why = ""
+        """The reason for ``HubDetached``."""
+        self.stuck: tuple[int, float] | None = None
+        """While it has unsent bytes: how much it has sent, and since when."""
+        self._on_close = on_close
+
+    def close(self, code: int, reason: str, *, abort: bool = False) -> None:
+        if not self.closed:
+            self.why = self.why or _WHY.get(code, "")
+        super().close(code, reason, abort=abort)
+        # Not at once: a room may be going through its members.
+        asyncio.get_running_loop().call_soon(self._on_close, self)
+
+    def reply(self, reply: Reply) -> None:
+        """The protocol has none of today's replies. A refusal here keeps ``Hub.subscribe`` from adding a member."""
+        if "subscribe" in reply.get("push", ()):
+            raise RefusedError("an attach client chooses its room itself", ErrorCode.NOT_AVAILABLE)
+
+    def send_now(self, *messages: bytes) -> bool:
+        """False if the client does not get them."""
+        self.write(Frames(messages, False))
+        self.flush()
+        return not self.closed
+
+
+class AttachMember(Member):
+    def __init__(self, client: AttachClient, channel: str, on_end: Callable[[Member], None], rules: Rules) -> None:
+        super().__init__(client, channel, None, None, False, on_end, rules)
+        self.form = _FORM
+        self.wants_join_leave = False
+
+    def unsubscribe(self, reason: str = "", *, code: int = UnsubscribeCode.BY_SERVER) -> None:
+        """The protocol can say this only with a close code."""
+        if self.subscribed and code == UnsubscribeCode.SUBSCRIBE_AGAIN:
+            self.client.close(CloseCode.INSUFFICIENT_STATE, "the stream lost entries")
+        elif self.subscribed:
+            self.client.close(CloseCode.FORCE_DISCONNECT, reason.encode()[:123].decode(errors="ignore"))
+        self.end()
+
+
+class OldClient:
+    """``hub.clients`` were connections. These members are for its ``attach`` clients."""
+
+    buffered = property(lambda self: self.connection.buffered)
+    sent = property(lambda self: self.own.sent)
+
+    def abort(self: Any, code: int, reason: str) -> None:
+        self.close(code, reason, abort=True)
+
+    async def receive(self: Any) -> Any:
+        return await self.own.receive()

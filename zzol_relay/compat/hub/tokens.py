@@ -1,0 +1,99 @@
+"""Tokens of the old form. They name one ``room``, and no stream."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jwt
+
+from zzol_relay.compat.deprecation import deprecated
+from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.hub.tokens import ClientAuthenticator, Grant, Tokens, _Claims
+
+__all__ = ["OldGrant", "grant", "in_stream", "issue", "room_of", "tokens", "with_room"]
+
+
+class _Room(tuple[str]):
+    """``Grant.allow`` of such a token. It is ``(":ABCD",)``, which allows nothing, until a hub adds its stream."""
+
+    __slots__ = ()
+
+    @property
+    def room(self) -> str:
+        return self[0].partition(":")[2]
+
+
+def room_of(grant: Grant) -> str | None:
+    """None unless the token has the old form."""
+    return grant.allow.room if isinstance(grant.allow, _Room) else None
+
+
+def with_room(tokens: Tokens, token: str, claims: _Claims, grant: Grant) -> Grant:
+    """What a valid token with the claim ``room`` grants.
+
+    Other services may use that claim too. So it counts only in a token that an early hub would have accepted, and that
+    has none of today's permissions.
+    """
+    if not isinstance(claims.room, str) or claims.sub is None or claims.exp is None:
+        return grant
+    if any(each is not None for each in (claims.allow, claims.channel, claims.channels, claims.subs)):
+        return grant
+    forms = tokens._keys.get(str(jwt.get_unverified_header(token).get("kid")))
+    if not forms or not isinstance(forms[0].key, bytes):
+        return grant
+    try:
+        jwt.api_jws.decode(token, forms[0].key, ["HS256"])
+    except jwt.PyJWTError:
+        return grant
+    deprecated("A token with the claim room", 'Name the channel in the claim allow: ["STREAM:ROOM"].')
+    return dataclasses.replace(grant, allow=_Room((f":{claims.room}",)), expires=min(grant.expires, claims.exp))
+
+
+def in_stream(grant: Grant, authenticator: ClientAuthenticator) -> Grant:
+    """An early hub had one stream. Among several, the token must not open the same key in all."""
+    streams = set(authenticator.streams)
+    stream = streams.pop() if len(streams) == 1 else authenticator.default_stream
+    return dataclasses.replace(grant, allow=_Room((f"{stream}:{room_of(grant)}",))) if stream else grant
+
+
+def tokens(
+    today: Callable[..., None],
+    self: Tokens,
+    keys: Mapping[str, str | bytes],
+    *,
+    leeway: float = 5.0,
+    clock: Callable[[], float],
+) -> None:
+    deprecated("Tokens(clock=)", "Leave it out. To test an expired token, issue one with a negative lifetime.")
+    today(self, keys, leeway=leeway)
+    vars(self)["_now"] = clock
+
+
+def issue(today: object, self: Tokens, subject: str, room: str, *, lifetime: float = 3600.0) -> str:
+    """The token has the old form, so hubs of the early releases accept it too."""
+    deprecated("Tokens.issue(subject, room)", 'Use issue(user, allow=["STREAM:ROOM"]).')
+    if not isinstance(room, str):
+        raise TypeError("name what the user may subscribe to with a keyword: issue(user, allow=[...])")
+    for name, forms in self._keys.items():
+        if isinstance(forms[0].key, bytes):
+            claims = {"sub": subject, "room": room, "exp": self._now() + lifetime}
+            return jwt.encode(claims, forms[0].key, "HS256", headers={"kid": name})
+    raise ConfigurationError("public keys cannot sign tokens: add a secret, or sign them in your login service")
+
+
+def grant(today: Callable[..., None], self: Grant, subject: str, room: str, expires: float = math.inf) -> None:
+    deprecated("Grant(subject, room, expires)", 'Use Grant(user, allow=("STREAM:ROOM",), expires=...).')
+    today(self, subject, allow=_Room((f":{room}",)), expires=expires)
+
+
+class OldGrant:
+    @property
+    def subject(self: Any) -> Any:
+        return self.user
+
+    @property
+    def room(self: Any) -> str | None:
+        return room_of(self)

@@ -1,0 +1,79 @@
+"""The old fields of ``Limits`` and ``Snapshot``."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from zzol_relay.compat.deprecation import deprecated
+from zzol_relay.compat.hub.messages import as_text
+from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.recovery import Snapshot
+
+__all__ = ["OldLimits", "OldSnapshot", "limits", "snapshot", "timeouts_of"]
+
+_RENAMED = {
+    "attach_timeout": "command_timeout",
+    "ring_bytes": "replay_bytes",
+    "ring_entries": "replay_entries",
+    "ring_linger": "replay_linger",
+    "rings_bytes": "replay_total_bytes",
+    "subject_connections": "user_connections",
+}
+
+
+def timeouts_of(limits: Limits) -> tuple[float, float]:
+    """``idle_timeout`` and ``stall_timeout``."""
+    return getattr(limits, "_timeouts", (0.0, 20.0))
+
+
+@functools.cache
+def _with_timeouts(idle: float, stall: float) -> type[Limits]:
+    """``Limits`` has no slot for them. In a subclass they also survive ``dataclasses.replace``."""
+    return type("Limits", (Limits,), {"__slots__": (), "_timeouts": (idle, stall)})
+
+
+def limits(today: Callable[..., None], self: Limits, **given: Any) -> None:
+    """A name that is neither old nor new gets today's ``TypeError``."""
+    idle, stall = timeouts_of(self)
+    if "idle_timeout" in given or "stall_timeout" in given:
+        deprecated("Limits(idle_timeout=, stall_timeout=)", "They are for attach clients only. Use ping_timeout.")
+        idle, stall = given.pop("idle_timeout", idle), given.pop("stall_timeout", stall)
+        if not idle >= 0:
+            raise ConfigurationError(f"Limits.idle_timeout must be 0 or above, not {idle!r}")
+        if not stall > 0:
+            raise ConfigurationError(f"Limits.stall_timeout must be above 0, not {stall!r}")
+        object.__setattr__(self, "__class__", _with_timeouts(idle, stall))
+    for old, new in _RENAMED.items():
+        if old in given:
+            deprecated(f"Limits({old}=)", f"Use {new}.")
+            given[new] = given.pop(old)
+    today(self, **given)
+
+
+class OldLimits:
+    idle_timeout = property(lambda self: timeouts_of(self)[0])
+    stall_timeout = property(lambda self: timeouts_of(self)[1])
+    attach_timeout = property(lambda self: self.command_timeout)
+    ring_bytes = property(lambda self: self.replay_bytes)
+    ring_entries = property(lambda self: self.replay_entries)
+    ring_linger = property(lambda self: self.replay_linger)
+    rings_bytes = property(lambda self: self.replay_total_bytes)
+    subject_connections = property(lambda self: self.user_connections)
+
+
+def snapshot(today: Callable[..., None], self: Snapshot, messages: Sequence[bytes] = (), id: str = "") -> None:
+    deprecated("Snapshot(messages, id)", "Use Snapshot(data), or Snapshot(data, id) with the id of an entry.")
+    for message in messages:
+        as_text(message)
+    today(self, messages, id or None)
+
+
+class OldSnapshot:
+    messages = property(lambda self: self.data)
+
+    @staticmethod
+    def committed(messages: Sequence[bytes]) -> Snapshot:
+        return Snapshot([as_text(message) for message in messages])
