@@ -144,7 +144,7 @@ def test_kubernetes_has_a_file_for_each_secret(everything):
     folder = everything[0] / "relay-kubernetes"
     manifests = "".join(path.read_text() for path in folder.glob("*.yml"))
     settings = {
-        path.stem: Settings.load(dict(line.split("=", 1) for line in path.read_text().splitlines()))
+        path.stem: Settings.load(dict(line.split("=", 1) for line in path.read_text().splitlines()[1:]))
         for path in folder.glob("secrets/*.env")
     }
     assert settings.keys() == set(re.findall(r"secretRef: \{name: (.*)\}", manifests))

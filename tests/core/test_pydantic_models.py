@@ -163,3 +163,14 @@ async def test_each_way_to_send_takes_a_model(sqlite_engine, make_relay, redis_c
         assert member.client.info == plain[7]
     assert json.loads(redis_client.xrange(*stream_keys("zzol", "room", 1))[1][1]["senderconninfo"]) == plain[7]
     assert [*map(json.loads, column(sqlite_engine, "SELECT payload FROM zzol_outbox_scheduled"))] == [plain[0]]
+
+
+def test_other_data_does_not_import_pydantic(run_child):
+    script = """
+        import contextlib, datetime, sys, zzol_relay, zzol_relay.hub
+        from zzol_relay.core.data import encode_data
+        with contextlib.suppress(zzol_relay.InvalidEventError):
+            encode_data([2**70, datetime.datetime.now(datetime.UTC), object()], 1000)
+        print([name for name in sys.modules if name.startswith(("pydantic", "sqlmodel"))])
+    """
+    assert run_child(script).output() == ["[]"]

@@ -1,8 +1,10 @@
 """The wheel has all files that it needs, and works without the repository."""
 
+import json
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import sysconfig
@@ -11,9 +13,12 @@ import zipfile
 from pathlib import Path
 
 import pytest
+import requests
 
+from loadtest.harness.program import RunningProgram
 from tests.support.cli import run_cli
 from tests.support.processes import ROOT
+from tests.support.server import TOKEN_KEY
 from tests.support.streams import entries
 from zzol_relay.settings_file import read_file
 
@@ -42,10 +47,14 @@ OF_THE_BUILD = ("/WHEEL", "/RECORD", "/METADATA")
 pytestmark = pytest.mark.timeout(180)
 
 
+def environment() -> dict[str, str]:
+    """It has no path to the repository. Programs may save their bytecode, so that only the first one compiles."""
+    return {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "PYTHONDONTWRITEBYTECODE")}
+
+
 def run(*argv: str | Path, **env: str) -> subprocess.CompletedProcess[str]:
-    keep = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     done = subprocess.run(
-        argv, cwd="/", env=keep | env, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120
+        argv, cwd="/", env=environment() | env, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120
     )
     assert done.returncode == 0, done.stdout + done.stderr
     return done
@@ -151,3 +160,20 @@ def test_init_needs_no_repository(clean_bin, wheel, tmp_path):
         assert (tmp_path / copy).read_bytes() == original.read_bytes()
     assert read_file(tmp_path / "relay.toml")["token_key"]
     assert package_in(tmp_path / "relay-image" / wheel.name) == package_in(wheel)
+
+
+def test_the_load_test_drives_serve_dev(clean_bin, tmp_path):
+    serve = [str(clean_bin / "zzol-relay"), "serve", "--dev", "--port", "0", "--token-key", TOKEN_KEY]
+    with RunningProgram(["sh", "-c", 'cd / && exec "$@"', "sh", *serve], environment()) as server:
+        try:
+            address = server.wait_for_line("Open ", 120).split()[1]
+            assert "<script" in requests.get(address, timeout=30).text
+            target = ("--target", address.replace("http", "ws").rstrip("/"), "--token-key", TOKEN_KEY)
+            size = ("--rooms", "1", "--players", "2", "--seconds", "1")
+            answer = run(clean_bin / "zzol-relay", "loadtest", *target, *size, "--json", "--html", tmp_path / "r.html")
+        finally:
+            server.kill(signal.SIGTERM)
+            code = server.wait(60)
+    result = json.loads(answer.stdout)
+    assert (code, result["exact"], result["lost"]) == (0, True, 0)
+    assert "<svg" in (tmp_path / "r.html").read_text(encoding="utf-8")

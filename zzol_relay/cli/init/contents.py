@@ -58,15 +58,20 @@ def compose() -> Folder:
 
 
 def kubernetes() -> Folder:
-    def variables(database_user: str, **more: str) -> File:
+    def variables(database_user: str, needs: str, **more: str) -> File:
         values = {"database_url": f"mysql://{database_user}:change-me@mysql/game", **more}
-        return File("".join(f"ZZOL_{name.upper()}={value}\n" for name, value in values.items()).encode(), 0o600)
+        lines = "".join(f"ZZOL_{name.upper()}={value}\n" for name, value in values.items())
+        return File(f"# Set your own URLs. The database user {needs}.\n{lines}".encode(), 0o600)
 
     redis_url = "redis://redis:6379/0"
     files = {
-        "zzol-relay.env": variables("zzol_app", redis_url=redis_url, **_new_keys()),
-        "zzol-relay-migrator.env": variables("zzol_migrate"),
-        "zzol-relay-worker.env": variables("zzol_worker", redis_url=redis_url),
+        "zzol-relay.env": variables(
+            "zzol_app", "needs what 'zzol-relay serve --check' names", redis_url=redis_url, **_new_keys()
+        ),
+        "zzol-relay-migrator.env": variables("zzol_migrate", "creates the tables, and owns the procedures"),
+        "zzol-relay-worker.env": variables(
+            "zzol_worker", "needs what 'zzol-relay check --role worker' names", redis_url=redis_url
+        ),
     }
     manifests = {name: _changed(name) for name in ("kubernetes-serve.yml", "kubernetes.yml")}
     return Folder({**manifests, "secrets": _secrets(files)})
