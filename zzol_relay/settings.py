@@ -21,8 +21,10 @@ from msgspec import Meta
 
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.key_forms import unwrapped
+from zzol_relay.core.lazy_adapters import add_members, load
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.masking import mask_value
+from zzol_relay.core.old_settings import OLD_METRICS, OLD_SETTINGS
 from zzol_relay.core.values import read, suggestion, text_of
 
 __all__ = ["ENV_PREFIX", "SECRETS", "Settings", "Stream", "by_name", "origins", "server_variables"]
@@ -119,7 +121,12 @@ def by_name(streams: Iterable[Stream]) -> dict[str, Stream]:
     return named
 
 
-class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class _WithOldNames(msgspec.StructMeta):  # compat: a Struct cannot have a constructor of its own
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return super().__call__(*args, **_todays(kwargs))
+
+
+class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, metaclass=_WithOldNames):
     """The settings of a relay. All times are in seconds, or have a unit: ``"500ms"``, ``"10m"``."""
 
     database_url: str = ""
@@ -334,7 +341,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             if name in given:
                 _log.warning("two variables name one setting", extra={"used": variable, "ignored": given[name][0]})
             given[name] = (f"{name} ({variable})", _value(name, variable, value))
-        for name, argument in arguments.items():
+        for name, argument in _todays(arguments).items():
             _check_name(name, known, name)
             given[name] = (name, argument)
         kinds = _kinds(cls)
@@ -350,6 +357,9 @@ SECRETS = frozenset(name for name in Settings.__struct_fields__ if Settings.__an
 """The names of settings whose values are never shown."""
 
 
+add_members(Settings, "settings.OldSettings", **OLD_SETTINGS)  # compat
+
+
 def origins(environ: Mapping[str, str], given: Iterable[str] = ()) -> dict[str, str]:
     """Where each setting has its value from: ``default``, the name of the environment variable, or ``option`` for the
     names in ``given``."""
@@ -363,6 +373,10 @@ def origins(environ: Mapping[str, str], given: Iterable[str] = ()) -> dict[str, 
 def server_variables(environ: Mapping[str, str]) -> dict[str, str]:
     """The values of the variables for ``zzol-relay serve`` that are not settings, such as ``port`` of ``ZZOL_PORT``."""
     return {name: _value(name, *rest) for name, *rest in _named(environ) if name in _OF_THE_SERVER}
+
+
+def _todays(arguments: dict[str, Any]) -> dict[str, Any]:
+    return load("settings.arguments")(arguments) if OLD_SETTINGS.keys() & arguments else arguments  # compat
 
 
 @functools.cache
@@ -393,12 +407,16 @@ def _named(environ: Mapping[str, str]) -> Iterator[tuple[str, str, str]]:
             name = variable[len(ENV_PREFIX) :].lower()
             if name not in known:
                 name = name.removesuffix("_file")
-            _check_name(name, known, variable)
-            yield name, variable, value
+            if name in OLD_SETTINGS:  # compat
+                if today := load("settings.variable")(name, variable, environ):
+                    yield today, variable, value
+            elif variable != OLD_METRICS:
+                _check_name(name, known, variable)
+                yield name, variable, value
 
 
 def _is_file(name: str, variable: str) -> bool:
-    return len(variable) > len(ENV_PREFIX) + len(name)
+    return variable.upper().endswith("_FILE") and not name.endswith("_file")
 
 
 def _value(name: str, variable: str, value: str) -> str:

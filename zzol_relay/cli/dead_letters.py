@@ -79,7 +79,7 @@ def list_(
             return
         found = letters.list(wanted, limit=limit, after=after)
     if json:
-        print_json([_fields(letter) for letter in found])
+        print_json([_fields(letter, json=True) for letter in found])
         return
     columns = ("No", "Event id", "Type", "Channel", "Sequence", "Attempts", "Since", "Error")
     print_table(("Consumer", *columns) if consumers else columns, [_row(letter) for letter in found])
@@ -111,7 +111,7 @@ def show(
     """
     with open_relay(options_of(context)) as relay:
         of_consumer = isinstance(id, int)
-        fields = _fields(_dead_letters(relay, of_consumer).show(id), payload)
+        fields = _fields(_dead_letters(relay, of_consumer).show(id), payload, json=json)
         if not of_consumer:
             fields["waiting_behind"] = relay.events.waiting_behind(id)
     if json:
@@ -208,9 +208,9 @@ def _point_to_consumers(relay: Relay) -> None:
         print(f"zzol-relay: {note}", file=sys.stderr)
 
 
-def _fields(letter: OutboxRecord | ConsumerDeadLetter, payload: bool = False) -> dict[str, Any]:
+def _fields(letter: OutboxRecord | ConsumerDeadLetter, payload: bool = False, *, json: bool) -> dict[str, Any]:
     if isinstance(letter, OutboxRecord):
-        return record_fields(letter, payload=payload)
+        return record_fields(letter, payload=payload, json=json)
     fields = {field.name: getattr(letter, field.name) for field in dataclasses.fields(letter)}
     entry = fields.pop("fields")
     if payload:

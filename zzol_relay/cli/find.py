@@ -53,7 +53,7 @@ def find(
         else:
             records = _search(relay, text, limit)
     if json:
-        print_json([record_fields(record) for record in records])
+        print_json([record_fields(record, json=True) for record in records])
     elif records:
         print_table(
             ("No", "Event id", "Type", "Stream key", "Channel", "Sequence", "Status", "Attempts", "Recorded", "Took"),
@@ -82,7 +82,7 @@ def _row(event: OutboxRecord | DirectEvent) -> tuple[object, ...]:
 
 
 def _print_history(history: EventHistory, json: bool, payload: bool) -> None:
-    fields = record_fields(history.record, payload=payload)
+    fields = record_fields(history.record, payload=payload, json=json)
     fields |= {"entry": history.entry, "waiting_behind": history.waiting_behind}
     if json:
         lists = {"audit": history.audit, "failures": history.failures, "deliveries": history.deliveries}

@@ -14,6 +14,7 @@ from rich.table import Table
 from rich.text import Text
 
 from zzol_relay.core.data import format_data
+from zzol_relay.core.lazy_adapters import load
 from zzol_relay.database.operations.failures.error_groups import ErrorGroup
 from zzol_relay.database.outbox.writer import OutboxRecord
 from zzol_relay.operations.event_history import DirectEvent
@@ -63,12 +64,14 @@ def print_groups(groups: Sequence[ErrorGroup], json: bool) -> None:
     print_table(("Group", "Events", "First seen", "Last seen", "Error"), rows)
 
 
-def record_fields(record: OutboxRecord | DirectEvent, *, payload: bool = False) -> dict[str, Any]:
+def record_fields(record: OutboxRecord | DirectEvent, *, payload: bool = False, json: bool = False) -> dict[str, Any]:
     """The row as a dictionary. It holds the decoded payload only on request, which may contain personal data."""
     fields = {field.name: getattr(record, field.name) for field in dataclasses.fields(record)}
     fields["status"] = str(record.status)
     fields["published_at"] = record.published_at if isinstance(record, OutboxRecord) else record.created_at
     del fields["payload"]
+    if json and isinstance(record, OutboxRecord):  # compat
+        fields |= load("json_keys.of_record")(record)
     if payload:
         try:
             fields["payload"] = orjson.Fragment(format_data(record.payload))

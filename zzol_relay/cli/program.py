@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -26,6 +27,7 @@ from zzol_relay.cli.settings import settings
 from zzol_relay.cli.sql_api import app as sql_api
 from zzol_relay.cli.status import status
 from zzol_relay.cli.worker import cleanup, recover, worker
+from zzol_relay.core.lazy_adapters import load
 from zzol_relay.settings_file import load_settings, read_file
 from zzol_relay.version import __version__
 
@@ -116,4 +118,10 @@ def configure(
 def main() -> None:
     """Run the program with ``sys.argv``. It always ends with ``SystemExit``."""
     with reported():
-        app(prog_name="zzol-relay")
+        (load("commands.app") if _has_old_words(sys.argv[1:]) else app)(prog_name="zzol-relay")  # compat
+
+
+def _has_old_words(arguments: list[str]) -> bool:
+    words = {each.partition("=")[0] for each in arguments}
+    has_old_stream = "--stream" in words and not words.isdisjoint(("dead-letters", "find"))
+    return has_old_stream or not words.isdisjoint(("inbox-dead-letters", "--aggregate", "--markdown"))

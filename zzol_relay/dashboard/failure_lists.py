@@ -20,6 +20,7 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 from zzol_relay.core.errors import ConfigurationError, InvalidEventError
+from zzol_relay.core.lazy_adapters import load
 from zzol_relay.core.lifecycle import UNPUBLISHED, Status
 from zzol_relay.core.pauses import Pause
 from zzol_relay.dashboard.auth import Viewer
@@ -61,7 +62,8 @@ _FOLLOWED = 120.0
 class Query:
     """A filter as text, as it appears in addresses and forms."""
 
-    NAMES = ("channel", "type", "error", "older_than", "newer_than", "consumer", "group")
+    NAMES = ("channel", "type", "error", "older_than", "newer_than", "consumer", "group", "stream", "aggregate")
+    """``DeadLetterFilter`` takes the last two as old names."""  # compat
 
     def __init__(self, values: Mapping[str, str]) -> None:
         self.values = {name: values.get(name, "").strip()[:200] for name in self.NAMES}
@@ -297,7 +299,14 @@ def failure_routes(site: Site) -> list[Route]:
             Route(f"/{kind}/preview", site.action(each.preview), methods=["POST"]),
             Route(f"/{kind}/act", site.action(each.act), methods=["POST"]),
         ]
-    return routes
+    return routes + [_as_inbox(route) for route in routes if route.path.startswith(f"/{CONSUMERS}")]
+
+
+def _as_inbox(route: Route) -> Route:  # compat
+    async def answer(request: Request) -> Any:
+        return await load("dashboard_routes.inbox")(route.endpoint, request)
+
+    return Route(route.path.replace(CONSUMERS, "inbox"), answer, methods=route.methods)
 
 
 def _is_paused(retry: Retry, pauses: Sequence[Pause]) -> bool:

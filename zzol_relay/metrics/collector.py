@@ -3,27 +3,31 @@
 from __future__ import annotations
 
 import math
+import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC
 from typing import TYPE_CHECKING, Any
 
 from zzol_relay.app import Relay
 from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.lazy_adapters import load
 from zzol_relay.core.lifecycle import UNPUBLISHED, Status
 from zzol_relay.core.log import get_logger
+from zzol_relay.core.old_settings import OLD_METRICS
 from zzol_relay.core.telemetry import TelemetryEvent
-from zzol_relay.metrics.families import METRICS
+from zzol_relay.metrics.families import METRICS, Metric
 from zzol_relay.metrics.samples import Labels, Samples
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
-__all__ = ["Metrics"]
+__all__ = ["Metrics", "Values", "families_of"]
 
 _log = get_logger("zzol_relay.metrics")
 
 Values = dict[tuple[str, Labels], float]
+_Histograms = dict[tuple[str, Labels], tuple[list[tuple[str, float]], float]]
 
 
 class Metrics:
@@ -46,6 +50,9 @@ class Metrics:
             ) from None
         self._lock = threading.Lock()
         self._samples = Samples()
+        self._families: Callable[[Values, _Histograms], Iterator[Any]] = families_of
+        if OLD_METRICS in os.environ:  # compat
+            load("metrics.switch")(self, os.environ[OLD_METRICS])
         self._relay: Relay | None = None
         self.registry = registry if registry is not None else REGISTRY
         try:
@@ -72,7 +79,7 @@ class Metrics:
 
     def describe(self) -> Iterator[Any]:
         """The metrics without values. prometheus-client asks for them when it registers this collector."""
-        return _families({}, {})
+        return self._families({}, {})
 
     def collect(self) -> Iterator[Any]:
         """The metrics for one scrape. It waits for the database for at most two seconds."""
@@ -80,7 +87,7 @@ class Metrics:
         with self._lock:
             values = {**self._samples.values, **read}
             histograms = {key: (each.buckets(), each.sum) for key, each in self._samples.histograms.items()}
-        yield from _families(values, histograms)
+        yield from self._families(values, histograms)
 
     def _read(self, relay: Relay) -> Values:
         """The values that come from the relay and not from telemetry events."""
@@ -135,14 +142,13 @@ class Metrics:
         return values
 
 
-def _families(
-    values: Values, histograms: dict[tuple[str, Labels], tuple[list[tuple[str, float]], float]]
-) -> Iterator[Any]:
+def families_of(values: Values, histograms: _Histograms, metrics: Sequence[Metric] = METRICS) -> Iterator[Any]:
+    """The ``metrics`` with these values, as prometheus-client wants them."""
     from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
     families: dict[str, Any] = {}
     kinds = {"counter": CounterMetricFamily, "gauge": GaugeMetricFamily, "histogram": HistogramMetricFamily}
-    for metric in METRICS:
+    for metric in metrics:
         families[metric.name] = kinds[metric.kind](metric.name, metric.help, labels=metric.labels)
     for (name, labels), value in sorted(values.items()):
         families[name].add_metric(labels, value)

@@ -1,0 +1,282 @@
+"""The commands and options of 676a3a6. ``zzol-relay`` runs this ``app`` if its command line has one of them."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import sys
+import uuid
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Annotated, Any
+
+import orjson
+import typer
+
+from zzol_relay.cli import dead_letters as today
+from zzol_relay.cli import program
+from zzol_relay.cli.context import Json, Yes, open_relay, options_of
+from zzol_relay.cli.failures import Exit
+from zzol_relay.cli.filters import InGroup, NewerThan, OfConsumer, OfType, OlderThan, WithError
+from zzol_relay.cli.find import find as find_today
+from zzol_relay.cli.output import print_json, print_pairs, print_table, record_fields
+from zzol_relay.cli.settings import settings as settings_today
+from zzol_relay.compat import json_keys
+from zzol_relay.compat.channels import aggregate_of
+from zzol_relay.compat.dead_letters import InboxDeadLetters
+from zzol_relay.compat.deprecation import deprecated
+from zzol_relay.compat.finding import OldEvents
+from zzol_relay.compat.settings_table import settings_table
+from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter
+from zzol_relay.database.operations.failures.failure_list import DeadLetterFilter
+from zzol_relay.database.outbox.writer import OutboxRecord
+from zzol_relay.operations.formatting import format_duration, format_time
+
+__all__ = ["app"]
+
+OfStream = Annotated[str | None, typer.Option("--stream", hidden=True)]
+OfAggregate = Annotated[str | None, typer.Option("--aggregate", metavar="TYPE:ID", hidden=True)]
+Limit = Annotated[int, typer.Option(min=1, max=10_000, help="Print so many at most.")]
+After = Annotated[int, typer.Option(min=0, metavar="NO", help="Go on after the row with this number.")]
+Count = Annotated[bool, typer.Option("--count", help="Print only how many match.")]
+All = Annotated[bool, typer.Option("--all", help="All that match the filters. Asks for confirmation.")]
+Payload = Annotated[bool, typer.Option("--payload", help="Print the event's data too.")]
+
+
+def _without(original: typer.Typer, *names: str) -> typer.Typer:
+    made = copy.copy(original)
+    made.registered_commands = [each for each in original.registered_commands if each.name not in names]
+    made.registered_groups = [each for each in original.registered_groups if each.name not in names]
+    return made
+
+
+app = _without(program.app, "dead-letters", "find", "settings")
+outbox = _without(today.app, "list", "replay", "discard")
+inbox = typer.Typer(help="Deprecated: use dead-letters --consumers.", no_args_is_help=True, rich_markup_mode=None)
+app.add_typer(outbox, name="dead-letters")
+app.add_typer(inbox, name="inbox-dead-letters", hidden=True)
+
+
+@inbox.callback()
+def _warn_of_inbox() -> None:
+    _warn("inbox-dead-letters", "Use dead-letters, with --consumers for list and --all.")
+
+
+@outbox.command("list")
+def list_outbox(
+    context: typer.Context,
+    stream: OfStream = None,
+    aggregate: OfAggregate = None,
+    type: OfType = None,
+    error: WithError = None,
+    group: InGroup = None,
+    older_than: OlderThan = None,
+    newer_than: NewerThan = None,
+    limit: Limit = 100,
+    after: After = 0,
+    count: Count = False,
+    json: Json = False,
+) -> None:
+    """List dead letters, oldest first, without their payloads."""
+    wanted = DeadLetterFilter(
+        channel=_channel(stream, aggregate), type=type, error=error, older_than=older_than, newer_than=newer_than,
+        group=group,
+    )  # fmt: skip
+    with open_relay(options_of(context)) as relay:
+        if count:
+            print(relay.dead_letters.count(wanted))
+            return
+        found = relay.dead_letters.list(wanted, limit=limit, after=after)
+    if json:
+        print_json([record_fields(each, json=True) for each in found])
+    else:
+        print_table(
+            ("No", "Event id", "Type", "Stream key", "Aggregate", "Sequence", "Attempts", "Since", "Error"),
+            [(*_row(each), each.retry_count, format_time(each.due_at), each.last_error) for each in found],
+        )
+
+
+@outbox.command("replay", help="Try dead letters again, with all their attempts.")
+@outbox.command("discard", help="Give up dead letters for good. Asks for confirmation.")
+def move_outbox(
+    context: typer.Context,
+    ids: Annotated[list[uuid.UUID] | None, typer.Argument(metavar="ID", show_default=False)] = None,
+    every: All = False,
+    stream: OfStream = None,
+    aggregate: OfAggregate = None,
+    type: OfType = None,
+    error: WithError = None,
+    group: InGroup = None,
+    older_than: OlderThan = None,
+    newer_than: NewerThan = None,
+    yes: Yes = False,
+) -> None:
+    today.move(
+        context, ids, every, channel=_channel(stream, aggregate), type=type, error=error, group=group,
+        older_than=older_than, newer_than=newer_than, yes=yes,
+    )  # fmt: skip
+
+
+@inbox.command("list")
+def list_inbox(
+    context: typer.Context,
+    consumer: OfConsumer = None,
+    stream: OfStream = None,
+    aggregate: OfAggregate = None,
+    type: OfType = None,
+    error: WithError = None,
+    older_than: OlderThan = None,
+    newer_than: NewerThan = None,
+    limit: Limit = 100,
+    after: After = 0,
+    count: Count = False,
+    json: Json = False,
+) -> None:
+    """List the dead letters of consumers, oldest first, without their payloads."""
+    wanted = DeadLetterFilter(
+        channel=_channel(stream, aggregate), type=type, error=error, older_than=older_than, newer_than=newer_than,
+        consumer=consumer,
+    )  # fmt: skip
+    with open_relay(options_of(context)) as relay:
+        letters = InboxDeadLetters(relay.consumer_dead_letters)
+        if count:
+            print(letters.count(wanted))
+            return
+        found = letters.list(wanted, limit=limit, after=after)
+    if json:
+        print_json([_fields(each) for each in found])
+        return
+    print_table(
+        ("No", "Consumer", "Event id", "Type", "Stream key", "Entry", "Aggregate", "Deliveries", "Since", "Error"),
+        [
+            (each.id, each.consumer, each.event_id, each.event_type, each.stream_key, each.entry_id,
+             _aggregate(each.channel), each.deliveries, format_time(each.updated_at), each.last_error)
+            for each in found
+        ],
+    )  # fmt: skip
+
+
+@inbox.command("show")
+def show_inbox(
+    context: typer.Context,
+    number: Annotated[int, typer.Argument(metavar="NO", show_default=False)],
+    payload: Payload = False,
+    json: Json = False,
+) -> None:
+    """Show one dead letter of a consumer."""
+    with open_relay(options_of(context)) as relay:
+        letter = relay.consumer_dead_letters.show(number)
+    fields = _fields(letter)
+    if payload:
+        entry = {name: value.decode(errors="backslashreplace") for name, value in letter.fields.items()}
+        fields["fields"] = entry if json else orjson.dumps(entry).decode()
+    if json:
+        print_json(fields)
+    else:
+        print_pairs([(name, format_time(v) if isinstance(v, datetime) else v) for name, v in fields.items()])
+
+
+@inbox.command("replay", help="Let the consumers try dead letters again.")
+@inbox.command("discard", help="Give up dead letters for good. Asks for confirmation.")
+def move_inbox(
+    context: typer.Context,
+    numbers: Annotated[list[int] | None, typer.Argument(metavar="NO", show_default=False)] = None,
+    every: All = False,
+    consumer: OfConsumer = None,
+    stream: OfStream = None,
+    aggregate: OfAggregate = None,
+    type: OfType = None,
+    error: WithError = None,
+    older_than: OlderThan = None,
+    newer_than: NewerThan = None,
+    yes: Yes = False,
+) -> None:
+    today.move(
+        context, numbers, every, consumers=every, consumer=consumer, channel=_channel(stream, aggregate), type=type,
+        error=error, older_than=older_than, newer_than=newer_than, yes=yes,
+    )  # fmt: skip
+
+
+@app.command("find")
+def find(
+    context: typer.Context,
+    text: Annotated[str, typer.Argument(metavar="[TEXT]", show_default=False)] = "",
+    aggregate: OfAggregate = None,
+    stream: OfStream = None,
+    correlation: Annotated[str | None, typer.Option(help="Only recorded events with this correlation id.")] = None,
+    limit: Limit = 100,
+    json: Json = False,
+    payload: Payload = False,
+) -> None:
+    """Show what became of an event, or list events."""
+    _warn_of_filters(stream, aggregate)
+    if sum(map(bool, (text, aggregate, correlation))) != 1:
+        raise typer.BadParameter("give an event id, --aggregate or --correlation")
+    if not aggregate:
+        # --stream has always counted only with --aggregate.
+        find_today(context, text, correlation=correlation, limit=limit, json=json, payload=payload)
+        return
+    with open_relay(options_of(context)) as relay:
+        found: Sequence[OutboxRecord] = OldEvents.of_aggregate(relay.events, aggregate, stream=stream, limit=limit)
+    if json:
+        print_json([record_fields(each, json=True) for each in found])
+    else:
+        print_table(
+            ("No", "Event id", "Type", "Stream key", "Aggregate", "Sequence", "Status", "Attempts", "Recorded", "Took"),
+            [(*_row(each), each.status, each.retry_count, format_time(each.created_at), _took(each)) for each in found],
+        )
+    if not found:
+        raise typer.Exit(Exit.FAILED)
+
+
+@app.command("settings")
+def settings(
+    context: typer.Context,
+    markdown: Annotated[bool, typer.Option("--markdown", hidden=True)] = False,
+    json: Json = False,
+) -> None:
+    """Show the current settings and where each one comes from. Passwords are masked."""
+    if markdown:
+        _warn("settings --markdown", "Read docs/settings.md.")
+        print(settings_table(), end="")
+    else:
+        settings_today(context, json)
+
+
+def _warn(old: str, advice: str) -> None:
+    # Python hides the warning here, because no line of the user has caused it.
+    print(f"zzol-relay: {old} is deprecated. {advice}", file=sys.stderr)
+    deprecated(old, advice)
+
+
+def _warn_of_filters(stream: str | None, aggregate: str | None) -> None:
+    for option, value in (("--stream", stream), ("--aggregate", aggregate)):
+        if value is not None:
+            _warn(option, "Use --channel.")
+
+
+def _channel(stream: str | None, aggregate: str | None) -> str | None:
+    """The ``channel`` of a filter with these options."""
+    if stream is None and aggregate is None:
+        return None
+    _warn_of_filters(stream, aggregate)
+    old: dict[str, Any] = {"stream": stream, "aggregate": aggregate}
+    return DeadLetterFilter(**old).channel
+
+
+def _aggregate(channel: str | None) -> str | None:
+    kind, id = aggregate_of(channel or "")
+    return None if id is None else f"{kind}:{id}"
+
+
+def _row(record: OutboxRecord) -> tuple[object, ...]:
+    return record.id, record.event_id, record.event_type, record.stream_key, _aggregate(record.channel), record.sequence
+
+
+def _took(record: OutboxRecord) -> str:
+    return format_duration(record.published_at and (record.published_at - record.created_at).total_seconds())
+
+
+def _fields(letter: ConsumerDeadLetter) -> dict[str, Any]:
+    fields = {field.name: getattr(letter, field.name) for field in dataclasses.fields(letter) if field.name != "fields"}
+    return fields | json_keys.of_channel(letter.channel)

@@ -1,0 +1,30 @@
+"""The dashboard's ``/inbox``, which is ``/consumer-dead-letters`` today."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Awaitable, Callable
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from zzol_relay.compat.deprecation import deprecated
+from zzol_relay.core.log import get_logger
+
+__all__ = ["inbox"]
+
+_log = get_logger("zzol_relay.dashboard")
+
+_ADVICE = "Use /consumer-dead-letters."
+
+
+async def inbox(today: Callable[[Request], Awaitable[Response]], request: Request) -> Response:
+    """Answers itself, because scripts do not follow redirects."""
+    deprecated("The dashboard's /inbox", _ADVICE)
+    _tell_operator()
+    return await today(request)
+
+
+@functools.cache
+def _tell_operator() -> None:
+    _log.warning("a route of the dashboard is deprecated", extra={"route": "/inbox", "fix": _ADVICE})
