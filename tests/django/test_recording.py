@@ -1,26 +1,263 @@
-"""``record()`` in Django's transactions."""
+"""``record()`` in Django's transactions. No process polls here, so only a commit can publish an event."""
+
+import dataclasses
+import datetime
+import enum
+import json
+import threading
+import uuid
+from collections import namedtuple
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from decimal import Decimal
 
 import pytest
-from django.db import transaction
+from asgiref.sync import sync_to_async
+from django import db
+from django.core.serializers.json import DjangoJSONEncoder
+from django.db import connection, connections, transaction
+from django.test import Client, override_settings
+from django.utils.functional import lazy
+from django.utils.safestring import mark_safe
 
 from tests.django.project.shop.models import Order
-from tests.support.databases import ON_MYSQLDB_TOO
-from zzol_relay.django import get_relay, record
-from zzol_relay.testing import stream_entries
+from tests.support.databases import ON_MARIADB_11_TOO, ON_MYSQLDB_TOO, ON_ONE_DATABASE
+from tests.support.outbox import column, execute
+from tests.support.waiting import wait_until
+from zzol_relay import Event, InvalidEventError, RecordingError, SchemaError, SequenceError, UnknownStreamError
+from zzol_relay.django import cancel, get_relay, position, publish, record, record_all
+from zzol_relay.testing import run_relay_once, stream_entries
 
-pytestmark = pytest.mark.usefixtures("project")
+
+@pytest.fixture(autouse=True)
+def _without_poller(project):
+    project(worker=False)
 
 
 def published():
     return [(entry.type, entry.sequence) for entry in stream_entries(get_relay(), "room")]
 
 
+def sql(statement):
+    with connection.cursor() as cursor:
+        cursor.execute(statement)
+
+
 @ON_MYSQLDB_TOO
-def test_an_event_is_published_right_after_the_commit(project):
-    project(worker=False)
+@ON_MARIADB_11_TOO
+def test_an_event_is_published_right_after_the_commit():
+    seen_by_hook = []
     with transaction.atomic():
+        transaction.on_commit(lambda: seen_by_hook.extend(published()))
         Order.objects.create(name="ann")
-        event = record("room:A", "ordered", {"name": "ann"})
+        event = record("room:방", "ordered", {"name": "앤 🎲"})
+        record_all([Event("room:B", "second"), Event("room:방", "third")])
         assert published() == []
-    assert published() == [("ordered", 1)]
-    assert stream_entries(get_relay(), "room")[0].event_id == str(event.event_id)
+    assert sorted(seen_by_hook) == [("ordered", 1), ("second", 1), ("third", 2)]
+    (entry,) = [each for each in stream_entries(get_relay(), "room") if each.type == "ordered"]
+    assert (entry.event_id, entry.channel, entry.json()) == (str(event.event_id), "room:방", {"name": "앤 🎲"})
+
+
+@ON_MYSQLDB_TOO
+def test_what_is_rolled_back_is_not_published():
+    with suppress(ValueError), transaction.atomic():
+        record("room:A", "raised")
+        raise ValueError
+    with transaction.atomic():
+        record("room:A", "marked")
+        transaction.set_rollback(True)
+    with transaction.atomic():
+        record("room:A", "closed")
+        connection.close()
+    with transaction.atomic():
+        record("room:A", "driver")
+        connection.connection.rollback()
+    with transaction.atomic():
+        record("room:A", "before")
+        with suppress(ValueError), transaction.atomic():
+            record("room:A", "inner")
+            raise ValueError
+        sql("SAVEPOINT plain")
+        record("room:A", "plain")
+        sql("ROLLBACK TO SAVEPOINT plain")
+        with transaction.atomic():
+            record("room:A", "after")
+        assert published() == []
+    assert published() == [("before", 1), ("after", 2)]
+
+
+@ON_MYSQLDB_TOO
+@pytest.mark.parametrize("caught_in", ["a query", "record"])
+def test_a_caught_deadlock_publishes_nothing(caught_in, engine):
+    # Rows of earlier tests that are deleted, but not purged yet, would add locks.
+    for table in ("channel", "event"):
+        execute(engine, f"TRUNCATE TABLE zzol_outbox_{table}")
+    Order.objects.bulk_create([Order(id=1, name="A"), Order(id=2, name="B")])
+    meet = threading.Barrier(2, timeout=10).wait
+
+    def lock(number):
+        if caught_in == "record":
+            record(f"room:locked{number}", "t")
+        else:
+            sql(f"UPDATE shop_order SET total = total + 1 WHERE id = {number}")
+
+    def transact(first, second):
+        try:
+            with transaction.atomic():
+                record(f"room:{first}", "first")
+                lock(first)
+                meet()
+                try:
+                    lock(second)
+                except db.OperationalError as error:
+                    assert (error.args[0], connection.needs_rollback) == (1213, caught_in == "record")  # noqa: PT017
+                    transaction.set_rollback(False)
+                    record(f"room:{first}", "afterwards")
+        finally:
+            connection.close()
+
+    with ThreadPoolExecutor(2) as threads:
+        both = [threads.submit(transact, *order) for order in ((1, 2), (2, 1))]
+    assert [each.exception() for each in both] == [None, None]
+    assert sorted(each for each in published() if each[0] != "t") == [("afterwards", 1), ("first", 1)]
+    assert len(published()) == len(column(engine, "SELECT id FROM zzol_outbox_event"))
+
+
+@ON_ONE_DATABASE
+@ON_MYSQLDB_TOO
+@pytest.mark.parametrize("then", [lambda: record("room:A", "lost"), lambda: None], ids=["record", "commit"])
+def test_a_lost_connection_is_an_error_of_django(then, engine):
+    with pytest.raises(db.Error), transaction.atomic():
+        record("room:A", "lost")
+        execute(engine, f"KILL {connection.connection.thread_id()}")
+        then()
+    with transaction.atomic():
+        record("room:A", "next")
+    assert published() == [("next", 1)]
+
+
+@ON_ONE_DATABASE
+def test_a_refused_event_leaves_the_transaction_usable():
+    with transaction.atomic():
+        first = record("room:A", "first")
+        for error, event in [
+            (InvalidEventError, Event("room:A", "t", event_id=first.event_id)),
+            (SequenceError, Event("room:A", "t", sequence=1)),
+            (UnknownStreamError, Event("other:A", "t")),
+            (InvalidEventError, 7),
+        ]:
+            with pytest.raises(error):
+                record(event)
+        record("room:A", "second")
+    assert published() == [("first", 1), ("second", 2)]
+
+
+@ON_ONE_DATABASE
+def test_mistakes_say_what_to_do(project):
+    with pytest.raises(RecordingError, match=r"with transaction.atomic\(\):"):
+        record("room:A", "t")
+    with transaction.atomic():
+        transaction.set_rollback(True)
+        with pytest.raises(transaction.TransactionManagementError):
+            record("room:A", "t")
+    project(worker=False, table_prefix="missing_")
+    with pytest.raises(SchemaError, match=r"manage\.py migrate"), transaction.atomic():
+        record("room:A", "t")
+
+
+@ON_ONE_DATABASE
+async def test_async_code_records_in_a_function():
+    with pytest.raises(RecordingError, match="sync_to_async"):
+        record("room:A", "t")
+    await sync_to_async(transaction.atomic(record))("room:A", "t")
+    await sync_to_async(connections.close_all)()
+    assert published() == [("t", 1)]
+
+
+@ON_ONE_DATABASE
+def test_without_autocommit_the_event_waits_for_the_real_commit(configure, default_database):
+    configure({"default": default_database | {"AUTOCOMMIT": False}}, {"worker": False})
+    with transaction.atomic():
+        record("room:A", "t")
+    assert published() == []
+    transaction.commit()
+    assert published() == [("t", 1)]
+
+
+@ON_ONE_DATABASE
+def test_atomic_requests(configure, default_database):
+    configure({"default": default_database | {"ATOMIC_REQUESTS": True}}, {"worker": False})
+    client = Client(raise_request_exception=False)
+    assert client.get("/missing").status_code == 404
+    # The request has started the relay.
+    wait_until(lambda: get_relay().health().ready)
+    assert [client.get(f"/order/{name}").status_code for name in ("fails", "ann")] == [500, 200]
+    assert [entry.channel for entry in stream_entries(get_relay(), "room")] == ["room:ann"]
+
+
+@ON_ONE_DATABASE
+def test_an_event_outlives_an_outage_of_redis(project, redis_server):
+    project()
+    redis_server.kill()
+    with transaction.atomic():
+        record("room:A", "t")
+    redis_server.start()
+    wait_until(lambda: published() == [("t", 1)])
+
+
+class Colour(enum.Enum):
+    RED = "red"
+
+
+@dataclasses.dataclass
+class Price:
+    amount: Decimal
+    colour: Colour
+
+
+@ON_ONE_DATABASE
+def test_data_is_spelled_as_django_spells_it():
+    moment = datetime.datetime(2026, 1, 2, 3, 4, 5, 678901)
+    data = {
+        "times": [moment, moment.replace(tzinfo=datetime.UTC), moment.date(), moment.time(), datetime.timedelta(1, 2)],
+        "texts": [Decimal("1.10"), uuid.UUID(int=1), lazy(lambda: "late", str)(), mark_safe("<b>")],
+        7: namedtuple("Point", "x y")(1, 2**70),
+        None: 0.1,
+    }
+    with transaction.atomic():
+        record("room:A", "t", data)
+        record(Event("room:A", "t", [Price(Decimal("2.50"), Colour.RED)]))
+        circle = []
+        circle.append(circle)
+        for wrong in (float("nan"), {1, 2}, {(1, 2): 3}, circle, "\ud800", datetime.time(tzinfo=datetime.UTC)):
+            with pytest.raises(InvalidEventError):
+                record("room:A", "t", [wrong])
+    publish("room:A", "t", data)
+    expected = json.loads(json.dumps(data, cls=DjangoJSONEncoder))
+    got = [entry.json() for entry in stream_entries(get_relay(), "room")]
+    assert got == [expected, [{"amount": "2.50", "colour": "red"}], expected]
+
+
+@ON_MYSQLDB_TOO
+def test_scheduled_events_belong_to_the_transaction(engine):
+    with transaction.atomic():
+        record("room:A", "due", at=datetime.timedelta(0))
+        cancelled = record("room:A", "cancelled", at=datetime.timedelta(0))
+        with override_settings(USE_TZ=False):
+            record("room:A", "later", at=datetime.datetime(2100, 1, 1))
+    with transaction.atomic():
+        record("room:A", "undone", at=datetime.timedelta(0))
+        transaction.set_rollback(True)
+    with transaction.atomic():
+        assert [cancel(cancelled.event_id), cancel(cancelled.event_id)] == [True, False]
+    assert [entry.type for entry in run_relay_once(get_relay())] == ["due"]
+    assert column(engine, "SELECT event_type FROM zzol_outbox_scheduled WHERE due_at IS NOT NULL") == ["later"]
+
+
+@ON_ONE_DATABASE
+def test_the_position_of_a_durable_channel(project):
+    project(worker=False, streams={"room": {"durable": True}})
+    get_relay().run_once()
+    with transaction.atomic():
+        record("room:A", "t")
+        assert (position("room:A").offset, position("room:B").offset) == (1, 0)

@@ -53,11 +53,8 @@ def running_relay(alias: str) -> Relay:
     """Like ``get_relay``, and start it unless ``autostart`` is off. That waits briefly for servers that are away."""
     notice_fork()
     relay, config, _ = _current(alias)
-    if config.autostart and (relay._process._state == "new" or _lock(f"start {alias}").locked()):
-        # Starting writes to the database, and SQLite has one writer at a time. The commit will call this again.
-        wrapper = connections[alias]
-        if wrapper.vendor != "sqlite" or not wrapper.in_atomic_block:
-            _start(relay, _lock(f"start {alias}"))
+    if config.autostart and (relay._process._state == "new" or _lock(f"start {alias}").locked()) and _may_start(alias):
+        _start(relay, _lock(f"start {alias}"))
     return relay
 
 
@@ -103,6 +100,16 @@ def _make(config: Config, worker: bool | None) -> _Made:
     )
     made = _made[alias] = _Made(relay, config, connections.settings[alias]["NAME"])
     return made
+
+
+def _may_start(alias: str) -> bool:
+    # uWSGI forks without telling Python. If threads run in its master, the workers hang.
+    uwsgi = sys.modules.get("uwsgi")
+    if uwsgi is not None and uwsgi.worker_id() == 0 and uwsgi.mule_id() == 0:
+        return False
+    # Starting writes to the database, and SQLite has one writer at a time. The commit tries again.
+    wrapper = connections[alias]
+    return wrapper.vendor != "sqlite" or not wrapper.in_atomic_block
 
 
 def _start(relay: Relay, lock: Any) -> None:

@@ -1,0 +1,176 @@
+"""The setting, the databases of DATABASES, and the commands migrate, check and flush."""
+
+import io
+import re
+
+import pytest
+from django.core import checks
+from django.core.management import call_command
+from django.core.management.base import SystemCheckError
+from django.db import connection, connections, transaction
+from sqlalchemy import inspect, text
+
+from loadtest.harness.django_setup import database_entry
+from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
+from tests.support.outbox import column
+from tests.support.pages import Page
+from tests.support.waiting import wait_until
+from zzol_relay import ConfigurationError, RecordingError, Settings, Stream
+from zzol_relay.database.migrate import pending_revisions, upgrade
+from zzol_relay.django import get_relay, record
+from zzol_relay.embedded import DatabaseServer
+from zzol_relay.testing import run_relay_once, stream_entries
+
+FILE = {"ENGINE": "django.db.backends.sqlite3", "NAME": "never-opened.sqlite3"}
+
+
+def manage(*arguments):
+    output = io.StringIO()
+    call_command(*arguments, stdout=output, stderr=output)
+    return output.getvalue()
+
+
+def migrate(*arguments):
+    """With the smallest application that has migrations."""
+    return manage("migrate", "sessions", *arguments)
+
+
+def setting_of(program):
+    names = {}
+    exec(Page("django-reference.md").programs[program], names)
+    return names["ZZOL_RELAY"]
+
+
+@pytest.mark.parametrize(
+    "streams", [{"room": {"shards": 4}}, {"room": {"SHARDS": "4"}}, [Stream(name="room", shards=4)]]
+)
+def test_spellings_of_the_setting(streams, configure):
+    configure({"default": FILE}, {"STREAMS": streams, "Retry_Delay": "2s", "observers": ["builtins.id"]})
+    assert (get_relay().streams["room"].shards, get_relay().settings.retry_delay) == (4, 2.0)
+    assert get_relay() is get_relay("default")
+
+
+@pytest.mark.parametrize(
+    ("database", "outboxes", "says"),
+    [
+        (FILE, [{"stream": ["room"]}], "'stream' is unknown.*streams"),
+        (FILE, [{"streams": "room"}], "must be a list"),
+        (FILE, [{"streams": {"room": 4}}], "write the streams as"),
+        (FILE, [{"streams": {"room": {"shard": 4}}}], "'shard' is unknown.*shards"),
+        (FILE, [{"poll_interval": "soon"}], "poll_interval"),
+        (FILE, [{"redis_url": "http://localhost"}], "redis_url"),
+        (FILE, [{"database": "absent"}], "aliases in DATABASES: default, other"),
+        (FILE, [{"database_url": "mysql://"}], "comes from DATABASES"),
+        (FILE, [{"observers": ["no.such"]}], "cannot import"),
+        (FILE, [{}, {}], "two outboxes"),
+        (FILE, [{}, {"database": "other"}], 'another "key_prefix"'),
+        (FILE | {"NAME": ":memory:"}, [{}], "needs a file"),
+        ({"ENGINE": "django.db.backends.dummy"}, [{}], "needs django.db.backends.mysql"),
+    ],
+)
+def test_a_wrong_setting_is_reported_by_every_command(database, outboxes, says, configure):
+    configure({"default": dict(database), "other": dict(FILE)}, *outboxes)
+    (message,) = checks.run_checks(tags=["zzol_relay"])
+    assert message.is_serious()
+    assert re.search(says, message.msg)
+
+
+def test_migrate_applies_the_missing_revisions_without_redis(configure, default_database, engine):
+    configure({"default": default_database}, {"redis_url": "unix:///nonexistent/redis.sock"})
+    upgrade(engine, Settings(), "0001")
+    with pytest.raises(SystemCheckError, match=r"(?s)zzol_relay\.redis.*zzol_relay\.schema.*manage\.py migrate"):
+        manage("check")
+    assert "Applied the revisions 0002" in migrate("--no-color")
+    assert pending_revisions(engine, Settings()) == ()
+    assert "No revisions to apply" in migrate()
+    assert checks.run_checks(databases=["default"], tags=["zzol_relay"]) == []
+    assert "No changes detected" in manage("makemigrations", "zzol_relay", "--check", "--dry-run")
+
+
+@ON_ONE_DATABASE
+def test_check_passes_and_names_what_holds_events_up(configure, default_database):
+    configure({"default": default_database}, {"autostart": False})
+    migrate()
+    assert "waiting_events" not in manage("check")
+    get_relay().pauses.pause("stream", "room", reason="a test", force=True)
+    with transaction.atomic():
+        record("room:A", "t")
+    assert "zzol_relay.waiting_events" in manage("check")
+
+
+class OnlySessions:
+    def allow_migrate(self, db, app_label, **hints):
+        return app_label == "sessions"
+
+
+@ON_ONE_DATABASE
+def test_a_router_can_refuse_the_tables(configure, default_database, engine):
+    configure({"default": default_database}, DATABASE_ROUTERS=[OnlySessions()])
+    assert "a router does not allow" in migrate()
+    assert [name for name in inspect(engine).get_table_names() if "zzol" in name] == []
+    manage("flush", "--no-input", "--verbosity=0")
+
+
+@ON_ONE_DATABASE
+def test_events_go_on_after_a_flush(project, engine, monkeypatch):
+    project(worker=False)
+    transaction.atomic(record)("room:A", "t")
+    monkeypatch.setattr("builtins.input", lambda question: "no")
+    manage("flush")
+    assert len(column(engine, "SELECT id FROM zzol_outbox_event")) == 1
+    call_command("flush", interactive=False, inhibit_post_migrate=True)
+    assert column(engine, "SELECT id FROM zzol_outbox_event") == []
+    transaction.atomic(record)("room:A", "t")
+    assert [entry.sequence for entry in stream_entries(get_relay(), "room")] == [1, 2]
+
+
+@ON_ONE_DATABASE
+def test_several_databases(configure, default_database, relay_tables, sqlite_url, tmp_path):
+    """The second is a SQLite file, and the third has no outbox."""
+    databases = {
+        "default": default_database,
+        "billing": database_entry(sqlite_url),
+        "logs": database_entry(f"sqlite:///{tmp_path}/logs"),
+    }
+    configure(databases, *setting_of("two_databases.py"))
+    migrate("--database=billing")
+    assert "zzol_relay" not in migrate("--database=logs")
+    with transaction.atomic():
+        with pytest.raises(RecordingError, match=r"atomic\(using='billing'\)"):
+            record("invoice:A", "t")
+        with pytest.raises(ConfigurationError, match="'logs' has no outbox"):
+            record("room:A", "t", using="logs")
+        record("room:A", "undone")
+        with transaction.atomic(using="billing"):
+            with connections["billing"].cursor() as cursor:
+                cursor.execute("DELETE FROM django_session")
+            record("invoice:A", "sold")
+        transaction.set_rollback(True)
+    wait_until(lambda: [entry.type for entry in stream_entries(get_relay("billing"), "invoice")] == ["sold"])
+    assert run_relay_once(get_relay()) == []
+
+
+@pytest.fixture(scope="module")
+def tls_server(authority):
+    issued = authority.issue("django")
+    options = (f"ssl-ca={authority.ca}", f"ssl-cert={issued.cert}", f"ssl-key={issued.key}")
+    with DatabaseServer(kind="mariadb", options=options) as server:
+        yield server
+
+
+@ON_MYSQLDB_TOO
+def test_the_relay_connects_as_django_does(engine_driver, tls_server, authority, configure):
+    def ask(statement):
+        return get_relay()._process.database.read("test", text(statement))[0][-1]
+
+    options = {"init_command": "SET @mark = 7", "isolation_level": "repeatable read"}
+    entry = database_entry(tls_server.url.replace("pymysql", engine_driver), **options)
+    configure({"default": entry | {"OPTIONS": options | {"ssl": {"ca": str(authority.ca)}}}})
+    assert ask("SHOW SESSION STATUS LIKE 'Ssl_cipher'")
+    assert (ask("SELECT @mark"), ask("SELECT @@tx_isolation")) == (7, "READ-COMMITTED")
+
+    with connection.cursor() as cursor:
+        cursor.execute("CREATE USER IF NOT EXISTS local@localhost")
+    socket = str(tls_server.directory / "data" / "server.sock")
+    configure({"default": entry | {"HOST": socket, "PORT": "", "USER": "local", "PASSWORD": "", "NAME": ""}})
+    assert ask("SELECT CURRENT_USER()") == "local@localhost"

@@ -1,0 +1,108 @@
+"""A project's own tests, with Django's runner and with pytest-django: those of the reference page, and harder ones."""
+
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.outbox import column
+from tests.support.pages import Page
+from tests.support.processes import ROOT
+
+SETTINGS = """
+import os
+
+import pymysql
+
+pymysql.install_as_MySQLdb()
+
+from relay_settings import *
+from tests.django.project.settings import DATABASES, SECRET_KEY
+
+DATABASES["default"]["ENGINE"] = "django.db.backends.mysql"
+ZZOL_RELAY |= {"redis_url": os.environ["REDIS_URL"], "schema": "production"}
+"""
+MORE = """
+import threading
+from contextlib import suppress
+
+from asgiref.sync import sync_to_async
+from django.db import connection, transaction
+from django.test import TestCase, TransactionTestCase
+
+from rooms import open_room
+from zzol_relay import RecordingError
+from zzol_relay.django import get_relay, record
+from zzol_relay.django.testing import recorded_events
+from zzol_relay.testing import run_relay_once, stream_entries
+
+
+class InATransaction(TestCase):
+    @classmethod
+    def setUpTestData(cls):
+        open_room("OLD")
+
+    def test_only_blocks_that_succeed_count(self):
+        with recorded_events() as events, self.captureOnCommitCallbacks(execute=True) as hooks:
+            with suppress(ValueError), transaction.atomic():
+                record("room:A", "undone")
+                raise ValueError
+            with transaction.atomic(savepoint=False):
+                with transaction.atomic():
+                    assert record("room:A", "kept").sequence == 1
+                assert events.committed == []
+            assert events.committed.types == ["kept"]
+            open_room("A")
+        assert (events.committed.types, events.uncommitted.types, hooks) == (["kept", "opened"], ["undone"], [])
+        assert [each for each in threading.enumerate() if "zzol" in each.name] == []
+
+    def test_the_transaction_of_the_test_does_not_count(self):
+        with self.assertRaisesRegex(RecordingError, "TestCase does not count"):
+            record("room:A", "t")
+
+    async def test_async(self):
+        with recorded_events() as events:
+            await sync_to_async(open_room)("A")
+            assert events.committed.types == ["opened"]
+
+
+class WithCommits(TransactionTestCase):
+    # With this, Django sends no signal after the flush.
+    available_apps = ["zzol_relay.django"]
+
+    def test_nothing_is_left_of_other_tests(self):
+        with connection.cursor() as cursor:
+            assert cursor.execute("SELECT 1 FROM zzol_outbox_event UNION SELECT 1 FROM zzol_outbox_scheduled") == 0
+        with recorded_events() as events:
+            open_room("A")
+        assert events.committed.one().sequence == 1
+        assert stream_entries(get_relay(), "room") == []
+        assert [entry.type for entry in run_relay_once(get_relay())] == ["opened"]
+
+    test_again = test_nothing_is_left_of_other_tests
+"""
+
+
+@pytest.mark.slow
+@ON_ONE_DATABASE
+@pytest.mark.parametrize(
+    ("command", "passed"),
+    [("django test --no-input", r"Ran 6 tests"), ("pytest -q -p no:cacheprovider -p no:asyncio", r"\b7 passed")],
+    ids=["django", "pytest"],
+)
+def test_the_tests_of_a_project(command, passed, tmp_path, child_env, engine, redis_client):
+    Page("django-reference.md").write_programs(tmp_path)
+    (tmp_path / "settings.py").write_text(SETTINGS)
+    (tmp_path / "test_more.py").write_text(MORE)
+    done = subprocess.run(
+        [sys.executable, "-W", "error", "-m", *command.split()], cwd=tmp_path,
+        env={**os.environ, **child_env, "PYTHONPATH": str(ROOT), "DJANGO_SETTINGS_MODULE": "settings"},
+        capture_output=True, text=True, timeout=110, check=False,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert re.search(passed, done.stdout + done.stderr)
+    assert column(engine, "SHOW TABLES") == []
+    assert redis_client.keys("zzol:*") == []
