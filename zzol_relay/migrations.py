@@ -31,6 +31,9 @@ def migrate(
     Several processes may call it at once, and you may call it again after a crash. If you pass a ``Connection``, you
     commit; with an ``AsyncConnection`` use ``await connection.run_sync(migrate)``. Raises ``SchemaError`` if another
     process migrates for more than 60 seconds.
+
+    Tables from before release 0.1 are converted together with their streams. That needs ``redis_url``, and commits by
+    itself. See "From before release 0.1" in ``docs/releases.md``.
     """
     return internal.upgrade(engine, settings or Settings.load(**options))
 

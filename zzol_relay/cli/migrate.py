@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import sys
 from typing import Annotated
 
 import typer
@@ -23,6 +25,9 @@ def migrate(
     check: Annotated[
         bool, typer.Option("--check", help="Only list pending migrations. Exit code 4 if there are any, else 0.")
     ] = False,
+    empty_redis: Annotated[  # compat
+        bool, typer.Option("--empty-redis", help="Convert the tables of 676a3a6 although Redis has lost their streams.")
+    ] = False,
 ) -> None:
     """Create or update the relay's tables. You can run it in several processes at once."""
     options = options_of(context)
@@ -42,5 +47,6 @@ def migrate(
         if pending:
             raise typer.Exit(Exit.SCHEMA)
     else:
-        applied = upgrade(database, options.settings)
+        progress = functools.partial(print, file=sys.stderr, flush=True)
+        applied = upgrade(database, options.settings, progress=progress, empty_redis=empty_redis)
         print(f"applied {', '.join(applied)}" if applied else "nothing to do")

@@ -17,7 +17,8 @@ from zzol_relay.cli.context import make_relay, open_relay, options_of
 from zzol_relay.cli.failures import Exit, explain
 from zzol_relay.core.errors import ConfigurationError, SchemaError
 from zzol_relay.core.log import get_logger
-from zzol_relay.database.migrate import pending_revisions
+from zzol_relay.database.early_tables import CONVERT_FIRST, EARLY
+from zzol_relay.database.migrate import current_revision, pending_revisions
 from zzol_relay.metrics import Metrics
 from zzol_relay.probes import serve_probes
 from zzol_relay.settings import Settings
@@ -109,6 +110,8 @@ def _check_schema(settings: Settings) -> None:
     except SQLAlchemyError as error:
         _log.warning("the database does not answer yet", extra={"error": explain(error)[1]})
         return
+    if not fits and current_revision(settings.database_url, settings) == EARLY:  # compat
+        raise SchemaError(CONVERT_FIRST)
     if not fits:
         raise SchemaError("the relay's tables are missing or too old; run 'zzol-relay migrate'")
 

@@ -5,5 +5,5 @@
 3. ``outbox``: the way of an event, from its INSERT to its DELETE.
 4. ``app``, ``consumers``, ``hub``, ``projections`` and ``operations``: each has the SQL for the package of that name.
 5. ``leases``: work that only one process does at a time.
-6. ``migrate`` and ``schema``: install the tables and the stored procedures.
+6. ``migrate`` and ``schema``: install the tables and the stored procedures. ``early_tables``: those to be converted.
 """

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import hashlib
 import io
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -25,6 +25,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from zzol_relay.core.errors import SchemaError
 from zzol_relay.core.server_requirements import PXC_FIX
+from zzol_relay.database.early_tables import EARLY, has_early_tables
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.tables import Tables
 from zzol_relay.settings import Settings
@@ -44,19 +45,28 @@ _STATEMENT_TIMEOUT = 24 * 3600.0
 """For one ``ALTER TABLE`` of a large table."""
 
 
-def upgrade(database: Engine | AsyncEngine | Connection | str, settings: Settings, to: str = "head") -> tuple[str, ...]:
+def upgrade(
+    database: Engine | AsyncEngine | Connection | str,
+    settings: Settings,
+    to: str = "head",
+    *,
+    progress: Callable[[str], None] | None = None,
+    empty_redis: bool = False,
+) -> tuple[str, ...]:
     """Bring the tables to the revision ``to``; returns the revisions applied, oldest first.
 
     Several processes may call it at once: one migrates, the others wait for it. It changes nothing if the schema is up
     to date or of a newer release. If you pass a ``Connection``, you commit. Raises ``SchemaError`` if another process
     migrates for more than 60 seconds.
+
+    ``progress`` and ``empty_redis`` are for the conversion of the tables of 676a3a6.
     """
     if isinstance(database, Connection):
         with schema_lock(database, settings):
-            return _upgrade(database, settings, to)
+            return _upgrade(database, settings, to, progress, empty_redis)
     patient = msgspec.structs.replace(settings, database_timeout=_STATEMENT_TIMEOUT)
     with _connect(database, patient) as connection, schema_lock(connection, settings):
-        applied = _upgrade(connection, settings, to)
+        applied = _upgrade(connection, settings, to, progress, empty_redis)
         connection.commit()
         return applied
 
@@ -95,14 +105,23 @@ def relay_table_names(settings: Settings) -> frozenset[str]:
     return frozenset({*(table.name for table in tables), _version_table(settings)})
 
 
-def _upgrade(connection: Connection, settings: Settings, to: str) -> tuple[str, ...]:
-    pending = _pending(_read_revision(connection, settings), to)
+def _upgrade(
+    connection: Connection, settings: Settings, to: str, progress: Callable[[str], None] | None, empty_redis: bool
+) -> tuple[str, ...]:
+    revision = _read_revision(connection, settings)
+    if revision == EARLY:
+        from zzol_relay.compat.conversion.steps import convert  # compat
+
+        convert(connection, settings, progress, empty_redis=empty_redis)
+    pending = _pending(revision, to)
     if pending:
         _run_alembic(settings, to, connection=connection)
     return pending
 
 
 def _pending(revision: str | None, to: str = "head") -> tuple[str, ...]:
+    if revision == EARLY:  # compat
+        return (f"conversion of {EARLY}", *_pending(None, to))
     known = _revisions()
     if revision is not None and revision not in known:
         # A newer release has migrated.
@@ -121,6 +140,8 @@ def _revisions() -> tuple[str, ...]:
 def _read_revision(connection: Connection, settings: Settings) -> str | None:
     from alembic.migration import MigrationContext
 
+    if has_early_tables(connection, settings.table_prefix, settings.schema):  # compat
+        return EARLY
     options: dict[str, Any] = {"version_table": _version_table(settings), "version_table_schema": settings.schema}
     return MigrationContext.configure(connection, opts=options).get_current_revision()
 

@@ -32,6 +32,7 @@ from zzol_relay.core.log import get_logger
 from zzol_relay.core.masking import mask_url
 from zzol_relay.core.telemetry import DeadlockRetried, Observer
 from zzol_relay.database.dialect import SQLITE_FUNCTIONS, utc_now
+from zzol_relay.database.early_tables import CONVERT_FIRST, has_early_tables
 from zzol_relay.database.servers.errors import (
     error_code,
     is_missing_column,
@@ -151,6 +152,8 @@ class Database:
                 with self.engine.begin() as connection:
                     return work(connection)
             except SQLAlchemyError as error:
+                if (is_missing_table(error) or is_missing_column(error)) and self._is_early():  # compat
+                    raise SchemaError(CONVERT_FIRST) from error
                 if is_missing_table(error):
                     raise self.not_migrated() from error
                 if not is_retryable(error) or attempt == _TRIES:
@@ -195,6 +198,11 @@ class Database:
     def not_migrated(self) -> SchemaError:
         """The error to raise if a table is missing."""
         return SchemaError(f"the relay's tables are not in {mask_url(str(self.url))}; run 'zzol-relay migrate'")
+
+    def _is_early(self) -> bool:
+        with suppress(SQLAlchemyError), self.engine.connect() as connection:
+            return has_early_tables(connection, self.tables.prefix, self.tables.metadata.schema)
+        return False
 
     def open_dedicated(self) -> Any:
         """A connection of the bare driver, which does not count against the pool. End it with ``close_dedicated``."""

@@ -1,0 +1,9 @@
+"""Converts what 676a3a6 has stored, once, as a part of ``migrate``. Any step can be interrupted and run again.
+
+1. ``steps``: the order of the work, and what is checked before it.
+2. ``formats``: what becomes of a key, an entry and its id.
+3. ``survey``, ``shards`` and ``memories``: the work in Redis, through ``redis_link``.
+4. ``tables`` and ``rows``: the work in the database.
+
+The SQL and the Redis commands are here, not in ``database`` and ``streams``, so that those know one format only.
+"""

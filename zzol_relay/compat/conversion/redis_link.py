@@ -1,0 +1,91 @@
+"""Sends commands to one Redis or to a cluster. Replies are bytes, because other programs may have written anything."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import redis
+from redis.exceptions import RedisError
+
+from zzol_relay.core.errors import BrokerError, BrokerUnavailableError
+from zzol_relay.core.masking import mask_url
+from zzol_relay.settings import Settings
+from zzol_relay.streams.servers.cluster import Servers
+from zzol_relay.streams.servers.errors import describe, error_code
+
+__all__ = ["Command", "RedisLink", "open_redis"]
+
+Command = tuple[Any, ...]
+
+_TIMEOUT = 10.0
+_SCAN_COUNT = 2000
+_FULL = 0.9
+"""The share of ``maxmemory`` at which copying stops. Beyond it, Redis might evict what is not copied yet."""
+
+
+class RedisLink:
+    def __init__(self, servers: Servers) -> None:
+        self._servers = servers
+
+    def send(self, commands: Sequence[Command]) -> list[Any]:
+        """The replies, in order. The first error is raised."""
+        replies: dict[int, Any] = {}
+        for client, indexes in self._servers.split([_key_of(each) for each in commands]) if commands else ():
+            replies.update(zip(indexes, _exchange(client, [commands[index] for index in indexes]), strict=True))
+        return [replies[index] for index in range(len(commands))]
+
+    def ask(self, *command: Any) -> Any:
+        return self.send([command])[0]
+
+    def scan(self, pattern: str, kind: str | None = None) -> Iterator[list[str]]:
+        """The keys of all servers that match, in pages. A key may come twice."""
+        options = ("MATCH", pattern, "COUNT", _SCAN_COUNT, *(("TYPE", kind) if kind else ()))
+        for client in self._servers.all():
+            cursor = None
+            while cursor != b"0":
+                ((cursor, keys),) = _exchange(client, [("SCAN", cursor or 0, *options)])
+                if keys:
+                    yield [key.decode(errors="replace") for key in keys]
+
+    def refuse_if_full(self) -> None:
+        for client in self._servers.all():
+            memory: Any = client.info("memory")
+            if memory.get("maxmemory") and memory["used_memory"] > _FULL * memory["maxmemory"]:
+                raise BrokerError("Redis has no room for a second copy of a stream; raise its maxmemory, and migrate again")
+
+
+@contextmanager
+def open_redis(settings: Settings) -> Iterator[RedisLink]:
+    """Errors of Redis in the block become ``BrokerError``."""
+    servers = Servers(settings.redis_url, timeout=max(settings.redis_timeout, _TIMEOUT))
+    try:
+        yield RedisLink(servers)
+    except RedisError as error:
+        kind = BrokerError if error_code(error) else BrokerUnavailableError
+        raise kind(
+            f"the tables of 676a3a6 are converted together with their streams, and Redis at {mask_url(settings.redis_url)}"
+            f" fails: {describe(error)}. Nothing is lost. Migrate again with the URL of that version's Redis"
+            " (--redis-url, ZZOL_REDIS_URL, or redis_url= in Python), as a user who may use all its commands"
+        ) from error
+    finally:
+        servers.close()
+
+
+def _key_of(command: Command) -> str:
+    key: str = command[{"EVAL": 3, "XINFO": 2, "XGROUP": 2}.get(command[0], 1)]
+    return key
+
+
+def _exchange(client: redis.Redis, commands: Sequence[Command]) -> list[Any]:
+    connection: Any = client.connection_pool.get_connection()
+    try:
+        connection.send_packed_command(connection.pack_commands(commands))
+        return [connection.read_response(disable_decoding=True) for _ in commands]
+    except BaseException:
+        # Further replies may be on their way.
+        connection.disconnect()
+        raise
+    finally:
+        client.connection_pool.release(connection)

@@ -1,0 +1,172 @@
+"""The conversion from beginning to end. It changes nothing before it knows that it has the right Redis to itself."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import math
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping
+
+from sqlalchemy import Connection
+
+from zzol_relay.compat.conversion.formats import Name
+from zzol_relay.compat.conversion.memories import move_event_ids, move_sequences
+from zzol_relay.compat.conversion.redis_link import RedisLink, open_redis
+from zzol_relay.compat.conversion.rows import Rows
+from zzol_relay.compat.conversion.shards import StreamConversion
+from zzol_relay.compat.conversion.survey import Found, survey
+from zzol_relay.compat.conversion.tables import TableConversion
+from zzol_relay.core.errors import SchemaError
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.masking import mask_url
+from zzol_relay.settings import Settings
+
+__all__ = ["convert"]
+
+_log = get_logger("zzol_relay.database")
+
+_MISSED_BEATS = 3
+_TELL_EVERY = 2.0
+
+
+def convert(
+    connection: Connection, settings: Settings, progress: Callable[[str], None] | None, *, empty_redis: bool
+) -> None:
+    """The caller holds the lock of the migration, and runs all migrations afterwards.
+
+    With ``empty_redis`` it is no error that Redis has nothing of 676a3a6. Without ``progress``, the steps are logged.
+    """
+    tell = progress or (lambda step: _log.warning("converting the data of 676a3a6", extra={"step": step}))
+    tables = TableConversion(connection, settings)
+    with tables.patient():
+        if not tables.has_switched():
+            with open_redis(settings) as redis:
+                _Conversion(tables, redis, settings, tell).run(empty_redis)
+        tables.drop_old()
+    tell("the data of 676a3a6 is converted")
+
+
+@dataclasses.dataclass(frozen=True)
+class _Conversion:
+    tables: TableConversion
+    redis: RedisLink
+    settings: Settings
+    tell: Callable[[str], None]
+
+    def run(self, empty_redis: bool) -> None:
+        self.tell("the tables are those of 676a3a6; converting them, and the streams in Redis")
+        self._wait_for_old_processes()
+        prefixes = self._prefixes()
+        found = survey(self.redis, prefixes)
+        self._check_redis(found, prefixes, empty_redis)
+
+        self.tables.put_aside()
+        shards = self._count_shards(found)
+        for name, count in sorted(shards.items()):
+            self._convert_stream(name, count, found.get(name, Found()))
+        rows = Rows(shards, self.tables.consumed())
+        for table in self.tables.names:
+            self.tables.copy(table, getattr(rows, table), self._counter(self.settings.table_prefix + table, "rows"))
+
+        found = survey(self.redis, prefixes)
+        if late := sorted(name.stream for name, each in found.items() if each.needs_work):
+            raise SchemaError(
+                f"a process of 676a3a6 still uses the stream {', '.join(late)}; stop it, and migrate again. Nothing is lost"
+            )
+        self._describe_streams(shards, found)
+        self.tables.switch()
+
+    def _wait_for_old_processes(self) -> None:
+        """A process that was killed has left its row. It counts as stopped when it has missed a few heartbeats."""
+        silence, first = _MISSED_BEATS * self.settings.heartbeat_interval, self.tables.heartbeats()
+        known, end = {(row.instance_id, row.beat_at) for row in first}, time.monotonic() + silence
+        recent = [row for row in first if row.age < silence]
+        if recent and self.tables.is_sqlite:
+            # Our transaction keeps them from writing another heartbeat.
+            raise _still_running(row.name for row in recent)
+        if recent:
+            self.tell(f"waiting up to {silence:g} s to see whether these have stopped: {_names(r.name for r in recent)}")
+        while recent and time.monotonic() < end:
+            time.sleep(min(0.25, silence / 10))
+            recent = [row for row in self.tables.heartbeats() if row.age < silence]
+            if running := [row.name for row in recent if (row.instance_id, row.beat_at) not in known]:
+                raise _still_running(running)
+        self.tell("no process of 676a3a6 has a heartbeat")
+
+    def _prefixes(self) -> set[str]:
+        """The rows know best: a program may have given its ``key_prefix`` to the relay only, and not to ``migrate``."""
+        prefixes = {shard.name.prefix for shard in self.tables.shards()} or {self.settings.key_prefix}
+        if self.settings.key_prefix not in prefixes:
+            self.tell(f"the rows have the key prefix {_names(prefixes)}; keys with {self.settings.key_prefix} stay")
+        return prefixes
+
+    def _check_redis(self, found: Mapping[Name, Found], prefixes: Collection[str], empty_redis: bool) -> None:
+        named = {shard.name for shard in self.tables.shards()}
+        old = {name for name, each in found.items() if each.was_old}
+        if old & named if named else old:
+            return
+        nothing = f"Redis at {mask_url(self.settings.redis_url)} has no stream of these tables under {_names(prefixes)}"
+        if not empty_redis and self.tables.were_used():
+            raise SchemaError(
+                f"the tables of 676a3a6 are converted together with their streams, but {nothing}. Migrate again with the"
+                " redis_url and the key_prefix of that version. If its Redis has lost all data, run"
+                " 'zzol-relay migrate --empty-redis'"
+            )
+        self.tell(nothing)
+
+    def _count_shards(self, found: Mapping[Name, Found]) -> dict[Name, int]:
+        """Nothing has stored these numbers, so the highest shard in use decides. Later runs take the same."""
+        shards = {name: each.shards for name, each in found.items() if each.was_old}
+        for shard in self.tables.shards():
+            shards[shard.name] = max(shards.get(shard.name, 1), shard.number + 1)
+        shards |= {Name(prefix, stream): count for prefix, stream, count in self.tables.noted("shards") or ()}
+        self.tables.note("shards", [(*name, count) for name, count in shards.items()])
+        return shards
+
+    def _convert_stream(self, name: Name, shards: int, found: Found) -> None:
+        self.tell(f"stream {name.stream}: {shards} shard{'s' * (shards != 1)}")
+        if found.needs_work:
+            StreamConversion(
+                self.redis,
+                name,
+                shards,
+                max(shards, found.shards),
+                found.retention_ms,
+                functools.partial(move_event_ids, self.redis, name, shards, self.tables.partitions),
+                self._counter(f"stream {name.stream}", "entries"),
+            ).run()
+        move_sequences(self.redis, name, shards)
+
+    def _describe_streams(self, shards: Mapping[Name, int], found: Mapping[Name, Found]) -> None:
+        """Processes then use the shards that the entries are in, and do not take trimmed entries for lost ones."""
+        layouts, trimmed = {}, []
+        for name in sorted(shards, key=lambda each: each.prefix == self.settings.key_prefix):
+            each = found.get(name, Found())
+            layout = {"shards": shards[name], "retention_ms": each.retention_ms, "has_groups": each.has_groups}
+            layouts[name.stream] = {"name": name.stream, **layout}
+            for key in map(name.key, range(shards[name])) if each.entries_before else ():
+                trimmed.append({"stream_key": key, "epoch": "", "given_up_until": each.entries_before})
+        self.tables.describe_streams(list(layouts.values()), trimmed)
+
+    def _counter(self, what: str, unit: str) -> Callable[[int, int], None]:
+        told_at = -math.inf
+
+        def count(done: int, total: int) -> None:
+            nonlocal told_at
+            if done >= total or time.monotonic() - told_at >= _TELL_EVERY:
+                told_at = time.monotonic()
+                self.tell(f"{what}: {done:,} of {total:,} {unit}")
+
+        return count
+
+
+def _still_running(processes: Iterable[str]) -> SchemaError:
+    return SchemaError(
+        f"the tables of 676a3a6 cannot be converted while its processes run, and these have a recent heartbeat:"
+        f" {_names(processes)}. Stop all of them, and migrate again"
+    )
+
+
+def _names(names: Iterable[str]) -> str:
+    return ", ".join(sorted(names)[:10])

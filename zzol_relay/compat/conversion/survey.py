@@ -1,0 +1,69 @@
+"""Finds the streams under a key prefix. Streams of direct events are in no table, so it asks Redis for its keys."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import defaultdict
+from collections.abc import Iterable
+
+from zzol_relay.compat.conversion.formats import Name, Shard, converted_fields, parse_key
+from zzol_relay.compat.conversion.redis_link import RedisLink
+from zzol_relay.compat.conversion.shards import STEP, by_name
+from zzol_relay.streams.keys import ShardKeys
+
+__all__ = ["Found", "survey"]
+
+
+@dataclasses.dataclass(slots=True)
+class Found:
+    """What Redis has of one stream.
+
+    ``needs_work``: it has entries or shards of 676a3a6, or its conversion was interrupted. ``was_old``: 676a3a6 has used
+    it. ``entries_before`` is an id below which entries may have been trimmed, or ''.
+    """
+
+    shards: int = 1
+    needs_work: bool = False
+    was_old: bool = False
+    retention_ms: int = 0
+    has_groups: bool = False
+    entries_before: str = ""
+
+
+def survey(redis: RedisLink, prefixes: Iterable[str]) -> dict[Name, Found]:
+    found: dict[Name, Found] = defaultdict(Found)
+    for prefix in prefixes:
+        for shard in _shards(redis, f"{prefix}:{{*}}", "stream"):
+            _note_stream(redis, shard, found[shard.name])
+        for shard in _shards(redis, f"{prefix}:{{*}}:shard", "hash"):
+            _note_hash(redis, shard, found[shard.name])
+        for shard in _shards(redis, f"{prefix}:{{*}}{STEP}", "string"):
+            found[shard.name].needs_work = True
+    for each in found.values():
+        each.was_old |= each.needs_work
+    return dict(found)
+
+
+def _shards(redis: RedisLink, pattern: str, kind: str) -> set[Shard]:
+    parsed = (parse_key(key) for page in redis.scan(pattern, kind) for key in page)
+    return {each[0] for each in parsed if each and each[1] == pattern.rpartition("}")[2]}
+
+
+def _note_stream(redis: RedisLink, shard: Shard, found: Found) -> None:
+    info = by_name(redis.ask("XINFO", "STREAM", shard.key))
+    ends = [entry[1] for entry in (info[b"first-entry"], info[b"last-entry"]) if entry]
+    found.shards = max(found.shards, shard.number + 1)
+    found.has_groups |= info[b"groups"] > 0
+    found.needs_work |= shard.key != shard.name.key(shard.number)
+    found.needs_work |= any(converted_fields(shard.name.stream, fields) != fields for fields in ends)
+
+
+def _note_hash(redis: RedisLink, shard: Shard, found: Found) -> None:
+    noted = by_name(redis.ask("HGETALL", ShardKeys(shard.key).shard))
+    found.shards = max(found.shards, shard.number + 1)
+    found.retention_ms = max(found.retention_ms, int(noted.get(b"retention_ms", 0)))
+    found.needs_work |= shard.key != shard.name.key(shard.number)
+    # Later releases note why each epoch began.
+    found.was_old |= b"converted" in noted or (b"epoch" in noted and b"cause" not in noted)
+    if b"converted" in noted:
+        found.entries_before = noted[b"converted"].decode()
