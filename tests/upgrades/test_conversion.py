@@ -18,6 +18,7 @@ from alembic.migration import MigrationContext
 from sqlalchemy import MetaData, create_engine, event, inspect, text
 from sqlalchemy.engine import Engine
 from sqlalchemy.orm import Session
+from sqlalchemy.pool import NullPool
 
 from game_server.tables import Base, RoomRow, migrate_game
 from loadtest.harness.cluster import start_cluster
@@ -41,6 +42,14 @@ NAMES = {"table_prefix": "shop_", "key_prefix": "shop"}
 ENV = {"ZZOL_TABLE_PREFIX": "shop_", "ZZOL_KEY_PREFIX": "shop"}
 STREAMS = [Stream(name="room", shards=3, groups=True), Stream(name="log", groups=True), Stream(name="tap", shards=2)]
 CHANNELS = ["room:A", "room:player/A", "room:room/player/A", "room:방 B", channel_of("room", "player", "x" * 128)]
+LATER_RELEASE = """
+import contextlib, sys, zzol_relay
+with contextlib.suppress(Exception):
+    zzol_relay.migrate(sys.argv[1])
+relay = zzol_relay.Relay(sys.argv[1], [zzol_relay.Stream(name="tap", shards=2)])
+for key in "ABCDEF":
+    relay.publish_sync(f"tap:{key}", "late")
+"""
 
 
 class Killed(BaseException):
@@ -135,7 +144,7 @@ def all_rows(engine):
 def all_keys(url):
     """What Redis holds, without what changes with time."""
     found = {}
-    with contextlib.closing(redis_link.Servers(url, timeout=5)) as servers:
+    with contextlib.closing(Servers(url, timeout=5)) as servers:
         link = redis_link.RedisLink(servers)
         for key in itertools.chain.from_iterable(link.scan("*")):
             kind = link.ask("TYPE", key)
@@ -171,7 +180,9 @@ def go_on(engine, url, make_relay, ids):
     assert set(inspect(engine).get_table_names()) == relay_table_names(Settings.load({}, **NAMES))
     before = events_in(url, "room", 3) | events_in(url, "log", 1)
     assert before.keys() == set(ids["published"])
-    published = "SELECT event_id, stream_key, stream_entry_id, channel FROM shop_outbox_event WHERE status = 'PUBLISHED'"
+    published = (
+        "SELECT event_id, stream_key, stream_entry_id, channel FROM shop_outbox_event WHERE status = 'PUBLISHED'"
+    )
     for event_id, key, entry_id, channel in rows(engine, published):
         assert before[str(uuid.UUID(bytes=event_id))][:2] == (key, entry_id)
         assert before[str(uuid.UUID(bytes=event_id))][2][b"subject"].decode() == channel
@@ -183,7 +194,10 @@ def go_on(engine, url, make_relay, ids):
         new = [relay.record(session, Event(channel, "moved")) for channel in CHANNELS]
     assert [each.sequence for each in new] == [5, 6, 4, 4, 4]
 
-    waiting = {*ids["published"], *ids["unsent"], *(str(each.event_id) for each in new)} - {*ids["handled"], *ids["log"]}
+    waiting = {*ids["published"], *ids["unsent"], *(str(each.event_id) for each in new)} - {
+        *ids["handled"],
+        *ids["log"],
+    }
     wait_until(lambda: len(handled) >= len(waiting))
     assert sorted(str(each.event_id) for each in handled) == sorted(waiting)
     for channel, first, last in zip(CHANNELS, [3, 4, 3, 3, 3], new, strict=True):
@@ -259,8 +273,10 @@ def test_the_tables_are_those_of_a_new_database(old_engine, settings):
         created = (rows(old_engine, f"SHOW CREATE TABLE {name}")[0][1] for name in sorted(relay_table_names(settings)))
         return [sorted(line.rstrip(",") for line in each.splitlines()[:-1]) for each in created]
 
-    with old_engine.begin() as connection:
-        migrate(connection, settings=settings)
+    # In the caller's transaction, on a connection to another database.
+    elsewhere = create_engine(old_engine.url.set(database="information_schema"), poolclass=NullPool)
+    with elsewhere.begin() as connection:
+        migrate(connection, redis_url=settings.redis_url, schema=old_engine.url.database, **NAMES)
     converted = shapes()
     with old_engine.begin() as connection:
         connection.exec_driver_sql(f"DROP TABLE {', '.join(relay_table_names(settings))}")
@@ -281,35 +297,34 @@ def test_it_can_be_killed_after_each_change(old_engine, settings, stored, redis_
     # Each run ends right after the first change that no earlier run has made.
     made = set()
 
-    def die_after(*change):
-        if repr(change) not in made:
-            made.add(repr(change))
-            raise Killed
+    def is_new(*change):
+        return repr(change) not in made and not made.add(repr(change))
 
     def after_statement(connection, cursor, statement, parameters, context, many):
-        if statement.lstrip().startswith(("RENAME", "DROP", "CREATE TABLE", "INSERT")) and "IF NOT" not in statement:
-            die_after(statement, parameters)
+        changes = statement.lstrip().startswith(("RENAME", "DROP", "CREATE TABLE", "INSERT"))
+        # Alembic's own statements have "IF NOT EXISTS".
+        if changes and "IF NOT" not in statement and is_new(statement, parameters):
+            raise Killed
 
     def exchange(client, commands, real=redis_link._exchange):
-        # Of many commands, only the first arrives, and then all.
-        if commands[0][0] in ("SET", "EVAL", "UNLINK", "XADD", "XGROUP") and "fields" not in str(commands[0][1]):
-            kind = commands[0][0], commands[0][1] if commands[0][0] == "EVAL" else str(commands[0][1])[-12:]
-            kind = (*kind, commands[0][2]) if kind[1].endswith("step") and kind[0] == "SET" else kind
-            if (*kind, "first") not in sent and len(commands) > 1:
-                sent.add((*kind, "first"))
-                real(client, commands[:1])
-                raise Killed
-            replies = real(client, commands)
-            die_after(kind)
-            return replies
-        return real(client, commands)
+        name, first, *rest = commands[0]
+        if name not in ("SET", "EVAL", "UNLINK", "XADD", "XGROUP", "XSETID"):
+            return real(client, commands)
+        # Changes of one kind count as the same: the same script, the same end of a key, or the same step.
+        kind = name, first if name == "EVAL" else first[-12:], rest if first.endswith(shards.STEP) else None
+        if len(commands) > 1 and is_new("only the first command arrives", kind):
+            real(client, commands[:1])
+            raise Killed
+        replies = real(client, commands)
+        if is_new(kind):
+            raise Killed
+        return replies
 
-    sent = set()
     with monkeypatch.context() as patch:
         patch.setattr(redis_link, "_exchange", exchange)
         event.listen(Engine, "after_cursor_execute", after_statement)
         try:
-            for kills in range(300):
+            for _ in range(300):
                 with contextlib.suppress(Killed), old_engine.connect() as connection:
                     migrate(connection, settings=settings)
                     connection.commit()
@@ -320,7 +335,7 @@ def test_it_can_be_killed_after_each_change(old_engine, settings, stored, redis_
                     assert len(rows(old_engine, "SELECT id FROM shop_outbox_event")) == 27
         finally:
             event.remove(Engine, "after_cursor_execute", after_statement)
-    assert 30 < kills < 299
+    assert 30 < len(made) < 300
     assert (all_rows(old_engine), all_keys(settings.redis_url)) == expected
 
 
@@ -328,16 +343,8 @@ def test_it_can_be_killed_after_each_change(old_engine, settings, stored, redis_
 def test_after_a_later_release_has_migrated_and_run(old_engine, settings, stored, make_relay, tmp_path):
     assert check_out("7b787d6", tmp_path)
     env = {**ENV, "ZZOL_REDIS_URL": settings.redis_url, "PYTHONPATH": str(tmp_path)}
-    program = """
-        import contextlib, sys, zzol_relay
-        with contextlib.suppress(Exception):
-            zzol_relay.migrate(sys.argv[1])
-        relay = zzol_relay.Relay(sys.argv[1], [zzol_relay.Stream(name="tap", shards=2)])
-        for key in "ABCDEF":
-            relay.publish_sync(f"tap:{key}", "late")
-    """
     script = tmp_path / "later.py"
-    script.write_text("if True:" + program)
+    script.write_text(LATER_RELEASE)
     with Child(script, old_engine.url.render_as_string(False), env=env) as later:
         later.output()
     assert rows(old_engine, "SELECT version_num FROM shop_alembic_version") == [("0003",)]
@@ -365,7 +372,9 @@ def test_it_waits_until_old_processes_have_stopped(old_engine, settings, stored)
 def test_it_notices_a_publisher_without_a_heartbeat(old_sqlite, settings, redis_client, monkeypatch):
     old_entry = {"specversion": "1.0", "id": "late", "subject": "room/Z", "partitionkey": "Z", "data": "1"}
     with monkeypatch.context() as patch:
-        patch.setattr(tables.TableConversion, "consumed", lambda self: redis_client.xadd("shop:{tap:1}", old_entry) and {})
+        patch.setattr(
+            tables.TableConversion, "consumed", lambda self: redis_client.xadd("shop:{tap:1}", old_entry) and {}
+        )
         with pytest.raises(SchemaError, match="still uses the stream tap"):
             migrate(old_sqlite, settings=settings)
     migrate(old_sqlite, settings=settings)
@@ -380,17 +389,21 @@ def test_trimmed_events_are_remembered_and_not_sent_again(old_sqlite, settings, 
     left = events_in(settings.redis_url, "room", 3).keys()
     relay = make_relay(old_sqlite, STREAMS, **NAMES)
     for number, id_ in enumerate(stored.ids["direct"]):
-        relay.publish_sync(Event(f"tap:room/R{number}" if number else "tap", "moved", event_id=uuid.UUID(id_)), once=True)
+        relay.publish_sync(
+            Event(f"tap:room/R{number}" if number else "tap", "moved", event_id=uuid.UUID(id_)), once=True
+        )
     assert events_in(settings.redis_url, "tap", 2) == {}
     wait_until(lambda: len(rows(old_sqlite, "SELECT 1 FROM shop_relay_shard WHERE witness IS NOT NULL")) == 6)
-    wait_until(lambda: not rows(old_sqlite, "SELECT 1 FROM shop_outbox_event WHERE status IN ('PENDING', 'IN_PROGRESS')"))
+    wait_until(
+        lambda: not rows(old_sqlite, "SELECT 1 FROM shop_outbox_event WHERE status IN ('PENDING', 'IN_PROGRESS')")
+    )
     assert events_in(settings.redis_url, "room", 3).keys() == {*left, *stored.ids["unsent"]}
 
 
 def test_nothing_changes_without_the_right_redis(old_sqlite, settings, redis_client, redis_proxy, proxied_url):
     before = all_rows(old_sqlite)
     redis_proxy.close()
-    with pytest.raises(BrokerUnavailableError, match="converted together with their streams.*--redis-url"):
+    with pytest.raises(BrokerUnavailableError, match=r"converted together with their streams.*--redis-url"):
         migrate(old_sqlite, redis_url=proxied_url, **NAMES)
     redis_client.flushall()
     answer = cli(old_sqlite, settings, "migrate")
@@ -423,7 +436,9 @@ def test_the_tables_of_the_game_open(engine, stored):
         config = Config(attributes={"connection": connection})
         config.set_main_option("script_location", str(stored.code / "migrations" / "game"))
         command.upgrade(config, "head")
-        connection.exec_driver_sql("INSERT INTO game_room (id, code, host, created_at) VALUES ('1', 'ABCD', 'ann', NOW())")
+        connection.exec_driver_sql(
+            "INSERT INTO game_room (id, code, host, created_at) VALUES ('1', 'ABCD', 'ann', NOW())"
+        )
     migrate_game(engine)
     with Session(engine) as session:
         assert session.get(RoomRow, "1").host == "ann"

@@ -62,7 +62,7 @@ def id_text(order: tuple[int, int]) -> str:
 
 
 def converted_fields(stream: str, fields: Sequence[bytes]) -> list[bytes]:
-    """The names and values of an entry, with its channel as ``subject``. Other entries than old events stay as they are."""
+    """The names and values of an entry, with its channel as ``subject``. Only old events change."""
     pairs = list(zip(fields[::2], fields[1::2], strict=True))
     named = dict(pairs)
     aggregate_type, aggregate_id = named.get(b"subject", b"").partition(b"/")[0], named.get(b"partitionkey")

@@ -53,7 +53,9 @@ class RedisLink:
         for client in self._servers.all():
             memory: Any = client.info("memory")
             if memory.get("maxmemory") and memory["used_memory"] > _FULL * memory["maxmemory"]:
-                raise BrokerError("Redis has no room for a second copy of a stream; raise its maxmemory, and migrate again")
+                raise BrokerError(
+                    "Redis has no room for a second copy of a stream; raise its maxmemory, and migrate again"
+                )
 
 
 @contextmanager
@@ -65,9 +67,9 @@ def open_redis(settings: Settings) -> Iterator[RedisLink]:
     except RedisError as error:
         kind = BrokerError if error_code(error) else BrokerUnavailableError
         raise kind(
-            f"the tables of 676a3a6 are converted together with their streams, and Redis at {mask_url(settings.redis_url)}"
-            f" fails: {describe(error)}. Nothing is lost. Migrate again with the URL of that version's Redis"
-            " (--redis-url, ZZOL_REDIS_URL, or redis_url= in Python), as a user who may use all its commands"
+            "the tables of 676a3a6 are converted together with their streams, and Redis at"
+            f" {mask_url(settings.redis_url)} fails ({describe(error)}). Migrate again with the URL of that version's"
+            " Redis (--redis-url, ZZOL_REDIS_URL, or redis_url= in Python), as a user who may run all commands"
         ) from error
     finally:
         servers.close()

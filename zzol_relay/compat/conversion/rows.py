@@ -10,7 +10,15 @@ from typing import Any
 import msgspec
 
 from zzol_relay.compat.channels import channel_of
-from zzol_relay.compat.conversion.formats import Name, Shard, converted_fields, converted_id, id_text, parse_key, target_of
+from zzol_relay.compat.conversion.formats import (
+    Name,
+    Shard,
+    converted_fields,
+    converted_id,
+    id_text,
+    parse_key,
+    target_of,
+)
 from zzol_relay.database.tables import UNCLAIMED
 from zzol_relay.streams.keys import shard_of
 

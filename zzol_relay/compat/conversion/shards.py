@@ -63,7 +63,7 @@ class _Entry(NamedTuple):
 
 @dataclasses.dataclass(slots=True)
 class _Draft:
-    """``positions`` has the groups that have met an unread entry, with the id and the count of the entries before it."""
+    """``positions`` has the groups that have met an unread entry, with the last id and the length before it."""
 
     key: str
     last: tuple[int, int] = (0, 0)
@@ -139,9 +139,13 @@ class StreamConversion:
             empty.append(("XGROUP", "DESTROY", draft.key, "-"))
             self.redis.send(empty + [("XGROUP", "CREATE", draft.key, group, 0) for group in groups])
         total, done = sum(source.info[b"length"] for source in sources), 0
-        for batch in _batches(heapq.merge(*(self._read(each, groups) for each in sources), key=lambda each: each.order)):
+        for batch in _batches(
+            heapq.merge(*(self._read(each, groups) for each in sources), key=lambda each: each.order)
+        ):
             self.redis.refuse_if_full()
-            self.redis.send([each for entry in batch for each in drafts[target_of(entry.fields, self.shards)].add(entry)])
+            self.redis.send(
+                [each for entry in batch for each in drafts[target_of(entry.fields, self.shards)].add(entry)]
+            )
             done += len(batch)
             self.progress(done, total)
         if self.redis.send([("XLEN", draft.key) for draft in drafts]) != [draft.length for draft in drafts]:
@@ -154,7 +158,9 @@ class StreamConversion:
         holding = [group for group, (_, holds) in source.groups.items() if holds]
         read_to = {group: source.groups.get(group, ((0, 0), False))[0] for group in groups}
         while page := self.redis.ask("XRANGE", key, start, "+", "COUNT", count):
-            asked = [(group, id_) for group in holding for id_, _ in page if entry_order(id_.decode()) <= read_to[group]]
+            asked = [
+                (group, id_) for group in holding for id_, _ in page if entry_order(id_.decode()) <= read_to[group]
+            ]
             held: dict[bytes, dict[bytes, list[Any]]] = {}
             replies = self.redis.send([("XPENDING", key, group, id_, id_, 1) for group, id_ in asked])
             for (group, id_), reply in zip(asked, replies, strict=True):

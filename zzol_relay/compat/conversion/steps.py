@@ -72,7 +72,7 @@ class _Conversion:
         found = survey(self.redis, prefixes)
         if late := sorted(name.stream for name, each in found.items() if each.needs_work):
             raise SchemaError(
-                f"a process of 676a3a6 still uses the stream {', '.join(late)}; stop it, and migrate again. Nothing is lost"
+                f"a process of 676a3a6 still uses the stream {', '.join(late)}; stop it, and migrate again"
             )
         self._describe_streams(shards, found)
         self.tables.switch()
@@ -86,7 +86,9 @@ class _Conversion:
             # Our transaction keeps them from writing another heartbeat.
             raise _still_running(row.name for row in recent)
         if recent:
-            self.tell(f"waiting up to {silence:g} s to see whether these have stopped: {_names(r.name for r in recent)}")
+            self.tell(
+                f"waiting up to {silence:g} s to see whether these have stopped: {_names(r.name for r in recent)}"
+            )
         while recent and time.monotonic() < end:
             time.sleep(min(0.25, silence / 10))
             recent = [row for row in self.tables.heartbeats() if row.age < silence]
@@ -109,8 +111,8 @@ class _Conversion:
         nothing = f"Redis at {mask_url(self.settings.redis_url)} has no stream of these tables under {_names(prefixes)}"
         if not empty_redis and self.tables.were_used():
             raise SchemaError(
-                f"the tables of 676a3a6 are converted together with their streams, but {nothing}. Migrate again with the"
-                " redis_url and the key_prefix of that version. If its Redis has lost all data, run"
+                f"the tables of 676a3a6 are converted together with their streams, but {nothing}. Migrate again with"
+                " the redis_url and the key_prefix of that version. If its Redis has lost all data, run"
                 " 'zzol-relay migrate --empty-redis'"
             )
         self.tell(nothing)

@@ -18,8 +18,8 @@ __all__ = ["Found", "survey"]
 class Found:
     """What Redis has of one stream.
 
-    ``needs_work``: it has entries or shards of 676a3a6, or its conversion was interrupted. ``was_old``: 676a3a6 has used
-    it. ``entries_before`` is an id below which entries may have been trimmed, or ''.
+    ``needs_work``: it has entries or shards of 676a3a6, or its conversion was interrupted. ``was_old``: 676a3a6 has
+    used it. ``entries_before`` is an id below which entries may have been trimmed, or ''.
     """
 
     shards: int = 1
