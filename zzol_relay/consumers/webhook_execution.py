@@ -67,7 +67,7 @@ class _Steps(Transaction):
     """
 
     def __init__(self, connection: Connection, *parts: Any) -> None:
-        super().__init__(*parts, session=None, call_handler=None)  # type: ignore[arg-type, misc]
+        super().__init__(*parts, scope=None)  # type: ignore[arg-type, misc]
         self._connection = connection
         self.events: list[InboundEvent] = []
         self.peeked: Mapping[str, Progress] = {}
