@@ -5,7 +5,7 @@ Begin with the ``command.py`` of a folder. Folders import only those that stand 
 - ``rivals/``: the relay beside pactix, Debezium and socket.io (``rivals``).
 - ``bench/``: one file for each benchmark (``bench``).
 - ``game/``: players of the example game, with faults on demand and a verdict (``run``, ``capacity``).
-  ``hub/``: subscribers and publishers for any server of the Centrifuge protocol (``rooms``).
+  ``hub/``: the players of ``zzol-relay loadtest``, with other options (``rooms``).
   ``dual_writes/``: the relay beside dual writes, under the same outage (``compare``).
   ``chaos/``: everything fails at once, and every event must still arrive once and in order (``chaos``).
 - ``harness/``: the servers, processes and faults that they share with each other, and with the tests.

@@ -1,1 +1,1 @@
-"""Load for any server that speaks the Centrifuge protocol: rooms with subscribers and publishers."""
+"""The command ``rooms``. Its players are those of ``zzol_relay.loadtest``."""

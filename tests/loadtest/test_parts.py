@@ -25,6 +25,8 @@ from loadtest.game.result import Judgement, Result, add_commit_samples, check_th
 from loadtest.game.samples import COMMIT, INPUT, MOVE, Samples
 from loadtest.harness.faults import FAULTS, parse_fault, recovered_after
 from tests.support.processes import ROOT
+from zzol_relay.cli import program
+from zzol_relay.loadtest import faults
 from zzol_relay.loadtest.errors import PlanError
 from zzol_relay.loadtest.faults import Fault, Occurrence
 from zzol_relay.loadtest.machine import stolen_seconds
@@ -201,6 +203,15 @@ def test_documented_commands_have_valid_options(arguments):
     """They are parsed only, because some run for hours."""
     command: Any = typer.main.get_command(app)
     command.commands[arguments[0]].make_context(arguments[0], arguments[1:])
+
+
+def test_documented_load_tests_have_valid_options():
+    lines = re.findall(r"^zzol-relay loadtest(.*)", (ROOT / "docs/loadtest.md").read_text(), re.MULTILINE)
+    command: Any = typer.main.get_command(program.app)
+    for arguments in map(shlex.split, lines):
+        context = command.commands["loadtest"].make_context("loadtest", arguments)
+        list(map(faults.parse_fault, context.params["fault"] or ()))
+    assert len(lines) > 3
 
 
 def test_docs_list_every_fault():

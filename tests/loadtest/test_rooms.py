@@ -197,6 +197,20 @@ async def test_it_records_beside_real_rooms_and_changes_nothing(make_relay, engi
         assert layout.all() == [(2, 777_000, 1)]
 
 
+async def test_events_that_wait_in_the_outbox_are_not_lost(make_relay, sqlite_engine, sqlite_url, monkeypatch):
+    monkeypatch.setattr("zzol_relay.loadtest.session.LONGEST_WAIT", 0)
+    relay, worker = make_relay(sqlite_engine, worker=False, redis_timeout=10), make_relay(sqlite_engine)
+
+    async def subscribe(member, data):
+        if is_load(member):
+            await asyncio.to_thread(worker.stop)
+
+    async with serving(relay, subscribe=subscribe, publish=Forward()) as served:
+        answer = await loadtest(f"--target {served.url} --token-key {KEY}", ZZOL_DATABASE_URL=sqlite_url)
+    assert (answer.code, answer.json["lost"]) == (1, 0)
+    assert answer.json["stuck"] == answer.json["transactions"]["committed"] > 0
+
+
 async def test_the_file_of_a_server_is_enough(database_url, redis_server, tmp_path):
     """Its only quiet stream forbids publishing, so the taps take the HTTP API."""
     values = {"database_url": database_url, "redis_url": redis_server.url, "api_key": API_KEY, "token_key": TOKEN_KEY}

@@ -36,6 +36,11 @@ BUSY = 0.7
 
 _LATE_MS = 25.0
 _SHORTFALL = 0.1
+_REFUSALS = {
+    "100 ": "it was overloaded, or could not reach Redis",
+    "111 ": "a player was above its limit messages_per_second",
+    "HTTP 429": "there were more calls than its limit api_calls",
+}
 _SHARES = {"p50": 0.5, "p95": 0.95, "p99": 0.99, "max": 1.0}
 
 
@@ -153,10 +158,12 @@ class Result:
                 " recovers only recorded events."
             )
         if counts["refused"]:
-            too_fast = any(error.startswith("publish: 111") for error in self.total.errors)
-            why = (
-                "--rate is above the server's limit for one client" if too_fast else "it was overloaded or lacked Redis"
-            )
+            reasons = [
+                reason
+                for code, reason in _REFUSALS.items()
+                if any(error.startswith(f"publish: {code}") for error in self.total.errors)
+            ]
+            why = "; ".join(reasons) or "the errors say why"
             remarks.append(
                 f"The server refused {counts['refused']:,} of {counts['sent']:,} taps: {why}. Their players were told,"
                 " so these are not lost."

@@ -9,6 +9,7 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
+from multiprocessing import resource_tracker
 
 from zzol_relay.loadtest.crowd import LONGEST_WAIT, STOP, Second, Settle, Verdict, allow_open_files, crowd
 from zzol_relay.loadtest.deployment import Deployment, private_deployment
@@ -68,7 +69,7 @@ def run(plan: Plan, watcher: Watcher | None = None, *, try_first: bool = True) -
         for line in (result.description, *notes):
             watcher.say(line)
         crowds = exits.enter_context(Processes())
-        crowds.start(plan.processes, crowd, dataclasses.replace(plan, settings=None))
+        _start(plan, crowds)
         _enter(plan, crowds, watcher)
         _Load(result, crowds, recorder, deployment, watcher).run()
         return result
@@ -85,6 +86,17 @@ def _check_open_files(plan: Plan) -> None:
             f"{plan.clients:,} players need {needed:,} open files in one process, but this system allows {allowed:,}."
             f" Raise the limit (ulimit -n {needed}; in Docker, --ulimit nofile={needed}), or use more {more}."
         )
+
+
+def _start(plan: Plan, crowds: Processes) -> None:
+    """Ctrl-C reaches the new processes too. It must wait until they ignore it, or each prints a traceback."""
+    # This would unblock the signal.
+    resource_tracker.ensure_running()
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+    try:
+        crowds.start(plan.processes, crowd, dataclasses.replace(plan, settings=None))
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 def _enter(plan: Plan, crowds: Processes, watcher: Watcher) -> None:
