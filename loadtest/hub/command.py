@@ -9,6 +9,8 @@ import typer
 from typer import Option
 
 from loadtest.harness.commands import console_for, exit_on_errors, write_json
+from zzol_relay import ConfigurationError
+from zzol_relay.http_client import checked_url
 from zzol_relay.loadtest.errors import EntryError, PlanError
 from zzol_relay.loadtest.machine import machine_line
 from zzol_relay.loadtest.meter import Meter
@@ -62,7 +64,11 @@ def rooms(
     )  # fmt: skip
     with exit_on_errors():
         try:
+            if api:
+                checked_url("--api", api)
             outcome = run(plan, try_first=False)
+        except ConfigurationError as error:
+            raise PlanError(str(error)) from None
         except EntryError as error:
             raise PlanError(f"A client could not subscribe ({error}). Check --target, --stream and --secret.") from None
     result = _figures(outcome)

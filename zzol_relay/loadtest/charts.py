@@ -77,14 +77,16 @@ def distribution_chart(percentiles: Mapping[str, Callable[[float], float]]) -> M
     """Percentiles, with the same distance between 90 %, 99 % and 99.9 %, so that the slowest samples can be seen."""
     lines = {name: [(float(at), of(share)) for at, share in enumerate(_SHARES)] for name, of in percentiles.items()}
     labels = [{"value": at, "label": f"{share * 100:g} %"} for at, share in enumerate(_SHARES)]
-    return log_chart(lines, (), x_labels=labels)
+    return log_chart(lines, (), x_labels=labels, x_title="percentile")
 
 
 def linear_chart(lines: _Lines, faults: Sequence[float]) -> Markup:
     """For a page with ``base.css``. ``faults`` are the x of dashed lines."""
-    high = max((y for points in lines.values() for _, y in points if y is not None), default=1.0) or 1e-9
-    labels = [{"value": high * n / 4, "label": f"{high * n / 4:.3g}"} for n in range(5)]
-    return _draw(lines, (0.0, high), labels, faults)
+    high = max((y for points in lines.values() for _, y in points if y is not None), default=1.0) or 1.0
+    unit = 10.0 ** math.floor(math.log10(high / 5))
+    step = next(unit * factor for factor in (1, 2, 5, 10) if 5 * unit * factor >= high * 0.999)
+    labels = [{"value": step * n, "label": f"{step * n:,g}"} for n in range(int(high / step) + 2)]
+    return _draw(lines, (0.0, step * (len(labels) - 1)), labels, faults)
 
 
 def log_chart(lines: _Lines, faults: Sequence[float], **options: Any) -> Markup:
@@ -108,7 +110,7 @@ def _draw(
     colors = [*(f"var(--c{1 + index % 6})" for index in range(len(measured))), "var(--cm)"]
     svg = line_chart(
         measured, y_range=y_range, marks=("faults", faults), text="var(--quiet)", grid="var(--line)", colors=colors,
-        height=300, y_labels=y_labels, **options,
+        height=320, y_labels=y_labels, **{"x_title": "seconds", **options},
     )  # fmt: skip
     # The library escapes what it is given.
     return Markup(svg)  # noqa: S704

@@ -134,7 +134,9 @@ class Player(centrifuge.SubscriptionEventHandler):
         try:
             await self._send(self._plan.message(self._seat, number, now))
         except Trouble as trouble:
-            self._meter.note_error(str(trouble))
+            # A player that drops out cuts its own tap off.
+            if not self._has_left:
+                self._meter.note_error(str(trouble))
             self._meter.counts["refused" if trouble.refused else "uncertain"] += 1
             if trouble.refused:
                 self.sent.refused.append(number)
