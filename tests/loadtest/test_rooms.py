@@ -201,9 +201,10 @@ async def test_events_that_wait_in_the_outbox_are_not_lost(make_relay, sqlite_en
     monkeypatch.setattr("zzol_relay.loadtest.session.LONGEST_WAIT", 0)
     relay, worker = make_relay(sqlite_engine, worker=False, redis_timeout=10), make_relay(sqlite_engine)
 
-    async def subscribe(member, data):
+    async def subscribe(member):
         if is_load(member):
             await asyncio.to_thread(worker.stop)
+        return True
 
     async with serving(relay, subscribe=subscribe, publish=Forward()) as served:
         answer = await loadtest(f"--target {served.url} --token-key {KEY}", ZZOL_DATABASE_URL=sqlite_url)

@@ -31,7 +31,18 @@ MODULES = sorted(
 )
 PACKAGES_WITHOUT_NAMES = {
     ".".join(("zzol_relay", *path.parent.relative_to(ROOT).parts))
-    for name in ("background", "compat", "consumers", "core", "database", "operations", "outbox", "server", "streams")
+    for name in (
+        "background",
+        "compat",
+        "consumers",
+        "core",
+        "database",
+        "loadtest",
+        "operations",
+        "outbox",
+        "server",
+        "streams",
+    )
     for path in (ROOT / name).rglob("__init__.py")
 }
 """Their names are those of their modules."""

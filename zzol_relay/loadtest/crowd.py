@@ -197,7 +197,7 @@ class _Crowd:
 
     def _judge(self, settle: Settle) -> Verdict:
         counts = Counter(stranded=sum(not player.inside.is_set() for player in self._players))
-        examples = []
+        examples: list[str] = []
         for room, player, sent, heard in self._pairs(settle):
             found = judge(sent, heard, present=player.inside.is_set())
             counts.update(found)
