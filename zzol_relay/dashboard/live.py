@@ -51,7 +51,7 @@ class Live:
         self.watching += 1
         try:
             # If nobody has watched for a while, the newest sample is old: wait for the next one.
-            outdated = time.monotonic() - self._taken > self._pause() + 1.0
+            outdated = time.monotonic() - self._taken > self.pause() + 1.0
             seen = self._latest if outdated else None
             if self._task is None or self._task.done():
                 self._task = asyncio.create_task(self._run(), name="zzol-relay-dashboard")
@@ -75,8 +75,9 @@ class Live:
                 _log.exception("the dashboard could not take a sample; it tries again")
             async with self._changed:
                 self._changed.notify_all()
-            await asyncio.sleep(self._pause())
+            await asyncio.sleep(self.pause())
 
-    def _pause(self) -> float:
+    def pause(self) -> float:
+        """Seconds between two samples."""
         took = self._latest.took if self._latest is not None else 0.0
         return min(10.0, max(self._interval, took / _SHARE))

@@ -22,7 +22,10 @@ from zzol_relay.database.operations.statistics import MAX_RETRIES
 from zzol_relay.operations.deployment_state import Sample
 from zzol_relay.operations.diagnosis import diagnose, group_alike, is_well, process_state
 
-__all__ = ["OverviewPages"]
+__all__ = ["NO_STREAMING", "OverviewPages"]
+
+NO_STREAMING = "zzol_relay.no_streaming"
+"""This key in a request's scope says that the server cannot keep the answer open. The browser then asks again."""
 
 
 class OverviewPages:
@@ -38,6 +41,10 @@ class OverviewPages:
 
     async def updates(self, request: Request, viewer: Viewer) -> Response:
         """Server-sent events until the session ends. Each one is the changing part of the overview as a JSON string."""
+        if request.scope.get(NO_STREAMING):
+            update = self._update(await self._site.live.latest(), request)
+            again = b"event: again\nretry: %d\ndata: \n\n" % (self._site.live.pause() * 1000)
+            return Response(update + again, media_type="text/event-stream")
         watching = self._site.live.watch()
         try:
             first = await anext(watching)
@@ -80,12 +87,15 @@ class OverviewPages:
     async def _events(self, request: Request, sample: Sample, watching: AsyncGenerator[Sample]) -> AsyncIterator[bytes]:
         async with aclosing(watching):
             while True:
-                yield b"data: " + orjson.dumps(self._fragment(sample, root(request))) + b"\n\n"
+                yield self._update(sample, request)
                 sample = await anext(watching)
                 if await self._site.sessions.viewer(request) is None:
                     yield b"event: over\ndata: \n\n"
                     return
                 await asyncio.sleep(0)
+
+    def _update(self, sample: Sample, request: Request) -> bytes:
+        return b"data: " + orjson.dumps(self._fragment(sample, root(request))) + b"\n\n"
 
     def _fragment(self, sample: Sample, root: str) -> str:
         rendered = self._rendered

@@ -6,9 +6,25 @@
 
 To read the code, begin with ``events``. ``transactions`` joins Django's transaction, ``relays`` has the ``Relay`` of
 this process, and ``config`` and ``databases`` read Django's settings.
+
+``consumers`` run in a ``handler_transaction``. ``asgi`` serves the hub, with ``handshakes``, ``hub_users`` and
+``logins``. Both use Django on ``threads`` of their own. ``dashboard`` is a view.
 """
 
+from zzol_relay.django.asgi import with_hub
+from zzol_relay.django.consumers import consumer
+from zzol_relay.django.dashboard import dashboard_urls
 from zzol_relay.django.events import cancel, position, publish, record, record_all
 from zzol_relay.django.relays import get_relay
 
-__all__ = ["cancel", "get_relay", "position", "publish", "record", "record_all"]
+__all__ = [
+    "cancel",
+    "consumer",
+    "dashboard_urls",
+    "get_relay",
+    "position",
+    "publish",
+    "record",
+    "record_all",
+    "with_hub",
+]

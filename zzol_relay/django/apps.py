@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from django.apps import AppConfig
+from django.apps import AppConfig, apps
 from django.core import checks, signals
 from django.db.models.signals import pre_migrate
 
 from zzol_relay.django.checks import check_relay
 from zzol_relay.django.config import SETTING, configs
+from zzol_relay.django.logins import watch_logins
 from zzol_relay.django.relays import reset_relays, running_relay
 from zzol_relay.django.tables import create_tables
 
@@ -27,6 +28,8 @@ class RelayConfig(AppConfig):
         pre_migrate.connect(create_tables, sender=self)
         signals.request_started.connect(_start_relays)
         signals.setting_changed.connect(_follow_setting)
+        if apps.is_installed("django.contrib.auth"):
+            watch_logins()
 
 
 def _start_relays(**signal: Any) -> None:

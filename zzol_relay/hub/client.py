@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import time
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from typing import Any
 
 from zzol_relay.core.client_info import ClientInfo
@@ -20,7 +20,7 @@ from zzol_relay.hub.rules import Rules
 from zzol_relay.hub.tokens import Grant
 from zzol_relay.hub.turns import Turns
 
-__all__ = ["Client", "Member"]
+__all__ = ["Client", "Identify", "Member"]
 
 _log = get_logger("zzol_relay.hub")
 
@@ -31,6 +31,8 @@ _MAX_JOINED = 64 * 1024
 _NOBODY = Grant("")
 _NO_HEADERS: Mapping[str, str] = {}
 _NO_RULES = Rules()
+
+Identify = Callable[["Client"], Awaitable[Grant]]
 
 
 class Client:
@@ -44,6 +46,7 @@ class Client:
         self.connection = connection
         self.codec = codec
         self.grant = _NOBODY
+        self.identify: Identify | None = None
         # What its calls to the backend carry.
         self.passed_headers = _NO_HEADERS
         self.backend_meta = b""

@@ -69,25 +69,28 @@ class Commands:
         self._limits = limits
 
     def connect(self, client: Client, request: Request, answer: Answer) -> Connecting | None:
-        if request.token or "connect" not in self._backend:
+        if client.identify is None and (request.token or "connect" not in self._backend):
             with suppress(MissingKeyError):
                 return self._admit(client, self._authenticator.connection(request.token), request, answer)
         return functools.partial(self._connect_later, client, request, answer)
 
     async def _connect_later(self, client: Client, request: Request, answer: Answer) -> None:
-        """It needs the keys of the JWKS URL, or the backend."""
+        """It needs the keys of the JWKS URL, the backend, or the application."""
+
+        data: dict[str, msgspec.Raw] = {}
 
         def answer_of_backend(result: Any) -> None:
             # Told of an expiry, the client would ask for a token.
             answer({name: value for name, value in result.items() if name not in ("expires", "ttl")} | data)
 
-        if request.token:
+        if client.identify is not None:
+            grant = await client.identify(client)
+        elif request.token:
             grant = await self._authenticator.with_new_keys(lambda: self._authenticator.connection(request.token))
         else:
             grant, data = await self._backend.connect(client, request)
-        if not client.closed and (
-            rest := self._admit(client, grant, request, answer if request.token else answer_of_backend)
-        ):
+        reply = answer if request.token and client.identify is None else answer_of_backend
+        if not client.closed and (rest := self._admit(client, grant, request, reply)):
             await rest()
 
     def _admit(self, client: Client, grant: Grant, request: Request, answer: Answer) -> Connecting | None:
@@ -102,6 +105,8 @@ class Commands:
         )
 
     async def refresh(self, client: Client, request: Request, answer: Answer) -> None:
+        if client.identify is not None:
+            raise RefusedError("this connection needs no token", ErrorCode.NOT_AVAILABLE)
         check = functools.partial(self._authenticator.connection, request.token, user=client.user)
         grant = await self._authenticator.with_new_keys(check)
         old_info, client.grant = client.info, grant

@@ -25,7 +25,7 @@ from zzol_relay.hub import asgi, durable_recovery, orders, recovery
 from zzol_relay.hub.backend import Backend, chosen_headers
 from zzol_relay.hub.backend_calls import BackendCalls
 from zzol_relay.hub.callbacks import Callbacks
-from zzol_relay.hub.client import Client, Member
+from zzol_relay.hub.client import Client, Identify, Member
 from zzol_relay.hub.codes import CloseCode, check_close_code, name_of
 from zzol_relay.hub.commands import Commands
 from zzol_relay.hub.connection import PROTOBUF_SUBPROTOCOL, Connection, select_subprotocol
@@ -239,8 +239,8 @@ class Hub:
         """Arguments for ``websockets.asyncio.server.serve``: limits, subprotocols, and the check of handshakes."""
         return server_options(self.limits, self.admission, self._refused)
 
-    async def asgi(self, socket: asgi.AsgiSocket) -> None:
-        """Serve a WebSocket of Starlette or FastAPI. Do not accept it before."""
+    async def asgi(self, socket: asgi.AsgiSocket, *, identify: Identify | None = None) -> None:
+        """Serve a WebSocket of Starlette or FastAPI. Do not accept it before. ``serve`` explains ``identify``."""
         refusal = self.admission(asgi.header(socket.scope, "origin"), asgi.header(socket.scope, "host") or "")
         if refusal is not None:
             await asgi.refuse(socket, *refusal)
@@ -255,18 +255,28 @@ class Hub:
                 connection,
                 subprotocol or _asked_in(socket.scope.get("query_string", b"").decode("latin-1")),
                 headers=asgi.headers(socket.scope),
+                identify=identify,
             )
         finally:
             await connection.finish()
 
     async def serve(
-        self, connection: Connection, subprotocol: str | None = None, *, headers: Iterable[tuple[str, str]] = ()
+        self,
+        connection: Connection,
+        subprotocol: str | None = None,
+        *,
+        headers: Iterable[tuple[str, str]] = (),
+        identify: Identify | None = None,
     ) -> None:
         """Serve one client until it is gone. Call ``admission`` before you accept it.
 
         ``headers`` are all those of its handshake. The hub passes on the ones that ``Backend`` names.
+
+        ``await identify(client)`` takes the place of the connection's token, for example if a cookie says who the user
+        is. It returns a ``Grant``, or raises ``TokenError`` to refuse the client.
         """
         client = Client(self._registry.new_client_id(), connection, _codec(subprotocol), self.limits, self._rooms.turns)
+        client.identify = identify
         if self._backend is not None:
             client.passed_headers = chosen_headers(self._backend, headers, self._origins)
         if self.draining or not self._running:

@@ -52,7 +52,8 @@ _SCHEMA = {
     "PresenceStats": "uint32 num_clients 1, uint32 num_users 2",
     "HistoryResult": "repeated Publication publications 1, string epoch 2, uint64 offset 3",
     "Push": "string channel 2, Publication pub 4, JoinOrLeave join 5, JoinOrLeave leave 6, Unsubscribed unsubscribe 7,"
-    " SubscribePush subscribe 9",
+    " SubscribePush subscribe 9, Disconnect disconnect 11",
+    "Disconnect": "uint32 code 1, string reason 2",
     "SubscribePush": "bool recoverable 1, string epoch 4, uint64 offset 5, bool positioned 6, bytes data 7",
     "Publication": "bytes data 4, ClientInfo info 5, uint64 offset 6, repeated TagPair tags 7",
     "TagPair": "string key 1, string value 2",

@@ -49,7 +49,13 @@ if (live) {
     clearTimeout(silence);
     location.reload();
   });
-  source.onerror = () => showConnection("connection lost, trying again", "lost");
+  // Some servers end each answer after one update. The browser then asks again.
+  let endsOnPurpose = false;
+  source.addEventListener("again", () => { endsOnPurpose = true; });
+  source.onerror = () => {
+    if (!endsOnPurpose) showConnection("connection lost, trying again", "lost");
+    endsOnPurpose = false;
+  };
 }
 
 const list = document.querySelector("#letters");

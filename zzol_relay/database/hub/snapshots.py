@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from zzol_relay.database.tables import Tables
 
-__all__ = ["Reading", "read_at_one_moment"]
+__all__ = ["Reading", "last_recorded", "read_at_one_moment"]
 
 
 class Reading(NamedTuple):
@@ -30,10 +30,15 @@ def read_at_one_moment(
         connection.begin_nested()
     else:
         connection.execution_options(isolation_level="REPEATABLE READ")
-    recorded = connection.scalar(select(tables.channel.c.last_sequence).where(tables.channel.c.channel == channel))
+    recorded = last_recorded(connection, tables, channel)
     handled = None
     if consumer is not None:
         c = tables.checkpoint.c
         handled = connection.scalar(select(c.last_sequence).where(c.consumer == consumer, c.channel == channel))
     with Session(connection) as session:
-        return Reading(read(session), recorded or 0, handled or 0)
+        return Reading(read(session), recorded, handled or 0)
+
+
+def last_recorded(connection: Connection, tables: Tables, channel: str) -> int:
+    """The last sequence of the channel, or 0."""
+    return connection.scalar(select(tables.channel.c.last_sequence).where(tables.channel.c.channel == channel)) or 0

@@ -1,0 +1,64 @@
+"""The management commands. tests/django/test_guide.py runs zzol_consumers."""
+
+import json
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import transaction
+
+from tests.django.project import settings as project_settings
+from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE, create_user
+from tests.support.streams import entries
+from tests.support.waiting import wait_until
+from tests.support.web import answers, request
+from zzol_relay.django import consumer, get_relay, record
+from zzol_relay.embedded import free_port
+
+pytestmark = ON_ONE_DATABASE
+
+MANAGE = "from django.core.management import execute_from_command_line; execute_from_command_line()"
+
+
+def test_the_worker_publishes_although_the_setting_says_no_worker(project, run_child, django_env, redis_client):
+    project(worker=False, mode="polling")
+    with transaction.atomic():
+        record("room:A", "created")
+    port, setting = free_port(), json.dumps({"worker": False})
+    worker = run_child(MANAGE, "zzol_worker", "--probe-port", str(port), RELAY_SETTING=setting, **django_env)
+    answers(worker, port, 60)
+    wait_until(lambda: entries(redis_client), 30)
+    assert request(port, "/live", "GET")[0] == 200
+    worker.kill(15)
+    assert worker.wait(30) == 0
+    assert "relay stopped" in worker.errors
+
+
+def test_mistakes_end_the_commands_with_advice(project, monkeypatch):
+    monkeypatch.setattr("zzol_relay.django.consumers.declared", declared := {})
+    monkeypatch.setattr("zzol_relay.django.management.commands.zzol_consumers.declared", declared)
+    monkeypatch.setattr("zzol_relay.cli.logs.configure", lambda *_, **__: None)
+    project(streams={"room": {"groups": True}})
+    with pytest.raises(CommandError, match="there are no consumers"):
+        call_command("zzol_consumers")
+    consumer("billing", stream="room")(lambda event: None)
+    with pytest.raises(CommandError, match="choose from: billing"):
+        call_command("zzol_consumers", "biling")
+    with pytest.raises(CommandError, match="has no outbox"):
+        call_command("zzol_worker", database="other")
+
+
+@ON_MYSQLDB_TOO
+def test_the_other_commands_connect_as_django_does(configure, engine, relay_tables, capsys, monkeypatch):
+    monkeypatch.setattr("zzol_relay.cli.logs.configure", lambda *_, **__: None)
+    url = create_user(engine)
+    # Only Django's own way of connecting finds this password.
+    configure({"default": project_settings.database(url) | {"PASSWORD": "", "OPTIONS": {"password": url.password}}})
+    call_command("zzol", "pause", "stream", "room", "--reason", "a test", "--force")
+    assert [pause.name for pause in get_relay().pauses.list()] == ["room"]
+    call_command("zzol", "recover")
+    call_command("zzol")
+    output = capsys.readouterr().out
+    assert "recovered 0" in output
+    assert "dead-letters" in output
+    with pytest.raises(SystemExit, match="2"):
+        call_command("zzol", "serve")

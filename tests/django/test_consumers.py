@@ -1,0 +1,274 @@
+"""A handler that uses Django's ORM changes the database once for each event."""
+
+import functools
+import threading
+from collections import Counter
+from contextlib import suppress
+
+import pytest
+from django import db
+from django.db import connection, transaction
+from django.db.models import F
+from sqlalchemy import text
+
+from tests.django.project import settings as project_settings
+from tests.django.project.shop.models import Order
+from tests.support.consumers import FAST, add_entry, add_numbers, group_is_done, inbox
+from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
+from tests.support.facts import Facts
+from tests.support.outbox import column, execute
+from tests.support.streams import entries
+from tests.support.waiting import wait_until
+from zzol_relay import ConfigurationError, RejectedError, UnknownStreamError
+from zzol_relay.core.telemetry import ConsumerFailed
+from zzol_relay.django import consumer, get_relay, record
+from zzol_relay.django.consumers import declared
+from zzol_relay.django.management.commands.zzol_consumers import Command
+
+OUTBOX = FAST | {"streams": {"orders": {"groups": True}, "room": {}}, "consumer_lease": 10.0}
+ALL = [str(number) for number in range(1, 6)]
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch):
+    for name in ("runner._PAUSE", "runner._REPLAY_INTERVAL", "execution._RETRY_STOPPED", "shard_reader._PAUSE"):
+        monkeypatch.setattr(f"zzol_relay.consumers.{name}", 0.05)
+    monkeypatch.setattr("zzol_relay.consumers.transaction._TURN", 60.0)
+    yield
+    declared.clear()
+
+
+def start(handler, **options):
+    consumer("billing", stream="orders", **options)(handler)
+    (relay,) = Command().make_relays(["default"], {"names": []})
+    relay.facts = Facts()
+    relay.observe(relay.facts)
+    return relay.start()
+
+
+def names(engine):
+    return column(engine, "SELECT name FROM shop_order ORDER BY id")
+
+
+@pytest.fixture
+def handle_five(project, redis_client, engine):
+    """Handles five events in one batch. ``step`` runs at the end of the third, the first time.
+
+    Checks that each has left one row, one event and one callback. Returns the calls and the failures.
+    """
+
+    def run(step, done=ALL, **settings):
+        project(**OUTBOX | settings)
+        calls, called_back = Counter(), []
+
+        def handler(event):
+            calls[event.data] += 1
+            Order.objects.create(name=event.data)
+            record("room:A", "billed", str(event.data))
+            transaction.on_commit(lambda: called_back.append(str(event.data)))
+            if event.data == 3 and calls[3] == 1:
+                step()
+
+        add_numbers(redis_client, "A", range(1, 6))
+        relay = start(handler)
+        wait_until(lambda: group_is_done(redis_client), timeout=30)
+        assert names(engine) == called_back == done
+        # This process has no poller.
+        wait_until(lambda: len(entries(redis_client)) >= len(done))
+        assert [entry.data for entry in entries(redis_client)] == done
+        return calls, relay.facts.of(ConsumerFailed)
+
+    return run
+
+
+def sql(statement):
+    with connection.cursor() as cursor:
+        cursor.execute(statement)
+
+
+def fail():
+    raise ValueError("on purpose")
+
+
+def catch_an_error_without_a_savepoint():
+    with suppress(db.IntegrityError):
+        Order.objects.create(name="1")
+
+
+def lose_the_connection():
+    with suppress(db.Error):
+        sql("KILL CONNECTION_ID()")
+    with suppress(db.Error):
+        sql("SELECT 1")
+
+
+def lose_the_connection_and_fail():
+    lose_the_connection()
+    sql("SELECT 1")
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize(
+    "step",
+    [fail, catch_an_error_without_a_savepoint, transaction.commit, lambda: transaction.set_rollback(True)],
+    ids=["raises", "caught error", "commit()", "set_rollback"],
+)
+def test_a_handler_that_fails_is_undone_alone(handle_five, step):
+    calls, failed = handle_five(step)
+    assert (calls, len(failed)) == ({1: 1, 2: 1, 3: 2, 4: 1, 5: 1}, 1)
+
+
+@ON_MYSQLDB_TOO
+@pytest.mark.parametrize(
+    "step",
+    [lose_the_connection, lose_the_connection_and_fail, db.close_old_connections, lambda: sql("ROLLBACK")],
+    ids=["lost and caught", "lost", "closed", "ROLLBACK"],
+)
+def test_a_transaction_that_ends_under_the_handler_runs_again_and_costs_no_attempt(handle_five, engine, step):
+    calls, failed = handle_five(step, max_attempts=1)
+    assert (calls[1], failed, inbox(engine)) == (2, [], {"applied": 5})
+
+
+@pytest.mark.parametrize("how", ["raised", "caught", "caught around a savepoint"])
+def test_a_deadlock_costs_no_attempt(handle_five, engine, how):
+    execute(engine, "CREATE TABLE hot (id INT PRIMARY KEY, number INT)")
+    execute(engine, "INSERT INTO hot VALUES " + ", ".join(f"({n}, 0)" for n in range(200)))
+    codes = []
+
+    def lose_a_deadlock():
+        sql("UPDATE hot SET number = 1 WHERE id = 0")
+        # The other transaction has changed more rows, so the server rolls back that of the handler.
+        with engine.connect().execution_options(isolation_level="READ COMMITTED") as other:
+            other.execute(text("UPDATE hot SET number = 2 WHERE id >= 1"))
+            waits = threading.Thread(target=other.execute, args=(text("UPDATE hot SET number = 2 WHERE id = 0"),))
+            waits.start()
+            try:
+                sql("UPDATE hot SET number = 1 WHERE id = 1")
+            finally:
+                waits.join()
+
+    def step():
+        try:
+            (transaction.atomic(lose_a_deadlock) if "savepoint" in how else lose_a_deadlock)()
+        except db.OperationalError as error:
+            codes.append(error.args[0])
+            if how == "raised":
+                raise
+
+    _, failed = handle_five(step, max_attempts=1)
+    assert (codes, failed) == ([1213], [])
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize(("code", "failures"), [(1205, 0), (1290, 0), (1146, 0), (1644, 1)])
+def test_errors_of_django_mean_what_those_of_sqlalchemy_do(handle_five, code, failures):
+    _, failed = handle_five(lambda: sql(f"SIGNAL SQLSTATE '45000' SET MYSQL_ERRNO = {code}"))
+    assert len(failed) == failures
+
+
+@ON_ONE_DATABASE
+def test_a_statement_that_commits_applies_nothing_twice(handle_five, caplog):
+    calls, failed = handle_five(lambda: sql("CREATE TABLE made (id INT)"))
+    assert (set(calls.values()), failed) == ({1}, [])
+    assert "ran a statement that commits" in caplog.text
+
+
+@ON_ONE_DATABASE
+def test_a_callback_that_fails_harms_no_event_and_no_other_callback(handle_five, caplog):
+    calls, failed = handle_five(lambda: transaction.on_commit(functools.partial(fail)))
+    assert (set(calls.values()), failed) == ({1}, [])
+    assert "on_commit callback of a handler failed" in caplog.text
+
+
+@ON_ONE_DATABASE
+def test_a_rejected_event_leaves_nothing(handle_five, engine):
+    def reject():
+        raise RejectedError("no")
+
+    handle_five(reject, done=["1", "2", "4", "5"])
+    assert inbox(engine) == {"applied": 4, "rejected": 1}
+
+
+@ON_MYSQLDB_TOO
+def test_a_dead_letter_is_applied_once_when_it_is_replayed(handle_five, engine):
+    handle_five(fail, done=["1", "2", "4", "5"], max_attempts=1)
+    relay = get_relay()
+    (dead,) = relay.consumer_dead_letters.list()
+    assert dead.last_error == "ValueError: on purpose"
+    relay.consumer_dead_letters.replay([dead.id])
+    wait_until(lambda: inbox(engine) == {"applied": 5})
+    assert names(engine) == ["1", "2", "4", "5", "3"]
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize(
+    "differences", [{}, {"AUTOCOMMIT": False}, {"OPTIONS": {"isolation_level": "repeatable read"}}], ids=str
+)
+def test_connections_are_kept_replaced_and_closed(
+    project, configure, default_database, engine, redis_client, differences
+):
+    configure({"default": default_database | differences}, OUTBOX | {"consumer_concurrency": 1})
+    execute(engine, "INSERT INTO shop_order VALUES (1, 'sum', 0), (2, 'other', 0)")
+    used = []
+
+    def handler(event):
+        before = Order.objects.get(id=2).total
+        execute(engine, "UPDATE shop_order SET total = total + 1 WHERE id = 2")
+        assert Order.objects.get(id=2).total == before + 1, "not READ COMMITTED"
+        Order.objects.filter(id=1).update(total=F("total") + event.data)
+        used.append(connection.connection.thread_id())
+
+    def send(number):
+        add_entry(redis_client, "A", number, sequence=number, id=f"00000000-0000-0000-0000-{number:012}")
+        wait_until(lambda: group_is_done(redis_client))
+
+    relay = start(handler)
+    for number in (1, 2, 2, 3, 1):
+        send(number)
+    # One thread for transactions, and one for replays.
+    assert len(set(used)) <= 2
+    for number in set(used):
+        execute(engine, f"KILL {number}")
+    send(4)
+    assert column(engine, "SELECT total FROM shop_order WHERE id = 1") == [10]
+    assert relay.facts.of(ConsumerFailed) == []
+    relay.stop()
+    wait_until(lambda: used[-1] not in column(engine, "SELECT id FROM information_schema.processlist"))
+
+
+def test_it_works_on_sqlite(configure, sqlite_engine, redis_client):
+    configure({"default": project_settings.database(sqlite_engine.url)}, OUTBOX)
+    with connection.schema_editor() as editor:
+        editor.create_model(Order)
+    calls = Counter()
+
+    def handler(event):
+        calls[event.data] += 1
+        Order.objects.create(name=event.data)
+        assert calls[3] != 1
+
+    add_numbers(redis_client, "A", range(1, 6))
+    start(handler)
+    wait_until(lambda: group_is_done(redis_client))
+    assert names(sqlite_engine) == ALL
+
+
+def test_mistakes_are_refused_when_the_consumer_is_declared(configure, sqlite_url):
+    configure({"default": project_settings.database(sqlite_url)}, OUTBOX)
+
+    async def awaited(event): ...
+
+    for handler, advice in [
+        (awaited, "plain def"),
+        (transaction.atomic(awaited), "plain def"),
+        (lambda session, event: None, "def handle\\(event\\)"),
+    ]:
+        with pytest.raises(ConfigurationError, match=advice):
+            consumer("billing", stream="orders")(handler)
+    with pytest.raises(ConfigurationError, match='"groups": True'):
+        consumer("billing", stream="room")(print)
+    with pytest.raises(UnknownStreamError):
+        consumer("billing", stream="order")(print)
+    consumer("billing", stream="orders")(lambda event: None)
+    with pytest.raises(ConfigurationError, match="twice"):
+        consumer("billing", stream="orders")(lambda event: None)

@@ -1,0 +1,100 @@
+"""The dashboard as a view. tests/django/test_guide.py opens it in a browser, under ASGI."""
+
+import re
+import sys
+import threading
+import types
+from urllib.parse import urlencode
+
+import pytest
+from django.core.handlers.wsgi import WSGIHandler
+from django.core.servers.basehttp import ThreadedWSGIServer, WSGIRequestHandler
+from django.test import Client
+from django.urls import path, reverse
+
+from tests.django.project import logins
+from tests.django.project import settings as project_settings
+from tests.support.dashboard import Visitor
+from zzol_relay.django import dashboard_urls, get_relay
+
+PAUSE = {"subject": "all:", "reason": "für Ann"}
+MIDDLEWARE = [
+    "django.contrib.sessions.middleware.SessionMiddleware",
+    "django.middleware.common.CommonMiddleware",
+    "django.middleware.csrf.CsrfViewMiddleware",
+    "django.contrib.auth.middleware.AuthenticationMiddleware",
+    "django.contrib.auth.middleware.LoginRequiredMiddleware",
+]
+
+
+@pytest.fixture(autouse=True)
+def site(configure, sqlite_engine, monkeypatch):
+    urls = types.ModuleType("dashboard_urls")
+    roles = {"bob": "admin", "eve": True}
+    urls.urlpatterns = [
+        path("own/", dashboard_urls(role=lambda user: roles.get(user.username))),
+        path("ops/relay/", dashboard_urls()),
+    ]
+    monkeypatch.setitem(sys.modules, urls.__name__, urls)
+    database = project_settings.database(sqlite_engine.url) | {"ATOMIC_REQUESTS": True}
+    configure({"default": database}, {"autostart": False}, ROOT_URLCONF=urls.__name__, MIDDLEWARE=MIDDLEWARE)
+    logins.create_tables()
+
+
+@pytest.fixture
+def visit():
+    """``visit(name, **fields)`` logs in at the server of ``manage.py runserver``."""
+    with ThreadedWSGIServer(("127.0.0.1", 0), WSGIRequestHandler) as server:
+        server.set_app(WSGIHandler())
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+
+        def make(name=None, prefix="/ops/relay", **fields):
+            visitor = Visitor(server.server_port, prefix)
+            if name:
+                visitor.cookies["sessionid"] = logins.log_in(name, **fields).session.session_key
+            return visitor
+
+        yield make
+        server.shutdown()
+
+
+def test_who_may_look_and_who_may_change(visit):
+    nobody, user, staff = visit(), visit("bob"), visit("cem", is_staff=True)
+    assert nobody.get("/audit?a=1").place == "/accounts/login/?next=/ops/relay/audit%3Fa%3D1"
+    assert [each.get("/state.json").status for each in (nobody, user, staff)] == [302, 403, 200]
+    assert [each.post("/pauses/pause", PAUSE).status for each in (nobody, user, staff)] == [302, 403, 403]
+    assert visit("dan", is_superuser=True).get("/").status == 403
+    assert visit("fay", is_staff=True, is_active=False).get("/").status == 302
+    assert get_relay().pauses.list() == []
+    assert [visit(name, "/own").post("/pauses/pause", PAUSE).status for name in ("cem", "eve", "bob")] == [
+        403,
+        403,
+        303,
+    ]
+
+
+def test_a_change_is_noted_with_the_name_of_the_user_and_other_sites_cannot_make_one(visit):
+    admin = visit("änne", is_staff=True, is_superuser=True)
+    for headers in ({"Origin": "https://other.example"}, {"Origin": "null"}, {"Sec_Fetch_Site": "same-site"}):
+        assert admin.post("/pauses/pause", PAUSE, **headers).status == 403
+    without_origin = Client(headers={"Cookie": f"sessionid={admin.cookies['sessionid']}"})
+    form = "application/x-www-form-urlencoded"
+    assert without_origin.post("/ops/relay/pauses/pause", urlencode(PAUSE), content_type=form).status_code == 403
+    assert get_relay().pauses.list() == []
+    assert admin.post("/pauses/pause", PAUSE).place.startswith("/ops/relay/")
+    assert [pause.reason for pause in get_relay().pauses.list()] == ["für Ann"]
+    assert "änne (dashboard)" in admin.get("/audit").text
+
+
+def test_every_link_of_the_overview_works_and_updates_hold_no_thread(visit):
+    staff = visit("cem", "", is_staff=True)
+    overview = staff.get(reverse("zzol-relay"))
+    assert "default-src 'none'" in overview.headers["Content-Security-Policy"]
+    links = set(re.findall(r'(?:href|src)="(/[^"#]*)', overview.text))
+    assert any("/static/" in link for link in links)
+    assert {link: staff.get(link.replace("&amp;", "&")).status for link in links} == dict.fromkeys(links, 200)
+    assert staff.get("/ops/relay").place == "/ops/relay/"
+    assert staff.get("/ops/relay/nothing").status == 404
+    update = staff.get("/ops/relay/live", Accept="text/event-stream").text
+    assert re.fullmatch(r"data: .{100,}\n\nevent: again\nretry: \d{4,5}\ndata: \n\n", update)
+    assert visit().get("/live", Accept="text/event-stream").text.startswith("event: over")

@@ -1,0 +1,303 @@
+"""The hub in Django's ASGI application knows users by their sessions."""
+
+import asyncio
+import socket
+import threading
+
+import pytest
+import uvicorn
+from django.contrib import auth
+from django.contrib.auth.models import User
+from django.contrib.sessions.models import Session
+from django.core.handlers.asgi import ASGIHandler
+from django.db import connection, transaction
+from django.test import override_settings
+from websockets.exceptions import InvalidStatus
+
+from tests.django.project import logins
+from tests.django.project import settings as project_settings
+from tests.django.project.shop.models import Order
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.hub import Peer
+from tests.support.waiting import until, wait_until
+from tests.support.web import answers
+from zzol_relay import ConfigurationError
+from zzol_relay.django import get_relay, record, with_hub
+from zzol_relay.django.threads import like_a_request
+from zzol_relay.embedded import free_port
+from zzol_relay.hub import CloseCode, Rules
+
+PATH = "/connection/websocket"
+
+
+async def orm(function, *arguments, **keywords):
+    """Django refuses queries on an event loop."""
+
+    def run():
+        with like_a_request():
+            return function(*arguments, **keywords)
+
+    return await asyncio.to_thread(run)
+
+
+@pytest.fixture
+def site(configure, sqlite_engine):
+    configure(
+        # Otherwise a transaction that reads first fails if the relay writes meanwhile.
+        {"default": project_settings.database(sqlite_engine.url) | {"OPTIONS": {"transaction_mode": "IMMEDIATE"}}},
+        ALLOWED_HOSTS=["127.0.0.1", "shop.example"],
+        CSRF_TRUSTED_ORIGINS=["https://*.partner.example", "https://*"],
+    )
+    logins.create_tables()
+
+
+class Served:
+    def __init__(self, port):
+        self.port, self.peers = port, []
+
+    async def open(self, login=None, host="127.0.0.1", path=PATH, **headers):
+        headers |= {"Cookie": login.cookie} if login else {}
+        # Whatever the host is called, the socket goes to the test's server.
+        sock = socket.create_connection(("127.0.0.1", self.port))
+        self.peers.append(peer := await Peer.open(f"ws://{host}{path}", sock=sock, additional_headers=headers))
+        return peer
+
+    async def enter(self, login):
+        peer = await self.open(login)
+        assert "client" in await peer.ask("connect")
+        assert "epoch" in (result := await peer.subscribe_patiently()), result
+        peer.snapshot = result.get("data")
+        return peer
+
+    async def status(self, **request):
+        try:
+            await self.open(**request)
+        except InvalidStatus as error:
+            return error.response.status_code
+        return 101
+
+
+@pytest.fixture
+async def serve(_relays):
+    """``serve(**options)`` runs uvicorn with a hub that lets everybody into ``room:A``."""
+    started = []
+
+    def start(application=None, **options):
+        options.setdefault("subscribe", lambda user, member: member.channel == "room:A")
+        app = with_hub(application or ASGIHandler(), "room", **options)
+        config = uvicorn.Config(app, port=0, log_config=None, lifespan="on", ws="websockets-sansio")
+        server, sock = uvicorn.Server(config), config.bind_socket()
+        thread = threading.Thread(target=server.run, kwargs={"sockets": [sock]}, daemon=True)
+        thread.start()
+        wait_until(lambda: server.started)
+        served = Served(sock.getsockname()[1])
+
+        def stop():
+            server.should_exit = True
+            thread.join(15)
+
+        served.stop = stop
+        started.append(served)
+        return served
+
+    yield start
+    for served in started:
+        for peer in served.peers:
+            await peer.cut()
+        served.stop()
+
+
+async def test_callbacks_get_the_user_and_can_use_the_orm(site, serve):
+    def say(user, member, data):
+        with transaction.atomic():
+            record(member.channel, "said", [user.username, data, User.objects.count()])
+
+    async def rpc(user, client, method, data):
+        return [user.username, client.user, client.info, await User.objects.acount()]
+
+    async def hidden(user):
+        return user.is_staff
+
+    server = serve(
+        subscribe=lambda user, member: hidden(user), publish=say, rpc=rpc, info=lambda user: {"is": user.username}
+    )
+    ann = await server.enter(await orm(logins.log_in, "ann", is_staff=True))
+    assert await ann.ask("publish", channel="room:A", data="hi") == {}
+    await ann.has(["ann", "hi", 1])
+    assert await ann.ask("rpc", method="who") == {"data": ["ann", "1", {"is": "ann"}, 1]}
+    bob = await server.open(await orm(logins.log_in, "bob"))
+    await bob.ask("connect")
+    assert (await bob.subscribe())["code"] == 103
+
+
+async def test_nothing_is_allowed_by_default_and_no_token_changes_that(site, serve):
+    server = serve(subscribe=None)
+    ann = await server.open(await orm(logins.log_in, "ann"))
+    assert "client" in await ann.ask("connect", token="any")
+    assert (await ann.ask("refresh", token="any"))["code"] == 108
+    assert (await ann.subscribe())["code"] == 103
+    for headers in ({}, {"Cookie": "sessionid=" + "x" * 32}, {"Cookie": 'sessionid="; =;'}):
+        assert await (await server.open(**headers)).ask("connect", token="any") == {"closed": CloseCode.INVALID_TOKEN}
+
+
+async def test_anonymous_clients_follow_the_rules(site, serve):
+    server = serve(subscribe=None, anonymous=True, rules={"room": Rules(subscribe="user")})
+    await server.enter(await orm(logins.log_in, "ann"))
+    nobody = await server.open()
+    assert "client" in await nobody.ask("connect")
+    assert (await nobody.subscribe())["code"] == 103
+
+
+async def test_which_pages_may_connect(site, serve):
+    server = serve(origins=["https://app.example"])
+    expected = {
+        "https://shop.example": 101, "http://shop.example": 101, "https://a.partner.example": 101,
+        "https://app.example": 101, "https://shop.example:8443": 403, "https://other.example": 403, "null": 403,
+    }  # fmt: skip
+    assert {each: await server.status(host="shop.example", Origin=each) for each in expected} == expected
+    tls = {"host": "shop.example", "X-Forwarded-Proto": "https"}
+    assert await server.status(Origin="http://shop.example", **tls) == 403
+    assert await server.status(host="other.example", Origin="http://other.example") == 400
+    assert await server.status(path="/elsewhere") == 404
+
+
+def deactivate(login):
+    login.user.is_active = False
+    login.user.save()
+
+
+@pytest.mark.parametrize(
+    "end", [auth.logout, deactivate, lambda login: login.user.delete()], ids=["logout", "off", "gone"]
+)
+async def test_the_end_of_a_login_closes_its_connections_at_once(site, serve, end):
+    server = serve(recheck=3600)
+    here, elsewhere, bob = [await orm(logins.log_in, name) for name in ("ann", "ann", "bob")]
+    ann, other = await server.enter(here), await server.enter(bob)
+    await orm(transaction.atomic(end), here)
+    assert await ann.closed() == CloseCode.FORCE_RECONNECT
+    assert await (await server.open(here)).ask("connect") == {"closed": CloseCode.INVALID_TOKEN}
+    assert ("client" in await (await server.open(elsewhere)).ask("connect")) == (end is auth.logout)
+    assert await other.ask("unsubscribe", channel="room:A") == {}
+
+
+async def test_what_sends_no_signal_is_noticed_later_and_an_outage_closes_nobody(site, serve, caplog):
+    server = serve(recheck=0.05, rpc=lambda user, client, method, data: user.email)
+    names = ("inactive", "password", "expired", "stays")
+    *ended, stays = [await server.enter(await orm(logins.log_in, name)) for name in names]
+
+    def rename(one, other):
+        with connection.cursor() as cursor:
+            cursor.execute(f"ALTER TABLE {one} RENAME TO {other}")
+
+    def change():
+        User.objects.filter(username="inactive").update(is_active=False)
+        User.objects.filter(username="password").update(password="another")
+        Session.objects.filter(pk=Session.objects.order_by("expire_date")[2].pk).delete()
+        User.objects.update(email="new@example.org")
+
+    await orm(rename, "django_session", "away")
+    await until(lambda: "a background loop failed" in caplog.text)
+    await orm(rename, "away", "django_session")
+    await orm(transaction.atomic(change))
+    assert [await peer.closed() for peer in ended] == [CloseCode.FORCE_RECONNECT] * 3
+    assert await stays.ask("rpc", method="email") == {"data": "new@example.org"}
+
+
+async def test_a_new_secret_key_does_not_end_the_browsers_session(site, serve):
+    login = await orm(logins.log_in, "ann")
+    with override_settings(SECRET_KEY="new", SECRET_KEY_FALLBACKS=[project_settings.SECRET_KEY]):
+        server = serve()
+        await server.enter(login)
+        await server.enter(login)
+
+
+async def test_a_logout_works_without_redis(site, redis_server, caplog):
+    login = await orm(logins.log_in, "ann")
+    redis_server.kill()
+    await orm(auth.logout, login)
+    assert "could not tell the hubs" in caplog.text
+
+
+@ON_ONE_DATABASE
+async def test_a_change_during_the_snapshot_comes_once(project, serve):
+    def order(name):
+        with like_a_request(), transaction.atomic():
+            record("room:A", "ordered", name)
+            Order.objects.create(name=name)
+
+    def snapshot(user, member):
+        thread = threading.Thread(target=order, args=("meanwhile",))
+        thread.start()
+        thread.join()
+        return list(Order.objects.values_list("name", flat=True))
+
+    def subscribe(user, member):
+        order("before")
+        return True
+
+    peer = await serve(anonymous=True, subscribe=subscribe, snapshot=snapshot).enter(None)
+    await orm(order, "after")
+    await peer.has("meanwhile", "after")
+    assert peer.snapshot == ["before"]
+
+
+async def test_an_application_with_a_lifespan_keeps_it(site, serve):
+    seen = []
+
+    async def application(scope, receive, send):
+        for _ in range(2):
+            kind = (await receive())["type"]
+            seen.append((kind, relay.health().live, len(relay.clients.hubs())))
+            await send({"type": f"{kind}.complete"})
+
+    relay = get_relay()
+    serve(application).stop()
+    assert seen == [("lifespan.startup", True, 1), ("lifespan.shutdown", True, 1)]
+    assert not relay.health().ready
+    assert get_relay().clients.hubs() == {}
+
+
+def test_mistakes_are_refused_at_once(site):
+    async def snapshot(user, member): ...
+
+    for streams, options, advice in [
+        ((), {}, "name the streams"),
+        (("room",), {"tokens": None}, "by their sessions"),
+        (("room",), {"snapshot": snapshot}, "plain def"),
+        (("room",), {"recheck": 0}, "recheck"),
+        (("room",), {"origins": ["*"]}, "every site"),
+    ]:
+        with pytest.raises(ConfigurationError, match=advice):
+            with_hub(ASGIHandler(), *streams, **options)
+
+
+DAPHNE = """
+import sys, types
+from daphne.cli import CommandLineInterface
+from django.core.asgi import get_asgi_application
+from zzol_relay.django import with_hub
+sys.modules["served"] = types.SimpleNamespace(
+    app=with_hub(get_asgi_application(), "room", subscribe=lambda user, member: user.is_active)
+)
+CommandLineInterface().run(["--port", sys.argv[1], "served:app"])
+"""
+
+
+async def test_daphne_has_no_lifespan_and_drops_the_reason(site, run_child, sqlite_url, redis_server):
+    port = free_port()
+    env = {"DATABASE_URL": sqlite_url, "REDIS_URL": redis_server.url}
+    daphne = run_child(DAPHNE, str(port), DJANGO_SETTINGS_MODULE=project_settings.__name__, **env)
+    login, server = await orm(logins.log_in, "ann"), Served(port)
+    answers(daphne, port, 60)
+    ann, loud = await asyncio.gather(server.enter(login), server.enter(login))
+    await orm(transaction.atomic(record), "room:A", "said", "hello")
+    await ann.has("hello")
+    assert await server.status(Origin="https://other.example") == 403
+    nobody = await server.open()
+    assert await nobody.ask("connect") == {"closed": CloseCode.INVALID_TOKEN}
+    assert nobody.pushes == [{"disconnect": {"code": 3500, "reason": "log in first"}}]
+    assert await loud.ask("rpc", data="x" * 200_000) == {"closed": CloseCode.BAD_REQUEST}
+    daphne.kill(15)
+    assert await ann.closed() == CloseCode.SHUTDOWN
+    assert daphne.wait(30) == 0
+    assert "Traceback" not in daphne.errors

@@ -1,0 +1,217 @@
+"""``with_hub``: an ASGI application that serves the hub beside Django's own."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import signal
+import threading
+from collections.abc import Awaitable, Callable, Collection
+from typing import Annotated, Any
+
+from asgiref.sync import iscoroutinefunction
+from django.apps import apps
+from django.core.handlers.asgi import ASGIHandler
+from msgspec import Meta
+
+from zzol_relay.app import Relay
+from zzol_relay.background.loops import LoopHealth, repeat
+from zzol_relay.background.tasks import end_tasks
+from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.values import read
+from zzol_relay.database.servers.errors import outage_text
+from zzol_relay.django.config import alias_of
+from zzol_relay.django.data import plain
+from zzol_relay.django.handshakes import Message, Receive, Send, Socket, read_handshake, trusted_origins
+from zzol_relay.django.hub_users import Login, Users, at_one_moment, with_user
+from zzol_relay.django.relays import get_relay, reset_relays, running_relay
+from zzol_relay.hub import Forward, Hub
+from zzol_relay.hub.asgi import refuse
+from zzol_relay.hub.origins import checked_origins
+
+__all__ = ["HubApplication", "with_hub"]
+
+_log = get_logger("zzol_relay.hub")
+
+Application = Callable[[Any, Any, Any], Awaitable[None]]
+Callback = Callable[..., Any]
+
+_Seconds: Any = Annotated[float, Meta(gt=0, extra={"unit": "s"})]
+
+
+def with_hub(
+    application: Application,
+    *streams: str,
+    path: str = "/connection/websocket",
+    subscribe: Callback | None = None,
+    snapshot: Callback | None = None,
+    publish: Callback | Forward | None = None,
+    rpc: Callback | None = None,
+    info: Callable[[Any], Any] | None = None,
+    anonymous: bool = False,
+    origins: Collection[str] = (),
+    recheck: float = 30.0,
+    using: str | None = None,
+    **options: Any,
+) -> HubApplication:
+    """Serve the WebSocket clients of ``streams`` at ``path``, and leave everything else to ``application``.
+
+    ::
+
+        application = with_hub(get_asgi_application(), "room", subscribe=lambda user, member: user.is_staff)
+
+    The session cookie says who a client is. It is checked again every ``recheck`` seconds. Only with ``anonymous`` may
+    clients connect without a login. Pages of this site may connect, and those of ``CSRF_TRUSTED_ORIGINS`` and
+    ``origins``.
+
+    The callbacks get Django's user first. A plain ``def`` runs on a thread, so it can use the ORM.
+
+    - ``subscribe(user, member)`` returns whether it may enter ``member.channel``. Without it, only ``rules`` allow it.
+    - ``snapshot(user, member)`` returns the channel's state. The client gets that, and then exactly the later events.
+    - ``publish(user, member, data)`` gets what a member publishes.
+    - ``rpc(user, client, method, data)`` returns the answer to a call.
+    - ``info(user)`` returns what presence shows to others.
+
+    ``options`` are further arguments of ``Relay.hub``, such as ``presence``, ``rules`` and ``limits``.
+    """
+    if not callable(application):
+        raise ConfigurationError('pass your application first: with_hub(get_asgi_application(), "room")')
+    if not streams:
+        raise ConfigurationError('name the streams of the hub: with_hub(get_asgi_application(), "room")')
+    if not apps.is_installed("django.contrib.auth"):
+        raise ConfigurationError("with_hub needs django.contrib.auth in INSTALLED_APPS")
+    for name in options.keys() & {"tokens", "backend"}:
+        raise ConfigurationError(f"with_hub knows users by their sessions; for {name}, use get_relay().hub()")
+    for name, callback in (("snapshot", snapshot), ("info", info)):
+        if iscoroutinefunction(callback):
+            raise ConfigurationError(f"{name} must be a plain def, not async def: it runs on a thread")
+    alias = alias_of(using, streams[0])
+    options |= {
+        "origins": checked_origins(origins) | trusted_origins(),
+        "subscribe": subscribe and with_user(subscribe),
+        "snapshot": snapshot and with_user(at_one_moment(alias, snapshot)),
+        "publish": with_user(publish) if callable(publish) else publish,
+        "rpc": rpc and (with_user(rpc) if options.get("binary") else _with_plain_result(with_user(rpc))),
+    }
+
+    def make_hub(relay: Relay) -> Hub:
+        return relay.hub(*streams, tokens=None, **options)
+
+    # Raise now if an argument is wrong. The real hub is made later, because the server may still fork.
+    make_hub(get_relay(alias))
+    make_users = functools.partial(Users, anonymous, info)
+    return HubApplication(application, path, alias, make_hub, make_users, read("recheck", recheck, _Seconds))
+
+
+def _with_plain_result(rpc: Callable[..., Awaitable[Any]]) -> Callback:
+    async def call(*arguments: Any) -> Any:
+        return plain(await rpc(*arguments))
+
+    return call
+
+
+class HubApplication:
+    """What ``with_hub`` returns. The hub starts with the server's lifespan, or else with the first client."""
+
+    def __init__(
+        self,
+        application: Application,
+        path: str,
+        alias: str,
+        make_hub: Callable[[Relay], Hub],
+        make_users: Callable[[], Users],
+        recheck: float,
+    ) -> None:
+        self._application = application
+        self._path = path.strip("/")
+        self._alias = alias
+        self._make_hub = make_hub
+        self._make_users = make_users
+        self._recheck = recheck
+        self._starting: asyncio.Task[tuple[Hub, Users]] | None = None
+        self._checking: list[asyncio.Task[None]] = []
+
+    async def hub(self) -> Hub:
+        """The running hub, for async views and callbacks: ``await (await application.hub()).presence(channel)``."""
+        return (await self._running())[0]
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        if scope["type"] == "lifespan":
+            await self._lifespan(scope, receive, send)
+        elif scope["type"] != "websocket":
+            await self._application(scope, receive, send)
+        elif self._path in (each.strip("/") for each in _paths(scope)):
+            await self._serve(scope, receive, send)
+        elif isinstance(self._application, ASGIHandler):
+            # Django would raise.
+            await refuse(Socket(scope, receive, send), 404, "there is no WebSocket at this path")
+        else:
+            await self._application(scope, receive, send)
+
+    async def _serve(self, scope: Message, receive: Receive, send: Send) -> None:
+        if (handshake := read_handshake(scope)) is None:
+            await refuse(Socket(scope, receive, send), 400, "this host name is not in ALLOWED_HOSTS")
+            return
+        hub, users = await self._running()
+        socket = Socket(handshake[0], receive, send)
+        await hub.asgi(socket, identify=Login(users, handshake[1], socket))
+        await socket.finish()
+
+    async def _running(self) -> tuple[Hub, Users]:
+        task = self._starting
+        if task is None or (task.done() and (task.cancelled() or task.exception())):
+            task = self._starting = asyncio.create_task(self._start(), name="zzol-relay-hub-start")
+        # The client that has caused the start may leave meanwhile.
+        return await asyncio.shield(task)
+
+    async def _start(self) -> tuple[Hub, Users]:
+        hub = await self._make_hub(await asyncio.to_thread(running_relay, self._alias)).start()
+        users = self._make_users()
+        health = LoopHealth("hub logins", _log, lambda event: None, pauses=(1.0, self._recheck), explain=outage_text)
+        checking = repeat(lambda: users.check_again(hub.clients), self._recheck, health)
+        self._checking = [asyncio.create_task(checking, name="zzol-relay-hub logins")]
+        # Without a handler of the server to call after the drain, the signal would no longer end the process.
+        if threading.current_thread() is threading.main_thread() and callable(signal.getsignal(signal.SIGTERM)):
+            hub.drain_on()
+        return hub, users
+
+    async def _stop(self) -> None:
+        hub, users = await self._running()
+        self._starting = None
+        await end_tasks(self._checking)
+        await hub.stop()
+        users.close()
+        # uvicorn ends by raising its signal again, so nothing would run at the exit.
+        await get_relay(self._alias).__aexit__()
+        await asyncio.to_thread(reset_relays)
+
+    async def _lifespan(self, scope: Message, receive: Receive, send: Send) -> None:
+        """The application takes part if it can. Django's own cannot."""
+        begun = False
+
+        async def receiving() -> Message:
+            nonlocal begun
+            begun, message = True, await receive()
+            if message["type"] == "lifespan.startup":
+                await self._running()
+            return message
+
+        async def sending(message: Message) -> None:
+            if message["type"] != "lifespan.startup.complete":
+                await self._stop()
+            await send(message)
+
+        try:
+            await self._application(scope, receiving, sending)
+        except Exception:
+            if begun:
+                raise
+        if not begun:
+            for _ in ("startup", "shutdown"):
+                await sending({"type": f"{(await receiving())['type']}.complete"})
+
+
+def _paths(scope: Message) -> tuple[str, str]:
+    """Servers differ in whether the path begins with the ``root_path``."""
+    return scope["path"], scope["path"].removeprefix(scope.get("root_path", ""))

@@ -1,0 +1,103 @@
+"""``@consumer``: handlers that use Django's ORM. Only ``manage.py zzol_consumers`` runs them."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import inspect
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Literal, TypeVar
+
+from asgiref.sync import iscoroutinefunction
+
+from zzol_relay.consumers.consumer import Consumer, UnknownPolicy, known_types
+from zzol_relay.consumers.sequence_check import GapPolicy, ReplayPolicy
+from zzol_relay.core.errors import ConfigurationError, UnknownStreamError
+from zzol_relay.core.inbound_event import InboundEvent
+from zzol_relay.django.config import SETTING, alias_of, configs
+from zzol_relay.django.handler_transaction import handler_transaction
+
+__all__ = ["consumer", "declared"]
+
+H = TypeVar("H", bound=Callable[[InboundEvent], Any])
+
+declared: dict[str, tuple[str, Consumer]] = {}
+"""Each consumer by its name, with the alias of its database."""
+
+
+def consumer(
+    name: str,
+    *,
+    stream: str,
+    types: Collection[str] | None = None,
+    versions: Mapping[str, int] | None = None,
+    unknown: UnknownPolicy = "ack",
+    on_gap: GapPolicy = "apply",
+    on_dead_letter: Literal["skip", "block"] = "skip",
+    on_replay: ReplayPolicy = "apply",
+    upcast: Callable[[InboundEvent], InboundEvent] | None = None,
+    start: Literal["begin", "end"] = "begin",
+    using: str | None = None,
+) -> Callable[[H], H]:
+    """Handle each event of a stream once, in ``transaction.atomic()``. Put it into ``consumers.py`` of an app.
+
+    ::
+
+        @consumer("ranking", stream="results", types=["finished"])
+        def count_win(event):
+            Player.objects.filter(name=event.data["winner"]).update(wins=F("wins") + 1)
+
+    What the handler changes in the database ``using`` is committed together with the note that the event is done. By
+    default, that is the database whose outbox has the stream. ``Relay.consumer`` explains the other arguments.
+    """
+
+    def declare(handler: H) -> H:
+        alias = alias_of(using, stream)
+        streams = configs()[alias].streams
+        if stream not in streams:
+            raise UnknownStreamError(stream, tuple(streams))
+        if not streams[stream].groups:
+            raise ConfigurationError(
+                f'consumer {name!r}: in {SETTING}, write "streams": {{"{stream}": {{"groups": True}}}};'
+                " otherwise entries can be trimmed before the consumer has read them"
+            )
+        _check_handler(name, handler)
+        if name in declared:
+            raise ConfigurationError(f"consumer {name!r} is declared twice")
+        declared[name] = alias, Consumer(
+            name=name,
+            stream=streams[stream],
+            handler=_WithoutSession(handler),
+            types=known_types(types),
+            versions=dict(versions or {}),
+            unknown=unknown,
+            on_gap=on_gap,
+            on_dead_letter=on_dead_letter,
+            on_replay=on_replay,
+            upcast=upcast,
+            start=start,
+            begin=functools.partial(handler_transaction, alias, handler),
+        )  # fmt: skip
+        return handler
+
+    return declare
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _WithoutSession:
+    """``Consumer.package`` looks at ``func``, as with a partial."""
+
+    func: Callable[[InboundEvent], Any]
+
+    def __call__(self, session: object, event: InboundEvent) -> Any:
+        return self.func(event)
+
+
+def _check_handler(name: str, handler: Callable[..., Any]) -> None:
+    try:
+        inspect.signature(handler).bind(None)
+    except TypeError:
+        raise ConfigurationError(f"consumer {name!r}: its handler must take the event: 'def handle(event)'") from None
+    # A decorator such as transaction.atomic hides that it is async.
+    if any(map(iscoroutinefunction, (handler, inspect.unwrap(handler), type(handler).__call__))):
+        raise ConfigurationError(f"consumer {name!r}: write a plain def, because Django has no async transactions")

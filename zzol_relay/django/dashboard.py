@@ -1,0 +1,173 @@
+"""``dashboard_urls``: the dashboard as a view of Django.
+
+The dashboard is an ASGI application that needs one event loop for all requests, and a WSGI server has none. So each
+process runs it on a thread of its own, and the view passes requests there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Literal
+
+from django.conf import settings
+from django.core.exceptions import PermissionDenied
+from django.http import HttpRequest, HttpResponse
+from django.urls import NoReverseMatch, include, re_path, reverse
+
+from zzol_relay.app import Relay
+from zzol_relay.django.relays import get_relay
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp, Message, Scope
+
+__all__ = ["dashboard_urls"]
+
+Role = Literal["admin", "readonly"]
+
+_VIEWER = "zzol_relay.viewer"
+_FORM = "application/x-www-form-urlencoded"
+_TIMEOUT = 60.0
+
+
+def _role_of_staff(user: Any) -> Role | None:
+    if not getattr(user, "is_staff", False):
+        return None
+    return "admin" if getattr(user, "is_superuser", False) else "readonly"
+
+
+def dashboard_urls(
+    *,
+    role: Callable[[Any], Role | None] = _role_of_staff,
+    payloads: bool = True,
+    hidden_types: Collection[str] = (),
+    using: str | None = None,
+) -> Any:
+    """The dashboard for your URLs: ``path("relay/", dashboard_urls())``. It needs the extra ``dashboard``.
+
+    Staff can look, and superusers can change things too. For other rules, pass ``role(user)``. It gets users who are
+    logged in and active, and returns ``"admin"``, ``"readonly"``, or None to refuse. ``Relay.dashboard`` explains
+    ``payloads`` and ``hidden_types``.
+    """
+    served = _Served(using, payloads, hidden_types)
+
+    def view(request: HttpRequest, zzol_page: str = "", **captured: Any) -> HttpResponse:
+        user: Any = request.user
+        logged_in = user.is_authenticated and getattr(user, "is_active", True)
+        granted = role(user) if logged_in else None
+        if granted is not None and granted in ("admin", "readonly"):
+            return served.answer(request, zzol_page, user.get_username(), granted)
+        if request.headers.get("Accept") == "text/event-stream":
+            # The overview then loads itself again, and so gets to the login.
+            return HttpResponse("event: over\ndata: \n\n", content_type="text/event-stream")
+        if logged_in:
+            raise PermissionDenied("you may not see the dashboard of zzol_relay")
+        return _to_login(request)
+
+    # The dashboard itself refuses the forms of other sites. Its forms have no token of Django's.
+    vars(view).update(csrf_exempt=True, login_required=False)
+    # Its queries have their own connections.
+    vars(view)["_non_atomic_requests"] = set(settings.DATABASES)
+    name = f"zzol-relay-{using}" if using else "zzol-relay"
+    return include([re_path(r"^\Z", view, name=name), re_path(r"^(?P<zzol_page>.+)\Z", view)])
+
+
+def _to_login(request: HttpRequest) -> HttpResponse:
+    # This needs the models of django.contrib.auth.
+    from django.contrib.auth.views import redirect_to_login
+
+    login_url = None
+    if not settings.is_overridden("LOGIN_URL"):
+        with suppress(NoReverseMatch):
+            login_url = reverse("admin:login")
+    return redirect_to_login(request.get_full_path(), login_url)
+
+
+class _Served:
+    """One dashboard on its event loop. A forked child makes its own."""
+
+    def __init__(self, using: str | None, payloads: bool, hidden_types: Collection[str]) -> None:
+        self._using = using
+        self._options: dict[str, Any] = {"payloads": payloads, "hidden_types": hidden_types}
+        self._lock = threading.Lock()
+        self._made: tuple[int, Relay, ASGIApp] | None = None
+
+    def answer(self, request: HttpRequest, page: str, name: str, role: Role) -> HttpResponse:
+        if _has_greenlets_for_threads():
+            text = "The dashboard cannot run under gevent or eventlet. Serve it with 'manage.py zzol dashboard'.\n"
+            return HttpResponse(text, status=501, content_type="text/plain")
+        app = self._app()
+        from zzol_relay.dashboard import Viewer
+        from zzol_relay.dashboard.overview import NO_STREAMING
+
+        root = request.path.removesuffix(page).removesuffix("/")
+        scope = {
+            "type": "http",
+            "asgi": {"version": "3.0", "spec_version": "2.4"},
+            "http_version": "1.1",
+            "method": request.method,
+            "scheme": request.scheme,
+            "root_path": root,
+            "path": f"{root}/{page}",
+            "query_string": _bytes(request.META.get("QUERY_STRING", "")),
+            "headers": [(_bytes(key.lower()), _bytes(value)) for key, value in request.headers.items()],
+            _VIEWER: Viewer(name, role),
+            # An open answer would hold a worker of a WSGI server. And so Django checks the login for each update.
+            NO_STREAMING: True,
+        }
+        body = request.body if request.content_type == _FORM else b""
+        return asyncio.run_coroutine_threadsafe(_ask(app, scope, body), _loop()).result()
+
+    def _app(self) -> ASGIApp:
+        relay = get_relay(self._using)
+        with self._lock:
+            if self._made is None or self._made[:2] != (os.getpid(), relay):
+                app = relay.dashboard(auth=lambda request: request.scope[_VIEWER], **self._options)
+                self._made = os.getpid(), relay, app
+            return self._made[2]
+
+
+async def _ask(app: ASGIApp, scope: Scope, body: bytes) -> HttpResponse:
+    response = HttpResponse()
+    incoming: asyncio.Queue[Message] = asyncio.Queue(1)
+    incoming.put_nowait({"type": "http.request", "body": body})
+
+    async def send(message: Message) -> None:
+        if message["type"] == "http.response.start":
+            response.status_code = message["status"]
+            for name, value in message["headers"]:
+                response[name.decode("latin-1")] = value.decode("latin-1")
+        else:
+            response.write(message.get("body", b""))
+
+    async with asyncio.timeout(_TIMEOUT):
+        await app(scope, incoming.get, send)
+    # Middleware may change the body, as Django's debug toolbar does.
+    del response["Content-Length"]
+    return response
+
+
+_loops: dict[int, asyncio.AbstractEventLoop] = {}
+
+
+def _loop() -> asyncio.AbstractEventLoop:
+    """The loop of this process."""
+    if (pid := os.getpid()) not in _loops:
+        new = asyncio.new_event_loop()
+        if _loops.setdefault(pid, new) is new:
+            threading.Thread(target=new.run_forever, name="zzol-relay-dashboard", daemon=True).start()
+        else:
+            new.close()
+    return _loops[pid]
+
+
+def _has_greenlets_for_threads() -> bool:
+    """Django would then take all requests for async code because of our loop, and refuse their queries."""
+    return threading.get_ident.__module__.startswith(("gevent", "eventlet"))
+
+
+def _bytes(text: str) -> bytes:
+    return text.encode("latin-1", errors="replace")

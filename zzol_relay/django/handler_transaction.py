@@ -1,0 +1,119 @@
+"""The transaction of a consumer: Django's ``atomic()``, with the inbox on the same connection."""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+from django import db
+from django.db import connections, transaction
+
+from zzol_relay.consumers.savepoint import Ending
+from zzol_relay.consumers.sessions import Scope
+from zzol_relay.consumers.transaction import keep_thread_alive
+from zzol_relay.core.errors import RelayError
+from zzol_relay.core.inbound_event import InboundEvent
+from zzol_relay.core.log import get_logger
+from zzol_relay.database.servers.errors import RolledBackError, is_outage
+from zzol_relay.django.databases import borrowed
+from zzol_relay.django.threads import close, like_a_request
+
+__all__ = ["handler_transaction"]
+
+_log = get_logger("zzol_relay.consumer")
+
+_ROLLED_BACK = (
+    "the transaction was rolled back while the handler ran: by a deadlock, or by the handler itself;"
+    " a handler must not roll back, and must not close its connection"
+)
+_MARKED = (
+    "the handler has caught an error of the database, or called set_rollback(), so Django undoes its changes;"
+    " put the step that may fail into 'with transaction.atomic():', or raise RejectedError"
+)
+
+
+@contextmanager
+def handler_transaction(alias: str, handler: Callable[[InboundEvent], object]) -> Iterator[Scope]:
+    """A transaction at READ COMMITTED on this thread's connection. It commits at the end of the block."""
+    wrapper: Any = connections[alias]
+    with like_a_request(keep=alias):
+        try:
+            with ExitStack() as stack:
+                _begin(wrapper, stack)
+                yield _Scope(wrapper, handler)
+                # An error after the commit is not that of an event, and must not cost other events their callbacks.
+                wrapper.run_on_commit = [
+                    (savepoints, functools.partial(_call_and_log, callback), False)
+                    for savepoints, callback, _ in wrapper.run_on_commit
+                ]
+        except Exception as error:
+            if is_outage(error):
+                # It may still work, but lead to a server that has become read-only.
+                close(wrapper)
+            raise
+
+
+def _begin(wrapper: Any, stack: ExitStack) -> None:
+    # CONN_MAX_AGE = 0 is Django's default for requests. Here it would mean a login for each event.
+    if wrapper.settings_dict["CONN_MAX_AGE"] and wrapper.close_at is not None and time.monotonic() >= wrapper.close_at:
+        close(wrapper)
+    for was_idle in (wrapper.connection is not None, False):
+        try:
+            if not wrapper.get_autocommit():
+                # With AUTOCOMMIT = False, atomic() would not commit.
+                wrapper.set_autocommit(True)
+            stack.enter_context(transaction.atomic(using=wrapper.alias))
+            break
+        except db.Error:
+            close(wrapper)
+            # Servers and proxies close connections that are idle.
+            if not was_idle:
+                raise
+    if wrapper.vendor == "mysql" and wrapper.isolation_level != "read committed":
+        with wrapper.cursor() as cursor:
+            cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+
+
+def _call_and_log(callback: Callable[[], object]) -> None:
+    try:
+        with keep_thread_alive():
+            callback()
+    except Exception:
+        _log.exception("an on_commit callback of a handler failed; its event is done")
+
+
+class _Scope:
+    def __init__(self, wrapper: Any, handler: Callable[[InboundEvent], object]) -> None:
+        self._wrapper = wrapper
+        self.connection = borrowed(wrapper)
+        self.call_handler = handler
+
+    def run_in_savepoint(self, handler: Callable[[], None], was_committed: Callable[[], bool]) -> Ending:
+        wrapper, error = self._wrapper, None
+        callbacks = len(wrapper.run_on_commit)
+        returned = False
+        try:
+            with transaction.atomic(using=wrapper.alias):
+                handler()
+                if wrapper.needs_rollback:
+                    # Django would undo its changes in silence, and the event would count as applied.
+                    raise RelayError(_MARKED) from wrapper.rollback_exc
+                returned = True
+        except Exception as raised:
+            error = raised
+        if not wrapper.needs_rollback:
+            return Ending(error, committed=False)
+        # Django could not go back to the savepoint: the transaction has ended, or the connection.
+        if wrapper.closed_in_transaction:
+            raise RolledBackError(_ROLLED_BACK) from error
+        if not returned:
+            # Undo what it wrote after that.
+            self.connection.exec_driver_sql("ROLLBACK")
+            del wrapper.run_on_commit[callbacks:]
+        if not was_committed():
+            raise RolledBackError(_ROLLED_BACK) from error
+        wrapper.set_rollback(False)
+        return Ending(None if returned else error, committed=True)

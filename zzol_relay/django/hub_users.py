@@ -1,0 +1,145 @@
+"""The users of a hub's clients, and the callbacks that get them. Whatever uses the ORM runs on threads."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, TypeVar, cast
+
+from asgiref.sync import iscoroutinefunction, sync_to_async
+from django import db
+from django.db import connections, transaction
+
+from zzol_relay.database.hub.snapshots import last_recorded
+from zzol_relay.database.servers.errors import is_outage
+from zzol_relay.django.data import plain
+from zzol_relay.django.databases import borrowed
+from zzol_relay.django.handshakes import Socket
+from zzol_relay.django.logins import LOGIN_CHANGED, user_of
+from zzol_relay.django.relays import get_relay
+from zzol_relay.django.threads import like_a_request
+from zzol_relay.hub import Client, CloseCode, Grant, Member, Snapshot, TokenError
+from zzol_relay.hub.codes import try_again
+
+__all__ = ["Login", "Users", "at_one_moment", "with_user"]
+
+T = TypeVar("T")
+
+_THREADS = 8
+_SESSIONS_AT_ONCE = 50
+_SHARE = 0.1
+"""Checking the sessions again takes at most this share of the time."""
+
+
+class Users:
+    """What the clients of one hub share."""
+
+    def __init__(self, anonymous: bool, info: Callable[[Any], Any] | None) -> None:
+        self.anonymous = anonymous
+        self.info = info
+        self._threads = ThreadPoolExecutor(_THREADS, "zzol-relay-hub-django")
+
+    async def on_thread(self, work: Callable[[], T]) -> T:
+        def run() -> T:
+            with like_a_request():
+                return work()
+
+        return await asyncio.get_running_loop().run_in_executor(self._threads, run)
+
+    async def check_again(self, clients: Sequence[Client]) -> None:
+        """Close the clients whose login has ended. The others get their user as it is now."""
+        # The async methods of the ORM share one thread, whose connection no request ever closes.
+        await sync_to_async(db.close_old_connections)()
+        by_session: dict[str | None, list[Client]] = {}
+        for client in clients:
+            if client.user:
+                by_session.setdefault(_login(client).session_key, []).append(client)
+        keys = list(by_session)
+        for first in range(0, len(keys), _SESSIONS_AT_ONCE):
+            some, began = keys[first : first + _SESSIONS_AT_ONCE], time.monotonic()
+            for key, user in zip(some, await self.on_thread(functools.partial(_users_of, some)), strict=True):
+                for client in by_session[key]:
+                    if _name(user) == client.user:
+                        _login(client).user = user
+                    else:
+                        client.close(CloseCode.FORCE_RECONNECT, LOGIN_CHANGED)
+            await asyncio.sleep(min(1.0, (time.monotonic() - began) / _SHARE))
+
+    def close(self) -> None:
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+
+class Login:
+    """The session of one client. The hub calls it to learn who the client is."""
+
+    def __init__(self, users: Users, session_key: str | None, socket: Socket) -> None:
+        self.session_key = session_key
+        self.user: Any = None
+        self._users = users
+        self._socket = socket
+        self._turn = asyncio.Lock()
+
+    async def __call__(self, client: Client) -> Grant:
+        self._socket.client = client
+        return await self.on_thread(self._load)
+
+    async def on_thread(self, work: Callable[[], T]) -> T:
+        """Each client has one call among the threads at most, so none can crowd out the others."""
+        async with self._turn:
+            return await self._users.on_thread(work)
+
+    def _load(self) -> Grant:
+        try:
+            user = self.user = user_of(self.session_key)
+        except db.Error as error:
+            if is_outage(error):
+                raise try_again("temporarily unavailable") from error
+            raise
+        if not user.is_authenticated and not self._users.anonymous:
+            raise TokenError("log in first")
+        return Grant(_name(user), info=None if self._users.info is None else plain(self._users.info(user)))
+
+
+def with_user(callback: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
+    """A callback for the hub that passes the user first. A plain ``def`` runs on a thread."""
+    is_async = iscoroutinefunction(callback) or iscoroutinefunction(type(callback).__call__)
+
+    async def call(who: Member | Client, *arguments: Any) -> Any:
+        login = _login(who.client if isinstance(who, Member) else who)
+        work = functools.partial(callback, login.user, who, *arguments)
+        result = work() if is_async else await login.on_thread(work)
+        # A coroutine is true, so one that a decorator has hidden would let everybody in.
+        return await result if isinstance(result, Awaitable) else result
+
+    return call
+
+
+def at_one_moment(alias: str, read: Callable[[Any, Member], Any]) -> Callable[[Any, Member], Snapshot | None]:
+    """``read`` returns a state. The same transaction reads which events of the channel are in it."""
+
+    def snapshot(user: Any, member: Member) -> Snapshot | None:
+        wrapper, tables = connections[alias], get_relay(alias)._process.database.tables
+        with transaction.atomic(using=alias):
+            if wrapper.vendor == "mysql":
+                with wrapper.cursor() as cursor:
+                    cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+            sequence = last_recorded(borrowed(wrapper), tables, member.channel)
+            state = read(user, member)
+            return state if state is None or isinstance(state, Snapshot) else Snapshot(plain(state), sequence=sequence)
+
+    return snapshot
+
+
+def _users_of(session_keys: Sequence[str | None]) -> list[Any]:
+    return [user_of(key) for key in session_keys]
+
+
+def _login(client: Client) -> Login:
+    return cast(Login, client.identify)
+
+
+def _name(user: Any) -> str:
+    return str(user.pk) if user.is_authenticated else ""

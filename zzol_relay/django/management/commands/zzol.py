@@ -1,0 +1,56 @@
+"""``manage.py zzol``: the commands of ``zzol-relay`` with Django's settings."""
+
+from __future__ import annotations
+
+import argparse
+from typing import Any
+
+import msgspec
+import typer
+from django.core.management.base import BaseCommand
+from sqlalchemy import Engine, event
+
+from zzol_relay.cli.context import Options
+from zzol_relay.cli.failures import reported
+from zzol_relay.cli.program import app
+from zzol_relay.django.config import alias_of, configs
+from zzol_relay.django.databases import engine_of
+
+__all__ = ["Command"]
+
+_NOT_HERE = ("serve", "init", "loadtest", "worker")
+"""These do not act on the project's outbox, or have a command of their own."""
+
+
+class Command(BaseCommand):
+    help = "Run a command of zzol-relay with this project's settings: 'zzol status'. 'zzol' alone lists them."
+    # Operators need it most when something is wrong.
+    requires_system_checks = ()
+
+    def add_arguments(self, parser: argparse.ArgumentParser) -> None:
+        parser.add_argument("--database", help="The database whose outbox is meant. Default: the first that has one.")
+        parser.add_argument("arguments", nargs=argparse.REMAINDER, help="The command and its arguments.")
+
+    def handle(self, *args: Any, **options: Any) -> None:
+        program: Any = typer.main.get_command(app)
+        # Its own options would read other settings.
+        program.callback, program.params = None, []
+        program.help = "Operate zzol-relay with the settings of this project."
+        program.commands = {name: each for name, each in program.commands.items() if name not in _NOT_HERE}
+        with reported():
+            alias = alias_of(options["database"])
+            engine = engine_of(alias)
+            settings = msgspec.structs.replace(configs()[alias].settings, database_url=str(engine.url))
+            # The commands make engines from the URL, which has neither the password nor the OPTIONS.
+            listeners = tuple(engine.dialect.dispatch.do_connect)
+            for listener in listeners:
+                event.listen(Engine, "do_connect", listener)
+            try:
+                level = "debug" if options["verbosity"] > 1 else None
+                program.main(options["arguments"] or ["--help"], "manage.py zzol", obj=Options(settings, level, False))
+            except SystemExit as end:
+                if end.code:
+                    raise
+            finally:
+                for listener in listeners:
+                    event.remove(Engine, "do_connect", listener)

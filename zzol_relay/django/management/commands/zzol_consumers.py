@@ -1,0 +1,40 @@
+"""``manage.py zzol_consumers``."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+from collections.abc import Sequence
+from typing import Any
+
+from django.utils.module_loading import autodiscover_modules
+
+from zzol_relay.app import Relay
+from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.django.consumers import declared
+from zzol_relay.django.management.running import RunningCommand
+from zzol_relay.django.relays import new_relay
+
+__all__ = ["Command"]
+
+
+class Command(RunningCommand):
+    help = "Run the consumers in the consumers.py of your apps, until SIGTERM or SIGINT. Processes share the work."
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        parser.add_argument("names", nargs="*", metavar="NAME", help="Only these consumers. Default: all.")
+        super().add_arguments(parser)
+
+    def make_relays(self, aliases: Sequence[str], options: dict[str, Any]) -> list[Relay]:
+        autodiscover_modules("consumers")
+        known = [name for name, (alias, _) in declared.items() if alias in aliases]
+        if not known:
+            raise ConfigurationError("there are no consumers; declare them with @consumer in consumers.py of an app")
+        relays: dict[str, Relay] = {}
+        for name in dict.fromkeys(options["names"] or known):
+            if name not in known:
+                raise ConfigurationError(f"there is no consumer {name!r}; choose from: {', '.join(known)}")
+            alias, consumer = declared[name]
+            if alias not in relays:
+                relays[alias] = new_relay(alias)
+            relays[alias]._process.consumers.declare(consumer)
+        return list(relays.values())

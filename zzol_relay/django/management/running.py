@@ -1,0 +1,106 @@
+"""What the commands share that run until they get a signal."""
+
+from __future__ import annotations
+
+import logging
+import queue
+import signal
+import threading
+from argparse import ArgumentParser
+from collections.abc import Sequence
+from contextlib import ExitStack
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError
+
+from zzol_relay.app import Relay
+from zzol_relay.cli import logs
+from zzol_relay.cli.failures import explain
+from zzol_relay.core.errors import ConfigurationError, RelayError
+from zzol_relay.core.log import get_logger
+from zzol_relay.django.config import alias_of, configs
+from zzol_relay.django.relays import stop_relays
+from zzol_relay.metrics import Metrics
+from zzol_relay.probes import serve_probes
+
+__all__ = ["RunningCommand"]
+
+_log = get_logger("zzol_relay.cli")
+
+_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+
+
+class RunningCommand(BaseCommand):
+    """Runs the relays of ``make_relays`` until SIGTERM or SIGINT. A second signal ends the process at once."""
+
+    def make_relays(self, aliases: Sequence[str], options: dict[str, Any]) -> list[Relay]:
+        raise NotImplementedError
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        parser.add_argument("--database", help="Only for the outbox in this database. Default: for all.")
+        parser.add_argument("--probe-port", type=int, help="Serve /live, /ready, /status and /metrics on this port.")
+        parser.add_argument(
+            "--probe-host",
+            default="127.0.0.1",
+            help="Address for --probe-port. Everybody who can reach it can read them.",
+        )
+
+    def handle(self, *args: Any, **options: Any) -> None:
+        if not logging.getLogger("zzol_relay").hasHandlers():
+            logs.configure(("warning", "info", "debug", "debug")[options["verbosity"]], json=False)
+        try:
+            aliases = [alias_of(options["database"])] if options["database"] else list(configs())
+            relays = self.make_relays(aliases, options)
+            with ExitStack() as probes:
+                if options["probe_port"] is not None:
+                    _serve_probes(relays, options["probe_host"], options["probe_port"], probes)
+                _run(relays)
+        except RelayError as error:
+            code, text = explain(error)
+            raise CommandError(text, returncode=code) from error
+
+
+def _serve_probes(relays: Sequence[Relay], host: str, port: int, probes: ExitStack) -> None:
+    if len(relays) > 1:
+        raise ConfigurationError("--probe-port is for one outbox; choose it with --database")
+    if not 0 <= port <= 65535:
+        raise ConfigurationError("--probe-port must be from 0 to 65535")
+    try:
+        probes.callback(Metrics().attach(relays[0]).close)
+    except ConfigurationError as error:
+        _log.warning("/metrics is not served", extra={"reason": str(error)})
+    probes.enter_context(serve_probes(relays[0], port, host))
+
+
+def _run(relays: Sequence[Relay]) -> None:
+    # A signal handler may use this kind of queue. Blocking the signals would pass on to the programs of handlers.
+    news: queue.SimpleQueue[int | Exception] = queue.SimpleQueue()
+
+    def start() -> None:
+        try:
+            for relay in relays:
+                relay.start()
+        except Exception as error:
+            news.put(error)
+
+    for number in _SIGNALS:
+        signal.signal(number, lambda number, frame: news.put(number))
+    try:
+        # On a thread, so that a signal works while the start waits for a server.
+        threading.Thread(target=start, name="zzol-relay-start", daemon=True).start()
+        if isinstance(first := _next(news), Exception):
+            raise first
+        _log.info("stopping", extra={"signal": signal.Signals(first).name})
+    finally:
+        for number in _SIGNALS:
+            signal.signal(number, signal.SIG_DFL)
+        stop_relays()
+
+
+def _next(news: queue.SimpleQueue[int | Exception]) -> int | Exception:
+    while True:
+        try:
+            # A signal that another thread receives does not wake this one.
+            return news.get(timeout=0.5)
+        except queue.Empty:
+            continue

@@ -1,0 +1,64 @@
+"""Django keeps a connection for each thread, and closes it after a request. Our threads have no requests."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from django import db
+from django.db import connections
+
+__all__ = ["close", "like_a_request"]
+
+_local = threading.local()
+_of_parents: list[object] = []
+
+
+@contextmanager
+def like_a_request(keep: str | None = None) -> Iterator[None]:
+    """Before and after the block, close this thread's connections that are broken or older than ``CONN_MAX_AGE``.
+
+    The alias ``keep`` is left to the caller. What stays open is closed when the thread ends.
+    """
+    _close_old(keep)
+    try:
+        yield
+    finally:
+        _close_old(keep)
+        if not hasattr(_local, "closer"):
+            _local.closer = _Closer()
+        _local.closer.wrappers = connections.all(initialized_only=True)
+
+
+def close(wrapper: Any) -> None:
+    """Close a connection that may be broken."""
+    with suppress(db.Error):
+        wrapper.close()
+
+
+def _close_old(keep: str | None) -> None:
+    db.reset_queries()
+    for wrapper in connections.all(initialized_only=True):
+        if wrapper.alias != keep:
+            with suppress(db.Error):
+                wrapper.close_if_unusable_or_obsolete()
+
+
+class _Closer:
+    """Python drops it when its thread ends. Django's own objects would wait for the garbage collector."""
+
+    def __init__(self) -> None:
+        self._pid = os.getpid()
+        self.wrappers: list[Any] = []
+
+    def __del__(self) -> None:
+        if self._pid != os.getpid():
+            # A fork has ended the thread in the child. The parent still uses the connections.
+            _of_parents.append(self.wrappers)
+            return
+        for wrapper in self.wrappers:
+            wrapper.inc_thread_sharing()
+            close(wrapper)
