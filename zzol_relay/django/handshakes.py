@@ -58,11 +58,14 @@ class Socket:
 
     def __init__(self, scope: Message, receive: Receive, send: Send) -> None:
         self.scope = scope
-        self.receive = receive
+        self._receive = receive
         self.client: Client | None = None
         self._send = send
         self._is_old = scope.get("asgi", {}).get("spec_version", "2.0") in ("2.0", "2.1", "2.2")
         self._is_open = False
+
+    async def receive(self) -> Message:
+        return await self._receive()
 
     async def send(self, message: Message) -> None:
         if message["type"] == "websocket.accept":
