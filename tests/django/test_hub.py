@@ -65,7 +65,8 @@ class Served:
     async def enter(self, login):
         peer = await self.open(login)
         assert "client" in await peer.ask("connect")
-        assert "epoch" in (result := await peer.subscribe_patiently()), result
+        result = await peer.subscribe_patiently()
+        assert "epoch" in result, result
         peer.snapshot = result.get("data")
         return peer
 
