@@ -22,7 +22,7 @@ from sqlalchemy.pool import NullPool
 
 from game_server.tables import Base, RoomRow, migrate_game
 from loadtest.harness.cluster import start_cluster
-from tests.support.cli import run_cli
+from tests.support.cli import run_cli, run_cli_process
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.processes import Child
 from tests.support.releases import check_out
@@ -170,9 +170,10 @@ def events_in(url, stream, count):
     return found
 
 
-def cli(engine, settings, *arguments, **env):
+def cli(engine, settings, *arguments):
     urls = {"ZZOL_DATABASE_URL": engine.url.render_as_string(False), "ZZOL_REDIS_URL": settings.redis_url}
-    return run_cli(*arguments, **{**ENV, **urls, **env})
+    # The worker blocks signals, for its children too.
+    return (run_cli_process if arguments == ("worker",) else run_cli)(*arguments, **ENV, **urls)
 
 
 def go_on(engine, url, make_relay, ids):
