@@ -8,4 +8,5 @@
    ``busy_channels``.
 4. Reading what people write: ``values``, ``urls`` and ``key_forms``.
 5. What the servers must offer: ``server_requirements`` and ``privileges``.
+6. Only for the names of early releases: ``lazy_adapters`` and ``old_settings``.
 """

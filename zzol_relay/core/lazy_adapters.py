@@ -29,15 +29,15 @@ def load(adapter: str) -> Any:
 def add_names(module: str, adapters: str, /, **advice: str) -> None:
     """Let ``module`` offer these names of the module ``adapters``. Each use warns, with its advice."""
     namespace = vars(sys.modules[module])
-    others = namespace.get("__getattr__")
+    known = namespace.setdefault("_old_names", {})
+    known.update({name: (f"{adapters}.{name}", text) for name, text in advice.items()})
 
     def find(name: str) -> Any:
-        if name in advice:
-            load("deprecation.deprecated")(f"{module}.{name}", advice[name])
-            return load(f"{adapters}.{name}")
-        if others is not None:
-            return others(name)
-        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        if name not in known:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        adapter, text = known[name]
+        load("deprecation.deprecated")(f"{module}.{name}", text)
+        return load(adapter)
 
     namespace["__getattr__"] = find
 
