@@ -11,6 +11,7 @@ import time
 import uuid
 from contextlib import ExitStack
 from datetime import UTC, datetime
+from types import ModuleType
 from typing import Any
 
 import redis
@@ -58,6 +59,18 @@ def _data(room: str, number: int) -> dict[str, Any]:
     return {"room": room, "round": number, "game": "racing", "players": players}
 
 
+def _plain_row(room: str, number: int) -> dict[str, Any]:
+    return {
+        "event_id": uuid.uuid4().bytes,
+        "stream_key": f"plain:{number % _SHARDS}",
+        "channel": f"room:{room}",
+        "sequence": number,
+        "prev_sequence": number - 1,
+        "payload": json.dumps(_data(room, number)).encode(),
+        "occurred_at": datetime.now(UTC).replace(tzinfo=None),
+    }
+
+
 class _BusinessRow:
     """Only the application's row. The other variants do more."""
 
@@ -71,6 +84,9 @@ class _BusinessRow:
 
     def wait(self, transactions: int) -> None:
         """Wait for what so many transactions have left to do."""
+
+    def end_thread(self) -> None:
+        """Close what this thread has opened."""
 
 
 class _OutboxRow(_BusinessRow):
@@ -89,15 +105,7 @@ class _OutboxRow(_BusinessRow):
 
     def _record(self) -> tuple[int, dict[str, Any]]:
         room, number = self._events.next_round()
-        row = {
-            "event_id": uuid.uuid4().bytes,
-            "stream_key": f"plain:{number % _SHARDS}",
-            "channel": f"room:{room}",
-            "sequence": number,
-            "prev_sequence": number - 1,
-            "payload": json.dumps(_data(room, number)).encode(),
-            "occurred_at": datetime.now(UTC).replace(tzinfo=None),
-        }
+        row = _plain_row(room, number)
         with Session(self._engine) as session, session.begin():
             session.add(_result(room, number))
             row_id = self._write(session.connection(), row)
@@ -180,6 +188,55 @@ class _WithRelay(_BusinessRow):
                 self._changed.notify_all()
 
 
+class _DjangoOutboxRow(_BusinessRow):
+    def __init__(self, engine: Engine, django: ModuleType, alias: str) -> None:
+        super().__init__(engine)
+        self._transact = functools.partial(django.with_outbox_row, alias)
+        self._close = django.close_connections
+
+    def transact(self) -> None:
+        room, number = self._events.next_round()
+        self._transact(room, number, _plain_row(room, number) | {"claim_token": UNCLAIMED})
+
+    def end_thread(self) -> None:
+        self._close()
+
+
+class _DjangoWithRelay(_WithRelay):
+    def __init__(self, engine: Engine, relay: Relay, django: ModuleType, alias: str) -> None:
+        super().__init__(engine, relay)
+        self._transact = functools.partial(django.with_event, alias)
+        self._close = django.close_connections
+
+    def transact(self) -> None:
+        room, number = self._events.next_round()
+        self._transact(room, number, Event(f"room:{room}", "round.finished", _data(room, number)))
+
+    def end_thread(self) -> None:
+        self._close()
+
+
+def _in_django(stack: ExitStack, services: Services, streams: list[Stream], mysqldb: bool) -> dict[str, _BusinessRow]:
+    """Each driver has an alias and an outbox of its own."""
+    from loadtest.harness.django_setup import database_entry, using_django
+    from zzol_relay.django import get_relay
+
+    engine = services.engine
+    drivers = {"default": "pymysql"} | ({"mysqldb": "mysqldb"} if mysqldb else {})
+    databases = {alias: database_entry(engine.url.set(drivername=f"mysql+{each}")) for alias, each in drivers.items()}
+    shared = {"streams": streams, "redis_url": services.redis_url, "mode": "hybrid"}
+    outboxes = [shared | {"database": alias, "table_prefix": f"{alias}_", "key_prefix": alias} for alias in drivers]
+    stack.enter_context(using_django(databases, ZZOL_RELAY=outboxes))
+    django = importlib.import_module("loadtest.bench.commit_django")
+    variants: dict[str, _BusinessRow] = {}
+    for alias in drivers:
+        create_tables(engine, f"{alias}_")
+        suffix = "" if alias == "default" else f"_{alias}"
+        variants[f"django_outbox_row{suffix}"] = _DjangoOutboxRow(engine, django, alias)
+        variants[f"django_relay{suffix}"] = _DjangoWithRelay(engine, get_relay(alias).start(), django, alias)
+    return variants
+
+
 def _latencies(variant: _BusinessRow, count: int) -> list[float]:
     """The milliseconds of each of ``count`` transactions, one after the other."""
     times = []
@@ -203,6 +260,8 @@ def _throughput(variant: _BusinessRow, count: int) -> float:
                 variant.transact()
         except BaseException as error:
             errors.append(error)
+        finally:
+            variant.end_thread()
 
     threads = [threading.Thread(target=run) for _ in range(_THREADS)]
     for thread in threads:
@@ -244,6 +303,8 @@ def _run(services: Services, options: Options) -> Findings:
             mysqldb = create_engine(engine.url.set(drivername="mysql+mysqldb"), pool_size=_THREADS)
             variants["outbox_row_mysqldb"] = _OutboxRow(mysqldb, plain)
             variants["relay_mysqldb"] = _WithRelay(mysqldb, relay_on(mysqldb))
+        if importlib.util.find_spec("django"):
+            variants |= _in_django(stack, services, streams, "relay_mysqldb" in variants)
         times = interleave(
             {name: functools.partial(_latencies, variant, count) for name, variant in variants.items()},
             rounds=rounds,
@@ -264,6 +325,19 @@ def _run(services: Services, options: Options) -> Findings:
     if "relay_mysqldb" in variants:
         figures["mysqldb_ratio_to_outbox_row"] = median_ratio(p50["relay_mysqldb"], p50["outbox_row_mysqldb"])
         figures["mysqldb_ratio_to_pymysql"] = median_ratio(p50["relay_mysqldb"], p50["relay"])
+    aims = {
+        "ratio_to_outbox_row": Aim(median_ratio(p50["relay"], p50["outbox_row"]), "at most", 2.0),
+        "ratio_to_zzol": Aim(median_ratio(p50["relay"], p50["zzol"]), "at most", 1.1),
+        "throughput_ratio_to_zzol": Aim(median_ratio(rates["relay"], rates["zzol"]), "at least", 0.6),
+    }
+    if "django_relay" in variants:
+        aims["django_ratio_to_outbox_row"] = Aim(
+            median_ratio(p50["django_relay"], p50["django_outbox_row"]), "at most", 2.0
+        )
+    if "django_relay_mysqldb" in variants:
+        figures["django_mysqldb_ratio_to_outbox_row"] = median_ratio(
+            p50["django_relay_mysqldb"], p50["django_outbox_row_mysqldb"]
+        )
     return Findings(
         settings={
             "rounds": rounds,
@@ -285,11 +359,7 @@ def _run(services: Services, options: Options) -> Findings:
             }
             for name, each in times.items()
         },
-        aims={
-            "ratio_to_outbox_row": Aim(median_ratio(p50["relay"], p50["outbox_row"]), "at most", 2.0),
-            "ratio_to_zzol": Aim(median_ratio(p50["relay"], p50["zzol"]), "at most", 1.1),
-            "throughput_ratio_to_zzol": Aim(median_ratio(rates["relay"], rates["zzol"]), "at least", 0.6),
-        },
+        aims=aims,
         figures=figures,
     )
 
@@ -306,5 +376,9 @@ BENCHMARK = Benchmark(
         "zzol": "by hand: both rows, XADD after the commit, and PUBLISHED in a transaction of its own",
         "outbox_row_mysqldb": "outbox_row with mysqlclient instead of PyMySQL, if it is installed",
         "relay_mysqldb": "relay with mysqlclient instead of PyMySQL, if it is installed",
+        "django_outbox_row": "in Django, if it is installed: one row by its ORM, and an outbox row in plain SQL",
+        "django_relay": "in Django: the same row, and record()",
+        "django_outbox_row_mysqldb": "django_outbox_row with mysqlclient instead of PyMySQL",
+        "django_relay_mysqldb": "django_relay with mysqlclient instead of PyMySQL",
     },
 )

@@ -83,6 +83,7 @@ def count_actions(directory: Path) -> Counter[str]:
             if what == "transaction committed":
                 did["deadlock caught, then committed"] += "error 1213" in about
                 did["deadlock hidden, then committed"] += "caught a deadlock" in about
+                did["committed in Django"] += about.startswith("in Django")
                 did["scheduled"] += about.count("scheduled ")
                 did["cancelled"] += about.count("cancelled ")
     del did["entry"]

@@ -20,6 +20,7 @@ ACTIVITIES = {
     "plain-savepoints": "savepoints that are rolled back in plain SQL, so that SQLAlchemy does not know it",
     "deadlocks": "deadlocks that the application catches before it commits",
     "hidden-deadlocks": "deadlocks that a stored procedure catches, so that the application sees no error",
+    "django": "if Django is installed, two producers and every second worker use it for their transactions",
     "direct": "direct events beside the transactions",
     "taps": "players whose taps the hubs forward, with bursts that overload them, and who ask for presence",
     "failing-handlers": "consumer handlers that raise after they have written",

@@ -9,16 +9,18 @@ do in transactions. It also publishes events without a transaction. Its action l
 from __future__ import annotations
 
 import collections
+import importlib.util
 import random
 import sys
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from sqlalchemy import Connection, Engine, text
 from sqlalchemy.exc import SQLAlchemyError
@@ -39,6 +41,9 @@ from zzol_relay import BrokerError, BrokerUnavailableError, Event, Relay, RelayE
 from zzol_relay.cli.logs import configure
 from zzol_relay.database.servers.errors import error_code, is_read_only
 
+if TYPE_CHECKING:
+    from loadtest.chaos.django_transactions import DjangoTransactions
+
 __all__ = ["Producer"]
 
 _ROOMS = 200
@@ -57,10 +62,19 @@ class Producer:
     """Each method with a ``stop`` event runs in a thread of its own, until the event is set."""
 
     def __init__(
-        self, relay: Relay, engine: Engine, log: ActionLog, rng: random.Random, activities: frozenset[str], gentle: Path
+        self,
+        relay: Relay,
+        engine: Engine,
+        log: ActionLog,
+        rng: random.Random,
+        activities: frozenset[str],
+        gentle: Path,
+        django: DjangoTransactions | None = None,
     ) -> None:
         self._gentle = gentle
         self._relay = relay
+        self._django = django
+        self._recorder: Relay | DjangoTransactions = relay
         self._engine = engine
         self._log = log
         self._rng = rng
@@ -100,7 +114,13 @@ class Producer:
 
     @contextmanager
     def _transaction(self) -> Iterator[Target]:
-        if self._rng.random() < 0.2:
+        self._recorder = self._relay
+        if self._django is not None and self._rng.random() < 0.5:
+            self._recorder = self._django
+            self._steps.append("in Django")
+            with self._django.begin() as connection:
+                yield connection
+        elif self._rng.random() < 0.2:
             with self._relay.begin(self._engine) as connection:
                 yield connection
         else:
@@ -119,13 +139,13 @@ class Producer:
                 raise
 
     def _record(self, target: Target) -> None:
-        event = self._relay.record(target, self._event())
+        event = self._recorder.record(target, self._event())
         remember(target, event)
         self._steps.append(f"{event.channel}#{event.sequence} {event.event_id}")
         time.sleep(self._rng.uniform(0.0, 0.004))
 
     def _record_all(self, target: Target) -> None:
-        events = self._relay.record_all(target, [self._event() for _ in range(self._rng.randint(2, 5))])
+        events = self._recorder.record_all(target, [self._event() for _ in range(self._rng.randint(2, 5))])
         remember(target, *events)
         self._steps += [f"{event.channel}#{event.sequence} {event.event_id}" for event in events]
 
@@ -133,11 +153,11 @@ class Producer:
         """Schedule an event, or cancel one that may be due at this moment."""
         if self._scheduled and self._rng.random() < 0.3:
             event_id = self._rng.choice(self._scheduled)
-            if self._relay.cancel(target, event_id):
+            if self._recorder.cancel(target, event_id):
                 target.execute(text("INSERT INTO chaos_cancelled (event_id) VALUES (:id)"), {"id": event_id.bytes})
                 self._steps.append(f"cancelled {event_id}")
             return
-        event = self._relay.record(target, self._event(), at=timedelta(seconds=self._rng.uniform(0.0, 3.0)))
+        event = self._recorder.record(target, self._event(), at=timedelta(seconds=self._rng.uniform(0.0, 3.0)))
         remember(target, event)
         assert event.event_id is not None
         self._scheduled.append(event.event_id)
@@ -211,6 +231,14 @@ def _event(type: str, rng: random.Random) -> Event:
     return Event(f"{stream}:R{room}", type, {"room": room}, event_id=uuid.uuid4())
 
 
+def _django(name: str, activities: Sequence[str]) -> AbstractContextManager[DjangoTransactions | None]:
+    if "django" not in activities or name[-1] not in "03" or importlib.util.find_spec("django") is None:
+        return nullcontext()
+    from loadtest.chaos.django_transactions import django_transactions
+
+    return django_transactions(streams(activities))
+
+
 def _main(directory: str, name: str, seed: str, *activities: str) -> None:
     configure("info", json=False)
     stop = stop_event()
@@ -218,9 +246,12 @@ def _main(directory: str, name: str, seed: str, *activities: str) -> None:
     log = ActionLog(Path(directory, f"{name}.{life}.actions"))
     engine = application_engine()
     # Half of the backends run the worker in their own process, which is the default.
-    with Relay(engine, streams(activities), worker=name[-1] in "02468", name=name) as relay:
+    with (
+        Relay(engine, streams(activities), worker=name[-1] in "02468", name=name) as relay,
+        _django(name, activities) as django,
+    ):
         rng = random.Random(f"{seed} {name} {life}")
-        producer = Producer(relay, engine, log, rng, frozenset(activities), Path(directory, GENTLE))
+        producer = Producer(relay, engine, log, rng, frozenset(activities), Path(directory, GENTLE), django)
         print("ready", flush=True)
         with ThreadPoolExecutor() as pool:
             tasks = [pool.submit(producer.transact, stop)]

@@ -26,6 +26,7 @@ __all__ = [
     "DURABLE",
     "GENTLE",
     "HEARD",
+    "LIMITS",
     "MAX_SHARDS",
     "RECEIVED",
     "TABLES",
@@ -64,6 +65,7 @@ GENTLE = "gentle"
 TOKENS = Tokens({"chaos": "the key of the tokens of a chaos run"}, subscriptions=True)
 ACCOUNTS = 4
 BUSY_ROOMS = 4
+LIMITS = {"connect_timeout": 5, "read_timeout": 5, "write_timeout": 5, "init_command": "SET innodb_lock_wait_timeout=3"}
 
 TABLES = (
     # Each transaction writes its events here too, so this table says what was committed.
@@ -93,13 +95,7 @@ def streams(activities: Collection[str]) -> tuple[Stream, Stream]:
 
 def application_engine() -> Engine:
     """An engine with the limits that every application should have, in case the database does not answer."""
-    limits = {
-        "connect_timeout": 5,
-        "read_timeout": 5,
-        "write_timeout": 5,
-        "init_command": "SET innodb_lock_wait_timeout=3",
-    }
-    return create_engine(Settings.load().database_url, connect_args=limits, pool_pre_ping=True)
+    return create_engine(Settings.load().database_url, connect_args=LIMITS, pool_pre_ping=True)
 
 
 def remember(target: Session | Connection, *events: Event) -> None:
