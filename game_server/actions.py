@@ -32,6 +32,7 @@ from game_server.rules.settings import Rules
 from game_server.rules.state import KEPT, Room
 from game_server.storage import create_room
 from game_server.streams import ROOM, channel_of, room_event
+from game_server.upgrade.rooms import OldRooms
 from zzol_relay import BrokerError, PublishUncertainError, Relay
 from zzol_relay.hub import Client, Member, Tokens
 from zzol_relay.projections import Projection
@@ -52,6 +53,7 @@ class Actions:
     def __init__(
         self, relay: Relay, engine: Engine, rooms: Projection[Room], tokens: Tokens, rules: Rules, routed: bool
     ) -> None:
+        self.old_rooms = OldRooms(relay, rooms, tokens)
         self._relay = relay
         self._engine = engine
         self._rooms = rooms
@@ -87,6 +89,9 @@ class Actions:
                     return await self._create(_name(request.name))
                 case messages.Join():
                     return await self._join(parse_code(request.code), _name(request.name))
+                case messages.Renew():
+                    room, player = await self.old_rooms.seat_of(request.token)
+                    return self._seat(room.code, player, room.expires)
             if member is None:
                 raise refusal("not_joined")
             if method in _FREQUENT_MOVES:

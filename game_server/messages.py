@@ -46,6 +46,12 @@ class Join(_Call, frozen=True, kw_only=True, tag="join"):
     name: TypedName
 
 
+class Renew(_Call, frozen=True, kw_only=True, tag="renew"):
+    """Exchange the token of a seat that a page of version 1 has kept. The answer is a `Seat`."""
+
+    token: Annotated[str, Meta(max_length=2048)]
+
+
 class Locate(_Call, frozen=True, kw_only=True, tag="locate"):
     """Before `join`, ask where the players of a room meet. The answer is a `Location`."""
 
@@ -116,7 +122,7 @@ EVENTS: dict[type[msgspec.Struct], tuple[str, type[events.PlayerEvent]]] = {
 }
 """The event that each of these calls becomes. It has the call's fields."""
 
-_CALLS: tuple[type[msgspec.Struct], ...] = (Create, Join, Locate, Time, *EVENTS, *MOVE_EVENTS.values())
+_CALLS: tuple[type[msgspec.Struct], ...] = (Create, Join, Renew, Locate, Time, *EVENTS, *MOVE_EVENTS.values())
 CALLS = {str(kind.__struct_config__.tag): kind for kind in _CALLS}
 """All calls by method, with the moves of the minigames."""
 

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-import msgspec
-
 from game_server.rules.deadlines import next_deadline
-from game_server.rules.games.registry import GAMES
 from game_server.rules.phases import unrecorded_results
 from game_server.rules.reducer import apply_entry
+from game_server.rules.restoring import restore
 from game_server.rules.state import Room
 from game_server.streams import RESULTS, ROOM
 from zzol_relay import Relay
 from zzol_relay.projections import Change, Projection, Timer
 
-__all__ = ["project_rooms", "restore"]
+__all__ = ["project_rooms"]
 
 
 def project_rooms(
@@ -40,10 +38,3 @@ def _timers(room: Room) -> Iterator[Timer]:
     # A result is due at once. It stays a timer until the database has it, so it survives any crash.
     for result in unrecorded_results(room):
         yield Timer(result.data.at, result.type, result.data, stream=RESULTS)
-
-
-def restore(room: Room) -> Room:
-    """Give the minigame of a room from a snapshot its type again."""
-    if room.playing is None:
-        return room
-    return msgspec.structs.replace(room, game=msgspec.convert(room.game, GAMES[room.playing].state))

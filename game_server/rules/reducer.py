@@ -24,6 +24,7 @@ from game_server.rules.join_codes import is_code
 from game_server.rules.names import clean_name
 from game_server.rules.phases import Step
 from game_server.rules.refusals import Refusal
+from game_server.rules.restoring import Restored, restore
 from game_server.rules.state import Player, Room, Status
 
 __all__ = ["EVENT_TYPES", "apply_entry"]
@@ -47,6 +48,7 @@ _PLAYER_EVENTS: dict[str, tuple[type[events.PlayerEvent], Callable[[Room, Any, E
 }
 EVENT_TYPES: dict[str, type[msgspec.Struct]] = {
     "room.created": events.Created,
+    "room.restored": Restored,
     **{type_: data for type_, (data, _) in _PLAYER_EVENTS.items()},
     "phase.elapsed": events.PhaseElapsed,
     "grace.elapsed": events.GraceElapsed,
@@ -63,7 +65,7 @@ _DECODERS = {type_: msgspec.json.Decoder[Any](data) for type_, data in EVENT_TYP
 def apply_entry(room: Room | None, entry: Entry) -> tuple[Room | None, tuple[Effect, ...]]:
     """The room after ``entry``, and what the server must do. None means that there is no room."""
     decoder = _DECODERS.get(entry.type)
-    if decoder is None or (room is None and entry.type != "room.created"):
+    if decoder is None or (room is None and entry.type not in ("room.created", "room.restored")):
         return room, ()
     if room is not None:
         order = entry_order(entry.id)
@@ -74,6 +76,9 @@ def apply_entry(room: Room | None, entry: Entry) -> tuple[Room | None, tuple[Eff
         data = decoder.decode(entry.data)
         if isinstance(data, events.Created):
             return _create(room, data, entry)
+        if isinstance(data, Restored):
+            is_known = room is not None and room.created >= data.room.created
+            return room if is_known else replace(restore(data.room), last=entry_order(entry.id)), ()
         assert room is not None
         if isinstance(data, events.Closed) and entry.milliseconds >= room.closes:
             return None, ()

@@ -16,9 +16,9 @@ export class GameConnection extends EventTarget {
   #offset = 0; #stalled = false; #timer; #shard = this.seat?.shard ?? LINKED_SHARD;
   #hub = new Connection(
     () => `${location.origin.replace("http", "ws")}/ws${this.query}`,
-    { onState: () => { this.#emit("state"); this.#askTime(); } });
+    { onState: () => { this.#emit("state"); this.#askTime(); this.#renew(); } });
 
-  constructor() { super(); if (this.seat) this.#subscribe(); }
+  constructor() { super(); if (this.seat?.player) this.#subscribe(); }
 
   /** That of the connection, or "stalled": the server is there, but it waits for Redis, and so does the game. */
   get state() { return this.#stalled && this.#hub.state === "open" ? "stalled" : this.#hub.state; }
@@ -62,6 +62,17 @@ export class GameConnection extends EventTarget {
     if (seat.waiting) this.#emit("waiting");
     this.#moveTo(seat);
     this.#subscribe();
+  }
+
+  /** A seat that a page of version 1 has kept has no `player`, and needs a new token. */
+  async #renew() {
+    const old = this.seat;
+    if (!old || old.player || this.#hub.state !== "open") return;
+    const answer = await this.ask({ op: "renew", token: old.token }).catch((error) => error);
+    if (this.seat !== old) return;
+    if (answer.player) this.#sit(answer);
+    else if (["no_room", "not_in_room", "invalid"].includes(answer.code)) { this.forget(); this.#emit("gone", { why: "over" }); }
+    else setTimeout(() => this.#renew(), 1000);
   }
 
   /** Let the load balancer choose the server at which the room's players meet. */

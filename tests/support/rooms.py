@@ -7,11 +7,11 @@ from typing import Any
 
 import msgspec
 
-from game_server.rooms import restore
 from game_server.rules.deadlines import Deadline, next_deadline
 from game_server.rules.effects import Effect, Refused
 from game_server.rules.entry import entry_order
 from game_server.rules.reducer import apply_entry
+from game_server.rules.restoring import restore
 from game_server.rules.state import Room, Status
 
 START = 1_800_000_000_000

@@ -1,0 +1,143 @@
+"""Takes over the rooms that servers of version 1 have left open, and the seats of their players.
+
+Those servers kept snapshots in a hash of their own, and the stream may have lost a room's beginning since. Each room is
+brought up to date with the entries behind its snapshot, and published whole. Then its snapshot is deleted.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncIterator
+from typing import Any, Literal
+
+import jwt
+import msgspec
+import redis.asyncio
+from redis.exceptions import RedisError, ResponseError
+
+from game_server.messages import refusal
+from game_server.rules.entry import entry_order
+from game_server.rules.events import deterministic_id
+from game_server.rules.reducer import apply_entry
+from game_server.rules.restoring import Restored, restore
+from game_server.rules.state import Room
+from game_server.streams import ROOM, channel_of, room_event
+from zzol_relay import BrokerUnavailableError, Entry, Relay, stream_keys
+from zzol_relay.hub import TokenError, Tokens
+from zzol_relay.projections import Projection
+
+__all__ = ["OldRooms"]
+
+_log = logging.getLogger("game_server")
+
+_PAGE = 500
+_MOVED = 10**9
+"""``zzol-relay migrate`` may have added a multiple of this to the number in an entry's id."""
+
+
+class _Snapshot(msgspec.Struct):
+    version: Literal[1]
+    room: Room
+
+
+class OldRooms:
+    """Call ``take_over`` until it is ``done``. Several processes may do it at once."""
+
+    def __init__(self, relay: Relay, rooms: Projection[Room], tokens: Tokens) -> None:
+        self.done = False
+        self._relay = relay
+        self._rooms = rooms
+        self._tokens = tokens
+        self._hash = f"{relay.settings.key_prefix}:game:snapshots"
+
+    async def take_over(self) -> None:
+        """Raises ``BrokerError`` while Redis is away."""
+        if self.done:
+            return
+        settings = self._relay.settings
+        timeouts = dict.fromkeys(("socket_timeout", "socket_connect_timeout"), settings.redis_timeout)
+        try:
+            client = redis.asyncio.from_url(settings.redis_url, **timeouts)
+            client.connection_pool.make_connection()
+        except (ValueError, TypeError):
+            # Version 1 connected in this way. So it has never run with this URL, which may be that of Sentinel.
+            self.done = True
+            return
+        try:
+            async with client:
+                await self._take_over(client)
+        except ResponseError as error:
+            _log.warning("cannot look for rooms of version 1: %s", error)
+        except (RedisError, OSError) as error:
+            raise BrokerUnavailableError(f"Redis does not answer: {type(error).__name__}") from error
+        self.done = True
+
+    async def seat_of(self, token: str) -> tuple[Room, str]:
+        """The room and the player that a token of version 1 names. Raises ``RefusedError``."""
+        try:
+            player = self._tokens.check(token).user
+        except TokenError:
+            raise refusal("not_in_room") from None
+        # Its signature has just been checked.
+        code, _, room_id = str(jwt.decode(token, options={"verify_signature": False}).get("room")).partition(":")
+        was_done = self.done
+        room = await self._rooms.load(code, until=lambda room: room.id == room_id, timeout=3.0) if room_id else None
+        if room is None or room.id != room_id:
+            raise refusal("no_room" if was_done and self._rooms.available else "unavailable")
+        if room.player(player) is None:
+            raise refusal("not_in_room")
+        return room, player
+
+    async def _take_over(self, client: Any) -> None:
+        rooms: dict[str, Room] = {}
+        async for code, saved in client.hscan_iter(self._hash, count=_PAGE):
+            try:
+                rooms[code.decode()] = _read(saved)
+            except (ValueError, TypeError, KeyError):
+                _log.warning("the snapshot of %r in %s has an unknown format, and stays there", code, self._hash)
+        if not rooms:
+            return
+        keys = stream_keys(self._relay.settings.key_prefix, ROOM, self._relay.streams[ROOM].shards)
+        read_to = dict.fromkeys(keys, "0-0")
+        saved_at = {code: room.last for code, room in rooms.items()}
+        async for entry in _entries(client, read_to):
+            milliseconds, number = entry_order(entry.id)
+            if entry.key in rooms and (milliseconds, number % _MOVED) > saved_at[entry.key]:
+                rooms[entry.key] = apply_entry(rooms[entry.key], entry)[0] or rooms[entry.key]
+        published = {}
+        for code, room in rooms.items():
+            event = room_event(
+                "room.restored", code, Restored(room=room), event_id=deterministic_id(room.id, "restored")
+            )
+            published[code] = entry_order(await self._relay.publish(event, once=True))
+        # What came meanwhile has found no room, such as the news that a result is written. Twice does no harm.
+        async for entry in _entries(client, read_to):
+            if entry.key in published and entry_order(entry.id) < published[entry.key]:
+                await self._relay.publish(channel_of(entry.key), entry.type, entry.json())
+        await client.hdel(self._hash, *rooms)
+        _log.info("took over %d rooms of version 1", len(rooms))
+
+
+async def _entries(client: Any, read_to: dict[str, str]) -> AsyncIterator[Entry]:
+    """The entries of each shard behind its id in ``read_to``, which moves on."""
+    for key in read_to:
+        while page := await client.xrange(key, f"({read_to[key]}", count=_PAGE):
+            read_to[key] = page[-1][0].decode()
+            for id, fields in page:
+                yield Entry(id.decode(), [part for pair in fields.items() for part in pair])
+            if len(page) < _PAGE:
+                break
+
+
+def _read(saved: bytes) -> Room:
+    room = msgspec.json.decode(saved, type=_Snapshot).room
+    if room.playing == "racing":
+        for racer in room.game["racers"].values():
+            racer[2] = _taps_by_tick(racer[0], racer[2])
+    return restore(room)
+
+
+def _taps_by_tick(tick: int, taps: list[list[int]]) -> list[int]:
+    """Version 1 kept (milliseconds, count). Taps count for a second, from the next tick of 100 ms on."""
+    begins = range(tick * 100, max((at + 1000 for at, _ in taps), default=0), 100)
+    return [sum(count for at, count in taps if at <= begin < at + 1000) for begin in begins]
