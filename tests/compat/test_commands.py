@@ -89,6 +89,17 @@ def test_todays_commands_have_the_old_keys_but_no_old_help(letters):
         assert not [word for word in ("inbox-dead", "--aggregate", "--stream", "--markdown") if word in text]
 
 
+def test_the_status_has_its_old_keys(letters, make_relay):
+    def status():
+        return run_cli("status", "--health", "--json", **letters.env).json
+
+    found = status()
+    assert (found["live"], found["ready"], found["redis"]) == (False, False, {"reachable": True, "error": None})
+    assert found["oldest_unpublished_age"] > 0
+    make_relay(letters.engine, heartbeat_interval=0.2)
+    wait_until(lambda: (found := status())["live"] and found["ready"] and found["last_published_at"])
+
+
 def test_the_dashboard_has_its_inbox_and_its_old_filters(letters, make_relay):
     relay = make_relay(letters.engine, start=False)
     script = {"Authorization": f"Bearer {TOKEN}"}

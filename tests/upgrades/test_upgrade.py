@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import Peer
 from tests.support.outbox import column, execute
 from tests.support.procedures import commit_one
@@ -117,6 +118,39 @@ def test_everything_is_read_and_finished_beside_the_release(versions, engine, ma
     check_order(entries(redis_client, "order"))
     assert sorted(each.data for each in entries(redis_client, "order")) == sorted([*expected, "rejected"])
     assert [each.data for each in entries(redis_client, "mail")] == ["paused"]
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("released", ["a060b0e"], indirect=True)
+def test_everything_of_release_0_1_is_read_and_finished(versions, engine, make_relay, redis_client):
+    old, new = versions
+    stored = old("report")
+    assert statuses(engine) == {"PENDING": 2, "IN_PROGRESS": 1, "PUBLISHED": 5, "DEAD_LETTER": 1, "DISCARDED": 1}
+    assert {name for name, found in stored.items() if not found} == {"retries", "pauses"}
+    entry, first = old("repeat")
+    assert first
+    old("stop")
+
+    new("upgrade")
+    # Release 0.1 does not list what waits for another attempt.
+    assert as_in(stored, new("report")) | {"retries": []} == stored
+    assert new("repeat") == [entry, False]
+    assert new("project") == {"B": ["new: once"]}
+
+    redis_client.delete(*redis_client.scan_iter(_type="list"))
+    execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP() WHERE status IN ('IN_PROGRESS', 'PENDING')")
+    operator = make_relay(engine, STREAMS, start=False, worker=False, redis_timeout=10)
+    operator.dead_letters.replay(DeadLetterFilter())
+    operator.consumer_dead_letters.replay(DeadLetterFilter())
+    new("work")
+    expected = ["applied", "pending", "failed", "failing", "refused", "dead", "behind dead", "claimed"]
+    expected += [f"new {number}" for number in range(10)]
+    wait_until(lambda: set(column(engine, "SELECT what FROM billed")) >= set(expected), 60)
+    wait_until(lambda: statuses(engine).keys() == {"PUBLISHED", "DISCARDED"}, 60)
+    new("stop")
+    assert sorted(column(engine, "SELECT what FROM billed")) == sorted(expected)
+    check_order(entries(redis_client, "order"))
+    assert sorted(each.data for each in entries(redis_client, "order")) == sorted([*expected, "rejected"])
 
 
 def _check_projections_and_clients(old, new, relay):

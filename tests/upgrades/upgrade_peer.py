@@ -20,12 +20,16 @@ from sqlalchemy.orm import Session
 from websockets.asyncio.server import serve
 
 import zzol_relay
-from zzol_relay import DeadLetterFilter, Event, RejectedError, Relay, Stream, migrate, sql_api, stream_keys
-from zzol_relay.core.telemetry import Published
+from zzol_relay import DeadLetterFilter, Event, RejectedError, Relay, Stream, migrate, stream_keys
+from zzol_relay.core.telemetry import ConsumerFailed, Published
 
 NAME = sys.argv[1]
 STREAMS = [Stream(name="order", groups=True), Stream(name="mail"), Stream(name="room", shards=2)]
 ONCE = Event("room:B", "t", "once", event_id=uuid.UUID(int=1))
+IS_0_1 = not hasattr(Relay, "cancel")
+"""It has no pauses, retries, scheduled events or stored procedures."""
+if not IS_0_1:
+    from zzol_relay import sql_api
 engine = create_engine(os.environ["DATABASE_URL"])
 running = contextlib.AsyncExitStack()
 
@@ -58,7 +62,6 @@ def wait_until(condition):
 
 def store():
     migrate(engine)
-    sql_api.install(engine, STREAMS)
     by_hand = {"mode": "polling", "worker": False}
     impatient = bill(make_relay(max_attempts=1, **by_hand), broken=True)
     patient = bill(make_relay(retry_delay=600, retry_delay_max=600, **by_hand), broken=True)
@@ -80,17 +83,14 @@ def store():
         wait_until(impatient.consumer_dead_letters.count)
     record(patient, "order:failing", "failing")
     refuse(patient, "refused")
+    facts = []
+    patient.observe(facts.append)
     with patient:
-        wait_until(lambda: patient.retries.count(DeadLetterFilter(channel="order:failing")))
+        wait_until(lambda: any(isinstance(fact, ConsumerFailed) for fact in facts))
+        wait_until(lambda: IS_0_1 or patient.retries.count(DeadLetterFilter(channel="order:failing")))
 
     relay = make_relay(**by_hand)
     relay.publish_sync(ONCE, once=True)
-    relay.pauses.pause("stream", "mail", reason="the provider is down", actor="bob", force=True)
-    record(relay, "mail:ann", "paused")
-    record(relay, "order:scheduled", "scheduled", at=timedelta(hours=1))
-    cancelled = record(relay, "order:scheduled", "cancelled", at=timedelta(hours=1))
-    with Session(engine) as session, session.begin():
-        relay.cancel(session, cancelled.event_id)
 
     # A poller dies after Redis has taken its event, and before it has marked the row.
     record(relay, "order:claimed", "claimed")
@@ -102,12 +102,24 @@ def store():
     assert os.waitpid(child, 0)[1] == 0
 
     record(relay, "order:applied", "pending")
+    if not IS_0_1:
+        _store_what_came_later(relay)
+    relay.beat()
+
+
+def _store_what_came_later(relay):
+    relay.pauses.pause("stream", "mail", reason="the provider is down", actor="bob", force=True)
+    record(relay, "mail:ann", "paused")
+    record(relay, "order:scheduled", "scheduled", at=timedelta(hours=1))
+    cancelled = record(relay, "order:scheduled", "cancelled", at=timedelta(hours=1))
+    with Session(engine) as session, session.begin():
+        relay.cancel(session, cancelled.event_id)
+    sql_api.install(engine, STREAMS)
     with engine.begin() as connection:
         connection.exec_driver_sql("""CALL zzol_record('order:sql', 't', '"called"')""")
         connection.exec_driver_sql(
             """CALL zzol_record_at('order:sql', 't', '"called for later"', UTC_TIMESTAMP() + INTERVAL 1 HOUR, @id)"""
         )
-    relay.beat()
 
 
 def upgrade():
@@ -126,8 +138,8 @@ def report():
             "histories": [relay.events.history(row.event_id) for row in rows],
             "dead letters": relay.dead_letters.list(),
             "consumer dead letters": relay.consumer_dead_letters.list(),
-            "retries": relay.retries.list(),
-            "pauses": relay.pauses.list(),
+            "retries": [] if IS_0_1 else relay.retries.list(),
+            "pauses": [] if IS_0_1 else relay.pauses.list(),
             "audit": relay.dead_letters.audit(),
             "backlog": {str(name): count for name, count in status.backlog.by_status.items()},
             "processes": [(each.name, each.version, each.role) for each in status.instances],

@@ -10,6 +10,7 @@ import typer
 from zzol_relay.cli.context import Json, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_json, print_pairs, print_table
+from zzol_relay.core.lazy_adapters import load
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.database.migrate import current_revision, head_revision
 from zzol_relay.database.operations.statistics import Backlog
@@ -45,6 +46,7 @@ def status(
                 "backlog": backlog,
                 "schema": {"revision": revision, "head": head_revision()},
                 "instances": instances,
+                **load("json_keys.of_status")(found, findings, options.settings),  # compat
             }
         )
     else:

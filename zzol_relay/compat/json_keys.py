@@ -1,14 +1,18 @@
-"""The keys of a recorded event in the JSON that the commands of 676a3a6 printed."""
+"""Keys of the JSON that the commands of 676a3a6 printed. Today's commands print them too."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from zzol_relay.compat.channels import aggregate_of
 from zzol_relay.compat.finding import OldRecord
 from zzol_relay.database.outbox.writer import OutboxRecord
+from zzol_relay.operations.diagnosis import Finding, is_silent
+from zzol_relay.operations.process_health import RelayStatus
+from zzol_relay.settings import Settings
 
-__all__ = ["of_channel", "of_record"]
+__all__ = ["of_channel", "of_record", "of_status"]
 
 
 def of_channel(channel: str | None) -> dict[str, Any]:
@@ -19,3 +23,18 @@ def of_record(record: OutboxRecord) -> dict[str, Any]:
     """Without a warning, because nobody knows whether the script reads them."""
     old = {name: vars(OldRecord)[name].__get__(record) for name in ("claimed_by", "updated_at")}
     return of_channel(record.channel) | old
+
+
+def of_status(status: RelayStatus, findings: Sequence[Finding], settings: Settings) -> dict[str, Any]:
+    """``live``: a worker runs, and no running process hangs. ``ready``: a worker is ready."""
+    running = [each for each in status.instances if not is_silent(each, settings)]
+    workers = [each.reported("health") for each in running if "worker" in each.role]
+    error = next((each.problem for each in findings if each.name == "redis"), None)
+    return {
+        "redis": {"reachable": error is None, "error": error},
+        "live": bool(workers) and all(each.reported("health").get("live", True) for each in running),
+        "ready": any(each.get("ready", True) for each in workers),
+        "reasons": [each.problem for each in findings if each.level == "critical"],
+        "oldest_unpublished_age": status.backlog.oldest_unpublished_age,
+        "last_published_at": status.backlog.last_published_at,
+    }
