@@ -406,6 +406,9 @@ def test_nothing_changes_without_the_right_redis(old_sqlite, settings, redis_cli
     redis_proxy.close()
     with pytest.raises(BrokerUnavailableError, match=r"converted together with their streams.*--redis-url"):
         migrate(old_sqlite, redis_url=proxied_url, **NAMES)
+    redis_client.hset("shop:{room:0}:shard", "format", 2)
+    with pytest.raises(BrokerUnavailableError, match="has format 2"):
+        migrate(old_sqlite, settings=settings)
     redis_client.flushall()
     answer = cli(old_sqlite, settings, "migrate")
     assert (answer.code, "--empty-redis" in answer.err, all_rows(old_sqlite)) == (4, True, before)

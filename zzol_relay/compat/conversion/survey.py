@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from zzol_relay.compat.conversion.formats import Name, Shard, converted_fields, parse_key
 from zzol_relay.compat.conversion.redis_link import RedisLink
 from zzol_relay.compat.conversion.shards import STEP, by_name
+from zzol_relay.streams.formats import check_format
 from zzol_relay.streams.keys import ShardKeys
 
 __all__ = ["Found", "survey"]
@@ -60,6 +61,7 @@ def _note_stream(redis: RedisLink, shard: Shard, found: Found) -> None:
 
 def _note_hash(redis: RedisLink, shard: Shard, found: Found) -> None:
     noted = by_name(redis.ask("HGETALL", ShardKeys(shard.key).shard))
+    check_format(noted.get(b"format"), key=shard.key)
     found.shards = max(found.shards, shard.number + 1)
     found.retention_ms = max(found.retention_ms, int(noted.get(b"retention_ms", 0)))
     found.needs_work |= shard.key != shard.name.key(shard.number)
