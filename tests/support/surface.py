@@ -117,6 +117,8 @@ def _members(path: str, cls: type) -> Iterator[str]:
     for name in names:
         found = inspect.getattr_static(cls, name, None)
         line = f"attribute {path}.{name}"
+        if type(found).__name__ == "OldMember":
+            continue  # An adapter, and no name of today. Earlier releases have no such class to import.
         if name.startswith("_"):
             yield from [line] * (name in SPECIAL_METHODS)
         elif name in _fields(cls):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -65,7 +66,7 @@ def tokens(
     keys: Mapping[str, str | bytes],
     *,
     leeway: float = 5.0,
-    clock: Callable[[], float],
+    clock: Callable[[], float] = time.time,
 ) -> None:
     deprecated("Tokens(clock=)", "Leave it out. To test an expired token, issue one with a negative lifetime.")
     today(self, keys, leeway=leeway)
