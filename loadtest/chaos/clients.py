@@ -4,13 +4,14 @@
 
 Each is in one ordinary and one durable channel. They come at different times, and go offline now and then. The
 server subscribes some of them, because their tokens name the channels.
-``players`` has the clients that tap.
+``players`` has the clients that tap. One more client speaks the protocol ``attach`` of release 0.1.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import os
 import random
 import sys
@@ -21,6 +22,8 @@ from typing import Any
 import centrifuge
 from sqlalchemy import Engine, text
 from sqlalchemy.exc import OperationalError
+from websockets.asyncio.client import connect
+from websockets.exceptions import WebSocketException
 
 from loadtest.chaos.players import PLAYERS, Player
 from loadtest.chaos.shared import (
@@ -143,6 +146,28 @@ async def _run_client(number: int, log: ActionLog, engine: Engine, rng: random.R
         await wait(rng.uniform(0.0, 8.0 if rng.random() < 0.3 else 1.0))
 
 
+async def _run_attach_client(log: ActionLog, has_snapshots: bool, rng: random.Random, calm: Path) -> None:
+    """Runs until it is cancelled. While the chaos lasts, it goes offline after some of its events."""
+    write, position = _Listener(log, "attach-client", "room:R0")._write, {}
+    while True:
+        with contextlib.suppress(OSError, WebSocketException):
+            async with connect(f"ws://{HOST}:{os.environ['CHAOS_PORT']}/attach", proxy=None, close_timeout=1) as socket:
+                resume = "{epoch}:{id}".format(**position) if position else None
+                await socket.send(json.dumps({"op": "attach", "room": "R0", "resume": resume}))
+                attached = json.loads(await socket.recv())
+                if not attached["recovered"]:
+                    write(f"loads {json.loads(await socket.recv())['sequence'] if has_snapshots else '-'}")
+                write("recovered" if attached["recovered"] else "subscribed")
+                position = attached
+                while calm.exists() or rng.random() > 0.02:
+                    message = json.loads(await socket.recv())
+                    position["id"] = message["id"]
+                    if message["op"] == "event":
+                        write(f"got {message['event_id']} 0")
+        write("waits")
+        await asyncio.sleep(rng.uniform(0.0, _MAX_DELAY))
+
+
 async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
     configure("warning", json=False)
     stop = stop_event()
@@ -150,6 +175,7 @@ async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
     tapped = ActionLog(Path(directory, TAPPED))
     players = [Player(number, log, tapped, _Listener) for number in range(PLAYERS if "taps" in activities else 0)]
     print("ready", flush=True)
+    old = asyncio.create_task(_run_attach_client(log, "snapshots" in activities, random.Random(seed), calm))
     async with asyncio.TaskGroup() as tasks:
         for player in players:
             tasks.create_task(player.run(random.Random(f"{seed} {player.name}"), calm, stop))
@@ -158,6 +184,9 @@ async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
             for number in range(_CLIENTS)
         ]
     await asyncio.to_thread(stop.wait)
+    old.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await old
     for client in clients:
         await client.result().disconnect()
 

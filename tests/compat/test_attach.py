@@ -15,6 +15,7 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 import zzol_relay.hub as names
 from tests.support.hub import ELSEWHERE, NEIGHBOUR, TOKENS, Peer, add, key
+from tests.support.releases import check_out
 from tests.support.waiting import until
 from zzol_relay import ConfigurationError, Event, Stream
 from zzol_relay.compat.telemetry import HubDetached
@@ -193,6 +194,45 @@ async def test_a_client_resumes_after_a_drop_and_on_another_hub(start, redis_cli
         assert client.attached["recovered"]
         assert await client.data(3) == [*missed, "live"]
     assert second.sessions[0].attached.how == "stream"
+
+
+_RELEASE_01 = """
+    import asyncio, json, os, sys
+    os.chdir(sys.argv[1])
+    from websockets.asyncio.client import connect
+    from websockets.asyncio.server import serve
+    from zzol_relay import Relay, Stream
+    from zzol_relay.hub import Tokens, close_codes
+
+    async def play(session):
+        for number in (1, 2, 3):
+            await relay.publish("room:A", "said", number)
+        await asyncio.Event().wait()
+
+    async def main():
+        async with hub, serve(hub.websocket_handler(play), "127.0.0.1", 0, **hub.websocket_options) as server:
+            client = await connect(f"ws://127.0.0.1:{server.sockets[0].getsockname()[1]}", proxy=None)
+            await client.send(json.dumps({"op": "attach", "room": "A", "token": token}))
+            print(token, *[await client.recv() for _ in range(4)], sep="\\n")
+            os._exit(0)
+
+    relay = Relay("sqlite:///none.db", [Stream(name="room", shards=2)], redis_url=sys.argv[2])
+    tokens = Tokens({"k": b"k" * 32})
+    hub, token = relay.hub("room", tokens=tokens), tokens.issue("ann", "A")
+    asyncio.run(main())
+"""
+
+
+async def test_a_client_of_release_01_goes_on_after_the_upgrade(start, redis_server, run_child, tmp_path):
+    if not check_out("a060b0e", tmp_path):
+        pytest.skip("this clone does not have the release")
+    # Without a safe path, today's code in the working directory would come first.
+    child = run_child(_RELEASE_01, str(tmp_path), redis_server.url, PYTHONPATH=str(tmp_path), PYTHONSAFEPATH="1")
+    token, *messages = await asyncio.to_thread(child.output)
+    attached, first, *missed = map(json.loads, messages)
+    client = await (await start()).client(token=token, resume=f"{attached['epoch']}:{first['id']}")
+    assert client.attached == attached | {"id": first["id"], "recovered": True}
+    assert [await client.next() for _ in missed] == missed
 
 
 async def test_a_position_that_the_hub_cannot_serve_gives_a_snapshot(start, redis_client):

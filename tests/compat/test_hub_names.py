@@ -64,6 +64,7 @@ def test_an_old_token_has_the_old_claims_and_follows_the_clock():
         ({"exp": None}, "k", "HS256", ("room",), False),
         ({"sub": None}, "k", "HS256", ("room",), False),
         ({"room": ["A"]}, "k", "HS256", ("room",), False),
+        ({"aud": "billing"}, "k", "HS256", ("room",), False),
         ({"allow": []}, "k", "HS256", ("room",), False),
         ({"room": None, "allow": [":A"]}, "k", "HS256", ("room",), False),
     ],

@@ -42,6 +42,8 @@ def with_room(tokens: Tokens, token: str, claims: _Claims, grant: Grant) -> Gran
         return grant
     if any(each is not None for each in (claims.allow, claims.channel, claims.channels, claims.subs)):
         return grant
+    if claims.aud and tokens._audience is None:
+        return grant
     forms = tokens._keys.get(str(jwt.get_unverified_header(token).get("kid")))
     if not forms or not isinstance(forms[0].key, bytes):
         return grant
