@@ -274,7 +274,8 @@ def _row(record: OutboxRecord) -> tuple[object, ...]:
 
 
 def _took(record: OutboxRecord) -> str:
-    return format_duration(record.published_at and (record.published_at - record.created_at).total_seconds())
+    at = record.published_at
+    return format_duration(None if at is None else (at - record.created_at).total_seconds())
 
 
 def _fields(letter: ConsumerDeadLetter) -> dict[str, Any]:
