@@ -5,13 +5,18 @@
 
 from __future__ import annotations
 
+import importlib.util
+import os
 import random
 import sys
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
 
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from loadtest.chaos.shared import DURABLE, remember, stop_event, streams
+from loadtest.chaos.shared import DURABLE, ActionLog, remember, stop_event, streams
 from loadtest.chaos.webhook import declare_webhook
 from zzol_relay import InboundEvent, Relay, Settings
 from zzol_relay.cli.logs import configure
@@ -19,10 +24,7 @@ from zzol_relay.cli.logs import configure
 __all__: list[str] = []
 
 
-def _main(directory: str, name: str, seed: str, *activities: str) -> None:
-    configure("info", json=False)
-    stop = stop_event()
-    rng = random.Random(f"{seed} {name}")
+def _relay(name: str, activities: Sequence[str], rng: random.Random) -> Relay:
     relay = Relay(Settings.load().database_url, streams(activities), name=name)
 
     @relay.consumer("chaos", stream="room")
@@ -40,8 +42,23 @@ def _main(directory: str, name: str, seed: str, *activities: str) -> None:
             # What the server does in a deadlock that the handler catches.
             session.execute(text("ROLLBACK"))
 
-    declare_webhook(relay)
-    with relay:
+    return relay
+
+
+def _main(directory: str, name: str, seed: str, *activities: str) -> None:
+    configure("info", json=False)
+    stop = stop_event()
+    rng = random.Random(f"{seed} {name}")
+    with ExitStack() as stack:
+        if "django" in activities and name[-1] in "13579" and importlib.util.find_spec("django"):
+            from loadtest.chaos.django_consumer import django_relay
+
+            log = ActionLog(Path(directory, f"{name}.{os.getpid()}.actions"))
+            relay = stack.enter_context(django_relay(activities, rng, log))
+        else:
+            relay = _relay(name, activities, rng)
+        declare_webhook(relay)
+        stack.enter_context(relay)
         print("ready", flush=True)
         stop.wait()
 

@@ -1,0 +1,51 @@
+"""A worker whose handler uses the ORM of Django. It shares its consumer, and so its verdict, with the other workers."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from django.db import connection, models, transaction
+
+from loadtest.chaos.shared import DURABLE, LIMITS, ActionLog, streams
+from loadtest.harness.django_setup import database_entry, using_django
+from zzol_relay import InboundEvent, Relay, Settings
+from zzol_relay.django import consumer, record
+from zzol_relay.django.management.commands.zzol_consumers import Command
+
+__all__ = ["django_relay"]
+
+
+@contextmanager
+def django_relay(activities: Collection[str], rng: random.Random, log: ActionLog) -> Iterator[Relay]:
+    """The relay of ``manage.py zzol_consumers``. It is not started."""
+    databases = {"default": database_entry(Settings.load().database_url, **LIMITS)}
+    with using_django(databases, ZZOL_RELAY={"streams": streams(activities)}):
+        handled = _model("chaos_handled", entry_id=models.TextField())
+        committed = _model("chaos_committed")
+
+        @consumer("chaos", stream="room")
+        def handle(event: InboundEvent) -> None:
+            assert event.event_id is not None
+            handled.objects.create(event_id=event.event_id.bytes, entry_id=event.entry_id)
+            transaction.on_commit(lambda: log.write(f"handled by Django's ORM: {event.event_id}"))
+            if rng.random() < 0.1:
+                answer = record(event.reply("answered", channel=f"{DURABLE}:re-{event.key}"))
+                assert answer.event_id is not None
+                committed.objects.create(event_id=answer.event_id.bytes)
+            if "failing-handlers" in activities and rng.random() < 0.003:
+                raise RuntimeError("this handler fails sometimes, on purpose")
+            if "lost-transactions" in activities and rng.random() < 0.003:
+                with connection.cursor() as cursor:
+                    cursor.execute("ROLLBACK")
+
+        yield Command().make_relays(["default"], {"names": []})[0]
+
+
+def _model(table: str, **fields: Any) -> Any:
+    """A model can be made only after Django is set up."""
+    meta = type("Meta", (), {"app_label": "chaos", "db_table": table})
+    fields |= {"id": models.BigAutoField(primary_key=True), "event_id": models.BinaryField()}
+    return type(table.title(), (models.Model,), {"__module__": __name__, "Meta": meta, **fields})
