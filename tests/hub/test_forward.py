@@ -104,6 +104,22 @@ async def test_all_that_a_client_gets_in_one_turn_is_one_write(serve, players, c
     assert [each.get("id") or [each["push"]["pub"]["data"]] for each in wire.take()] == [[1], 1, [2], [3]]
 
 
+async def test_an_answer_waits_for_its_publication_but_not_for_long(serve, players, connect, monkeypatch):  # noqa: F811
+    server = await serve(publish=Forward(), render=lambda entry: None if entry.key == "B" else entry.data)
+    (wire,) = await players(server, 1, "A", "B")
+    send(wire, tap(1, "B"))
+    await until(lambda: wire.messages)
+    assert wire.take() == [{"id": 1, "publish": {}}]
+
+    monkeypatch.setattr("zzol_relay.hub.turns._SHORTLY", 600)
+    send(wire, tap(2, "B"))
+    await until(lambda: server.hub.clients[0]._queued)
+    connect.writes.clear()
+    server.hub.send("room:A", "later")
+    await until(lambda: wire.messages)
+    assert (connect.writes, [list(each)[-1] for each in wire.take()]) == ([wire], ["publish", "push"])
+
+
 async def test_a_write_from_another_thread_fails_and_does_not_silence_the_client(serve, players):
     server = await serve()
     (wire,) = await players(server, 1, "A")

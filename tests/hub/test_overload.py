@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import itertools
 import socket
 import time
@@ -113,6 +114,31 @@ async def test_serve_lets_a_crowd_in_over_several_turns_and_refuses_the_rest(ser
         await until(lambda: not len(server.hub))
         listener.should_exit = True
         await serving
+
+
+@pytest.mark.parametrize("how", ["accepted", "too many wait", "draining"])
+async def test_the_handshakes_of_serve_leave_no_garbage(serve, monkeypatch, request, how):
+    server, loop = await serve(), asyncio.get_running_loop()
+    listener = Listener(None, server.hub, http_timeout=600, local_pages=False)
+    if how == "too many wait":
+        monkeypatch.setattr("zzol_relay.server.handshakes._MAX_WAITING", 0)
+        monkeypatch.setattr("zzol_relay.server.handshakes.PER_TURN", 0)
+    server.hub.draining = how == "draining"
+    request.addfinalizer(lambda: (gc.set_debug(0), gc.garbage.clear(), gc.enable()))
+    gc.collect()
+    gc.disable()
+    with socket.create_server(("127.0.0.1", 0)) as bound:
+        serving = asyncio.create_task(listener.serve([bound]))
+        with socket.create_connection(bound.getsockname()) as client:
+            client.sendall(HANDSHAKE)
+            client.setblocking(False)
+            assert (await loop.sock_recv(client, 1000))[9:12] == (b"101" if how == "accepted" else b"503")
+        await until(lambda: not len(server.hub) and not listener.server_state.connections)
+        listener.should_exit = True
+        await serving
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    gc.collect()
+    assert not [each for each in gc.garbage if isinstance(each, asyncio.Protocol)]
 
 
 def test_a_short_job_now_and_then_does_not_keep_an_overload_going():

@@ -117,6 +117,14 @@ class Client:
     def reply(self, reply: Reply) -> None:
         self.write(Frames((self.codec.encode(reply),), self.codec.binary))
 
+    def acknowledge(self, reply: Reply) -> None:
+        """Answer a publication. That comes back from Redis a moment later, and then both share one system call."""
+        frames = Frames((self.codec.encode(reply),), self.codec.binary)
+        if not self._queued:
+            self._turns.shortly(self.flush)
+        self._queued.append(frames)
+        self._queued_bytes += len(frames.wire)
+
     async def wait_for_turn(self, channel: str, size: int = 0) -> None:
         """Wait until it may get an answer of about this size. The answer must follow without another ``await``.
 
@@ -164,8 +172,10 @@ class Client:
 
     def flush(self) -> int:
         """Write what is queued now. Returns its size."""
-        queued, size = self._queued, self._queued_bytes
-        self._queued, self._queued_bytes, self._flush_is_due = [], 0, False
+        queued, size, self._flush_is_due = self._queued, self._queued_bytes, False
+        if not queued:
+            return 0
+        self._queued, self._queued_bytes = [], 0
         if len(queued) > 1 and size <= _MAX_JOINED:
             queued = [Frames._join(queued)]
         for frames in queued:

@@ -28,6 +28,8 @@ _FEW_INPUTS = 32
 _FEW_CONNECTIONS = 1000
 """So many may connect in one go, however long it takes."""
 _GROWTH = 1.25
+_SHRINKING = 0.75
+"""If each period is so much shorter than the last, the process is catching up."""
 _LEAST_INPUTS = 4
 _LEAST_CONNECTIONS = 20
 """Accepted in each period of an overload. Refusing a handshake costs almost half as much as accepting it."""
@@ -70,8 +72,8 @@ class Gate:
     def __init__(self, max_delay: float) -> None:
         self.overloaded = False
         self._pause = max_delay
-        # An input needs up to five turns from its socket to those of its room. The aim leaves room for swings.
-        self._late, self._aim, self._patience = max_delay / 5, max_delay / 10, max_delay / 2.5
+        # An input needs up to seven turns from its socket to those of its room. The aim leaves room for swings.
+        self._late, self._aim, self._patience = max_delay / 7, max_delay / 16, max_delay / 4
         self._now, self._last = _Period(), _Period()
         self._queueing = _Queueing()
         self._excused = self._calm = self._shared_for = 0.0
@@ -156,6 +158,8 @@ class Gate:
         queueing.work += min(work, queueing.longest)
         queueing.longest = max(work, queueing.longest)
         if self._excused or queueing.periods < _FEW_PERIODS or queueing.work < self._patience:
+            return False
+        if work < _SHRINKING * self._last_work and not reader_is_behind:
             return False
         many_inputs = period.inputs > _FEW_INPUTS and queueing.inputs > _FEW_INPUTS * queueing.periods
         return many_inputs or queueing.connections > _FEW_CONNECTIONS

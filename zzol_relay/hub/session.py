@@ -213,7 +213,7 @@ class Session:
     def _on_forwarded(self, forwarded: Forwarded, error: Exception | None) -> None:
         del self._forwarded[forwarded]
         if error is None:
-            self._client.reply({"id": forwarded.id, "publish": {}})
+            self._client.acknowledge({"id": forwarded.id, "publish": {}})
         else:
             self._failed(forwarded.id, "publish", error, timed_out=isinstance(error, TimeoutError))
         if self._awaited and (ended := self._awaited.pop(forwarded, None)):

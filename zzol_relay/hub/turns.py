@@ -16,6 +16,7 @@ _PER_TURN = 1024 * 1024
 """A few milliseconds of work."""
 _SMALLEST = 32 * 1024
 """A step counts at least so much, for its system call and its bookkeeping."""
+_SHORTLY = 0.002
 
 
 class Turns:
@@ -29,6 +30,7 @@ class Turns:
         self._spent = 0
         self._scheduled = False
         self._at_end: list[Step] = []
+        self._shortly: list[Step] = []
 
     def at_end(self, step: Step) -> None:
         """Run ``step`` when the event loop has handled all that has arrived in this turn."""
@@ -38,6 +40,17 @@ class Turns:
 
     def _end(self) -> None:
         steps, self._at_end = self._at_end, []
+        for step in steps:
+            step()
+
+    def shortly(self, step: Step) -> None:
+        """Run ``step`` within a few milliseconds. All such steps share one timer."""
+        if not self._shortly:
+            asyncio.get_running_loop().call_later(_SHORTLY, self._run_shortly)
+        self._shortly.append(step)
+
+    def _run_shortly(self) -> None:
+        steps, self._shortly = self._shortly, []
         for step in steps:
             step()
 

@@ -6,5 +6,5 @@ It is a program, not a library: nothing here is public API.
 2. ``config``: its streams, limits and keys. ``schema``: its tables.
 3. ``listener``: one port for WebSockets and HTTP. ``handshakes``: lets a crowd in step by step.
 4. ``api``: checks a request of the HTTP API. ``calls``: carries it out.
-5. ``dev``: what ``--dev`` adds.
+5. ``garbage``: when it stops for a full garbage collection. ``dev``: what ``--dev`` adds.
 """

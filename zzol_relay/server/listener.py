@@ -158,6 +158,11 @@ class _Http(HttpToolsProtocol):
             return b"%b %b HTTP/%b\r\n%b\r\n%b" % (method, self.url, version, headers, data[upgrade.args[0] :])
         return b""
 
+    def handle_websocket_upgrade(self) -> None:
+        super().handle_websocket_upgrade()
+        # It refers back to this object, so both would stay until a full garbage collection.
+        self.parser = None  # type: ignore[assignment]
+
     def on_message_begin(self) -> None:
         self._incomplete = True
         super().on_message_begin()

@@ -21,10 +21,12 @@ from starlette.routing import BaseRoute, Mount, Route
 
 from zzol_relay.app import Relay
 from zzol_relay.app.trimming import trimming
+from zzol_relay.background.loops import LoopHealth, repeat
 from zzol_relay.core.log import get_logger
 from zzol_relay.hub import Forward, Hub
 from zzol_relay.metrics import Metrics
 from zzol_relay.probes import serve_probes
+from zzol_relay.server import garbage
 from zzol_relay.server.api import Api
 from zzol_relay.server.calls import Calls
 from zzol_relay.server.config import Config, api_keys, backend_of, client_tokens, has_dashboard
@@ -40,8 +42,6 @@ _log = get_logger("zzol_relay.server")
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _STOP_WITHIN = 25.0
 """Up to 10 s for the clients, 3 s for HTTP calls and 8 s for the poller."""
-_FULL_COLLECTION_AFTER = 100
-"""Collections of the middle generation; Python's own number is 10. This is about 800,000 new objects that stay."""
 _SWITCH_INTERVAL = 0.0005
 
 
@@ -76,12 +76,17 @@ async def _serve(settings: Settings, config: Config, dev: bool) -> None:
             routes += page.routes()
         app = api.before(Starlette(routes=routes))
         listener = Listener(app, hub, http_timeout=config.limits.http_timeout, local_pages=dev)
+        collections = garbage.FullCollections(hub)
+        stack.enter_context(collections.instead_of_python())
+        health = LoopHealth("garbage", _log, metrics, pauses=(garbage.INTERVAL, garbage.INTERVAL))
         async with asyncio.TaskGroup() as tasks:
+            collecting = tasks.create_task(repeat(collections.check, garbage.INTERVAL, health))
             tasks.create_task(listener.serve([socket]))
             _log.info("serving", extra={"address": address, "streams": ",".join(config.streams)})
             if dev:
                 print(page.welcome(), flush=True)
             await stopping.wait()
+            collecting.cancel()
             # The API and the poller go on while the clients move to other servers.
             await hub.drain()
             listener.should_exit = True
@@ -160,10 +165,6 @@ def _stop_on_signal() -> asyncio.Event:
 
 def _shorten_pauses() -> None:
     """Keep the garbage collector and the relay's threads from holding up the event loop."""
-    # A full collection looks at every object of every connection, and so stops all clients. Python starts one whenever
-    # their number has grown by a quarter. It finds next to nothing, because connections are freed without it.
-    young, middle, _ = gc.get_threshold()
-    gc.set_threshold(young, middle, _FULL_COLLECTION_AFTER)
     # The garbage collector need not look at the imported modules again and again.
     gc.freeze()
     # The loop gives the interpreter lock away with each system call. A busy thread would then keep it for 5 ms.

@@ -1,0 +1,49 @@
+"""When the server runs a full garbage collection.
+
+A full collection looks at every object of every connection, and stops all clients meanwhile: with 10,000 of them for
+most of a second. Python starts one whenever enough new objects have stayed, as they do when a crowd connects. It finds
+next to nothing, because connections are freed without it. So the server waits for a sign that there is garbage.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import sys
+from collections.abc import Iterator, Sized
+
+__all__ = ["INTERVAL", "FullCollections"]
+
+INTERVAL = 10.0
+"""Seconds between two calls of ``check``."""
+
+_BLOCKS_OF_A_CLIENT = 200
+"""Of Python's memory. This is about what a client in one room needs."""
+_NEVER = 1_000_000_000
+
+
+class FullCollections:
+    """Collects when memory has doubled since the last time, not counting what further ``clients`` need."""
+
+    def __init__(self, clients: Sized) -> None:
+        self._clients = clients
+        self._note_size()
+
+    @contextlib.contextmanager
+    def instead_of_python(self) -> Iterator[None]:
+        young, middle, old = gc.get_threshold()
+        # With another allocator than its own, Python counts no blocks.
+        gc.set_threshold(young, middle, _NEVER if self._blocks else old)
+        try:
+            yield
+        finally:
+            gc.set_threshold(young, middle, old)
+
+    async def check(self) -> None:
+        of_new_clients = _BLOCKS_OF_A_CLIENT * max(0, len(self._clients) - self._count)
+        if sys.getallocatedblocks() > 2 * (self._blocks + of_new_clients):
+            gc.collect()
+            self._note_size()
+
+    def _note_size(self) -> None:
+        self._blocks, self._count = sys.getallocatedblocks(), len(self._clients)
