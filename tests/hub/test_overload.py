@@ -89,7 +89,8 @@ async def test_the_hub_knows_when_its_reader_is_behind(serve, redis_client):
 
 
 async def test_serve_lets_a_crowd_in_over_several_turns_and_refuses_the_rest(serve, monkeypatch):
-    monkeypatch.setattr("zzol_relay.server.handshakes._MAX_WAITING", 20)
+    monkeypatch.setattr("zzol_relay.server.handshakes._MAX_WAITING", 4)
+    monkeypatch.setattr("zzol_relay.server.handshakes._REFUSALS_PER_TURN", 10)
     server, loop = await serve(), asyncio.get_running_loop()
     listener = Listener(None, server.hub, http_timeout=600, local_pages=False)
     with contextlib.ExitStack() as stack:
@@ -100,15 +101,16 @@ async def test_serve_lets_a_crowd_in_over_several_turns_and_refuses_the_rest(ser
         for each in crowd:
             each.sendall(HANDSHAKE)
             each.setblocking(False)
-        counts = [0]
+        counts = [(0, 0)]
         async with asyncio.timeout(30):
-            while counts[-1] < 28:
+            while sum(counts[-1]) < 40:
                 await asyncio.sleep(0)
-                counts.append(len(server.hub))
-        assert max(after - before for before, after in itertools.pairwise(counts)) == 8
+                counts.append((len(server.hub), len(server.refused())))
+        steps = [[after - before for before, after in itertools.pairwise(each)] for each in zip(*counts, strict=True)]
+        assert list(map(max, steps)) == [8, 10]
         statuses = [(await loop.sock_recv(each, 1000))[9:12] for each in crowd]
-        assert Counter(statuses) == {b"101": 28, b"503": 12}
-        assert (server.refused(), server.hub._overload.is_recent) == (["overload"] * 12, True)
+        assert Counter(statuses) == {b"101": 20, b"503": 20}
+        assert (server.refused(), server.hub._overload.is_recent) == (["overload"] * 20, True)
         for each in crowd:
             each.close()
         await until(lambda: not len(server.hub))

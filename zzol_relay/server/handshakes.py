@@ -13,6 +13,8 @@ __all__ = ["PER_TURN", "Handshakes"]
 
 PER_TURN = 8
 _MAX_WAITING = 1000
+_REFUSALS_PER_TURN = 32
+"""More than the listener accepts in a turn, so the queue cannot grow for long."""
 _TEXT = b"the server is overloaded; come back\n"
 _REFUSAL = (
     b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nConnection: close\r\n"
@@ -21,36 +23,42 @@ _REFUSAL = (
 
 
 class Handshakes:
-    """If too many wait, further ones get 503 at once, and ``refused`` is called."""
+    """If too many wait, the newest get 503, and ``refused`` is called for each."""
 
     def __init__(self, refused: Callable[[], None]) -> None:
         self._refused = refused
         self._waiting: deque[tuple[asyncio.Transport, Callable[[], None]]] = deque()
         self._begun = 0
-        """In this turn. Unless it is 0, ``_next_turn`` is scheduled."""
+        """In this turn."""
+        self._scheduled = False
 
     def add(self, transport: asyncio.Transport, begin: Callable[[], None]) -> None:
+        self._schedule()
         if self._begun < PER_TURN and not self._waiting:
-            self._count()
+            self._begun += 1
             begin()
-        elif len(self._waiting) < _MAX_WAITING:
+        else:
             transport.pause_reading()
             self._waiting.append((transport, begin))
-        else:
-            self._refused()
-            transport.write(_REFUSAL)
-            transport.close()
 
-    def _count(self) -> None:
-        if not self._begun:
+    def _schedule(self) -> None:
+        if not self._scheduled:
+            self._scheduled = True
             asyncio.get_running_loop().call_soon(self._next_turn)
-        self._begun += 1
 
     def _next_turn(self) -> None:
-        self._begun = 0
+        self._begun, self._scheduled = 0, False
+        if self._waiting:
+            self._schedule()
+        for _number in range(min(_REFUSALS_PER_TURN, len(self._waiting) - _MAX_WAITING)):
+            transport, _ = self._waiting.pop()
+            self._refused()
+            if not transport.is_closing():
+                transport.write(_REFUSAL)
+                transport.close()
         while self._waiting and self._begun < PER_TURN:
             transport, begin = self._waiting.popleft()
             if not transport.is_closing():
-                self._count()
+                self._begun += 1
                 transport.resume_reading()
                 begin()

@@ -38,6 +38,7 @@ _log = get_logger("zzol_relay.server")
 
 SOCKET_PATH = "/connection/websocket"
 
+_HANDSHAKE = f"GET {SOCKET_PATH}".encode()
 _LOCAL_ORIGIN = re.compile(r"https?://(localhost|127\.0\.0\.1|\[::1\])(:\d+)?")
 _BLANK_LINE = re.compile(rb"\n\r?\n")
 _LOG_INTERVAL = 10.0
@@ -90,6 +91,7 @@ class _Http(HttpToolsProtocol):
     def __init__(self, timeout: float, handshakes: Handshakes, **options: Any) -> None:
         super().__init__(**options)
         self._handshakes = handshakes
+        self._is_new, self._has_turn = True, False
         self._timeout = timeout
         self._deadline: asyncio.TimerHandle | None = None
         self._incomplete = True
@@ -106,6 +108,20 @@ class _Http(HttpToolsProtocol):
         self._watch(True)
 
     def data_received(self, data: bytes) -> None:
+        is_first, self._is_new = self._is_new, False
+        if is_first and data.startswith(_HANDSHAKE):
+            # Parsing waits too: thousands of handshakes can arrive in one turn.
+            self._watch(False)
+            self._handshakes.add(self.transport, functools.partial(self._take_in_turn, data))
+        else:
+            self._take(data)
+
+    def _take_in_turn(self, data: bytes) -> None:
+        self._has_turn = True
+        self._take(data)
+        self._has_turn = False
+
+    def _take(self, data: bytes) -> None:
         if self._refusal:
             return
         self._unset_keepalive_if_required()
@@ -147,7 +163,10 @@ class _Http(HttpToolsProtocol):
         except httptools.HttpParserUpgrade as upgrade:
             if self._should_upgrade():
                 self._incomplete = False
-                self._handshakes.add(self.transport, self.handle_websocket_upgrade)
+                if self._has_turn:
+                    self.handle_websocket_upgrade()
+                else:
+                    self._handshakes.add(self.transport, self.handle_websocket_upgrade)
                 return b""
             method, version = self.parser.get_method(), self.parser.get_http_version().encode()
             if method == b"CONNECT":
