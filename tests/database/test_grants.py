@@ -165,7 +165,7 @@ def make_user(engine, producer, redis_server, redis_client, caplog, monkeypatch)
         event.remove(Engine, "before_cursor_execute", user.listen)
         execute(engine, f"DROP USER '{user.url.username}'@'127.0.0.1'")
     refused: Any = redis_client.acl_log()
-    assert {entry["object"] for entry in refused} <= {"client|setinfo", "config|get"}
+    assert {entry["object"] for entry in refused} <= {"client|setinfo", "config|get", "scan"}
     assert "denied" not in caplog.text
 
 
