@@ -6,7 +6,7 @@ import dataclasses
 import functools
 import sys
 import uuid
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -67,8 +67,8 @@ def alias_of(using: str | None, stream: str | None = None) -> str:
 
 @functools.cache
 def _configs(testing: bool) -> dict[str, Config]:
-    given = getattr(django_settings, SETTING, None)
-    parts = given if isinstance(given, list | tuple) else [given]
+    given: Any = getattr(django_settings, SETTING, None)
+    parts: Sequence[Any] = given if isinstance(given, list | tuple) else [given]
     if not parts or not all(isinstance(part, Mapping) for part in parts):
         raise ConfigurationError(f'add a dict to your settings, such as {SETTING} = {{"streams": ["room"]}}')
     found: dict[str, Config] = {}
