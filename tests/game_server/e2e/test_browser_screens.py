@@ -156,7 +156,7 @@ class Stage:
 
     async def show(self, play: Play | None, me: str = "") -> None:
         """Open the page as the player ``me`` in this room, or at home without one."""
-        seat = msgspec.json.encode({"token": me, "code": "ABCD"}).decode()
+        seat = msgspec.json.encode({"token": me, "code": "ABCD", "player": me}).decode()
         await self.page.evaluate(
             """seat => {
                 sessionStorage.clear();
