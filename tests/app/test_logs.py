@@ -1,7 +1,6 @@
 """Logs, errors and telemetry never show payloads or passwords, whatever fails."""
 
 import ast
-import asyncio
 import logging
 import traceback
 import uuid
@@ -16,9 +15,10 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 import zzol_relay
-from tests.support.databases import create_user
+from tests.support.databases import ON_ONE_DATABASE, create_user
 from tests.support.facts import circuit_closed, circuit_opened, failure_of
 from tests.support.outbox import KEY, STREAMS, execute, when
+from tests.support.waiting import until
 from zzol_relay import (
     BrokerError,
     ConfigurationError,
@@ -105,6 +105,7 @@ def commit(relay: Relay, engine: Engine, event: Event) -> Event:
         return relay.record(session, event)
 
 
+@ON_ONE_DATABASE
 @pytest.mark.usefixtures("relay_tables")
 def test_errors_of_redis(secret_engine, make_relay, own_redis, facts, caplog):
     def broken(fact: Any) -> None:
@@ -154,6 +155,7 @@ def test_errors_of_redis(secret_engine, make_relay, own_redis, facts, caplog):
     client.close()
 
 
+@ON_ONE_DATABASE
 @pytest.mark.usefixtures("relay_tables")
 async def test_errors_of_publish_and_subscribe(secret_engine, make_relay, own_redis, caplog):
     client = lock(own_redis)
@@ -170,14 +172,19 @@ async def test_errors_of_publish_and_subscribe(secret_engine, make_relay, own_re
     async with relay, relay.subscribe("room", listener):
         await relay.publish(secret())
         client.execute_command("ACL", "SETUSER", "default", "-xadd")
+        relay.publish_soon(secret())
+        await until(lambda: "were not acknowledged" in caplog.text)
         await fail()
         client.execute_command("ACL", "SETUSER", "default", "+@all")
         client.set(KEY, PAYLOAD)
         await fail()
         own_redis.kill()
         await fail()
-        relay.publish_soon(secret())
-        await asyncio.sleep(0.1)
+        # It raises while the circuit is open. Otherwise it logs the failure.
+        try:
+            relay.publish_soon(secret())
+        except BrokerError as error:
+            check(text_of(error))
     shown = logged(caplog)
     assert "were not acknowledged" in shown
     check(shown)
