@@ -48,7 +48,7 @@ has_redis() {
     return 1
 }
 
-has_chromium() { has chromium || has chromium-browser || has google-chrome; }
+has_chromium() { has chromium-headless-shell || has chromium || has chromium-browser || has google-chrome; }
 
 has_mysql() {
     has mysqld && mysqld --no-defaults --version 2>/dev/null | grep -v MariaDB | grep -qE 'Ver ([89]|[1-9][0-9])\.'
@@ -137,8 +137,8 @@ need_mysqlclient() {
 }
 
 need_chromium() {
-    has_chromium || install chromium || true
-    has_chromium || lacks "Chromium (Debian: chromium)"
+    has_chromium || install chromium-headless-shell || install chromium || true
+    has_chromium || lacks "Chromium (Debian: chromium-headless-shell)"
 }
 
 has_java() { has javac && [ -e /usr/share/java/mariadb-java-client.jar ]; }

@@ -9,6 +9,7 @@ import pytest
 _ARGUMENTS = [
     "--no-sandbox",
     "--no-proxy-server",
+    "--disable-gpu",
     # Do not contact other hosts.
     "--disable-background-networking",
     "--disable-component-update",
@@ -19,10 +20,11 @@ _ARGUMENTS = [
 
 def launch_options() -> dict[str, Any]:
     """Options for Playwright's ``chromium.launch``. Without a Chromium the test is skipped; in CI it fails."""
-    for name in ("chromium", "chromium-browser", "google-chrome"):
+    # The headless shell is the same engine without the windows of a browser, and needs much less CPU.
+    for name in ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome"):
         if path := shutil.which(name):
             return {"executable_path": path, "args": _ARGUMENTS}
-    reason = "no Chromium on PATH (apt-get install chromium)"
+    reason = "no Chromium on PATH (apt-get install chromium-headless-shell)"
     if os.environ.get("CI") == "true":
         pytest.fail(reason, pytrace=False)
     pytest.skip(reason)
