@@ -6,7 +6,6 @@ may always be missing.
 
 # ruff: noqa: E402
 
-import functools
 import gc
 import os
 import sys
@@ -29,7 +28,7 @@ if _ROOT not in sys.path:
 
 from loadtest.harness.mysql9 import DEFAULT_ROOT
 from loadtest.harness.proxy import TcpProxy
-from tests.support import selection
+from tests.support import caches, selection
 from tests.support.consumers import FAST as FAST_CONSUMERS
 from tests.support.consumers import ORDERS, effects, start_consumer  # noqa: F401 - fixtures
 from tests.support.dashboard import PASSWORD, READONLY, TOKEN, Visitor, served
@@ -37,7 +36,7 @@ from tests.support.databases import TABLES, Databases
 from tests.support.direct import publisher  # noqa: F401 - a fixture
 from tests.support.facts import Facts
 from tests.support.outbox import STREAMS
-from tests.support.processes import Child
+from tests.support.processes import STARTUP, Child
 from tests.support.redis_kinds import make_redis
 from tests.support.subscriptions import heard, subscription  # noqa: F401 - fixtures
 from tests.support.tls import Authority
@@ -45,7 +44,6 @@ from zzol_relay import Relay, Settings, Stream
 from zzol_relay.background import jobs as scheduler
 from zzol_relay.core.errors import EmbeddedServiceError
 from zzol_relay.database.outbox.poller.claims import ClaimStore
-from zzol_relay.database.servers import connection
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.tables import Tables
 from zzol_relay.embedded import DatabaseServer, RedisServer
@@ -69,8 +67,9 @@ FAST: dict[str, Any] = {
 # Not settings, but also too long for tests.
 poller.SHARD_RETRY = 0.2
 scheduler._RETRY_DELAY_MAX = 2.0
-# Tests make thousands of relays. The definitions of the tables never change, and are most of the work of making one.
-connection.Tables = functools.cache(Tables)
+caches.install()
+# As in the programs of the tests: see tests/support/startup.
+gc.set_threshold(20_000)
 
 # Property tests give the same result on every run, however slow the machine is.
 hypothesis.settings.register_profile(
@@ -84,6 +83,7 @@ def pytest_configure(config: pytest.Config) -> None:
     # The developer's own settings must not change the tests.
     for name in [name for name in os.environ if name.startswith(ENV_PREFIX)]:
         del os.environ[name]
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), STARTUP)))
     config.addinivalue_line("markers", "slow: takes seconds, or starts programs or a browser")
     config.addinivalue_line("markers", "variant: repeats a test on another database server, driver or Redis")
     config.addinivalue_line("markers", "third_server: runs on MariaDB 11.8 too")
@@ -170,7 +170,7 @@ def engine_driver(request: pytest.FixtureRequest) -> str:
 @pytest.fixture
 def engine(database_url: str, engine_driver: str, _relays: ExitStack) -> Iterator[Engine]:
     """An engine on the test's database, like that of an application."""
-    engine = create_engine(database_url.replace("pymysql", engine_driver, 1), pool_pre_ping=True)
+    engine = caches.create_engine(database_url.replace("pymysql", engine_driver, 1), pool_pre_ping=True)
     yield engine
     _relays.close()
     engine.dispose()
@@ -192,7 +192,7 @@ def sqlite_url(tmp_path: Path) -> str:
 @pytest.fixture
 def sqlite_engine(sqlite_url: str, _relays: ExitStack) -> Iterator[Engine]:
     """An engine on a SQLite file, with the relay's tables."""
-    engine = create_engine(sqlite_url, poolclass=NullPool)
+    engine = caches.create_engine(sqlite_url, poolclass=NullPool)
     TABLES.metadata.create_all(engine)
     yield engine
     _relays.close()

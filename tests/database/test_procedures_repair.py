@@ -14,7 +14,7 @@ from tests.support.databases import ON_MARIADB_11_TOO, ON_ONE_DATABASE
 from tests.support.grants import create_user
 from tests.support.outbox import STREAMS, column, execute
 from tests.support.procedures import call, commit_one, connect, run
-from tests.support.processes import ROOT
+from tests.support.releases import check_out
 from zzol_relay import SchemaError, Settings, migrate, sql_api
 
 pytestmark = [ON_MARIADB_11_TOO, pytest.mark.usefixtures("relay_tables")]
@@ -38,10 +38,8 @@ def check(url: URL, **settings: Any) -> Any:
 @pytest.fixture(scope="module")
 def install_old(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Callable[..., None]:
     commit, folder = getattr(request, "param", WITH_VERSION_2), tmp_path_factory.mktemp("release")
-    archive = subprocess.run(["git", "archive", commit, "zzol_relay"], cwd=ROOT, capture_output=True)
-    if archive.returncode:
+    if not check_out(commit, folder):
         pytest.skip(f"this clone lacks the commit {commit}")
-    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=folder, check=True)
 
     def install(url: URL, **env: str) -> None:
         program = (

@@ -1,6 +1,5 @@
 """The tables of the pages say what the code does, and the website can be built."""
 
-import os
 import re
 import subprocess
 import sys
@@ -84,7 +83,7 @@ def test_the_website_builds_without_warnings(tmp_path):
     pytest.importorskip("sphinx", reason="the extra 'docs' is not installed")
     build = [sys.executable, "-m", "sphinx", "--fail-on-warning", "--quiet", "-d", str(tmp_path / "cache"), "docs"]
     done = subprocess.run(
-        [*build, str(tmp_path / "site")], cwd=ROOT, env={**os.environ, "PYTHONPATH": str(ROOT)},
+        [*build, str(tmp_path / "site")], cwd=ROOT,
         capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr

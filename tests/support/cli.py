@@ -15,7 +15,7 @@ from unittest import mock
 import orjson
 import typer.main
 
-from tests.support.processes import ROOT
+from tests.support.processes import ROOT, python_path
 from zzol_relay.cli import main
 
 WORKER = """
@@ -90,7 +90,7 @@ def run_cli_process(*arguments: str, **env: str) -> Answer:
         timeout=100,
         check=False,
         cwd=ROOT,
-        env={**os.environ, "PYTHONPATH": str(ROOT), **env},
+        env={**os.environ, "PYTHONPATH": python_path(), **env},
     )
     return Answer(done.returncode, done.stdout, done.stderr)
 
@@ -98,7 +98,7 @@ def run_cli_process(*arguments: str, **env: str) -> Answer:
 def run_on_a_terminal(*arguments: str, answer: str, **env: str) -> tuple[int, str]:
     """Run the program on a terminal with 200 columns, and type ``answer``; returns its exit code and output."""
     master, slave = pty.openpty()
-    terminal = {"TERM": "xterm", "COLUMNS": "200", "PYTHONPATH": str(ROOT)}
+    terminal = {"TERM": "xterm", "COLUMNS": "200", "PYTHONPATH": python_path()}
     try:
         process = subprocess.Popen(
             [sys.executable, "-m", "zzol_relay.cli", *arguments],

@@ -35,6 +35,11 @@ TABLES = Tables("zzol_", None)
 """The relay's tables."""
 
 _MANY = 1000
+# The tests kill servers, but never the machine, so the data need not reach the disk. Threads that wait do not spin.
+_OPTIONS = (
+    "innodb-flush-method=nosync", "innodb-use-native-aio=OFF", "innodb-spin-wait-delay=0", "performance-schema=OFF",
+    "loose-debug-no-sync", "loose-innodb-log-writer-threads=OFF",
+)  # fmt: skip
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -92,16 +97,16 @@ class Databases:
 
     def _make(self, kind: str) -> DatabaseServer:
         if kind == "mariadb":
-            return DatabaseServer(kind="mariadb")
+            return DatabaseServer(kind="mariadb", options=_OPTIONS)
         if kind == "maria11":
-            return ChrootMariaDB(MARIADB_ROOT)
+            return ChrootMariaDB(MARIADB_ROOT, options=_OPTIONS)
         try:
-            return DatabaseServer(kind="mysql")
+            return DatabaseServer(kind="mysql", options=_OPTIONS)
         except EmbeddedServiceError as error:
             reason = why_not(self._mysql_root)
             if reason is not None:
                 raise EmbeddedServiceError(f"{error}; {reason}") from None
-            return ChrootMySQL(self._mysql_root)
+            return ChrootMySQL(self._mysql_root, options=_OPTIONS)
 
     def _ready(self, server: DatabaseServer) -> str:
         shared = self._shared.pop(server, None)

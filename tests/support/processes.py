@@ -3,6 +3,7 @@
 The program prints what it has done, such as ``print("committed", id, flush=True)``, and the test waits for that line.
 """
 
+import os
 import sys
 import textwrap
 from collections.abc import Mapping
@@ -10,7 +11,15 @@ from pathlib import Path
 
 from loadtest.harness.program import ROOT, RunningProgram
 
-__all__ = ["ROOT", "Child"]
+__all__ = ["ROOT", "STARTUP", "Child", "python_path"]
+
+STARTUP = str(Path(__file__).with_name("startup"))
+
+
+def python_path(given: str = "") -> str:
+    """The ``PYTHONPATH`` of a program: the given folders, or else this checkout, and ``startup``."""
+    folders = [folder for folder in given.split(os.pathsep) if folder not in ("", STARTUP)]
+    return os.pathsep.join([*(folders or [str(ROOT)]), STARTUP])
 
 
 class Child(RunningProgram):
@@ -22,7 +31,7 @@ class Child(RunningProgram):
     def __init__(self, script: str | Path, *arguments: str, env: Mapping[str, str]) -> None:
         program = [str(script)] if isinstance(script, Path) else ["-c", textwrap.dedent(script)]
         argv = [sys.executable, "-u", "-X", "faulthandler", *program, *arguments]
-        super().__init__(argv, {"PYTHONPATH": str(ROOT), **env})
+        super().__init__(argv, {**env, "PYTHONPATH": python_path(env.get("PYTHONPATH", ""))})
 
     def output(self, timeout: float = 30.0) -> list[str]:
         """Wait for its end; returns its lines. Fails the test unless the exit code is 0."""

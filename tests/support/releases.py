@@ -11,15 +11,22 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 LISTS = ROOT / "tests" / "released"
+COMPILED = ROOT / "build" / "releases"
 COMMITS = sorted(path.stem for path in LISTS.glob("*.txt"))
 
 
 def check_out(commit: str, directory: Path) -> bool:
     """Put the code of a commit into ``directory``. Returns False if this clone does not have the commit."""
     archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
-    if archive.returncode == 0:
-        subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
-    return archive.returncode == 0
+    if archive.returncode != 0:
+        return False
+    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+    # The files have the time of their commit, so what Python has compiled for one copy is valid for all.
+    for package in {path.parent for path in directory.glob("zzol_relay/**/*.py")}:
+        compiled = COMPILED / commit / package.relative_to(directory) / "__pycache__"
+        compiled.mkdir(parents=True, exist_ok=True)
+        (package / "__pycache__").symlink_to(compiled)
+    return True
 
 
 def add_list(revision: str) -> Path:

@@ -23,7 +23,7 @@ KEYS = {"ZZOL_API_KEY": API_KEY, "ZZOL_TOKEN_KEY": TOKEN_KEY}
 _PROGRAM = """
     import os, sys
     os.dup2(1, 2)
-    sys.path.insert(0, os.environ["PYTHONPATH"])
+    sys.path.insert(0, os.environ["PYTHONPATH"].split(os.pathsep)[0])
     from zzol_relay.cli import main
     main()
 """
