@@ -143,6 +143,7 @@ def test_a_handler_that_always_rolls_back_is_told_so(engine, start_consumer, red
     assert "rolled back while the handler ran" in column(engine, "SELECT last_error FROM zzol_inbox_dead_letter")[0]
 
 
+@ON_ONE_DATABASE
 @pytest.mark.parametrize("error", [ValueError, RejectedError])
 def test_only_the_event_that_failed_runs_again(error, engine, handle_all, effects):
     def fail(session):

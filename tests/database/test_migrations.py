@@ -96,13 +96,20 @@ def run_statements(engine: Engine, sql: str) -> None:
                 connection.exec_driver_sql("\n".join(lines))
 
 
-def test_several_processes_may_migrate_at_once(database_url, engine, sqlite_url):
-    with ThreadPoolExecutor(4) as pool:
-        for url in (database_url, sqlite_url):
-            answers = list(pool.map(lambda _, url=url: run_cli_process("migrate", ZZOL_DATABASE_URL=url), range(2)))
-            assert [answer.err for answer in answers] == ["", ""]
-            assert sorted(answer.out for answer in answers) == [f"applied {', '.join(REVISIONS)}\n", "nothing to do\n"]
+def migrate_twice_at_once(url: str) -> None:
+    with ThreadPoolExecutor(2) as pool:
+        answers = list(pool.map(lambda _: run_cli_process("migrate", ZZOL_DATABASE_URL=url), range(2)))
+    assert [answer.err for answer in answers] == ["", ""]
+    assert sorted(answer.out for answer in answers) == [f"applied {', '.join(REVISIONS)}\n", "nothing to do\n"]
+
+
+def test_several_processes_may_migrate_at_once(database_url, engine):
+    migrate_twice_at_once(database_url)
     assert differences(engine, "zzol_") == []
+
+
+def test_several_processes_may_migrate_sqlite_at_once(sqlite_url):
+    migrate_twice_at_once(sqlite_url)
 
 
 @pytest.mark.parametrize("made", range(1, 5))

@@ -15,7 +15,7 @@ import pytest
 from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
-from tests.support.databases import TABLES
+from tests.support.databases import ON_ONE_DATABASE, TABLES
 from tests.support.outbox import KEY, column, execute, record
 from zzol_relay import DeadLetterFilter, Relay, Settings
 from zzol_relay.database.outbox.cleanup import CleanupStore
@@ -234,6 +234,7 @@ def test_pages_of_the_dashboard(tools, monkeypatch):
     check(tools, {"history": (4200, lambda: tools.events.history(letter.event_id, seconds=0.0))})
 
 
+@ON_ONE_DATABASE
 def test_pages_lead_to_the_end_of_the_list(tools):
     """Each dead letter is on one page, and a filter that matches nothing ends, too."""
     for store, total in ((tools.dead_letters.store, DEAD), (tools.consumer_dead_letters.store, CONSUMERS)):

@@ -8,6 +8,7 @@ import pytest
 import redis
 from sqlalchemy import Engine
 
+from tests.support.databases import ON_ONE_DATABASE
 from tests.support.older import Older, older_redis
 from tests.support.outbox import KEY, STREAMS, execute, record
 from tests.support.streams import Entry, entries, outbox_rows, statuses
@@ -103,6 +104,7 @@ def test_a_redis_with_an_older_dump_gets_the_missing_events(shaky):
     shaky.check(restored=18)
 
 
+@ON_ONE_DATABASE
 def test_a_worker_that_starts_after_the_loss_notices_it(shaky, engine, make_relay, facts):
     """The newest entry ids in the outbox are not in Redis any more."""
     shaky.more(1)
@@ -119,6 +121,7 @@ def test_a_worker_that_starts_after_the_loss_notices_it(shaky, engine, make_rela
     shaky.check(restored=6)
 
 
+@ON_ONE_DATABASE
 def test_republishing_does_not_hide_an_unnoticed_loss(shaky, engine, make_relay):
     """The entries sent again make the stream look complete."""
     shaky.more(1)
@@ -167,6 +170,7 @@ def test_an_interrupted_run_can_be_repeated_without_duplicates(relay, engine, re
     assert [entry.sequence for entry in entries(redis_client)] == list(range(1, 13))
 
 
+@ON_ONE_DATABASE
 def test_without_redis_it_raises_and_changes_nothing(relay, engine, redis_server):
     publish(relay, engine)
     before = outbox_rows(engine)
@@ -210,6 +214,7 @@ def test_time_and_stream_select_the_events(relay, engine, redis_client):
         relay.republish(datetime(2026, 1, 1))
 
 
+@ON_ONE_DATABASE
 def test_trimmed_entries_do_not_count_as_lost(engine, make_relay, redis_client, facts):
     """Redis removes old entries of a stream on purpose."""
     relay = make_relay(engine, [Stream(name="room", retention=60)], mode="polling", start=False)
@@ -228,6 +233,7 @@ def test_trimmed_entries_do_not_count_as_lost(engine, make_relay, redis_client, 
     assert [entry.sequence for entry in entries(redis_client)] == [5, 1, 2, 3, 4]
 
 
+@ON_ONE_DATABASE
 def test_an_entry_id_that_belongs_to_another_event_counts_as_missing(relay, engine, redis_client):
     """If its clock goes back, Redis can assign the same id again."""
     publish(relay, engine)
@@ -295,6 +301,7 @@ def test_a_missing_entry_between_others_is_a_loss(relay, engine, make_relay, red
     assert republish(relay).restored == 1
 
 
+@ON_ONE_DATABASE
 def test_trimming_the_oldest_entries_is_not_a_loss(relay, engine, make_relay, redis_client, facts):
     publish(relay, engine, 3)
     redis_client.xadd(KEY, {"id": "direct", "type": "t", "data": "1"})

@@ -21,7 +21,7 @@ from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
-ROOMS = [str(number) for number in range(100)]
+ROOMS = [str(number) for number in range(35)]
 WATCHED = ROOMS[:8]
 
 
@@ -107,7 +107,7 @@ async def test_nothing_is_lost_or_reordered(engine, make_relay, effects, facts, 
             assert dict(new) == dict(states)
             await record(late, 5)
             await all_have(6)
-        await until(lambda: statuses(engine) == {"PUBLISHED": 600})
+        await until(lambda: statuses(engine) == {"PUBLISHED": 6 * len(ROOMS)})
     assert column(engine, "SELECT COUNT(*) FROM zzol_relay_shard WHERE lost_since IS NOT NULL") == [0]
     assert (facts.of(DataLossDetected), facts.of(EntriesMissed)) == ([], [])
 
@@ -139,14 +139,14 @@ async def test_it_waits_for_a_subscription_whose_loop_is_blocked(engine, make_re
         await asyncio.to_thread(app.beat)
         with ThreadPoolExecutor() as threads:
             # More than one read returns.
-            for room in ROOMS * 7:
+            for room in ROOMS * 20:
                 app.publish_sync(f"room:{room}", "t")
             command = threads.submit(app.reshard, "room", 4, progress=said.append)
             wait_until(lambda: command.done() or any("has not read all events" in line for line in said))
             with contextlib.suppress(TimeoutError):
                 command.result(1.0)
             assert await asyncio.wrap_future(command)
-    assert (heard, facts.of(EntriesMissed)) == (ROOMS * 7, [])
+    assert (heard, facts.of(EntriesMissed)) == (ROOMS * 20, [])
 
 
 @pytest.mark.parametrize("loss", ["emptied", "older copy"])

@@ -96,6 +96,7 @@ def test_a_discard_holds_against_a_handler_that_is_running(engine, start_consume
     assert effects.of("A") == [2]
 
 
+@ON_ONE_DATABASE
 def test_no_stored_error_has_the_payload(engine, start_consumer, effects):
     def handle(session: Session, event: InboundEvent) -> None:
         if event.replayed:

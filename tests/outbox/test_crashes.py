@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from sqlalchemy import Engine
 
+from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import let_time_pass, record
 from tests.support.processes import Child
 from tests.support.streams import check_order, entries, entries_in_order, outbox_rows, statuses, values
@@ -49,6 +50,7 @@ def all_published(engine: Engine, count: int) -> Callable[[], bool]:
     return lambda: statuses(engine) == {"PUBLISHED": count}
 
 
+@ON_ONE_DATABASE
 def test_killed_before_the_commit_nothing_is_left(reach, engine, survivor, redis_client, facts):
     reach("produce", "before_commit").kill()
     survivor.start()
@@ -57,6 +59,7 @@ def test_killed_before_the_commit_nothing_is_left(reach, engine, survivor, redis
     assert entries(redis_client) == []
 
 
+@ON_ONE_DATABASE
 def test_killed_before_publishing_the_poller_publishes(reach, engine, survivor, redis_client, facts):
     reach("produce", "after_commit").kill()
     assert statuses(engine) == {"PENDING": 2}
@@ -67,6 +70,7 @@ def test_killed_before_publishing_the_poller_publishes(reach, engine, survivor, 
     assert {row.retry_count for row in outbox_rows(engine)} == {0}
 
 
+@ON_ONE_DATABASE
 def test_killed_after_publishing_the_events_are_not_added_again(reach, engine, survivor, redis_client, facts):
     reach("produce", "after_xadd").kill()
     assert statuses(engine) == {"PENDING": 2}

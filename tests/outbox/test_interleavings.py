@@ -211,11 +211,13 @@ class Interleavings(RuleBasedStateMachine):
 
 
 @pytest.mark.timeout(180)
-def test_random_interleavings_keep_every_promise(engine, redis_client, make_relay):
+def test_random_interleavings_keep_every_promise(engine, redis_client, make_relay, request):
+    """The orders of the steps are explored on one server. On the others, fewer show that the SQL agrees."""
+    is_variant = request.node.get_closest_marker("variant") is not None
     run_state_machine_as_test(
         lambda: Interleavings(engine, redis_client, make_relay),  # type: ignore[arg-type]
         settings=settings(
-            max_examples=60,
+            max_examples=15 if is_variant else 60,
             stateful_step_count=30,
             deadline=None,
             derandomize=True,

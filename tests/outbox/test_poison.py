@@ -6,6 +6,7 @@ import pytest
 import redis
 from sqlalchemy import Engine
 
+from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import KEY, before_sending, execute, let_time_pass, record
 from tests.support.streams import check_order, entries, entries_in_order, outbox_rows, statuses
 from zzol_relay import Event, Relay
@@ -24,6 +25,7 @@ def recover(worker: Relay, engine: Engine) -> int:
     return worker.recover()
 
 
+@ON_ONE_DATABASE
 def test_an_event_that_crashes_its_poller_becomes_a_dead_letter_alone(producer, worker, engine, facts):
     for code in "ABCDE":
         record(producer, engine, code, 40)
@@ -65,6 +67,7 @@ def poison(redis_client: redis.Redis, event: Event) -> None:
     redis_client.lpush(f"{KEY}:seen:{event.event_id}", "of the wrong type")
 
 
+@ON_ONE_DATABASE
 def test_a_refused_event_becomes_a_dead_letter_while_the_others_go_on(producer, worker, engine, redis_client, facts):
     """After ten attempts. Its channel goes on without it."""
     events = record(producer, engine, "A", 3)

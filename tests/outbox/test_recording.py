@@ -10,7 +10,7 @@ from sqlalchemy import Engine, String, event, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
-from tests.support.databases import ON_MYSQLDB_TOO
+from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.outbox import KEY, column, execute, room_event
 from tests.support.streams import check_order, entries, outbox_rows, statuses
 from zzol_relay import (
@@ -184,6 +184,7 @@ BAD: list[tuple[type[Exception], Event]] = [
 ]
 
 
+@ON_ONE_DATABASE
 @pytest.mark.parametrize(("error", "bad"), BAD)
 def test_a_refused_event_writes_nothing_and_the_session_goes_on(relay, engine, redis_client, error, bad, session):
     relay.record(session, room_event(sequence=5, data=1))

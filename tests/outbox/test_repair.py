@@ -83,6 +83,7 @@ def without_info():
         yield
 
 
+@ON_ONE_DATABASE
 def test_an_event_of_a_process_that_has_ended_comes_back_ahead_of_later_ones(engine, make_relay):
     with older_redis() as older, older.client() as client:
         b = make_relay(engine, redis_url=older.server.url)

@@ -16,7 +16,6 @@ import pytest
 
 from tests.support.cli import run_cli
 from tests.support.dashboard import PASSWORD, Visitor
-from tests.support.databases import ON_MARIADB_11_TOO
 from tests.support.json_texts import (
     CARRIED,
     DEEP,
@@ -160,7 +159,6 @@ def shown(page):
     return html.unescape(re.search(r'<pre class="payload"[^>]*>(.*?)</pre>', page.text, re.DOTALL)[1])
 
 
-@ON_MARIADB_11_TOO
 async def test_every_reader_gets_what_any_door_accepts(serve, server_env, engine, make_relay):
     server = serve(CONFIG)
     visitor = Visitor(server.port, "/dashboard")

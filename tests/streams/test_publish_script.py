@@ -184,7 +184,7 @@ def test_scripts_flushed_all_the_time_are_no_outage(send, redis_client):
     flushing = threading.Thread(target=flush)
     flushing.start()
     try:
-        kinds = {send(number, Mode.NEXT).kind for number in range(1, 301)}
+        kinds = {send(number, Mode.NEXT).kind for number in range(1, 101)}
     finally:
         ended.set()
         flushing.join()

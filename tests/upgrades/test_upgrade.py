@@ -17,6 +17,8 @@ from zzol_relay import DeadLetterFilter, Stream, sql_api
 from zzol_relay.migrations import pending_revisions
 
 STREAMS = [Stream(name="order", groups=True), Stream(name="mail"), Stream(name="room", shards=2)]
+OLDEST = "05d6208"
+"""The upgrade from this release runs all the SQL that the others run, so it is the one that MySQL repeats."""
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -66,6 +68,9 @@ def versions(released, engine, redis_server, run_child):
     return old, new
 
 
+@pytest.mark.parametrize(
+    ("_database_kind", "released"), [*(("mariadb", commit) for commit in COMMITS), ("mysql", OLDEST)], indirect=True
+)
 def test_everything_is_read_and_finished_beside_the_release(versions, engine, make_relay, redis_client):
     old, new = versions
     stored = old("report")

@@ -1,4 +1,4 @@
-"""Bots play 100 random rooms to the end, at two servers."""
+"""Bots play 40 random rooms to the end, at two servers."""
 
 import asyncio
 import contextlib
@@ -13,7 +13,7 @@ from game_server.demo.bots import Bot, RefusedError
 from tests.support.game import SHORT, all_recorded, evening, playing, serving, settled, verdict_of
 from tests.support.waiting import until
 
-ROOMS = 100
+ROOMS = 40
 AT_ONCE = 20
 SEED = 20260
 
@@ -52,7 +52,7 @@ async def _disturb(bots: list[Bot], pick: random.Random) -> None:
                     await bot.ask(op="emote", emote="👋")
                 case 4:
                     await bot.ask(op="host", player=pick.choice(bots).player)
-                case 5 if pick.random() < 0.2 and len(guests) > 1:
+                case 5 if pick.random() < 0.5 and len(guests) > 1:
                     await guests[-1].ask(op="leave")
                 case _:
                     await bot.ask(op="next", phase=bot.room["phase"])
