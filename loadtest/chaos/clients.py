@@ -148,7 +148,8 @@ async def _run_client(number: int, log: ActionLog, engine: Engine, rng: random.R
 
 async def _run_attach_client(log: ActionLog, has_snapshots: bool, rng: random.Random, calm: Path) -> None:
     """Runs until it is cancelled. While the chaos lasts, it goes offline after some of its events."""
-    write, position = _Listener(log, "attach-client", "room:R0")._write, {}
+    write = _Listener(log, "attach-client", "room:R0")._write
+    position: dict[str, Any] = {}
     while True:
         with contextlib.suppress(OSError, WebSocketException):
             async with connect(f"ws://{HOST}:{os.environ['CHAOS_PORT']}/attach", proxy=None, close_timeout=1) as socket:

@@ -147,7 +147,9 @@ def add_fields(owner: Any, adapter: str) -> None:
         load(adapter)(today, self, **{name: value for name, value in given.items() if value is not _MISSING})
 
     names: dict[str, Any] = {"otherwise": otherwise, "MISSING": _MISSING, "__name__": __name__}
-    positional, keywords, unusual = [], [], ["others"]
+    positional: list[str] = []
+    keywords: list[str] = []
+    unusual = ["others"]
     for field in fields:
         required = field.default is dataclasses.MISSING
         names[f"default_{field.name}"] = _MISSING if required else field.default
