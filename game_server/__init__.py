@@ -17,5 +17,5 @@ Around them:
 - ``web.py`` and ``static/``: the page.
 - ``__main__.py``: the command line. ``workers.py``: several processes on one port. ``runtime.py``: speed.
   ``monitoring.py``: probes and metrics.
-- ``demo/``: what ``make demo`` runs.
+- ``demo/``: what ``make demo`` runs. ``upgrade/``: takes over what version 1 has left.
 """

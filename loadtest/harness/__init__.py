@@ -1,7 +1,7 @@
 """What several commands share. The tests use it too.
 
 - Servers: ``servers.py`` starts a database and a Redis. ``cluster.py``, ``sentinel.py`` and ``mysql9.py`` start other
-  kinds, and ``prepare.sh`` installs them.
+  kinds, and ``prepare.sh`` installs them. ``django_setup.py`` and ``django_pymysql/`` put Django on them.
 - Processes: ``program.py`` runs a command line. ``hub_processes.py`` has a hub and cheap clients for it.
 - Faults: ``faults.py`` adds kinds to those of the package, and ``proxy.py`` breaks connections.
 - Results: ``waiting.py`` and ``outbox.py`` wait for the end, and ``measuring.py`` compares variants.

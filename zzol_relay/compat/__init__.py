@@ -2,4 +2,10 @@
 
 The rest of the package reaches this one only through ``zzol_relay.old_names`` and in lines with the comment
 ``# compat``, and only when an old spelling is used. ``deprecation`` has the warning that each of them gives.
+
+1. Events: ``channels``, ``events``, ``tails``, ``telemetry`` and ``fake_broker``.
+2. The tools of operators: ``filters``, ``dead_letters`` and ``finding``.
+3. Settings and the command line: ``settings``, ``settings_table``, ``commands`` and ``json_keys``.
+4. Monitoring: ``metrics``, ``dashboard_arguments`` and ``dashboard_routes``.
+5. ``hub``: the old protocol and its names. ``conversion``: the old tables and streams.
 """

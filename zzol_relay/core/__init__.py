@@ -1,6 +1,7 @@
 """The words and the decisions that all other packages share. Nothing here needs a server.
 
-1. Events: ``events``, with ``data`` and ``event_defaults``. Readers get an ``inbound_event``, and compare
+1. Events: ``events``, with ``data``, ``pydantic_models`` and ``event_defaults``. Direct ones also have
+   ``direct_fields``, such as the ``client_info`` of their sender. Readers get an ``inbound_event``, and compare
    ``entry_ids``.
 2. What the relay tells you: ``errors``, ``telemetry`` and its ``observers``, and the ``log``. ``masking`` and
    ``error_report`` keep passwords and data out of these.

@@ -9,6 +9,9 @@ this process, and ``config`` and ``databases`` read Django's settings.
 
 ``consumers`` run in a ``handler_transaction``. ``asgi`` serves the hub, with ``handshakes``, ``hub_users`` and
 ``logins``. Both use Django on ``threads`` of their own. ``dashboard`` is a view.
+
+``apps`` and ``models`` connect it to Django's signals: ``tables`` for ``migrate`` and ``flush``, and ``checks``.
+``management`` has the commands. ``data`` turns Django's values into JSON, and ``testing`` helps your tests.
 """
 
 from zzol_relay.django.asgi import with_hub

@@ -6,7 +6,9 @@
 2. ``protocol`` or ``protobuf``: decodes the message. ``codes`` has the errors and close codes.
 3. ``session``: applies ``limits``, asks ``overload``, and turns errors into answers.
 4. ``commands``: checks ``tokens`` and ``client_data``, and calls your ``callbacks``. ``forwarding`` passes inputs on.
+   ``rules`` says what each stream allows, and ``jwks`` fetches keys for tokens.
 5. ``membership``: lets the client into a room, with what ``recovery`` finds by its ``positions``.
+   Clients that ask for the same thing get a ``shared_read``.
 
 An entry's way from Redis to the clients:
 
@@ -14,6 +16,11 @@ An entry's way from Redis to the clients:
 2. ``rooms``: finds the room of each entry, and has it rendered as a ``publication``.
 3. ``room``: encodes it once for all members, and keeps it in the ``replay_buffer``. ``repairs`` leaves out repeats.
 4. ``client``: writes all that it gets in one of the loop's ``turns`` at once, and closes a client that is too slow.
+
+Asking the backend over HTTP: ``backend``, ``backend_calls``, ``backend_endpoint`` and ``backend_state``.
+
+What the server does to clients: ``orders``, ``server_subscriptions``, and ``last_events`` before a kick. ``visits``
+records their joins and leaves.
 
 Rooms of durable streams also read the database: ``durable_streams``, ``durable_room``, ``room_log``, ``log_reader`` and
 ``durable_recovery``. Beside all this run ``presence`` with its ``roster``, ``keepalive``, ``statistics`` and ``drain``.

@@ -1,7 +1,7 @@
 """The only package that talks to Redis.
 
 1. ``keys``: the names of keys, and the shard of a channel. ``layouts``: how many shards each stream has now.
-2. ``entry``: what is in a stream. ``info``: what Redis says about one.
+2. ``entry``: what is in a stream. ``info``: what Redis says about one. ``formats``: what this release reads.
 3. ``publish.lua``: adds an event once and in order. ``scripts`` loads it and all other scripts.
 4. ``epochs`` and ``epochs.lua``: how writers and readers notice that Redis has lost data.
 5. ``servers``: the connections, and what errors mean.

@@ -1,5 +1,6 @@
-"""What hubs read from the database.
+"""What hubs read from the database, and write to it.
 
 1. ``channel_log``: the past events of a durable channel.
 2. ``snapshots``: the application's state of a channel, and which events are in it.
+3. ``visits``: joins and leaves as recorded events.
 """

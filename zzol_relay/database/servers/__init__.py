@@ -4,5 +4,5 @@
 2. ``errors``: which errors are conflicts, and which are outages.
 3. ``url`` and ``login``: from a URL to an open connection.
 4. ``one_trip``: transactions that must not hold their locks while they wait for us.
-5. ``foreign_session`` and ``pools``: working with the application's own connections.
+5. ``foreign_session``, ``pools`` and ``borrowed``: working with the application's own connections.
 """
