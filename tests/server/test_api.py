@@ -63,7 +63,7 @@ def test_publish_broadcast_and_history(server, api):
         responses = api.broadcast(many).responses
         assert [each.error and each.error.code for each in responses] == [None, 102, None]
         assert api.broadcast(many).responses == responses
-        api.publish(cent.PublishRequest(channel="room:1", data=3, skip_history=False))
+        api.publish(cent.PublishRequest(channel="room:1", data=3, skip_history=False, delta=True))
         got = [json.loads(client.publication())["push"]["pub"] for _ in range(3)]
     assert [(each["data"], each["tags"]["type"]) for each in got] == [(1, "said"), (2, "message"), (3, "message")]
     assert got[0]["offset"] == first.offset

@@ -52,6 +52,8 @@ class Message(msgspec.Struct, kw_only=True):
     b64data: bytes | None = None
     tags: dict[str, str | None] | None = None
     idempotency_key: str | None = None
+    delta: bool | None = None
+    """Has no effect: it is for clients that were granted delta compression, and none is."""
 
     def __post_init__(self) -> None:
         if not self.data and self.b64data is None:
