@@ -56,6 +56,19 @@ async def test_clients_see_who_comes_and_goes_on_any_server(serve):
     assert not bob.pushes, "it has not asked for them"
 
 
+async def test_a_client_that_stays_for_a_moment_is_announced(serve):
+    server = await serve(presence=True)
+    ann, bob = await server.peer(), await server.peer(user="bob")
+    await ann.subscribe(join_leave=True)
+    await ann.push()
+    for _ in range(3):
+        await bob.subscribe()
+        await bob.leave()
+        info = {"info": {"client": bob.id, "user": "bob"}}
+        assert [(await ann.push())["join"], (await ann.push())["leave"]] == [info, info]
+    assert [each.user for each in server.relay.clients.members("room:A")] == ["ann"]
+
+
 async def test_the_members_of_a_killed_server_leave(serve, run_child, sqlite_url, redis_server, redis_client):
     child = run_child(SERVER, str(port := free_port()), sqlite_url, redis_server.url)
     server = await serve(presence=True)

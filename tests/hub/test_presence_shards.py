@@ -179,12 +179,13 @@ async def test_members_of_a_durable_stream_stay_through_a_change_of_shards(
         assert all(name.endswith(":news") for name in redis_client.keys("*:presence:2*"))
 
 
-def test_what_waits_for_redis_is_bounded_by_the_members():
+def test_what_waits_for_redis_is_bounded():
     table = MemberTable("table", "hub", Layout("room", 1), announces=True)
     table.put(("stayed", "room:A"), ClientInfo("stayed", ""), announce=True)
     table.write(10)
     for client in ["stayed", *map(str, range(100))]:
         table.put((client, "room:A"), ClientInfo(client, ""), announce=True)
         table.put((client, "room:A"), None, announce=True)
-    command, more = table.write(10)
-    assert (command[11:], more) == (("stayed room:A", b"", 1), False)
+    command, more = table.write(1000)
+    assert (len(command[11:]), command[-3:], more) == (3 * (2 * 50 + 1), ("stayed room:A", b"", 1), False)
+    assert table.write(1000)[0][11:] == ()

@@ -50,6 +50,8 @@ _PATIENCE = 3.0
 """After an outage of Redis all hubs look dead. They have so many seconds to come back."""
 _LAYOUT_LIFETIME = 15.0
 """A layout is in use for so many seconds after a hub has last named it."""
+_PASSERS = 50
+"""So many clients that have come and gone between two writes are announced."""
 _MARK = "s"
 """The id of a hub begins with it. Those of earlier releases have only hexadecimal digits."""
 
@@ -78,7 +80,7 @@ class Layout(NamedTuple):
 class MemberTable:
     """One hub's part of a table: what Redis should have, and what is still to be written. It does no I/O.
 
-    While Redis is away, at most the present members wait, and those that Redis had before.
+    While Redis is away, at most the present members wait, those that Redis had before, and a few that have passed.
     """
 
     def __init__(self, key: str, hub: str, layout: Layout | None, *, announces: bool) -> None:
@@ -95,12 +97,14 @@ class MemberTable:
         self._changed: dict[MemberPlace, bool] = {}
         """With whether to announce the change."""
         self._sent: set[MemberPlace] = set()
+        self._passed: dict[MemberPlace, ClientInfo] = {}
+        """They have left before their join was written."""
         self._version = self._next_version = 0
         self._written_at = self._healthy_since = -math.inf
 
     @property
     def pending(self) -> bool:
-        return bool(self._changed) or self.doubtful
+        return bool(self._changed or self._passed) or self.doubtful
 
     @property
     def unused(self) -> bool:
@@ -113,10 +117,11 @@ class MemberTable:
             if not self.members:
                 self.occupied_since = time.monotonic()
             self.members[place] = info
-        elif self.members.pop(place, None) is None:
+        elif (gone := self.members.pop(place, None)) is None:
             return
         elif place not in self._sent:
-            self._changed.pop(place, None)
+            if self._changed.pop(place, False) and announce and len(self._passed) < _PASSERS:
+                self._passed[place] = gone
             return
         self._changed[place] = announce or self._changed.get(place, False)
 
@@ -142,7 +147,12 @@ class MemberTable:
         With its last member, the hub leaves the table of a shard.
         """
         changes: list[str | bytes | int] = []
-        for place in list(itertools.islice(self._changed, limit)):
+        for place, gone in itertools.islice(self._passed.items(), limit // 4):
+            # After a write that failed, Redis may turn out to have it. Then its change is all that it needs.
+            if place not in self._sent:
+                changes += " ".join(place), msgspec.json.encode(gone, enc_hook=encode_model), 1, " ".join(place), b"", 1
+        self._passed.clear()
+        for place in list(itertools.islice(self._changed, limit - len(changes) // 3)):
             if (info := self.members.get(place)) is None:
                 self._sent.discard(place)
             else:
