@@ -49,6 +49,23 @@ async def test_rules_and_callbacks_must_both_agree(serve):
     assert ([answer.get("code") for answer in answers], got) == ([103, 103, None], [2])
 
 
+@pytest.mark.parametrize("who", ["anyone", "user", None])
+async def test_a_key_with_the_private_prefix_needs_a_token_that_allows_it(serve, who):
+    rules = {"room": Rules(subscribe=who, private_prefix="$", without_subscription=["history"])}
+    server = await serve(rules=rules, default_stream="room", subscribe=lambda member: True)
+    ann, bob = await server.open(), await server.open()
+    await ann.ask("connect", token=TOKENS.issue("ann"))
+    await bob.ask("connect", token=TOKENS.issue("bob", allow=["room:$A"]))
+    for command in ("history", "subscribe"):
+        asked = [(ann, "$A"), (ann, "room:$A"), (bob, "$B"), (bob, "$A")]
+        answers = [await peer.ask(command, channel=channel) for peer, channel in asked]
+        assert [answer.get("code") for answer in answers] == [103, 103, 103, None]
+    assert "code" not in await ann.ask("subscribe", channel="A$")
+    assert "code" not in await ann.ask("subscribe", channel="$A", token=TOKENS.issue("ann", channel="$A"))
+    await server.hub.subscribe("$B", "ann")
+    await until(lambda: server.hub.members("$B"))
+
+
 async def test_beyond_the_history_size_a_client_does_not_recover(serve, redis_client):
     rules = {"room": Rules(history=2), "chat": Rules(history=0)}
     server = await serve(rules=rules)

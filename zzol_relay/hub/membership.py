@@ -112,10 +112,12 @@ class Membership:
                 member.end()
 
     def check_not_barred(self, member: Member) -> None:
-        """Raises ``RefusedError`` if its user is blocked, or the channel is that of another user."""
+        """Raises ``RefusedError`` if its user is blocked, or the channel is private or that of another user."""
         user, owner = member.user, member.rules.owner(member.channel)
         if owner is not None and (owner != user or not user):
             raise RefusedError("permission denied: this is the personal channel of another user")
+        if (prefix := member.rules.private_prefix) and member.key.startswith(prefix) and not member.granted:
+            raise RefusedError("permission denied: this channel is private, and needs a token that allows it")
         if self.blocks.get(user, member.channel) or self.blocks.get(user, ""):
             raise RefusedError("permission denied: blocked")
 

@@ -50,6 +50,8 @@ class Rules:
     personal: bool = False
     """Whether the channel ``STREAM:#42`` belongs to the user 42. The server subscribes the user to it, and nobody else
     can enter it."""
+    private_prefix: str = ""
+    """A channel whose key begins with it also needs a token that allows it, whatever ``subscribe`` says."""
 
     def __post_init__(self) -> None:
         kinds = get_type_hints(Rules, include_extras=True) | {"without_subscription": tuple[str, ...]}

@@ -50,6 +50,7 @@ class ServedStream(Stream, frozen=True, kw_only=True):
     show_sender: bool = False
     binary: bool | None = None
     personal: bool = False
+    private_prefix: str = ""
 
     @property
     def rules(self) -> Rules:
