@@ -7,6 +7,7 @@ import itertools
 import json
 import sqlite3
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -27,10 +28,10 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.processes import Child
 from tests.support.releases import check_out
 from tests.support.waiting import wait_until
-from zzol_relay import BrokerUnavailableError, Event, SchemaError, Settings, Stream, migrate, stream_keys
+from zzol_relay import BrokerError, BrokerUnavailableError, Event, SchemaError, Settings, Stream, migrate, stream_keys
 from zzol_relay.compat.channels import channel_of
 from zzol_relay.compat.conversion import redis_link, shards, tables
-from zzol_relay.database.migrate import head_revision, relay_table_names
+from zzol_relay.database.migrate import head_revision, relay_table_names, upgrade
 from zzol_relay.embedded import RedisServer
 from zzol_relay.streams.keys import shard_of
 from zzol_relay.streams.servers.cluster import Servers
@@ -243,6 +244,8 @@ def test_everything_opens_and_goes_on(old_engine, settings, stored, make_relay, 
     assert answer.out.startswith("applied conversion of 676a3a6, 0001, 0002")
     for line in ("no process of 676a3a6 has", "stream room: 19 of 19 entries", "shop_outbox_event: 27 of 27 rows"):
         assert line in answer.err
+    assert "stream tap has the aggregate types room. If a hub" in answer.err
+    assert "ZZOL_OLD_ROOMS=log=line" in answer.err
     assert cli(old_engine, settings, "migrate", "--check").code == 0
 
     keys = all_keys(settings.redis_url)
@@ -309,7 +312,7 @@ def test_it_can_be_killed_after_each_change(old_engine, settings, stored, redis_
 
     def exchange(client, commands, real=redis_link._exchange):
         name, first, *rest = commands[0]
-        if name not in ("SET", "EVAL", "UNLINK", "XADD", "XGROUP", "XSETID"):
+        if name not in ("SET", "EVAL", "UNLINK", "XADD", "XGROUP", "XSETID") or first == redis_link._RENEW:
             return real(client, commands)
         # Changes of one kind count as the same: the same script, the same end of a key, or the same step.
         kind = name, first if name == "EVAL" else first[-12:], rest if first.endswith(shards.STEP) else None
@@ -381,6 +384,57 @@ def test_it_notices_a_publisher_without_a_heartbeat(old_sqlite, settings, redis_
     migrate(old_sqlite, settings=settings)
     taps = events_in(settings.redis_url, "tap", 2)
     assert (len(taps), taps["late"][2][b"subject"]) == (7, b"tap:room/Z")
+
+
+def test_two_deployments_that_share_their_streams_take_turns(old_sqlite, settings, stored, tmp_path, monkeypatch):
+    other_url, told = f"sqlite:///{tmp_path}/other.db", []
+    stored.into_sqlite(other_url)
+    real, second = shards.StreamConversion._complete, []
+
+    def complete(self, *arguments):
+        if not second:
+            second.append(pool.submit(upgrade, other_url, settings, progress=told.append))
+            wait_until(lambda: second[0].done() or any("waiting for another" in step for step in told))
+        real(self, *arguments)
+
+    monkeypatch.setattr(shards.StreamConversion, "_complete", complete)
+    with ThreadPoolExecutor(1) as pool:
+        migrate(old_sqlite, settings=settings)
+        assert second[0].result()
+    entries, (group,), pending = all_keys(settings.redis_url)["shop:{log:0}"]
+    assert (len(entries), group[b"last-delivered-id"], len(pending)) == (4, entries[1][0], 1)
+    assert any("waiting for another" in step for step in told)
+
+
+def test_it_stops_if_its_turn_has_passed_to_another(old_sqlite, settings, redis_client, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(redis_link, "_RENEW_AFTER", 0)
+        patch.setattr(redis_link.RedisLink, "refuse_if_full", lambda _: redis_client.set("shop:conversion", "x", px=50))
+        with pytest.raises(BrokerUnavailableError, match="lost its turn"):
+            migrate(old_sqlite, settings=settings)
+    migrate(old_sqlite, settings=settings)
+    assert len(events_in(settings.redis_url, "log", 1)) == 3
+
+
+def test_old_events_between_entries_of_other_programs_are_converted(old_sqlite, settings, redis_client):
+    old_entry = {"specversion": "1.0", "id": "e", "subject": "door/Z", "partitionkey": "Z", "data": "1"}
+    for fields in [*[{"note": "1"}] * 150, old_entry, {"note": "2"}]:
+        redis_client.xadd("shop:{door:0}", fields)
+    redis_client.hset("shop:{door:0}:shard", "epoch", "e1")
+    migrate(old_sqlite, settings=settings)
+    assert events_in(settings.redis_url, "door", 1)["e"][2][b"subject"] == b"door:Z"
+
+
+def test_a_full_redis_stops_it_until_there_is_room(old_sqlite, settings, stored, redis_client):
+    redis_client.config_set("maxmemory", int(redis_client.info("memory")["used_memory"] * 1.1))
+    try:
+        with pytest.raises(BrokerError, match="raise its maxmemory"):
+            migrate(old_sqlite, settings=settings)
+    finally:
+        redis_client.config_set("maxmemory", 0)
+    migrate(old_sqlite, settings=settings)
+    found = events_in(settings.redis_url, "room", 3) | events_in(settings.redis_url, "log", 1)
+    assert found.keys() == set(stored.ids["published"])
 
 
 def test_trimmed_events_are_remembered_and_not_sent_again(old_sqlite, settings, stored, redis_client, make_relay):

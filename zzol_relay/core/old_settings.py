@@ -1,6 +1,6 @@
 """The names of settings that 676a3a6 had. Only if one is used is ``compat.settings`` imported."""
 
-__all__ = ["IGNORED", "OLD_METRICS", "OLD_SETTINGS", "RENAMED"]
+__all__ = ["IGNORED", "OLD_METRICS", "OLD_ROOMS", "OLD_SETTINGS", "RENAMED"]
 
 RENAMED = {
     "backoff_base": "retry_delay",
@@ -30,3 +30,5 @@ OLD_SETTINGS |= dict.fromkeys(IGNORED, "It has no effect; remove it.")
 
 OLD_METRICS = "ZZOL_OLD_METRICS"
 """The variable that adds the old names of metrics to a scrape."""
+OLD_ROOMS = "ZZOL_OLD_ROOMS"
+"""The variable that names the aggregate type of the rooms of a stream, for hubs of 676a3a6."""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+import time
+import uuid
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import redis
-from redis.exceptions import RedisError
+from redis.exceptions import OutOfMemoryError, RedisError
 
 from zzol_relay.core.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.core.masking import mask_url
@@ -23,14 +25,55 @@ _TIMEOUT = 10.0
 _SCAN_COUNT = 2000
 _FULL = 0.9
 """The share of ``maxmemory`` at which copying stops. Beyond it, Redis might evict what is not copied yet."""
+_NO_ROOM = "Redis has no room for a second copy of a stream; raise its maxmemory, and migrate again"
+_TURN_MS = 30_000
+"""A conversion that was killed holds up the next one for so long."""
+_RENEW_AFTER = 2.0
+_RENEW = "return redis.call('GET', KEYS[1]) == ARGV[1] and redis.call('PEXPIRE', KEYS[1], ARGV[2])"
 
 
 class RedisLink:
     def __init__(self, servers: Servers) -> None:
         self._servers = servers
+        self._token = uuid.uuid4().hex
+        self._turns: list[str] = []
+        self._renewed_at = 0.0
+
+    @contextmanager
+    def turn(self, prefixes: Iterable[str], on_wait: Callable[[], None]) -> Iterator[None]:
+        """Keep other conversions away from the keys. The lock of the migration covers only one set of tables."""
+        try:
+            for key in sorted(f"{prefix}:conversion" for prefix in prefixes):
+                self._take(key, on_wait)
+            yield
+        finally:
+            turns, self._turns = self._turns, []
+            with suppress(RedisError):
+                self.send([("EVAL", _RENEW, 1, key, self._token, 0) for key in turns])
+
+    def _take(self, key: str, on_wait: Callable[[], None]) -> None:
+        take = ("SET", key, self._token, "NX", "PX", _TURN_MS)
+        try:
+            if not self.ask(*take):
+                on_wait()
+                while not self.ask(*take):
+                    time.sleep(0.1)
+        finally:
+            # Also after an error, because the command may have arrived.
+            self._turns.append(key)
+
+    def _keep_turn(self) -> None:
+        if self._turns and time.monotonic() - self._renewed_at >= _RENEW_AFTER:
+            self._renewed_at = time.monotonic()
+            if not all(self._send([("EVAL", _RENEW, 1, key, self._token, _TURN_MS) for key in self._turns])):
+                raise BrokerUnavailableError("the conversion has lost its turn in Redis; migrate again")
 
     def send(self, commands: Sequence[Command]) -> list[Any]:
         """The replies, in order. The first error is raised."""
+        self._keep_turn()
+        return self._send(commands)
+
+    def _send(self, commands: Sequence[Command]) -> list[Any]:
         replies: dict[int, Any] = {}
         for client, indexes in self._servers.split([_key_of(each) for each in commands]) if commands else ():
             replies.update(zip(indexes, _exchange(client, [commands[index] for index in indexes]), strict=True))
@@ -45,6 +88,7 @@ class RedisLink:
         for client in self._servers.all():
             cursor = None
             while cursor != b"0":
+                self._keep_turn()
                 ((cursor, keys),) = _exchange(client, [("SCAN", cursor or 0, *options)])
                 if keys:
                     yield [key.decode(errors="replace") for key in keys]
@@ -53,9 +97,7 @@ class RedisLink:
         for client in self._servers.all():
             memory: Any = client.info("memory")
             if memory.get("maxmemory") and memory["used_memory"] > _FULL * memory["maxmemory"]:
-                raise BrokerError(
-                    "Redis has no room for a second copy of a stream; raise its maxmemory, and migrate again"
-                )
+                raise BrokerError(_NO_ROOM)
 
 
 @contextmanager
@@ -64,6 +106,8 @@ def open_redis(settings: Settings) -> Iterator[RedisLink]:
     servers = Servers(settings.redis_url, timeout=max(settings.redis_timeout, _TIMEOUT))
     try:
         yield RedisLink(servers)
+    except OutOfMemoryError as error:
+        raise BrokerError(_NO_ROOM) from error
     except RedisError as error:
         kind = BrokerError if error_code(error) else BrokerUnavailableError
         raise kind(

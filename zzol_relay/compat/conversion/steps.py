@@ -7,10 +7,11 @@ import functools
 import math
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import AbstractContextManager
 
 from sqlalchemy import Connection
 
-from zzol_relay.compat.conversion.formats import Name
+from zzol_relay.compat.conversion.formats import Name, Shard
 from zzol_relay.compat.conversion.memories import move_event_ids, move_sequences
 from zzol_relay.compat.conversion.redis_link import RedisLink, open_redis
 from zzol_relay.compat.conversion.rows import Rows
@@ -20,6 +21,7 @@ from zzol_relay.compat.conversion.tables import TableConversion
 from zzol_relay.core.errors import SchemaError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.masking import mask_url
+from zzol_relay.core.old_settings import OLD_ROOMS
 from zzol_relay.settings import Settings
 
 __all__ = ["convert"]
@@ -58,24 +60,35 @@ class _Conversion:
         self.tell("the tables are those of 676a3a6; converting them, and the streams in Redis")
         self._wait_for_old_processes()
         prefixes = self._prefixes()
-        found = survey(self.redis, prefixes)
+        with self._turn(prefixes):
+            found = survey(self.redis, prefixes)
         self._check_redis(found, prefixes, empty_redis)
 
         self.tables.put_aside()
-        shards = self._count_shards(found)
-        for name, count in sorted(shards.items()):
-            self._convert_stream(name, count, found.get(name, Found()))
+        named = self.tables.shards()
+        with self._turn(prefixes):
+            found = survey(self.redis, prefixes)
+            shards = self._count_shards(found, named)
+            for name, count in sorted(shards.items()):
+                self._convert_stream(name, count, found.get(name, Found()))
         rows = Rows(shards, self.tables.consumed())
         for table in self.tables.names:
             self.tables.copy(table, getattr(rows, table), self._counter(self.settings.table_prefix + table, "rows"))
 
-        found = survey(self.redis, prefixes)
+        with self._turn(prefixes):
+            found = survey(self.redis, prefixes)
         if late := sorted(name.stream for name, each in found.items() if each.needs_work):
             raise SchemaError(
                 f"a process of 676a3a6 still uses the stream {', '.join(late)}; stop it, and migrate again"
             )
         self._describe_streams(shards, found)
+        self._tell_types(shards, found)
         self.tables.switch()
+
+    def _turn(self, prefixes: Collection[str]) -> AbstractContextManager[None]:
+        """Run no slow SQL during a turn: only commands to Redis keep it."""
+        waiting = "waiting for another conversion of these streams; one that was killed ends within 30 s"
+        return self.redis.turn(prefixes, lambda: self.tell(waiting))
 
     def _wait_for_old_processes(self) -> None:
         """A process that was killed has left its row. It counts as stopped when it has missed a few heartbeats."""
@@ -117,10 +130,10 @@ class _Conversion:
             )
         self.tell(nothing)
 
-    def _count_shards(self, found: Mapping[Name, Found]) -> dict[Name, int]:
+    def _count_shards(self, found: Mapping[Name, Found], named: Iterable[Shard]) -> dict[Name, int]:
         """Nothing has stored these numbers, so the highest shard in use decides. Later runs take the same."""
         shards = {name: each.shards for name, each in found.items() if each.was_old}
-        for shard in self.tables.shards():
+        for shard in named:
             shards[shard.name] = max(shards.get(shard.name, 1), shard.number + 1)
         shards |= {Name(prefix, stream): count for prefix, stream, count in self.tables.noted("shards") or ()}
         self.tables.note("shards", [(*name, count) for name, count in shards.items()])
@@ -150,6 +163,17 @@ class _Conversion:
             for key in map(name.key, range(shards[name])) if each.entries_before else ():
                 trimmed.append({"stream_key": key, "epoch": "", "given_up_until": each.entries_before})
         self.tables.describe_streams(list(layouts.values()), trimmed)
+
+    def _tell_types(self, names: Iterable[Name], found: Mapping[Name, Found]) -> None:
+        """A hub takes the stream's name for the type of its rooms. Say so now, before its clients miss events."""
+        recorded = self.tables.aggregate_types()
+        for name in sorted(names):
+            types = found.get(name, Found()).types | {kind for stream, kind in recorded if stream == name.stream}
+            if others := types - {name.stream}:
+                self.tell(
+                    f"stream {name.stream} has the aggregate types {_names(types)}. If a hub serves it, name the type"
+                    f" of its rooms there, such as {OLD_ROOMS}={name.stream}={min(others)} (see docs/old-names.md)"
+                )
 
     def _counter(self, what: str, unit: str) -> Callable[[int, int], None]:
         told_at = -math.inf

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
+from zzol_relay.compat.channels import aggregate_of
 from zzol_relay.compat.conversion.formats import Name, Shard, converted_fields, parse_key
 from zzol_relay.compat.conversion.redis_link import RedisLink
 from zzol_relay.compat.conversion.shards import STEP, by_name
@@ -14,13 +15,16 @@ from zzol_relay.streams.keys import ShardKeys
 
 __all__ = ["Found", "survey"]
 
+_PAGE = 100
+
 
 @dataclasses.dataclass(slots=True)
 class Found:
     """What Redis has of one stream.
 
     ``needs_work``: it has entries or shards of 676a3a6, or its conversion was interrupted. ``was_old``: 676a3a6 has
-    used it. ``entries_before`` is an id below which entries may have been trimmed, or ''.
+    used it. ``entries_before`` is an id below which entries may have been trimmed, or ''. ``types`` are the aggregate
+    types of the first and the last event of each shard.
     """
 
     shards: int = 1
@@ -29,6 +33,7 @@ class Found:
     retention_ms: int = 0
     has_groups: bool = False
     entries_before: str = ""
+    types: set[str] = dataclasses.field(default_factory=set)
 
 
 def survey(redis: RedisLink, prefixes: Iterable[str]) -> dict[Name, Found]:
@@ -52,11 +57,26 @@ def _shards(redis: RedisLink, pattern: str, kind: str) -> set[Shard]:
 
 def _note_stream(redis: RedisLink, shard: Shard, found: Found) -> None:
     info = by_name(redis.ask("XINFO", "STREAM", shard.key))
-    ends = [entry[1] for entry in (info[b"first-entry"], info[b"last-entry"]) if entry]
     found.shards = max(found.shards, shard.number + 1)
     found.has_groups |= info[b"groups"] > 0
     found.needs_work |= shard.key != shard.name.key(shard.number)
-    found.needs_work |= any(converted_fields(shard.name.stream, fields) != fields for fields in ends)
+    for fields in _outermost_events(redis, shard.key):
+        converted = converted_fields(shard.name.stream, fields)
+        found.needs_work |= converted != fields
+        if kind := aggregate_of(by_name(converted).get(b"subject", b"").decode(errors="replace"))[0]:
+            found.types.add(kind)
+
+
+def _outermost_events(redis: RedisLink, key: str) -> Iterator[list[bytes]]:
+    """The fields of the first and the last event. Entries of other programs say nothing about the format."""
+    for command, start, end in (("XRANGE", b"-", b"+"), ("XREVRANGE", b"+", b"-")):
+        count, event = 1, None
+        while event is None and (page := redis.ask(command, key, start, end, "COUNT", count)):
+            event = next((fields for _, fields in page if {b"specversion", b"partitionkey"} & set(fields[::2])), None)
+            start, count = b"(" + page[-1][0], _PAGE
+        if event is None:
+            return
+        yield event
 
 
 def _note_hash(redis: RedisLink, shard: Shard, found: Found) -> None:

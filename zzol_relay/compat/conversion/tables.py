@@ -108,6 +108,11 @@ class TableConversion:
         chosen = select(c.consumer, c.stream).group_by(c.consumer, c.stream).order_by(func.max(c.updated_at))
         return {row.consumer: row.stream for row in self._read(chosen)}
 
+    def aggregate_types(self) -> set[tuple[str, str]]:
+        """Pairs of a stream and a type that was recorded in it."""
+        c = self._old["outbox_aggregate"].c
+        return {(stream, kind) for stream, kind in self._read(select(c.stream, c.aggregate_type).distinct())}
+
     def partitions(self, event_ids: Collection[str]) -> dict[str, str]:
         """For those of the events that were recorded, the text that chooses their shard."""
         c, ids = self._old["outbox_event"].c, []
