@@ -131,8 +131,13 @@ def _hub_values() -> None:
         stall_timeout="Use ping_timeout.",
         subject_connections="Use user_connections.",
     )
-    add_arguments(Snapshot, "__init__", "hub.values.snapshot", when=lambda *args, id=None, **_: "" in (*args[2:3], id))
+    add_arguments(Snapshot, "__init__", "hub.values.snapshot", when=_is_old_snapshot)
     add_members(Snapshot, "hub.values.OldSnapshot", messages="Use data.", committed="Use relay.snapshot().")
+
+
+def _is_old_snapshot(self: object, data: object = None, id: object = None, *others: object, **_: object) -> bool:
+    """Today an empty id is an error."""
+    return id == "" and isinstance(data, list | tuple) and all(isinstance(each, bytes) for each in data)
 
 
 def _operator_tools() -> None:

@@ -24,7 +24,7 @@ from zzol_relay.core.key_forms import unwrapped
 from zzol_relay.core.lazy_adapters import add_members, load
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.masking import mask_value
-from zzol_relay.core.old_settings import OLD_METRICS, OLD_SETTINGS
+from zzol_relay.core.old_settings import OLD_METRICS, OLD_ROOMS, OLD_SETTINGS
 from zzol_relay.core.values import read, suggestion, text_of
 
 __all__ = ["ENV_PREFIX", "SECRETS", "Settings", "Stream", "by_name", "origins", "server_variables"]
@@ -410,7 +410,7 @@ def _named(environ: Mapping[str, str]) -> Iterator[tuple[str, str, str]]:
             if name in OLD_SETTINGS:  # compat
                 if today := load("settings.variable")(name, variable, environ):
                     yield today, variable, value
-            elif variable != OLD_METRICS:
+            elif variable not in (OLD_METRICS, OLD_ROOMS):
                 _check_name(name, known, variable)
                 yield name, variable, value
 

@@ -412,13 +412,36 @@ async def test_render_makes_the_whole_message_which_may_be_any_text(start, redis
 
 
 @pytest.mark.parametrize("rendered", [False, True])
-async def test_the_rooms_may_be_aggregates_of_another_type(start, rendered):
-    server = await start(aggregate_type="table", render=names.render_event if rendered else None)
+async def test_the_rooms_may_be_aggregates_of_another_type(start, rendered, monkeypatch):
+    monkeypatch.setenv("ZZOL_OLD_ROOMS", "chat=room, room = table")
+    server = await start(render=names.render_event if rendered else None)
     client = await server.client()
     for kind in ("room", "table"):
         await server.relay.publish(Event(type=kind, stream="room", aggregate_type=kind, aggregate_id="A"))
     got = await client.next()
     assert (got["room"], got["type"]) == ("A", "table")
+
+    # In today's protocol, a token opens the same channel, and not that of another aggregate.
+    peer = await server.peer(TOKENS.issue("bob", "player/A"))
+    assert "epoch" in await peer.ask("subscribe", channel="room:table/player/A")
+    assert "epoch" not in await peer.ask("subscribe", channel="room:player/A")
+
+
+async def test_a_hub_says_once_which_type_its_clients_do_not_get(start, caplog):
+    server = await start(streams=[Stream(name="room")])
+    client = await server.client()
+    for kind, id in [("table", "A"), ("table", "A"), ("chair", "B"), ("room", "A")]:
+        await server.relay.publish(Event(type=kind, stream="room", aggregate_type=kind, aggregate_id=id))
+    assert (await client.next())["type"] == "room"
+    told = [(each.levelname, each.variable) for each in caplog.records if hasattr(each, "variable")]
+    assert told == [("ERROR", "ZZOL_OLD_ROOMS=room=table")]
+
+
+@pytest.mark.parametrize("value", ["table", "room=a/b", "room=a,room=b"])
+async def test_wrong_types_of_rooms_are_refused(start, value, monkeypatch):
+    monkeypatch.setenv("ZZOL_OLD_ROOMS", value)
+    with pytest.raises(ConfigurationError, match=r"ZZOL_OLD_ROOMS (has|names two)"):
+        await start()
 
 
 async def test_a_failure_of_the_application_closes_with_1011(start, caplog):

@@ -2,14 +2,16 @@
 
 import dataclasses
 import inspect
+import pickle
 import time
+from unittest import mock
 
 import jwt
 import pytest
 
 import zzol_relay.hub as names
 from tests.compat.test_attach import Collector
-from zzol_relay import ConfigurationError
+from zzol_relay import ConfigurationError, Event, Stream
 from zzol_relay.hub import Frames, Grant, Hub, Limits, Snapshot, TokenExpiredError, Tokens
 from zzol_relay.hub.tokens import ClientAuthenticator
 
@@ -109,3 +111,25 @@ def test_the_handler_of_today_is_still_a_coroutine_function(sqlite_engine, make_
     hub = make_relay(sqlite_engine, start=False).hub("room", tokens=None)
     assert inspect.iscoroutinefunction(hub.websocket_handler)
     assert list(inspect.signature(hub.websocket_handler).parameters) == ["websocket"]
+
+
+@pytest.mark.filterwarnings("error::DeprecationWarning")
+def test_a_mock_of_an_object_uses_no_old_name(sqlite_engine, make_relay):
+    relay = make_relay(sqlite_engine, [Stream(name="room"), Stream(name="chat")], start=False)
+    hub = relay.hub("room", "chat", tokens=None, anonymous=True)
+    assert [hasattr(mock.Mock(spec=each), "publish") for each in (relay, relay.settings, hub)] == [True, False, False]
+    event = Event("room:A", "t")
+    assert {name: getattr(event, name) for name in dir(event) if name[0] != "_"}["key"] == "A"
+
+
+def test_old_limits_can_be_sent_to_another_process():
+    limits = Limits(idle_timeout=3, ring_entries=7)
+    sent = pickle.loads(pickle.dumps(limits))
+    assert (sent, sent.idle_timeout, sent.replay_entries) == (limits, 3, 7)
+
+
+def test_an_empty_id_is_an_error_unless_the_snapshot_has_the_old_form():
+    for make in (lambda: Snapshot({}, ""), lambda: Snapshot(data={"a": 1}, id="")):
+        with pytest.raises(ValueError, match="must be the id of an entry"):
+            make()
+    assert Snapshot([b"a"], "").id is Snapshot(messages=[b"a"], id="").id is Snapshot(id="").id is None

@@ -90,7 +90,7 @@ async def test_live_readers_stop_and_go_on_when_it_is_gone(what, engine, make_re
         await peer.cut()
 
 
-@pytest.mark.parametrize("what", ["entry", "shard"])
+@pytest.mark.parametrize("what", ["entry", "stray entry", "shard"])
 def test_a_consumer_acknowledges_nothing_and_makes_way(what, engine, make_relay, redis_client):
     effects, stream = consumers.Effects(engine), consumers.KEY
     relay = make_relay(engine, [consumers.ORDERS], start=False, **{**consumers.FAST, "max_attempts": 2})
@@ -98,7 +98,7 @@ def test_a_consumer_acknowledges_nothing_and_makes_way(what, engine, make_relay,
     relay.start()
     consumers.add_entry(redis_client, "a", 1)
     wait_until(lambda: effects.count() and consumers.group_is_done(redis_client))
-    if what == "entry":
+    if what != "shard":
         unknown = consumers.add_entry(redis_client, "a", 2, zzolformat="2")
     else:
         redis_client.hset(f"{stream}:shard", "format", "2")
@@ -108,11 +108,13 @@ def test_a_consumer_acknowledges_nothing_and_makes_way(what, engine, make_relay,
     assert effects.of("a") == [1]
     assert not relay.consumer_dead_letters.count()
     group = consumers.group_info(redis_client)
-    assert group["pending"] + group["lag"] == (2 if what == "entry" else 1)
+    assert group["pending"] + group["lag"] == (1 if what == "shard" else 2)
     assert not redis_client.exists(f"{stream}:group:billing:turn")
     if what == "entry":
         # A process of the later release handles it.
         redis_client.xack(stream, "billing", unknown)
+    elif what == "stray entry":
+        redis_client.xdel(stream, unknown)
     else:
         redis_client.hset(f"{stream}:shard", "format", "1")
     wait_until(lambda: effects.of("a") == [1, 3])

@@ -61,6 +61,12 @@ def add_members(owner: type, adapter: str, /, **advice: str) -> None:
     """Give ``owner`` these methods and properties of the class ``adapter``. Each use warns, with its advice."""
     for name, text in advice.items():
         setattr(owner, name, OldMember(f"{owner.__name__}.{name}", adapter, text))
+    setattr(owner, "__dir__", _todays_names)  # noqa: B010
+
+
+def _todays_names(self: object) -> list[str]:
+    """``Mock(spec=hub)`` and debuggers read all that ``dir()`` lists. That must neither warn nor start an adapter."""
+    return [name for name in object.__dir__(self) if not isinstance(getattr(type(self), name, None), OldMember)]
 
 
 class OldMember:

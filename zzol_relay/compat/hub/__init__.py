@@ -7,6 +7,7 @@ A client of the ``attach`` protocol is an ordinary member of an ordinary room, w
 3. ``attachments``: lets a connection into a room through today's ``Membership``.
 4. ``client``: today's ``Client`` and ``Member`` with the old ``codes``. ``messages`` has their codec.
 
+``room_types`` says which channel a room is.
 ``connections``, ``rooms``, ``tokens`` and ``values`` have the other old classes and arguments.
 """
 

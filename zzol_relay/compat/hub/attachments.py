@@ -13,11 +13,11 @@ from typing import Any
 import msgspec
 
 from zzol_relay.background.loops import LoopHealth, repeat
-from zzol_relay.compat.channels import aggregate_of, channel_of
 from zzol_relay.compat.hub import messages
 from zzol_relay.compat.hub.client import AttachClient, AttachMember
 from zzol_relay.compat.hub.codes import CLOSE_FORBIDDEN, CLOSE_RESTART, CLOSE_TRY_LATER, AttachRefusedError
 from zzol_relay.compat.hub.connections import OldConnection
+from zzol_relay.compat.hub.room_types import RoomNames
 from zzol_relay.compat.hub.rooms import Rooms
 from zzol_relay.compat.hub.values import timeouts_of
 from zzol_relay.compat.telemetry import HubDetached, HubRefusedInStream
@@ -73,7 +73,8 @@ class Attachments:
         if stream is None:
             raise ConfigurationError("attach clients name no stream: give a hub of several streams a default_stream")
         self.hub, self.stream = hub, stream
-        self.aggregate_type: str | None = None
+        names = RoomNames(stream)
+        self.channel, self._room_of = names.channel, names.room
         self.decoder: msgspec.json.Decoder[Any] = msgspec.json.Decoder()
         self.authenticator = hub._commands._authenticator
         self._membership = hub._commands._membership
@@ -86,7 +87,8 @@ class Attachments:
         renderer = self._rooms._renderer
         self._codec = messages.AttachCodec(self._room_of, rendered=renderer._render is not None)
         if renderer._render is not None:
-            renderer._render = messages.with_any_text(renderer._render, lambda: self.aggregate_type is not None)
+            renderer._render = messages.with_any_text(renderer._render, has_types=names.type is not None)
+        self._rooms._subscriptions[stream].add(lambda _, entries: names.report_missed(entries, self._has_clients))
         self._observe_today, hub._observe = hub._observe, self._observe
 
     @classmethod
@@ -96,13 +98,8 @@ class Attachments:
         found: Attachments = getattr(hub, "_attachments")  # noqa: B009
         return found
 
-    def channel(self, room: str) -> str:
-        if self.aggregate_type is None:
-            return f"{self.stream}:{room}"
-        return channel_of(self.stream, self.aggregate_type, room)
-
-    def _room_of(self, channel: str) -> str:
-        return channel.partition(":")[2] if self.aggregate_type is None else aggregate_of(channel)[1] or ""
+    def _has_clients(self, channel: str) -> bool:
+        return any(isinstance(member, AttachMember) for member in self._rooms.members(channel))
 
     def _observe(self, event: TelemetryEvent) -> None:
         self._observe_today(HubRefusedInStream(event.reason, self.stream) if type(event) is HubRefused else event)

@@ -94,11 +94,11 @@ def _event(id_: str, event_id: str, room: str | None, type_: str, data: bytes, s
     })  # fmt: skip
 
 
-def with_any_text(render: Render, has_types: Callable[[], bool]) -> Render:
+def with_any_text(render: Render, *, has_types: bool) -> Render:
     """``render`` for today's rooms."""
 
     def render_json(entry: Entry) -> bytes | None:
-        before = _has_types.set(has_types())
+        before = _has_types.set(has_types)
         try:
             message = render(entry)
         finally:

@@ -18,7 +18,6 @@ from zzol_relay.compat.hub.codes import CLOSE_FLOOD
 from zzol_relay.compat.hub.connections import AsgiConnection, OldConnection, WebSocketConnection
 from zzol_relay.compat.hub.rooms import MAX_BUFFERED, OnDrop, Rooms
 from zzol_relay.compat.hub.session import Play
-from zzol_relay.core.events import MAX_NAME, validate_name
 from zzol_relay.hub.asgi import AsgiSocket, header, refuse
 from zzol_relay.hub.codes import UnsubscribeCode
 from zzol_relay.hub.hub import Hub
@@ -36,19 +35,14 @@ def relay_hub(
     *,
     tokens: object,
     messages: Any = Any,
-    aggregate_type: str | None = None,
     **others: Any,
 ) -> Hub:
     hub = today(relay, stream, tokens=tokens, **others)
     deprecated(
-        "relay.hub(stream=, messages=, aggregate_type=)",
+        "relay.hub(stream=, messages=)",
         "Name the streams without a keyword, and check what clients send in the callbacks publish and rpc.",
     )
-    attachments = Attachments.of(hub)
-    attachments.decoder = msgspec.json.Decoder(messages)
-    if aggregate_type is not None:
-        validate_name("aggregate_type", aggregate_type, MAX_NAME)
-        attachments.aggregate_type = aggregate_type
+    Attachments.of(hub).decoder = msgspec.json.Decoder(messages)
     return hub
 
 

@@ -11,6 +11,7 @@ from typing import Any
 import jwt
 
 from zzol_relay.compat.deprecation import deprecated
+from zzol_relay.compat.hub.room_types import RoomNames
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.hub.tokens import ClientAuthenticator, Grant, Tokens, _Claims
 
@@ -20,16 +21,18 @@ __all__ = ["OldGrant", "grant", "in_stream", "issue", "room_of", "tokens", "with
 class _Room(tuple[str]):
     """``Grant.allow`` of such a token. It is ``(":ABCD",)``, which allows nothing, until a hub adds its stream."""
 
-    __slots__ = ()
+    room: str
 
-    @property
-    def room(self) -> str:
-        return self[0].partition(":")[2]
+    @classmethod
+    def of(cls, room: str, channel: str = "") -> _Room:
+        allow = cls((channel or f":{room}",))
+        allow.room = room
+        return allow
 
 
 def room_of(grant: Grant) -> str | None:
     """None unless the token has the old form."""
-    return grant.allow.room if isinstance(grant.allow, _Room) else None
+    return getattr(grant.allow, "room", None)
 
 
 def with_room(tokens: Tokens, token: str, claims: _Claims, grant: Grant) -> Grant:
@@ -52,14 +55,16 @@ def with_room(tokens: Tokens, token: str, claims: _Claims, grant: Grant) -> Gran
     except jwt.PyJWTError:
         return grant
     deprecated("A token with the claim room", 'Name the channel in the claim allow: ["STREAM:ROOM"].')
-    return dataclasses.replace(grant, allow=_Room((f":{claims.room}",)), expires=min(grant.expires, claims.exp))
+    return dataclasses.replace(grant, allow=_Room.of(claims.room), expires=min(grant.expires, claims.exp))
 
 
 def in_stream(grant: Grant, authenticator: ClientAuthenticator) -> Grant:
     """An early hub had one stream. Among several, the token must not open the same key in all."""
     streams = set(authenticator.streams)
     stream = streams.pop() if len(streams) == 1 else authenticator.default_stream
-    return dataclasses.replace(grant, allow=_Room((f"{stream}:{room_of(grant)}",))) if stream else grant
+    if not stream or (room := room_of(grant)) is None:
+        return grant
+    return dataclasses.replace(grant, allow=_Room.of(room, RoomNames(stream).channel(room)))
 
 
 def tokens(
@@ -89,7 +94,7 @@ def issue(today: object, self: Tokens, subject: str, room: str, *, lifetime: flo
 
 def grant(today: Callable[..., None], self: Grant, subject: str, room: str, expires: float = math.inf) -> None:
     deprecated("Grant(subject, room, expires)", 'Use Grant(user, allow=("STREAM:ROOM",), expires=...).')
-    today(self, subject, allow=_Room((f":{room}",)), expires=expires)
+    today(self, subject, allow=_Room.of(room), expires=expires)
 
 
 class OldGrant:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -32,7 +33,16 @@ def timeouts_of(limits: Limits) -> tuple[float, float]:
 @functools.cache
 def _with_timeouts(idle: float, stall: float) -> type[Limits]:
     """``Limits`` has no slot for them. In a subclass they also survive ``dataclasses.replace``."""
-    return type("Limits", (Limits,), {"__slots__": (), "_timeouts": (idle, stall)})
+    return type("Limits", (Limits,), {"__slots__": (), "_timeouts": (idle, stall), "__reduce__": _reduced})
+
+
+def _reduced(self: Limits) -> tuple[Any, ...]:
+    """``pickle`` cannot find the subclass by its name."""
+    return _restored, (timeouts_of(self), {field.name: getattr(self, field.name) for field in dataclasses.fields(self)})
+
+
+def _restored(timeouts: tuple[float, float], fields: dict[str, Any]) -> Limits:
+    return _with_timeouts(*timeouts)(**fields)
 
 
 def limits(today: Callable[..., None], self: Limits, **given: Any) -> None:

@@ -1,0 +1,70 @@
+"""Which channel a room of an early hub is.
+
+In 0.1, the room ``A`` is ``STREAM:A``. In 676a3a6 it was the aggregate id ``A``, of any type. The programs of both make
+their hub with the same call, and ``game:org/123`` may be a room of either. So the operator has to name the type.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+
+from zzol_relay.compat.channels import aggregate_of, channel_of
+from zzol_relay.core.errors import ConfigurationError, InvalidEventError
+from zzol_relay.core.events import validate_name
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.old_settings import OLD_ROOMS
+from zzol_relay.streams.entry import Entry
+
+__all__ = ["RoomNames"]
+
+_log = get_logger("zzol_relay.hub")
+
+_MAX_REPORTED = 16
+
+
+class RoomNames:
+    """``type`` is the aggregate type that the variable names for the stream, or None."""
+
+    def __init__(self, stream: str) -> None:
+        self._stream = stream
+        self.type = _named_types().get(stream)
+        self._reported: set[str] = set()
+
+    def channel(self, room: str) -> str:
+        return f"{self._stream}:{room}" if self.type is None else channel_of(self._stream, self.type, room)
+
+    def room(self, channel: str) -> str:
+        return channel.partition(":")[2] if self.type is None else aggregate_of(channel)[1] or ""
+
+    def report_missed(self, entries: Sequence[Entry], has_clients: Callable[[str], bool]) -> None:
+        """Log an error, once for each type, if 676a3a6 would have sent an entry to clients that do not get it."""
+        for entry in entries if len(self._reported) < _MAX_REPORTED else ():
+            kind, room = aggregate_of(entry.channel)
+            if kind is None or room is None or kind in self._reported:
+                continue
+            if (channel := self.channel(room)) != entry.channel and has_clients(channel):
+                self._reported.add(kind)
+                _log.error(
+                    "attach clients do not get the events of this aggregate type; if it is the type of your rooms, set"
+                    " the variable and restart (see docs/old-names.md)",
+                    extra={"aggregate_type": kind, "variable": f"{OLD_ROOMS}={self._stream}={kind}"},
+                )
+
+
+def _named_types() -> dict[str, str]:
+    types: dict[str, str] = {}
+    for pair in os.environ.get(OLD_ROOMS, "").split(","):
+        if not pair.strip():
+            continue
+        stream, _, kind = map(str.strip, pair.partition("="))
+        try:
+            validate_name("stream", stream)
+            validate_name("aggregate_type", kind)
+        except InvalidEventError:
+            raise ConfigurationError(
+                f"{OLD_ROOMS} has {pair!r}; write STREAM=AGGREGATE_TYPE, such as game=room,chat=table"
+            ) from None
+        if types.setdefault(stream, kind) != kind:
+            raise ConfigurationError(f"{OLD_ROOMS} names two types for the stream {stream}; its rooms can have one")
+    return types
