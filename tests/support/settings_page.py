@@ -59,7 +59,7 @@ Some of these depend on each other:
 ## Streams
 
 Give these to `Stream(name=...)`, or write them under `[streams.NAME]`. In the file, a stream also has
-[`subscribe` and `publish`](serve.md#who-may-subscribe-and-publish).
+[rules for clients](rules.md), such as `subscribe` and `publish`.
 
 | Setting | Default | Meaning |
 |---|---|---|
