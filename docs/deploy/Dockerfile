@@ -8,7 +8,7 @@ WORKDIR /src
 COPY LICENSE pyproject.toml constraints.txt ./
 COPY migrations migrations
 COPY zzol_relay zzol_relay
-COPY docs/alerts.yml docs/grafana.json docs/
+COPY docs/alerts.yml docs/grafana.json docs/operations.md docs/
 COPY docs/deploy/Dockerfile docs/deploy/*.yml docs/deploy/relay.toml docs/deploy/
 RUN python3 -m venv /opt/zzol-relay \
     && /opt/zzol-relay/bin/pip install --no-cache-dir --constraint constraints.txt '.[serve]' \

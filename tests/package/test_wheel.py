@@ -155,7 +155,9 @@ def test_it_runs_without_the_repository(clean_bin, sqlite_url, redis_server, red
 
 def test_init_needs_no_repository(clean_bin, wheel, tmp_path):
     run(clean_bin / "zzol-relay", "init", tmp_path, "--compose", "--kubernetes", "--alerts", "--grafana")
-    for copy in ("alerts.yml", "grafana.json", "relay-kubernetes/kubernetes-serve.yml", "relay-image/relay.toml"):
+    assert (tmp_path / "relay-runbooks.md").read_bytes() == (ROOT / "docs/operations.md").read_bytes()
+    assert "runbook: relay-runbooks.md#" in (tmp_path / "alerts.yml").read_text()
+    for copy in ("grafana.json", "relay-kubernetes/kubernetes-serve.yml", "relay-image/relay.toml"):
         (original,) = (ROOT / each for each in INCLUDED if Path(each).name == Path(copy).name)
         assert (tmp_path / copy).read_bytes() == original.read_bytes()
     assert read_file(tmp_path / "relay.toml")["token_key"]

@@ -14,7 +14,7 @@ from sqlalchemy import URL
 from zzol_relay.cli.context import make_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.init import contents
-from zzol_relay.cli.init.contents import COMPOSE, IMAGE, KUBERNETES
+from zzol_relay.cli.init.contents import COMPOSE, IMAGE, KUBERNETES, RUNBOOKS
 from zzol_relay.cli.init.installation import shipped
 from zzol_relay.cli.init.new_files import File, Folder, create
 
@@ -38,6 +38,7 @@ _NEXT = {
   6. kubectl apply -f {path}/kubernetes-serve.yml
   For a Python backend that embeds the relay, use kubernetes.yml and zzol-relay-worker.env instead.""",
     "alerts.yml": "Add {path} to rule_files in the configuration of Prometheus.",
+    RUNBOOKS: "Give {path} to the people on call. Each alert names its section there.",
     "grafana.json": "Import {path} as a dashboard in Grafana.",
 }
 
@@ -49,7 +50,7 @@ def init(
     kubernetes: Annotated[
         bool, typer.Option("--kubernetes", help="Add Kubernetes manifests, their secrets and the image.")
     ] = False,
-    alerts: Annotated[bool, typer.Option("--alerts", help="Add the alert rules for Prometheus.")] = False,
+    alerts: Annotated[bool, typer.Option("--alerts", help="Add alert rules for Prometheus, and runbooks.")] = False,
     grafana: Annotated[bool, typer.Option("--grafana", help="Add the dashboard for Grafana.")] = False,
 ) -> None:
     """Write a configuration with new keys, and files to deploy it.
@@ -75,9 +76,11 @@ def init(
         items[COMPOSE] = contents.compose()
     if kubernetes:
         items[KUBERNETES] = contents.kubernetes()
-    for name, wanted in (("alerts.yml", alerts), ("grafana.json", grafana)):
-        if wanted:
-            items[name] = File(shipped(f"docs/{name}"))
+    if alerts:
+        items["alerts.yml"] = contents.alerts()
+        items[RUNBOOKS] = File(shipped("docs/operations.md"))
+    if grafana:
+        items["grafana.json"] = File(shipped("docs/grafana.json"))
     written = _write(folder, items)
     for name in written:
         if name in _NEXT:

@@ -12,11 +12,12 @@ from zzol_relay.cli.init.installation import shipped, wheel
 from zzol_relay.cli.init.new_files import File, Folder
 from zzol_relay.settings import Settings
 
-__all__ = ["COMPOSE", "IMAGE", "KUBERNETES", "compose", "configuration", "image", "kubernetes"]
+__all__ = ["COMPOSE", "IMAGE", "KUBERNETES", "RUNBOOKS", "alerts", "compose", "configuration", "image", "kubernetes"]
 
 COMPOSE = "relay-compose"
 KUBERNETES = "relay-kubernetes"
 IMAGE = "relay-image"
+RUNBOOKS = "relay-runbooks.md"
 
 _KEYS = ("token_key", "api_key", "dashboard_password")
 
@@ -75,6 +76,11 @@ def kubernetes() -> Folder:
     }
     manifests = {name: _changed(name) for name in ("kubernetes-serve.yml", "kubernetes.yml")}
     return Folder({**manifests, "secrets": _secrets(files)})
+
+
+def alerts() -> File:
+    """The rules, with links to the runbooks that ``init`` writes beside them."""
+    return File(shipped("docs/alerts.yml").replace(b"docs/operations.md", RUNBOOKS.encode()))
 
 
 def _new_keys() -> dict[str, str]:
