@@ -3,14 +3,18 @@
 import json
 
 import pytest
+from django.apps import apps
 from django.core.management import CommandError, call_command
 from django.db import transaction
 
 from tests.django.project import settings as project_settings
+from tests.django.project import shop
+from tests.django.project.shop.models import Order
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE, create_user
 from tests.support.streams import entries
 from tests.support.waiting import wait_until
 from tests.support.web import answers, request
+from zzol_relay.core.errors import InvalidEventError, SchemaError
 from zzol_relay.django import consumer, get_relay, record
 from zzol_relay.embedded import free_port
 
@@ -45,6 +49,25 @@ def test_mistakes_end_the_commands_with_advice(project, monkeypatch):
         call_command("zzol_consumers", "biling")
     with pytest.raises(CommandError, match="has no outbox"):
         call_command("zzol_worker", database="other")
+
+
+@pytest.mark.parametrize(("stream", "advice"), [("room", '"groups": True'), ("rooms", "'rooms'")])
+def test_check_finds_a_consumer_that_does_not_fit_the_setting(project, tmp_path, monkeypatch, stream, advice):
+    program = f"from zzol_relay.django import consumer; consumer('billing', stream={stream!r})(lambda event: None)"
+    (tmp_path / "consumers.py").write_text(program)
+    monkeypatch.setattr(shop, "__path__", [*shop.__path__, str(tmp_path)])
+    with pytest.raises(CommandError, match=f"zzol_relay.consumers.*{advice}"):
+        call_command("check")
+
+
+def test_record_says_what_to_do_about_models_and_a_missing_application(project, monkeypatch):
+    for data, advice in ((Order(), "dict of its fields"), ({"all": Order.objects.all()}, "values")):
+        with pytest.raises(InvalidEventError, match=advice), transaction.atomic():
+            record("room:A", "created", data)
+    project(table_prefix="absent_", autostart=False)
+    monkeypatch.setattr(apps, "is_installed", lambda name: False)
+    with pytest.raises(SchemaError, match="INSTALLED_APPS"), transaction.atomic():
+        record("room:A", "created")
 
 
 @ON_MYSQLDB_TOO

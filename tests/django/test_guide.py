@@ -104,6 +104,10 @@ async def test_the_guide(browser, run_child, tmp_path, engine, redis_server):  #
     await admin.goto("/admin/")
     await admin.click("#logout-form button")
     await expect(other.locator("output")).to_have_text("log in first", timeout=20_000)
+    await other.fill("[name=text]", "too late")
+    await other.click("button")
+    await expect(other.locator("output")).to_contain_text("That failed", timeout=20_000)
+    await expect(other.locator("[name=text]")).to_have_value("too late")
     await expect(one.locator("[name=password]")).to_be_visible(timeout=SLOW)
 
     for program in (consumer, server):

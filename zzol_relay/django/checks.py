@@ -9,8 +9,9 @@ from typing import Any
 
 from django.apps import AppConfig
 from django.core import checks
+from django.utils.module_loading import autodiscover_modules
 
-from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.errors import ConfigurationError, UnknownStreamError
 from zzol_relay.core.server_requirements import Check
 from zzol_relay.django.config import configs
 from zzol_relay.django.databases import engine_of
@@ -41,7 +42,7 @@ def check_relay(app_configs: Sequence[AppConfig] | None = None, **options: Any) 
         # Other commands should not pay for this import.
         from zzol_relay.cli.check import check_all
 
-        return [
+        return _check_consumers() + [
             _message(alias, line)
             for alias, relay in relays.items()
             for line in check_all(relay.settings, engine=engine_of(alias))
@@ -49,6 +50,15 @@ def check_relay(app_configs: Sequence[AppConfig] | None = None, **options: Any) 
         ]
     except ConfigurationError as error:
         return [checks.Error(str(error), id="zzol_relay.setting")]
+
+
+def _check_consumers() -> list[checks.CheckMessage]:
+    """Declare them as ``zzol_consumers`` does, so that a mistake shows before that command is deployed."""
+    try:
+        autodiscover_modules("consumers")
+    except (ConfigurationError, UnknownStreamError) as error:
+        return [checks.Error(f"in a consumers.py: {error}", id="zzol_relay.consumers")]
+    return []
 
 
 def _message(alias: str, line: Check) -> checks.CheckMessage:

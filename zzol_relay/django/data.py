@@ -8,6 +8,7 @@ from typing import Any
 
 import orjson
 from django.core.serializers.json import DjangoJSONEncoder
+from django.db.models import Model, QuerySet
 
 from zzol_relay.core.data import JsonText, decode_data, encode_data
 from zzol_relay.core.errors import InvalidEventError
@@ -21,6 +22,10 @@ class _Encoder(DjangoJSONEncoder):
             return super().default(o)
         except TypeError:
             pass
+        if isinstance(o, Model):
+            raise InvalidEventError("data", f"the model {type(o).__name__} is not JSON; send a dict of its fields")
+        if isinstance(o, QuerySet):
+            raise InvalidEventError("data", "a QuerySet is not JSON; send list(queryset.values(...))")
         if dataclasses.is_dataclass(o) and not isinstance(o, type):
             return {each.name: getattr(o, each.name) for each in dataclasses.fields(o) if not each.name.startswith("_")}
         # What the relay accepts without Django. The size is checked later, for the whole.

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from django.apps import apps
 from django.db import connections
 from sqlalchemy.exc import DBAPIError
 
@@ -42,8 +43,9 @@ def statements(alias: str) -> Iterator[Any]:
         wrapper.rollback_exc = django_error(wrapper, error)
         raise wrapper.rollback_exc from error.orig
     except SchemaError as error:
+        first = "" if apps.is_installed("zzol_relay.django") else 'add "zzol_relay.django" to INSTALLED_APPS, and '
         raise SchemaError(
-            f"the relay's tables are not in the database {alias!r}; run 'manage.py migrate --database {alias}'"
+            f"the relay's tables are not in the database {alias!r}; {first}run 'manage.py migrate --database {alias}'"
         ) from error.__cause__
 
 
