@@ -24,7 +24,15 @@ from zzol_relay.settings import Settings
 from zzol_relay.settings_file import read_file
 
 ALL = ("--compose", "--kubernetes", "--alerts", "--grafana")
-NAMES = ("relay.toml", "relay-image", "relay-compose", "relay-kubernetes", "alerts.yml", "grafana.json")
+NAMES = (
+    "relay.toml",
+    "relay-image",
+    "relay-compose",
+    "relay-kubernetes",
+    "alerts.yml",
+    "relay-runbooks.md",
+    "grafana.json",
+)
 
 
 @pytest.fixture(scope="module")
@@ -114,8 +122,23 @@ def test_each_path_that_it_names_exists(everything):
     named = {word.rstrip(".") for word in said.split() if word.startswith(str(folder))}
     assert len(named) > len(NAMES)
     assert [each for each in named if not list(folder.glob(str(Path(each).relative_to(folder))))] == []
-    for name in ("alerts.yml", "grafana.json"):
-        assert (folder / name).read_bytes() == (ROOT / "docs" / name).read_bytes()
+    assert (folder / "grafana.json").read_bytes() == (ROOT / "docs/grafana.json").read_bytes()
+
+
+def test_each_alert_names_a_runbook_that_is_there(everything):
+    folder = everything[0]
+    text = (folder / "alerts.yml").read_text()
+    assert text.replace("relay-runbooks.md", "docs/operations.md") == (ROOT / "docs/alerts.yml").read_text()
+    for rule in (rule for group in yaml.safe_load(text)["groups"] for rule in group["rules"]):
+        name, section = rule["annotations"]["runbook"].split("#")
+        assert f"### {section}\n" in (folder / name).read_text().lower()
+
+
+def test_the_check_says_that_sqlite_has_no_procedure(sqlite_url, redis_server, tmp_path):
+    run_cli("init", str(tmp_path), ZZOL_DATABASE_URL=sqlite_url, ZZOL_REDIS_URL=redis_server.url)
+    run_cli("--config", str(tmp_path / "relay.toml"), "migrate")
+    answer = run_cli("serve", "--config", str(tmp_path / "relay.toml"), "--check")
+    assert (answer.code, [row[1] for row in answer.rows if row[0] == "zzol_record"]) == (0, ["warn"])
 
 
 def test_compose_finds_its_files_and_the_containers_can_read_them(everything):

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.support.cli import Answer, run_cli, run_cli_process
+from tests.support.databases import ON_ONE_DATABASE
 from zzol_relay.embedded import free_port
 
 NOBODY = "0192f0a0-0000-7000-8000-000000000000"
@@ -57,6 +58,23 @@ def test_wrong_usage_ends_with_2(arguments, sqlite_url):
     answer = run_cli(*arguments, ZZOL_DATABASE_URL=sqlite_url)
     assert answer.code == 2
     assert "Traceback" not in answer.err
+
+
+def test_it_says_where_an_option_of_the_program_belongs():
+    check_error(run_cli("check"), 2, "in the file of --config")
+    check_error(run_cli("check", "--config", "relay.toml"), 2, "zzol-relay --config FILE check")
+    check_error(run_cli("retries", "list", "--schema=relay"), 2, "zzol-relay --schema VALUE retries")
+    check_error(run_cli("status", "--log-json"), 2, "zzol-relay --log-json status")
+    assert "No such option" in run_cli("status", "--nothing").err
+    assert "requires an argument" in run_cli("serve", "--config").err
+
+
+@ON_ONE_DATABASE
+def test_missing_tables_are_reported_in_the_database_where_they_belong(database_url, redis_server):
+    servers = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}
+    answer = run_cli("--log-level", "info", "--schema", "mysql", "recover", **servers)
+    # One line: a relay that has never started does not log that it has stopped.
+    check_error(answer, 4, "/mysql?")
 
 
 def test_a_missing_unknown_or_wrong_setting_is_named(sqlite_url):

@@ -223,7 +223,8 @@ class Process:
         self.realtime.direct_sync.close()
         self.operator.close()
         self.database.dispose()
-        _log.info("relay stopped", extra={"relay": self.name})
+        if started:
+            _log.info("relay stopped", extra={"relay": self.name})
 
     def _sign_off(self) -> None:
         try:

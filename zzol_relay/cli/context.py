@@ -62,7 +62,10 @@ def open_relay(options: Options) -> Iterator[Relay]:
 def make_relay(settings: Settings) -> Relay:
     """A relay without streams of its own. Raises ``ConfigurationError`` if a URL is missing or wrong."""
     if not settings.database_url:
-        raise ConfigurationError("no database URL: use --database-url, ZZOL_DATABASE_URL or ZZOL_DATABASE_URL_FILE")
+        raise ConfigurationError(
+            "no database URL: use --database-url, ZZOL_DATABASE_URL, database_url in the file of --config,"
+            " or ZZOL_DATABASE_URL_FILE"
+        )
     return Relay(settings.database_url, settings=settings, worker=True)
 
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import typer
+from typer.core import TyperGroup
 
 from zzol_relay.cli.check import check
 from zzol_relay.cli.context import Options
@@ -27,6 +28,7 @@ from zzol_relay.cli.settings import settings
 from zzol_relay.cli.sql_api import app as sql_api
 from zzol_relay.cli.status import status
 from zzol_relay.cli.worker import cleanup, recover, worker
+from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.lazy_adapters import load
 from zzol_relay.settings_file import load_settings, read_file
 from zzol_relay.version import __version__
@@ -48,7 +50,25 @@ Exit codes:
 """
 
 
+class _Program(TyperGroup):
+    def invoke(self, ctx: Any) -> Any:
+        """If a command does not know an option that the program has, say where it belongs."""
+        try:
+            return super().invoke(ctx)
+        except Exception as error:
+            # Typer does not export NoSuchOption.
+            name = getattr(error, "option_name", None)
+            option = next((each for each in self.params if name in each.opts), None)
+            if option is None or type(error).__name__ != "NoSuchOption":
+                raise
+            usage = name if getattr(option, "is_flag", False) else f"{name} {option.metavar or 'VALUE'}"
+            raise ConfigurationError(
+                f"put {name} before the command: zzol-relay {usage} {ctx.invoked_subcommand} ..."
+            ) from None
+
+
 app = typer.Typer(
+    cls=_Program,
     help=_HELP,
     no_args_is_help=True,
     rich_markup_mode=None,

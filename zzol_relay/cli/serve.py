@@ -134,6 +134,8 @@ def _report(settings: Settings, config: Config) -> None:
         checks.append(Check(name, "ok", "set") if on else Check(name, "warn", without, fix))
     try:
         found = [Check("zzol_record", "fail", problem, schema.FIX) for problem in schema.problems(settings, config)]
+        if not schema.has_procedures(settings):
+            found.append(Check("zzol_record", "warn", "SQLite has no procedures", "use MySQL or MariaDB to CALL it"))
         checks += found or [Check("zzol_record", "ok", "knows these streams")]
     except SQLAlchemyError as error:
         checks.append(Check("zzol_record", "fail", explain(error)[1], "see the checks of the database"))

@@ -12,7 +12,7 @@ from zzol_relay.database.servers.errors import error_code, is_outage, log_failur
 from zzol_relay.server.config import Config
 from zzol_relay.settings import Settings
 
-__all__ = ["FIX", "install", "problems", "require"]
+__all__ = ["FIX", "has_procedures", "install", "problems", "require"]
 
 _log = get_logger("zzol_relay.server")
 
@@ -24,7 +24,7 @@ _WRONG_URL = (1044, 1045, 1049)
 
 def install(settings: Settings, config: Config) -> None:
     changes = [f"migration {revision}" for revision in upgrade(settings.database_url, settings)]
-    if _has_procedures(settings):
+    if has_procedures(settings):
         changes += sql_api.install(settings.database_url, config.streams.values(), settings=settings)
     if changes:
         _log.info("changed the database", extra={"changes": "; ".join(changes)})
@@ -34,7 +34,7 @@ def problems(settings: Settings, config: Config) -> list[str]:
     """Why ``CALL zzol_record`` would fail, or why its events would not reach the clients of this server."""
     if pending_revisions(settings.database_url, settings):
         return ["the relay's tables are missing or too old"]
-    if not _has_procedures(settings):
+    if not has_procedures(settings):
         return []
     return sql_api.problems(settings.database_url, config.streams.values(), settings=settings)
 
@@ -52,5 +52,5 @@ def require(settings: Settings, config: Config) -> None:
         raise SchemaError(f"{'; '.join(found)}. To set the database up, {FIX}")
 
 
-def _has_procedures(settings: Settings) -> bool:
+def has_procedures(settings: Settings) -> bool:
     return not settings.database_url.startswith("sqlite")

@@ -197,7 +197,8 @@ class Database:
 
     def not_migrated(self) -> SchemaError:
         """The error to raise if a table is missing."""
-        return SchemaError(f"the relay's tables are not in {mask_url(str(self.url))}; run 'zzol-relay migrate'")
+        url = self.url.set(database=self.tables.metadata.schema) if not self.is_sqlite else self.url
+        return SchemaError(f"the relay's tables are not in {mask_url(str(url))}; run 'zzol-relay migrate'")
 
     def _is_early(self) -> bool:
         with suppress(SQLAlchemyError), self.engine.connect() as connection:
