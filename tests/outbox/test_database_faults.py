@@ -9,10 +9,10 @@ import pytest
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from tests.support.databases import TABLES
+from tests.support.databases import ON_ONE_DATABASE, TABLES
 from tests.support.facts import failure_of
 from tests.support.outbox import STREAMS, record, when
-from tests.support.streams import entries, entries_in_order, statuses
+from tests.support.streams import entries, entries_in_order, outbox_rows, statuses
 from zzol_relay import Event, Relay, SchemaError
 from zzol_relay.core.telemetry import LoopFailed, Published, Settled
 
@@ -112,3 +112,51 @@ def test_concurrent_recorders_of_new_channels_do_not_deadlock(engine, make_relay
         list(threads.map(work, range(6)))
     facts.wait_until(lambda: statuses(engine) == {"PUBLISHED": 720}, timeout=30)
     assert len(entries_in_order(redis_client)) == 720
+
+
+def lose_the_connection(relay: Relay, at: str, times: int) -> None:
+    """The claim is committed and its answer is lost, or the events are sent and cannot be marked."""
+    database, left = relay._process.database, iter(range(times))
+    run = database.run
+
+    def fail_or_run(operation, work):
+        result = run(operation, work) if operation == at == "claim" else None
+        if operation == at and next(left, None) is not None:
+            run("kill", lambda connection: connection.exec_driver_sql("KILL CONNECTION_ID()"))
+        return result or run(operation, work)
+
+    database.run = fail_or_run
+
+
+@ON_ONE_DATABASE
+@pytest.mark.usefixtures("relay_tables")
+@pytest.mark.parametrize(("at", "then"), [("claim", "run_once"), ("settle", "run_once"), ("claim", "stand_by")])
+def test_a_claim_that_an_outage_interrupts_does_not_wait_for_its_lease(
+    producer, engine, make_relay, redis_client, at, then
+):
+    relay = make_relay(engine, STREAMS, start=False, claim_lease=60.0)
+    relay.run_once()
+    record(producer, engine, "A", 3)
+    lose_the_connection(relay, at, 1)
+    with pytest.raises(DBAPIError):
+        relay.run_once()
+    assert statuses(engine) == {"IN_PROGRESS": 3}
+    getattr(relay._process.outbox.poller, then)()
+    make_relay(engine, STREAMS, start=False).run_once()
+    assert [tuple(row) for row in outbox_rows(engine, "status, retry_count")] == [("PUBLISHED", 0)] * 3
+    assert len(entries_in_order(redis_client)) == 3
+
+
+@ON_ONE_DATABASE
+@pytest.mark.usefixtures("relay_tables")
+def test_events_that_break_the_connection_each_time_do_not_hold_up_the_others(producer, engine, make_relay):
+    relay = make_relay(engine, STREAMS, start=False, claim_lease=60.0)
+    relay.run_once()
+    record(producer, engine, "A")
+    lose_the_connection(relay, "settle", 2)
+    for _ in range(2):
+        with pytest.raises(DBAPIError):
+            relay.run_once()
+    record(producer, engine, "B")
+    relay.run_once()
+    assert statuses(engine) == {"IN_PROGRESS": 1, "PUBLISHED": 1}

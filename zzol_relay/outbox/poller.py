@@ -11,8 +11,9 @@ import random
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.ordering import Mode, OutgoingEvent
@@ -20,6 +21,7 @@ from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.retry_policy import backoff, is_last_attempt
 from zzol_relay.core.telemetry import Claimed, ClaimLost, DeadLettered, Deferred, Observer, PublishFailed
 from zzol_relay.database.outbox.poller.claims import Claim, ClaimStore, Failure
+from zzol_relay.database.servers.errors import is_outage
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.delivery import Delivery, DeliveryResult
 from zzol_relay.outbox.holds import Holds
@@ -61,6 +63,8 @@ class Poller:
         self._observe = observe
         self._stopping = threading.Event()
         self._turn = threading.Lock()
+        self._was_cut_off = False
+        """An outage of the database has ended the last run, so its claims may be left."""
 
     def stop(self) -> None:
         """Claim no more events. Finish or give back those that are claimed."""
@@ -69,7 +73,7 @@ class Poller:
     def run_once(self, may_continue: Callable[[], bool] = lambda: True) -> int:
         """Publish until nothing is due or Redis is unavailable. Returns how many events were published.
 
-        Raises if the database fails. Events that are claimed then are recovered later.
+        Raises if the database fails. After an outage, the next run begins with the events that were claimed.
         """
         if not self._pauses.were_read:
             self._pauses.refresh()
@@ -78,7 +82,7 @@ class Poller:
         sending: Future[frozenset[int]] | None = None
         sent: Sequence[OutgoingEvent] = ()
         waiting: set[uuid.UUID] = set()
-        with self._turn, ThreadPoolExecutor(1, "zzol-relay-delivery") as sender:
+        with self._turn, self._leaving_no_claims(), ThreadPoolExecutor(1, "zzol-relay-delivery") as sender:
             while more and may_continue() and self._may_claim():
                 self._holds.check_shards(SHARD_RETRY)
                 started = time.monotonic()
@@ -101,8 +105,29 @@ class Poller:
             return total + (len(sending.result()) if sending is not None else 0)
 
     def stand_by(self) -> None:
-        """While another process polls, find out whether the shards that were broken still are."""
+        """While another process polls, leave it no claims, and find out whether broken shards still are broken."""
+        with self._turn:
+            self._give_back_left_claims()
         self._holds.check_shards(SHARD_RETRY)
+
+    @contextmanager
+    def _leaving_no_claims(self) -> Iterator[None]:
+        """Nobody else takes the claims of a living process before they expire.
+
+        If the next run fails too, the events may be the cause. Then their claims expire, which costs an attempt.
+        """
+        is_second_try = self._was_cut_off
+        self._give_back_left_claims()
+        try:
+            yield
+        except Exception as error:
+            self._was_cut_off = is_outage(error) and not is_second_try
+            raise
+
+    def _give_back_left_claims(self) -> None:
+        if self._was_cut_off:
+            self._claims.give_back_all()
+            self._was_cut_off = False
 
     def _may_claim(self) -> bool:
         return not self._stopping.is_set() and not self._pauses.of("all") and self._circuit.check()

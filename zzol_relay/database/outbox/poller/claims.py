@@ -221,6 +221,16 @@ class ClaimStore:
             self.search_from_start()
         return kept
 
+    def give_back_all(self) -> None:
+        """Give back all rows that this process has claimed, also those of a claim whose answer was lost."""
+        t = self._t
+        claimed = select(t.c.claim_token, t.c.id).where(t.c.status == Status.IN_PROGRESS.value, self._of(self._process))
+        by_token: dict[bytes, list[int]] = {}
+        for token, id_ in self._db.read("give_back", self._db.tables.by_due(claimed)):
+            by_token.setdefault(bytes(token), []).append(id_)
+        for token, ids in by_token.items():
+            self.give_back(token, sorted(ids), 0.0, in_front=True)
+
     def renew(self, token: bytes, ids: Sequence[int]) -> frozenset[int]:
         """Extend a claim by another lease. Do not publish rows whose ids are missing in the result."""
         values = {"due_at": from_now(self._settings.claim_lease)}
@@ -256,7 +266,7 @@ class ClaimStore:
         if process is None:
             which.append(t.c.due_at <= utc_now())
         else:
-            which.append(func.substr(t.c.claim_token, 1, _PREFIX) == process[:_PREFIX])
+            which.append(self._of(process))
             which.append(t.c.retry_count < self._settings.max_attempts - 1)
         chosen: Any = self._db.tables.by_due(select(t.c.id, t.c.retry_count).where(*which))
 
@@ -289,6 +299,9 @@ class ClaimStore:
         for count in rewind(self._db, self._settings.claim_lease, clock_went_back=clock_went_back):
             self.search_from_start()
             yield count
+
+    def _of(self, process: bytes) -> Any:
+        return func.substr(self._t.c.claim_token, 1, _PREFIX) == process[:_PREFIX]
 
     def _owned(self, token: bytes, ids: Sequence[int], source: Status = Status.IN_PROGRESS) -> Any:
         t = self._t
