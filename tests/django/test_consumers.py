@@ -66,8 +66,7 @@ def handle_five(project, redis_client, engine):
             Order.objects.create(name=event.data)
             record("room:A", "billed", str(event.data))
             transaction.on_commit(lambda: called_back.append(str(event.data)))
-            if event.data == 3 and calls[3] == 1:
-                step()
+            return step() if event.data == 3 and calls[3] == 1 else None
 
         add_numbers(redis_client, "A", range(1, 6))
         relay = start(handler)
@@ -95,6 +94,24 @@ def catch_an_error_without_a_savepoint():
         Order.objects.create(name="1")
 
 
+def leave_a_block_open():
+    transaction.atomic().__enter__()
+
+
+def fail_in_a_block_that_stays_open():
+    def rows():
+        with transaction.atomic():
+            yield Order.objects.create(name="in the block")
+
+    unfinished = rows()
+    next(unfinished)
+    fail()
+
+
+async def forget_to_await():
+    """A decorator without ``wraps`` hides that a handler is async."""
+
+
 def lose_the_connection():
     with suppress(db.Error):
         sql("KILL CONNECTION_ID()")
@@ -110,9 +127,12 @@ def lose_the_connection_and_fail():
 @ON_ONE_DATABASE
 @pytest.mark.parametrize(
     "step",
-    [fail, catch_an_error_without_a_savepoint, transaction.commit, lambda: transaction.set_rollback(True)],
-    ids=["raises", "caught error", "commit()", "set_rollback"],
-)
+    [
+        fail, catch_an_error_without_a_savepoint, transaction.commit, lambda: transaction.set_rollback(True),
+        leave_a_block_open, fail_in_a_block_that_stays_open, forget_to_await,
+    ],
+    ids=["raises", "caught error", "commit()", "set_rollback", "open block", "raises in open block", "coroutine"],
+)  # fmt: skip
 def test_a_handler_that_fails_is_undone_alone(handle_five, step):
     calls, failed = handle_five(step)
     assert (calls, len(failed)) == ({1: 1, 2: 1, 3: 2, 4: 1, 5: 1}, 1)
@@ -261,6 +281,7 @@ def test_mistakes_are_refused_when_the_consumer_is_declared(configure, sqlite_ur
     for handler, advice in [
         (awaited, "plain def"),
         (transaction.atomic(awaited), "plain def"),
+        (lambda event: (yield), "yield"),
         (lambda session, event: None, "def handle\\(event\\)"),
     ]:
         with pytest.raises(ConfigurationError, match=advice):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import inspect
 import time
 import uuid
 from collections import Counter
@@ -30,7 +31,7 @@ from zzol_relay.consumers.sequence_check import (
     next_checkpoint,
 )
 from zzol_relay.consumers.sessions import Scope
-from zzol_relay.core.errors import ForbiddenTransitionError, InvalidEventError
+from zzol_relay.core.errors import ForbiddenTransitionError, InvalidEventError, RelayError
 from zzol_relay.core.inbound_event import InboundEvent, decode_event
 from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter, DeadLetterQueue
 from zzol_relay.database.consumers.inbox import Inbox, Progress
@@ -304,7 +305,14 @@ class Transaction:
     def _call(self, event: InboundEvent) -> None:
         try:
             with keep_thread_alive():
-                self._scope.call_handler(event)
+                result = self._scope.call_handler(event)
+            if inspect.iscoroutine(result):
+                # Otherwise the event would count as applied.
+                result.close()
+                raise RelayError(
+                    "the handler returned a coroutine, which nothing awaits: a plain def, such as a decorator, hides"
+                    " an async def"
+                )
         except ForbiddenTransitionError as error:
             if event.gap:
                 advice = "events before it are missing: replay them first, then this one"

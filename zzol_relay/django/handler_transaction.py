@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -33,6 +34,7 @@ _MARKED = (
     "the handler has caught an error of the database, or called set_rollback(), so Django undoes its changes;"
     " put the step that may fail into 'with transaction.atomic():', or raise RejectedError"
 )
+_LEFT_OPEN = "the handler has left an atomic() block open, perhaps in a generator that it did not finish"
 
 
 @contextmanager
@@ -85,6 +87,23 @@ def _call_and_log(callback: Callable[[], object]) -> None:
         _log.exception("an on_commit callback of a handler failed; its event is done")
 
 
+@contextmanager
+def _leaving_no_block_open(wrapper: Any) -> Iterator[None]:
+    """Django would end such a block in place of ours, and so never commit on this thread again."""
+    depth = len(wrapper.atomic_blocks)
+    try:
+        yield
+        if len(wrapper.atomic_blocks) > depth:
+            raise RelayError(_LEFT_OPEN)
+    except Exception as error:
+        if len(wrapper.atomic_blocks) > depth:
+            # This closes the handler's generators. Later, they would end a block of another transaction.
+            traceback.clear_frames(error.__traceback__)
+        for block in reversed(wrapper.atomic_blocks[depth:]):
+            block.__exit__(type(error), error, None)
+        raise
+
+
 class _Scope:
     def __init__(self, wrapper: Any, handler: Callable[[InboundEvent], object]) -> None:
         self._wrapper = wrapper
@@ -96,7 +115,7 @@ class _Scope:
         callbacks = len(wrapper.run_on_commit)
         returned = False
         try:
-            with transaction.atomic(using=wrapper.alias):
+            with transaction.atomic(using=wrapper.alias), _leaving_no_block_open(wrapper):
                 handler()
                 if wrapper.needs_rollback:
                     # Django would undo its changes in silence, and the event would count as applied.
