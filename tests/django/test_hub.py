@@ -6,11 +6,14 @@ import threading
 
 import pytest
 import uvicorn
+from asgiref.sync import async_to_sync, sync_to_async
 from django.contrib import auth
+from django.contrib.auth.backends import ModelBackend
 from django.contrib.auth.models import User
 from django.contrib.sessions.models import Session
 from django.core.handlers.asgi import ASGIHandler
 from django.db import connection, transaction
+from django.db.models import F
 from django.test import override_settings
 from websockets.exceptions import InvalidStatus
 
@@ -202,6 +205,50 @@ async def test_what_sends_no_signal_is_noticed_later_and_an_outage_closes_nobody
     await orm(transaction.atomic(change))
     assert [await peer.closed() for peer in ended] == [CloseCode.FORCE_RECONNECT] * 3
     assert await stays.ask("rpc", method="email") == {"data": "new@example.org"}
+
+
+@pytest.mark.parametrize("logout", [auth.logout, async_to_sync(auth.alogout)], ids=["logout", "alogout"])
+async def test_the_hubs_hear_of_a_logout_when_its_session_is_gone(site, monkeypatch, logout):
+    """Django sends its signal before that. A client that came back at once would be let in again."""
+    sessions = []
+    monkeypatch.setattr("zzol_relay.django.logins._reconnect", lambda user: sessions.append(Session.objects.count()))
+    login = await orm(logins.log_in, "ann")
+    login.auser = sync_to_async(lambda: login.user)
+    await orm(logout, login)
+    assert sessions == [0]
+
+
+class CarelessBackend(ModelBackend):
+    """It raises for a user that is gone, and returns one that is inactive."""
+
+    def get_user(self, user_id):
+        user = User.objects.exclude(first_name="gone").get(pk=user_id)
+        assert user.first_name != "broken"
+        return user
+
+
+async def test_a_user_that_cannot_be_loaded_does_not_keep_the_others_in(site, serve, caplog):
+    with override_settings(AUTHENTICATION_BACKENDS=[f"{__name__}.CarelessBackend"]):
+        server = serve(recheck=0.05)
+        broken, *ended = [await server.enter(await orm(logins.log_in, name)) for name in ("broken", "gone", "off")]
+        await orm(User.objects.update, first_name=F("username"))
+        await orm(User.objects.filter(username="off").update, is_active=False)
+        assert [await peer.closed() for peer in ended] == [CloseCode.FORCE_RECONNECT] * 2
+        assert await broken.ask("unsubscribe", channel="room:A") == {}
+        await until(lambda: "a background loop failed" in caplog.text)
+        server.stop()
+
+
+async def test_logins_are_checked_if_a_view_has_started_the_hub(site, monkeypatch):
+    """Behind a sync middleware, the view's context names a thread that ends with the request."""
+    application, checked = with_hub(ASGIHandler(), "room", recheck=0.02), []
+    monkeypatch.setattr("django.db.close_old_connections", lambda: checked.append(True))
+    await sync_to_async(async_to_sync(application.hub))()
+    try:
+        checked.clear()
+        await until(lambda: len(checked) > 2, timeout=5)
+    finally:
+        await application._stop()
 
 
 async def test_a_new_secret_key_does_not_end_the_browsers_session(site, serve):

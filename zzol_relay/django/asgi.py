@@ -7,6 +7,7 @@ import functools
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Collection
+from contextvars import Context
 from typing import Annotated, Any
 
 from asgiref.sync import iscoroutinefunction
@@ -161,7 +162,8 @@ class HubApplication:
     async def _running(self) -> tuple[Hub, Users]:
         task = self._starting
         if task is None or (task.done() and (task.cancelled() or task.exception())):
-            task = self._starting = asyncio.create_task(self._start(), name="zzol-relay-hub-start")
+            # The hub's tasks must not inherit the context of a request: its language, and its thread for sync code.
+            task = self._starting = asyncio.create_task(self._start(), name="zzol-relay-hub-start", context=Context())
         # The client that has caused the start may leave meanwhile.
         return await asyncio.shield(task)
 

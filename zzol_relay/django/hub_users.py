@@ -57,16 +57,21 @@ class Users:
         for client in clients:
             if client.user:
                 by_session.setdefault(_login(client).session_key, []).append(client)
-        keys = list(by_session)
+        keys, failure = list(by_session), None
         for first in range(0, len(keys), _SESSIONS_AT_ONCE):
             some, began = keys[first : first + _SESSIONS_AT_ONCE], time.monotonic()
             for key, user in zip(some, await self.on_thread(functools.partial(_users_of, some)), strict=True):
+                if isinstance(user, Exception):
+                    failure = user
+                    continue
                 for client in by_session[key]:
                     if _name(user) == client.user:
                         _login(client).user = user
                     else:
                         client.close(CloseCode.FORCE_RECONNECT, LOGIN_CHANGED)
             await asyncio.sleep(min(1.0, (time.monotonic() - began) / _SHARE))
+        if failure is not None:
+            raise failure
 
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
@@ -134,7 +139,16 @@ def at_one_moment(alias: str, read: Callable[[Any, Member], Any]) -> Callable[[A
 
 
 def _users_of(session_keys: Sequence[str | None]) -> list[Any]:
-    return [user_of(key) for key in session_keys]
+    """The user of each session, or else its error: one that fails must not keep the others from being checked."""
+    users = []
+    for key in session_keys:
+        try:
+            users.append(user_of(key))
+        except Exception as error:
+            if is_outage(error):
+                raise
+            users.append(error)
+    return users
 
 
 def _login(client: Client) -> Login:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from importlib import import_module
 from types import SimpleNamespace
 from typing import Any, cast
 
+from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.contrib import auth
+from django.core.exceptions import ObjectDoesNotExist
 from django.db import DEFAULT_DB_ALIAS, transaction
 from django.db.models.signals import post_delete, post_save
 
@@ -30,7 +33,11 @@ LOGIN_CHANGED = "a login has ended; connect again"
 def user_of(session_key: str | None) -> Any:
     """The user who is logged in and active, or an ``AnonymousUser``. It asks the database."""
     data = _Copy(import_module(settings.SESSION_ENGINE).SessionStore(session_key).items() if session_key else ())
-    user = auth.get_user(cast(Any, SimpleNamespace(session=data)))
+    try:
+        user = auth.get_user(cast(Any, SimpleNamespace(session=data)))
+    except ObjectDoesNotExist:
+        # A backend should return None for a user that is gone, but not all do.
+        return user_of(None)
     return user if not user.is_authenticated or getattr(user, "is_active", True) else user_of(None)
 
 
@@ -49,9 +56,32 @@ def watch_logins() -> None:
     post_delete.connect(_deleted, sender=settings.AUTH_USER_MODEL)
 
 
-def _logged_out(user: Any, **signal: Any) -> None:
-    if user is not None:
-        _reconnect_after_commit(user, DEFAULT_DB_ALIAS)
+def _logged_out(user: Any, request: Any = None, **signal: Any) -> None:
+    if user is None:
+        return
+    reconnect = functools.partial(_reconnect_after_commit, user, DEFAULT_DB_ALIAS)
+    session = getattr(request, "session", None)
+    if getattr(session, "session_key", None) is None:
+        reconnect()
+    else:
+        # Django sends the signal while the session is still valid. A client that came back at once would get in.
+        _after_flush(session, reconnect)
+
+
+def _after_flush(session: Any, then: Callable[[], None]) -> None:
+    originals = session.flush, session.aflush
+
+    def flush() -> None:
+        session.flush, session.aflush = originals
+        session.flush()
+        then()
+
+    async def aflush() -> None:
+        session.flush, session.aflush = originals
+        await session.aflush()
+        await sync_to_async(then)()
+
+    session.flush, session.aflush = flush, aflush
 
 
 def _saved(instance: Any, created: bool, raw: bool, using: str, **signal: Any) -> None:
