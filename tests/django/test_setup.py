@@ -7,7 +7,9 @@ import pytest
 from django.core import checks
 from django.core.management import call_command
 from django.core.management.base import SystemCheckError
+from django.core.signals import request_started
 from django.db import connection, connections, transaction
+from django.test.utils import _TestState
 from sqlalchemy import inspect, text
 
 from loadtest.harness.django_setup import database_entry
@@ -148,6 +150,31 @@ def test_several_databases(configure, default_database, relay_tables, sqlite_url
         transaction.set_rollback(True)
     wait_until(lambda: [entry.type for entry in stream_entries(get_relay("billing"), "invoice")] == ["sold"])
     assert run_relay_once(get_relay()) == []
+
+
+@ON_ONE_DATABASE
+def test_a_test_without_a_test_database_leaves_the_real_outbox_alone(project, engine, monkeypatch):
+    """Django keeps such a test from its own connections, but not from those of the relay."""
+    project(autostart=False)
+    transaction.atomic(record)("room:A", "real")
+    project(autostart=True)
+    monkeypatch.setattr(_TestState, "saved_data", None, raising=False)
+    monkeypatch.setattr("zzol_relay.django.databases.TEST_DATABASE_PREFIX", "another_")
+    request_started.send(None)
+    assert not get_relay().health().ready
+    with pytest.raises(ConfigurationError, match="not a test database"):
+        run_relay_once(get_relay())
+    assert column(engine, "SELECT status FROM zzol_outbox_event") == ["PENDING"]
+
+
+def test_parallel_tests_have_their_own_keys_in_redis(configure, monkeypatch):
+    """The runner reads the setting, forks, and gives each process a copy of the database."""
+    configure({"default": dict(FILE)})
+    monkeypatch.setattr(_TestState, "saved_data", None, raising=False)
+    before = get_relay().settings.key_prefix
+    assert get_relay().settings.key_prefix == before
+    connections.settings["default"]["NAME"] = "never-opened_1.sqlite3"
+    assert get_relay().settings.key_prefix != before
 
 
 @pytest.fixture(scope="module")

@@ -45,7 +45,8 @@ def in_tests() -> bool:
 
 def configs() -> Mapping[str, Config]:
     """The outboxes, by alias. Raises ``ConfigurationError`` if the setting is missing or wrong."""
-    return _configs(in_tests())
+    # The processes of parallel tests inherit the cache. They differ only in the names of their databases.
+    return _configs(tuple(str(each["NAME"]) for each in connections.settings.values()) if in_tests() else None)
 
 
 def forget_configs() -> None:
@@ -66,7 +67,8 @@ def alias_of(using: str | None, stream: str | None = None) -> str:
 
 
 @functools.cache
-def _configs(testing: bool) -> dict[str, Config]:
+def _configs(test_databases: tuple[str, ...] | None) -> dict[str, Config]:
+    testing = test_databases is not None
     given: Any = getattr(django_settings, SETTING, None)
     parts: Sequence[Any] = given if isinstance(given, list | tuple) else [given]
     if not parts or not all(isinstance(part, Mapping) for part in parts):

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
 from typing import Any
 
 from django import db
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from sqlalchemy import URL, Connection, Engine, create_engine, event
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import NullPool
 
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.database.servers.borrowed import borrow
+from zzol_relay.django.config import in_tests
 
-__all__ = ["borrowed", "django_error", "engine_of"]
+__all__ = ["borrowed", "django_error", "engine_of", "is_closed_to_tests"]
 
 _DRIVERS = {"MySQLdb": "mysqldb", "pymysql": "pymysql"}
 _ONLY_FOR_DJANGO = ("conv", "cursorclass", "autocommit")
@@ -23,6 +27,32 @@ _ONLY_FOR_DJANGO = ("conv", "cursorclass", "autocommit")
 
 def engine_of(alias: str) -> Engine:
     """An engine that connects as Django does. Raises ``ConfigurationError`` for a database that is not supported."""
+    engine = _new_engine(alias)
+
+    def refuse_in_tests(*arguments: Any) -> None:
+        if is_closed_to_tests(alias):
+            raise ConfigurationError(
+                f"the database {alias!r} is not a test database, so this test would change your real outbox. Use a"
+                " TransactionTestCase, or the fixture transactional_db. If it is meant for tests, add its name to"
+                f' DATABASES["{alias}"] as "TEST": {{"NAME": ...}}'
+            )
+
+    event.listen(engine, "do_connect", refuse_in_tests)
+    return engine
+
+
+def is_closed_to_tests(alias: str) -> bool:
+    """Whether a test runs without a test database. Django then blocks its own connections, but not ours."""
+    if not in_tests():
+        return False
+    name = Path(str(connections.settings[alias]["NAME"])).stem
+    # A mirror has the test database of another alias, and parallel tests add a number.
+    chosen = (each["TEST"]["NAME"] for each in connections.settings.values())
+    patterns = [f"{TEST_DATABASE_PREFIX}.*", *(rf"{re.escape(Path(each).stem)}(_\d+)?" for each in chosen if each)]
+    return not any(re.fullmatch(pattern, name) for pattern in patterns)
+
+
+def _new_engine(alias: str) -> Engine:
     wrapper: Any = connections[alias]
     values = wrapper.settings_dict
     if wrapper.vendor == "sqlite":

@@ -17,7 +17,7 @@ from zzol_relay.app import Relay
 from zzol_relay.app.forks import notice_fork
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.django.config import Config, alias_of, configs, forget_configs
-from zzol_relay.django.databases import engine_of
+from zzol_relay.django.databases import engine_of, is_closed_to_tests
 
 __all__ = ["get_relay", "new_relay", "reset_relays", "running_relay", "stop_relays"]
 
@@ -103,6 +103,8 @@ def _make(config: Config, worker: bool | None) -> _Made:
 
 
 def _may_start(alias: str) -> bool:
+    if is_closed_to_tests(alias):
+        return False
     # uWSGI forks without telling Python. If threads run in its master, the workers hang.
     uwsgi = sys.modules.get("uwsgi")
     if uwsgi is not None and uwsgi.worker_id() == 0 and uwsgi.mule_id() == 0:
