@@ -10,6 +10,7 @@ import sys
 
 import pytest
 from sqlalchemy import text
+from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 from typer.testing import CliRunner
 
 from loadtest.cli import app
@@ -18,6 +19,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import serving
 from tests.support.server import API_KEY, TOKEN_KEY, Server, line_with, program
 from zzol_relay import Stream
+from zzol_relay.database.loadtest.backlog import waiting_events
 from zzol_relay.hub import Forward, RefusedError, Rules
 
 KEY = "k" * 32
@@ -198,7 +200,16 @@ async def test_it_records_beside_real_rooms_and_changes_nothing(make_relay, engi
 
 
 async def test_events_that_wait_in_the_outbox_are_not_lost(make_relay, sqlite_engine, sqlite_url, monkeypatch):
-    monkeypatch.setattr("zzol_relay.loadtest.session.LONGEST_WAIT", 0)
+    """The first look at the outbox meets a database that is still away."""
+    failures = [PoolTimeoutError()]
+
+    def fail_or_look(*arguments):
+        if failures:
+            raise failures.pop()
+        return waiting_events(*arguments)
+
+    monkeypatch.setattr("zzol_relay.loadtest.recorder.waiting_events", fail_or_look)
+    monkeypatch.setattr("zzol_relay.loadtest.session.LONGEST_WAIT", 0.02)
     relay, worker = make_relay(sqlite_engine, worker=False, redis_timeout=10), make_relay(sqlite_engine)
 
     async def subscribe(member):

@@ -23,6 +23,7 @@ from zzol_relay.database.app.layouts import LayoutStore
 from zzol_relay.database.loadtest.backlog import waiting_events
 from zzol_relay.database.loadtest.calls import RecordCall
 from zzol_relay.database.servers.connection import Database
+from zzol_relay.database.servers.errors import is_outage
 from zzol_relay.loadtest.errors import PlanError
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.plan import Plan
@@ -94,12 +95,15 @@ class Recorder:
         with self._lock:
             return self._meter.take()
 
-    def waiting(self) -> dict[str, int]:
-        """How many events of each channel the outbox has still to publish. Empty if the database does not tell."""
+    def waiting(self) -> dict[str, int] | None:
+        """How many events of each channel the outbox has still to publish.
+
+        None while the database is away. Empty if it does not tell, as to a user that may only call procedures.
+        """
         try:
             return waiting_events(self._database, self.plan.prefix)
-        except (SQLAlchemyError, RelayError):
-            return {}
+        except (SQLAlchemyError, RelayError) as error:
+            return None if is_outage(error) else {}
 
     def excuse(self, waiting: Mapping[str, int]) -> None:
         """Make the last events of these channels uncertain: they are late, but not lost."""

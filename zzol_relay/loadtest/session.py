@@ -158,14 +158,14 @@ class _Load:
     def _wait_for_outbox(self, recorder: Recorder) -> None:
         """After a crash, a claim can hold events up for longer than the players would wait."""
         deadline = time.monotonic() + LONGEST_WAIT * self._plan.patience
-        while True:
-            waiting = recorder.waiting()
-            self._result.verdict["stuck"] = sum(waiting.values())
-            if not waiting or time.monotonic() > deadline:
-                break
+        while (waiting := recorder.waiting()) != {} and time.monotonic() < deadline:
             for _ in range(5):
                 self._poll()
-        recorder.excuse(waiting)
+        if waiting is None:
+            self._result.notes.append("The database was away at the end, so events in its outbox count as lost.")
+        else:
+            self._result.verdict["stuck"] = sum(waiting.values())
+            recorder.excuse(waiting)
 
     def _stop(self) -> None:
         self._watcher.say("Stopping, and waiting for what is on its way. Press Ctrl-C again to end without a verdict.")
