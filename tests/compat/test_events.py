@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session
 import zzol_relay
 from zzol_relay import Entry, Event, InboundEvent, InvalidEventError, Relay, SequenceError, Stream
 from zzol_relay.core import telemetry
+from zzol_relay.core.lazy_adapters import add_arguments
 from zzol_relay.testing import recorded_events, stream_entries
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated:DeprecationWarning")
@@ -157,6 +158,20 @@ def test_mistakes_still_raise(relay):
     ]:
         with pytest.raises(TypeError, match=message):
             mistake()
+
+
+def test_a_type_error_from_inside_a_call_does_not_repeat_the_call():
+    calls = []
+
+    class Sender:
+        def publish(self, channel, *, once=False):
+            calls.append(channel)
+            raise TypeError("from inside")
+
+    add_arguments(Sender, "publish", "events.publish")
+    with pytest.raises(TypeError, match="from inside"):
+        Sender().publish("room:A")
+    assert calls == ["room:A"]
 
 
 def test_tools_see_only_the_names_of_today():

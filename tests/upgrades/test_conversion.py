@@ -245,7 +245,7 @@ def test_everything_opens_and_goes_on(old_engine, settings, stored, make_relay, 
     for line in ("no process of 676a3a6 has", "stream room: 19 of 19 entries", "shop_outbox_event: 27 of 27 rows"):
         assert line in answer.err
     assert "stream tap has the aggregate types room. If a hub" in answer.err
-    assert "ZZOL_OLD_ROOMS=log=line" in answer.err
+    assert ("ZZOL_OLD_ROOMS=log=line" in answer.err, "ZZOL_OLD_ROOMS=room" in answer.err) == (True, False)
     assert cli(old_engine, settings, "migrate", "--check").code == 0
 
     keys = all_keys(settings.redis_url)

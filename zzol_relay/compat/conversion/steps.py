@@ -169,10 +169,10 @@ class _Conversion:
         recorded = self.tables.aggregate_types()
         for name in sorted(names):
             types = found.get(name, Found()).types | {kind for stream, kind in recorded if stream == name.stream}
-            if others := types - {name.stream}:
+            if types and name.stream not in types:
                 self.tell(
                     f"stream {name.stream} has the aggregate types {_names(types)}. If a hub serves it, name the type"
-                    f" of its rooms there, such as {OLD_ROOMS}={name.stream}={min(others)} (see docs/old-names.md)"
+                    f" of its rooms there, such as {OLD_ROOMS}={name.stream}={min(types)} (see docs/old-names.md)"
                 )
 
     def _counter(self, what: str, unit: str) -> Callable[[int, int], None]:
