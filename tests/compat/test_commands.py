@@ -118,3 +118,9 @@ def test_the_dashboard_has_its_inbox_and_its_old_filters(letters, make_relay):
             job = visitor.post(f"/{path}/act", form, **script).place
             wait_until(lambda job=job: 'data-state="running"' not in reader.get(job).text)
             assert statuses()[:3] == [DEAD, "DISCARDED", DEAD]
+
+
+def test_check_has_its_old_key(letters):
+    lines = run_cli("check", "--json", **letters.env).json
+    assert [each["mend"] for each in lines] == [each["fix"] for each in lines]
+    assert any(each["mend"] for each in lines)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 import sys
 from typing import Annotated
 
@@ -10,8 +11,11 @@ import typer
 
 from zzol_relay.cli.context import make_relay, options_of
 from zzol_relay.cli.failures import Exit
+from zzol_relay.core.lazy_adapters import load
 from zzol_relay.database.migrate import pending_revisions, upgrade
 from zzol_relay.migrations import migration_sql
+from zzol_relay.operations.checks import check_old_shards
+from zzol_relay.settings import origins
 
 __all__ = ["migrate"]
 
@@ -28,6 +32,9 @@ def migrate(
     empty_redis: Annotated[  # compat
         bool, typer.Option("--empty-redis", help="Convert the tables of 676a3a6 although Redis has lost their streams.")
     ] = False,
+    old_entries: Annotated[  # compat
+        bool, typer.Option("--old-entries", help="Make dead letters of unread entries in shards that 676a3a6 has left.")
+    ] = False,
 ) -> None:
     """Create or update the relay's tables. You can run it in several processes at once."""
     options = options_of(context)
@@ -35,6 +42,8 @@ def migrate(
         raise typer.BadParameter("only works with --sql", param_hint="--from")
     if sql and check:
         raise typer.BadParameter("does not work with --sql", param_hint="--check")
+    if old_entries and (sql or check):
+        raise typer.BadParameter("does not work with --sql or --check", param_hint="--old-entries")
     # Checks the URLs.
     make_relay(options.settings).stop()
     options.start_logging("warning")
@@ -50,3 +59,9 @@ def migrate(
         progress = functools.partial(print, file=sys.stderr, flush=True)
         applied = upgrade(database, options.settings, progress=progress, empty_redis=empty_redis)
         print(f"applied {', '.join(applied)}" if applied else "nothing to do")
+        if old_entries:
+            load("conversion.left_behind.take_over")(options.settings, progress)  # compat
+        # Migrations need no Redis, so the default URL may not be this deployment's.
+        if old_entries or "redis_url" in options.file or origins(os.environ, options.given)["redis_url"] != "default":
+            for line in check_old_shards(options.settings):
+                progress(f"zzol-relay: {line.found}. To do: {line.fix}")

@@ -27,6 +27,7 @@ from collections.abc import Collection, Iterable
 
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.events import MAX_CHANNEL
+from zzol_relay.core.lazy_adapters import load
 from zzol_relay.streams.consumers.group import Received
 
 __all__ = ["Batch", "BatchResult", "Lanes", "channel_of", "lane_of"]
@@ -53,6 +54,9 @@ def lane_of(stream: str, received: Received) -> str:
         return f"{stream}/gone-{received.id}"
     if entry.channel.startswith(f"{stream}:") and len(entry.channel) <= MAX_CHANNEL:
         return entry.channel
+    if "/" in entry.channel and (today := load("conversion.old_entries.as_today")(stream, entry.fields)):  # compat
+        channel: str = today["subject"].decode()
+        return channel
     return f"{stream}/{zlib.crc32((entry.event_id or received.id).encode()) % _UNORDERED_LANES}"
 
 

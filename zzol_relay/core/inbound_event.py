@@ -11,6 +11,7 @@ from zzol_relay.core.data import decode_data
 from zzol_relay.core.direct_fields import bytes_of, sender_of, tags_of
 from zzol_relay.core.errors import InvalidEventError
 from zzol_relay.core.events import Event, validate
+from zzol_relay.core.lazy_adapters import load
 
 __all__ = ["InboundEvent", "decode_event"]
 
@@ -61,5 +62,7 @@ def decode_event(stream: str, entry_id: str, fields: Mapping[str, bytes], delive
         if event.stream != stream:
             raise InvalidEventError("channel", f"{event.channel!r} is not in this stream")
     except (ValueError, InvalidEventError) as error:
+        if "partitionkey" in fields and (today := load("conversion.old_entries.as_today")(stream, fields)):  # compat
+            return decode_event(stream, entry_id, today, deliveries)
         raise InvalidEventError("entry", f"{entry_id} of {stream} is not an event: {error}") from None
     return event

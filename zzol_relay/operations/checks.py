@@ -6,16 +6,17 @@ from contextlib import closing
 
 from sqlalchemy import Engine
 
+from zzol_relay.core.lazy_adapters import load
 from zzol_relay.core.lifecycle import UNPUBLISHED
 from zzol_relay.core.server_requirements import Check
 from zzol_relay.operations.deployment_state import Sampler
 from zzol_relay.operations.diagnosis import diagnose
 from zzol_relay.operations.operator import DashboardTools, Operator
 from zzol_relay.settings import Settings
-from zzol_relay.streams.operations.diagnostics import unknown_formats
+from zzol_relay.streams.operations.diagnostics import early_shards, unknown_formats
 from zzol_relay.streams.outbox.publisher import OutboxPublisher
 
-__all__ = ["check_delivery"]
+__all__ = ["check_delivery", "check_old_shards"]
 
 _CAUSES = ("paused", "no-worker", "circuit", "health", "stalled", "blocked", "retries", "late")
 """The findings that explain why events wait in the outbox."""
@@ -50,7 +51,14 @@ def check_delivery(settings: Settings, engine: Engine | None = None) -> list[Che
 
     return [
         formats,
+        *check_old_shards(settings),
         line("stream keys", ("shard",), "no other program uses them", fails=True),
         line("shared streams", ("shared-streams",), "no other deployment of this service uses them"),
         line("waiting events", _CAUSES if waiting else (), "nothing holds them up"),
     ]
+
+
+def check_old_shards(settings: Settings) -> list[Check]:
+    """One line if Redis has shards from before release 0.1 that were not converted, else none."""
+    keys = early_shards(settings)
+    return [load("conversion.left_behind.check")(settings, keys)] if keys else []  # compat

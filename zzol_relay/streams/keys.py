@@ -17,7 +17,7 @@ from typing import TypeVar
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS as SLOTS
 from redis.crc import key_slot
 
-__all__ = ["ShardKeys", "key_among", "logical_stream", "shard_of", "stream_key", "stream_keys"]
+__all__ = ["ShardKeys", "is_early_shard", "key_among", "logical_stream", "shard_of", "stream_key", "stream_keys"]
 
 T = TypeVar("T")
 
@@ -75,6 +75,11 @@ def logical_stream(key: str) -> str:
     if match is None:
         raise ValueError(f"{key!r} is not the key of a stream's shard")
     return match["stream"]
+
+
+def is_early_shard(key: str) -> bool:
+    """Whether only 676a3a6 has used this key for a shard. It had no number behind a dot."""
+    return re.fullmatch(r"[^{}]+:\{[A-Za-z0-9._-]+:[1-9]\d{0,3}\}", key) is not None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

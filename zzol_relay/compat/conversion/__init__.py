@@ -5,5 +5,7 @@
 3. ``survey``, ``shards`` and ``memories``: the work in Redis, through ``redis_link``.
 4. ``tables`` and ``rows``: the work in the database.
 
+``left_behind`` and ``old_entries`` save the entries in Redis if the old tables were dropped instead.
+
 The SQL and the Redis commands are here, not in ``database`` and ``streams``, so that those know one format only.
 """

@@ -22,7 +22,7 @@ from zzol_relay.settings import Settings
 from zzol_relay.streams import scripts
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.formats import REFUSED, UnknownFormatError, check_format, format_command
-from zzol_relay.streams.keys import ShardKeys, stream_key
+from zzol_relay.streams.keys import ShardKeys, is_early_shard, stream_key
 from zzol_relay.streams.servers.cluster import Servers
 from zzol_relay.streams.servers.errors import describe, error_code, is_outage
 from zzol_relay.streams.servers.sync_client import exchange
@@ -32,6 +32,7 @@ __all__ = [
     "Inspector",
     "RedisState",
     "StreamLength",
+    "early_shards",
     "group_lag",
     "read_entries",
     "read_redis",
@@ -160,7 +161,7 @@ def unknown_formats(settings: Settings) -> list[str]:
     servers = Servers(settings.redis_url, timeout=settings.redis_timeout)
     with contextlib.closing(servers), contextlib.suppress(RedisError):
         for client in servers.all():
-            for name in _hashes(client, f"{settings.key_prefix}:{{*", time.monotonic() + _SEARCH):
+            for name in _search(client, f"{settings.key_prefix}:{{*", "hash"):
                 try:
                     if name.partition("}")[2].startswith((":shard", ":projection:")):
                         check_format(cast("str | None", client.hget(name, "format")), key=name)
@@ -169,10 +170,20 @@ def unknown_formats(settings: Settings) -> list[str]:
     return found
 
 
-def _hashes(client: redis.Redis, pattern: str, until: float) -> Iterator[str]:
-    cursor = None
+def early_shards(settings: Settings) -> list[str]:
+    """The keys of shards that 676a3a6 has left. It searches as ``unknown_formats`` does."""
+    found: set[str] = set()
+    servers = Servers(settings.redis_url, timeout=settings.redis_timeout)
+    with contextlib.closing(servers), contextlib.suppress(RedisError):
+        for client in servers.all():
+            found.update(filter(is_early_shard, _search(client, f"{settings.key_prefix}:{{*}}", "stream")))
+    return sorted(found)
+
+
+def _search(client: redis.Redis, pattern: str, kind: str) -> Iterator[str]:
+    cursor, until = None, time.monotonic() + _SEARCH
     while cursor != 0 and time.monotonic() < until:
-        cursor, names = cast("tuple[int, list[str]]", client.scan(cursor or 0, pattern, 5000, "hash"))
+        cursor, names = cast("tuple[int, list[str]]", client.scan(cursor or 0, pattern, 5000, kind))
         yield from names
 
 

@@ -1,0 +1,146 @@
+"""Shards of 676a3a6 that nothing reads any more, because their tables were dropped instead of converted.
+
+What a consumer group has not finished there becomes its dead letters. It is not added to today's shards: clients would
+take it for news, and the other groups would handle it twice, because their inbox is gone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import shlex
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from sqlalchemy import Connection
+
+from zzol_relay.compat.conversion.old_entries import as_today
+from zzol_relay.compat.conversion.redis_link import RedisLink, open_redis
+from zzol_relay.compat.conversion.shards import by_name
+from zzol_relay.core.errors import BrokerError, InvalidEventError
+from zzol_relay.core.events import validate_name
+from zzol_relay.core.inbound_event import decode_event
+from zzol_relay.core.masking import mask_url
+from zzol_relay.core.server_requirements import Check
+from zzol_relay.database.consumers.dead_letters import DeadLetterQueue
+from zzol_relay.database.servers.connection import Database
+from zzol_relay.settings import Settings
+from zzol_relay.streams.keys import is_early_shard, logical_stream
+
+__all__ = ["check", "take_over"]
+
+_ERROR = "left behind in a shard of 676a3a6 when its tables were dropped"
+_BATCH = 100
+_NAMED = 10
+_NEXT = """
+local held
+repeat
+  held = redis.call('XAUTOCLAIM', KEYS[1], ARGV[1], 'migrate', 0, '0-0', 'COUNT', ARGV[2])
+until #held[2] > 0 or held[1] == '0-0'
+if #held[2] > 0 then return held[2] end
+local unread = redis.call('XREADGROUP', 'GROUP', ARGV[1], 'migrate', 'COUNT', ARGV[2], 'STREAMS', KEYS[1], '>')
+return unread and unread[1][2] or {}
+"""
+"""The oldest entries that a group has not acknowledged. They come again until they are acknowledged."""
+
+
+def check(settings: Settings, keys: Sequence[str]) -> Check:
+    """The line of ``check`` about these old shards. ``migrate`` prints it too."""
+    found = f"Redis has shards of 676a3a6 that nothing reads: {_some(keys)}"
+    fix = (
+        "run 'zzol-relay --redis-url URL migrate --old-entries', which makes dead letters of the entries that consumers"
+        ' have not handled, and replay those; see "If you have dropped the old tables" in docs/releases.md'
+    )
+    try:
+        with open_redis(settings) as redis:
+            waiting = sorted({group for key in keys for group in _waiting(redis, key)})
+    except BrokerError:
+        # A worker's user may not read consumer groups.
+        return Check("old shards", "warn", found, fix)
+    if waiting:
+        return Check("old shards", "warn", f"{found}; these consumers have unread entries there: {_some(waiting)}", fix)
+    fix = f"delete them, unless 676a3a6 still runs on this Redis: UNLINK {shlex.join(keys[:_NAMED])}"
+    return Check("old shards", "warn", f"{found}; no consumer waits for their entries", fix)
+
+
+def take_over(settings: Settings, tell: Callable[[str], None]) -> None:
+    """Make dead letters of what consumers have not finished in old shards. It deletes nothing, and can be repeated."""
+    total = 0
+    with _redis(settings) as redis, contextlib.closing(_Letters(settings)) as letters:
+        pages = redis.scan(f"{settings.key_prefix}:{{*}}", "stream")
+        for key in sorted({key for page in pages for key in page if is_early_shard(key)}):
+            for group in _waiting(redis, key):
+                try:
+                    validate_name("consumer", group)
+                except InvalidEventError:
+                    tell(f"{key}: the group {group!r} is no consumer of the relay; let its own reader read this key")
+                    continue
+                count = 0
+                while entries := redis.ask("EVAL", _NEXT, 1, key, group, _BATCH):
+                    count += letters.add(group, key, entries)
+                    redis.ask("XACK", key, group, *(id for id, _ in entries))
+                tell(f"{key}: {count:,} new dead letter{'s' * (count != 1)} of {group}")
+                total += count
+    if total:
+        tell("to have them handled: zzol-relay dead-letters replay --all --consumers --error 'left behind'")
+    else:
+        tell("no entries of 676a3a6 were taken over")
+
+
+class _Letters:
+    def __init__(self, settings: Settings) -> None:
+        self._database = Database(settings.database_url, settings)
+        self._queue = DeadLetterQueue(self._database, settings)
+
+    def add(self, consumer: str, key: str, entries: Sequence[Any]) -> int:
+        """Returns how many of them an interrupted run had not stored."""
+        return self._database.run("old_entries", functools.partial(self._add, consumer, key, entries))
+
+    def close(self) -> None:
+        self._database.dispose()
+
+    def _add(self, consumer: str, key: str, entries: Sequence[Any], connection: Connection) -> int:
+        stream, added = logical_stream(key), 0
+        for id, raw in entries:
+            fields = {name.decode(errors="backslashreplace"): value for name, value in by_name(raw).items()}
+            fields, event = as_today(stream, fields) or fields, None
+            with contextlib.suppress(InvalidEventError):
+                event = decode_event(stream, id.decode(), fields, 0)
+            added += self._queue.add(
+                connection,
+                consumer,
+                channel=event.channel if event else stream,
+                stream_key=key,
+                entry_id=id.decode(),
+                fields=fields,
+                event=event,
+                deliveries=0,
+                error=_ERROR,
+            )
+        return added
+
+
+@contextlib.contextmanager
+def _redis(settings: Settings) -> Iterator[RedisLink]:
+    """``open_redis`` with an error that does not speak of old tables."""
+    try:
+        with open_redis(settings) as redis:
+            yield redis
+    except BrokerError as error:
+        raise type(error)(
+            f"the old entries cannot be read from Redis at {mask_url(settings.redis_url)} ({error.__cause__ or error})."
+            " Run it again with the URL of that Redis, as a user who may run all commands"
+        ) from error
+
+
+def _waiting(redis: RedisLink, key: str) -> list[str]:
+    """The groups that have not read or not acknowledged an entry."""
+    return [
+        group[b"name"].decode(errors="replace")
+        for group in map(by_name, redis.ask("XINFO", "GROUPS", key))
+        if group[b"pending"] or redis.ask("XRANGE", key, b"(" + group[b"last-delivered-id"], "+", "COUNT", 1)
+    ]
+
+
+def _some(names: Sequence[str]) -> str:
+    return ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")
