@@ -98,6 +98,9 @@ def test_the_status_has_its_old_keys(letters, make_relay):
     assert found["oldest_unpublished_age"] > 0
     make_relay(letters.engine, heartbeat_interval=0.2)
     wait_until(lambda: (found := status())["live"] and found["ready"] and found["last_published_at"])
+    (process,) = status()["instances"]
+    assert (process["live"], process["ready"], process["silent"], process["reasons"]) == (True, True, False, [])
+    assert "heartbeat" in process["loops"].keys() & process["counters"]["health"]["loops"].keys()
 
 
 def test_the_dashboard_has_its_inbox_and_its_old_filters(letters, make_relay):

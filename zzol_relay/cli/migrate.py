@@ -9,13 +9,13 @@ from typing import Annotated
 
 import typer
 
-from zzol_relay.cli.context import make_relay, options_of
+from zzol_relay.cli.context import Options, make_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.core.lazy_adapters import load
 from zzol_relay.database.migrate import pending_revisions, upgrade
 from zzol_relay.migrations import migration_sql
 from zzol_relay.operations.checks import check_old_shards
-from zzol_relay.settings import origins
+from zzol_relay.settings import Settings, origins
 
 __all__ = ["migrate"]
 
@@ -61,7 +61,12 @@ def migrate(
         print(f"applied {', '.join(applied)}" if applied else "nothing to do")
         if old_entries:
             load("conversion.left_behind.take_over")(options.settings, progress)  # compat
-        # Migrations need no Redis, so the default URL may not be this deployment's.
-        if old_entries or "redis_url" in options.file or origins(os.environ, options.given)["redis_url"] != "default":
+        if old_entries or _has_redis(options):
             for line in check_old_shards(options.settings):
                 progress(f"zzol-relay: {line.found}. To do: {line.fix}")
+
+
+def _has_redis(options: Options) -> bool:
+    """Migrations need no Redis. So the default URL may not be this deployment's, even if ``init`` has written it."""
+    is_given = origins(os.environ, options.given)["redis_url"] != "default"
+    return is_given or options.settings.redis_url != Settings().redis_url

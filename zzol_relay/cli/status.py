@@ -45,7 +45,7 @@ def status(
                 "findings": findings,
                 "backlog": backlog,
                 "schema": {"revision": revision, "head": head_revision()},
-                "instances": instances,
+                "instances": [load("json_keys.of_instance")(each, options.settings) for each in instances],  # compat
                 **load("json_keys.of_status")(found, findings, options.settings),  # compat
             }
         )

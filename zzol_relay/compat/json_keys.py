@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
@@ -12,7 +13,7 @@ from zzol_relay.operations.diagnosis import Finding, is_silent
 from zzol_relay.operations.process_health import RelayStatus
 from zzol_relay.settings import Settings
 
-__all__ = ["of_channel", "of_record", "of_status"]
+__all__ = ["of_channel", "of_instance", "of_record", "of_status"]
 
 
 def of_channel(channel: str | None) -> dict[str, Any]:
@@ -23,6 +24,13 @@ def of_record(record: OutboxRecord) -> dict[str, Any]:
     """Without a warning, because nobody knows whether the script reads them."""
     old = {name: vars(OldRecord)[name].__get__(record) for name in ("claimed_by", "updated_at")}
     return of_channel(record.channel) | old
+
+
+def of_instance(instance: Any, settings: Settings) -> dict[str, Any]:
+    """Today's keys of a process, and those that ``status --health`` had."""
+    health = {"live": True, "ready": True, "reasons": [], "loops": {}}
+    health |= {name: value for name, value in instance.reported("health").items() if name in health}
+    return dataclasses.asdict(instance) | health | {"silent": is_silent(instance, settings)}
 
 
 def of_status(status: RelayStatus, findings: Sequence[Finding], settings: Settings) -> dict[str, Any]:
