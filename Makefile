@@ -26,8 +26,8 @@ SERVE_READY := $(VENV)/.ready-serve
 DEV_READY := $(VENV)/.ready-dev
 DOCS_READY := $(VENV)/.ready-docs
 
-# A test waits about half of its time, so two processes keep a core busy. Each has servers of its own.
-TEST_PROCESSES ?= 4
+# A test waits for over half of its time, so five processes keep two cores busy. Each has servers of its own.
+TEST_PROCESSES ?= 5
 # tests/support/selection.py orders the files.
 PYTEST := -m pytest -n $(TEST_PROCESSES) --dist loadfile --no-loadscope-reorder
 # The rules of the library, which need no server, and one file for each main path of an event.

@@ -376,7 +376,7 @@ BENCHMARK = Benchmark(
         "zzol": "by hand: both rows, XADD after the commit, and PUBLISHED in a transaction of its own",
         "outbox_row_mysqldb": "outbox_row with mysqlclient instead of PyMySQL, if it is installed",
         "relay_mysqldb": "relay with mysqlclient instead of PyMySQL, if it is installed",
-        "django_outbox_row": "in Django, if it is installed: one row by its ORM, and an outbox row in plain SQL",
+        "django_outbox_row": "in Django, if it is installed: one row of the application and an outbox row, by its ORM",
         "django_relay": "in Django: the same row, and record()",
         "django_outbox_row_mysqldb": "django_outbox_row with mysqlclient instead of PyMySQL",
         "django_relay_mysqldb": "django_relay with mysqlclient instead of PyMySQL",

@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Any
 
 from django.db import connections, models, transaction
+from django.utils import timezone
 
 from zzol_relay import Event
 from zzol_relay.django import record
 
 __all__ = ["close_connections", "with_event", "with_outbox_row"]
-
-_INSERT = (
-    "INSERT INTO plain_outbox_event (event_id, stream_key, channel, sequence, prev_sequence, payload, occurred_at,"
-    " status, retry_count, replays, schema_version, event_type, due_at, claim_token, created_at) VALUES (%(event_id)s,"
-    " %(stream_key)s, %(channel)s, %(sequence)s, %(prev_sequence)s, %(payload)s, %(occurred_at)s, 'PENDING', 0, 0, 1,"
-    " 'round.finished', UTC_TIMESTAMP(6) + INTERVAL 2 SECOND, %(claim_token)s, UTC_TIMESTAMP(6))"
-)
 
 close_connections = connections.close_all
 
@@ -33,16 +28,39 @@ class _Result(models.Model):
         db_table = "bench_result"
 
 
+class _OutboxRow(models.Model):
+    id: Any = models.BigAutoField(primary_key=True)
+    event_id: Any = models.BinaryField()
+    stream_key: Any = models.CharField(max_length=255)
+    channel: Any = models.CharField(max_length=255)
+    sequence: Any = models.BigIntegerField()
+    prev_sequence: Any = models.BigIntegerField()
+    event_type: Any = models.CharField(max_length=128, default="round.finished")
+    schema_version: Any = models.IntegerField(default=1)
+    payload: Any = models.BinaryField()
+    status: Any = models.CharField(max_length=16, default="PENDING")
+    retry_count: Any = models.IntegerField(default=0)
+    replays: Any = models.IntegerField(default=0)
+    claim_token: Any = models.BinaryField()
+    occurred_at: Any = models.DateTimeField()
+    due_at: Any = models.DateTimeField()
+    created_at: Any = models.DateTimeField()
+
+    class Meta:
+        app_label = "bench"
+        db_table = "plain_outbox_event"
+
+
 def _save(alias: str, room: str, number: int) -> None:
     _Result(room=room, round=number, winner="ann", points=number * 10).save(using=alias)
 
 
 def with_outbox_row(alias: str, room: str, number: int, row: dict[str, Any]) -> None:
-    """The row is written in plain SQL, which is the cheapest way in Django."""
+    now = timezone.now()
+    times = {"occurred_at": now, "created_at": now, "due_at": now + timedelta(seconds=2)}
     with transaction.atomic(using=alias):
         _save(alias, room, number)
-        with connections[alias].cursor() as cursor:
-            cursor.execute(_INSERT, row)
+        _OutboxRow(**row | times).save(using=alias)
 
 
 def with_event(alias: str, room: str, number: int, event: Event) -> None:
