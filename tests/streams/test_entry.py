@@ -11,6 +11,7 @@ def test_a_field_that_is_no_number_counts_as_missing(value):
     assert (entry.sequence, entry.schema_version) == (None, 1)
 
 
+@pytest.mark.filterwarnings("ignore:Entry.aggregate_:DeprecationWarning")
 def test_no_attribute_raises_for_incomplete_entries():
     for raw in ([], [b"\xff"], [b"\xff", b"\xff"], [name for name in (b"id", b"type", b"subject") for _ in "ab"]):
         entry = Entry("1-0", raw)

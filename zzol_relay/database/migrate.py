@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import hashlib
 import io
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -40,6 +41,7 @@ __all__ = [
     "upgrade",
 ]
 
+_IN_ALEMBIC = threading.RLock()
 _LOCK_WAIT = 60
 _STATEMENT_TIMEOUT = 24 * 3600.0
 """For one ``ALTER TABLE`` of a large table."""
@@ -154,14 +156,15 @@ def _run_alembic(settings: Settings, to: str, *, output: io.StringIO | None = No
     config = Config(output_buffer=output)
     config.set_main_option("script_location", str(_scripts()).replace("%", "%%"))
     config.attributes.update(prefix=settings.table_prefix, schema=settings.schema, **attributes)
-    # ``op`` and ``context`` are global, and a run clears them when it ends. If we run within a migration of the
-    # application, it still needs them.
-    outer = [proxy for module in (context, op) if (proxy := getattr(module, "_proxy", None)) is not None]
-    try:
-        command.upgrade(config, to, sql=output is not None)
-    finally:
-        for proxy in outer:
-            proxy._install_proxy()
+    # ``op`` and ``context`` are global, so threads take turns. A run clears them when it ends. If we run within a
+    # migration of the application, it still needs them.
+    with _IN_ALEMBIC:
+        outer = [proxy for module in (context, op) if (proxy := getattr(module, "_proxy", None)) is not None]
+        try:
+            command.upgrade(config, to, sql=output is not None)
+        finally:
+            for proxy in outer:
+                proxy._install_proxy()
 
 
 def _scripts() -> Path:

@@ -96,6 +96,8 @@ class Driver:
         await self.client.disconnect()
 
     async def resume(self):
+        # Before 0.7, the library never reconnects by itself after a disconnect().
+        self.client._need_reconnect = True
         await self.client.connect()
 
     async def close(self):
