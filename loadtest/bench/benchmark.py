@@ -14,6 +14,8 @@ from zzol_relay.loadtest.machine import machine_line
 __all__ = ["Aim", "Benchmark", "Findings", "Options", "Report", "overview"]
 
 _T = TypeVar("_T")
+_MOST_COLUMNS = 8
+"""With more figures, a table has a row for each, and a column for each variant."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -118,12 +120,17 @@ class Report:
         variants = self.findings.variants
         columns = list(dict.fromkeys(key for figures in variants.values() for key in figures))
         table = Table(title=f"{self.benchmark.name}, {self.versions['database']}, {self.settings['processor']}")
-        table.add_column("variant")
-        for column in columns:
-            table.add_column(column, justify="right")
-        for name, figures in variants.items():
-            cells = (f"{figures[column]:,.2f}" if column in figures else "" for column in columns)
-            table.add_row(f"{name}: {self.benchmark.variants[name]}", *cells)
+        cells = {
+            f"{name}: {self.benchmark.variants[name]}": [f"{each[key]:,.2f}" if key in each else "" for key in columns]
+            for name, each in variants.items()
+        }
+        rows = [["variant", *columns], *([name, *each] for name, each in cells.items())]
+        if is_turned := len(columns) > _MOST_COLUMNS:
+            rows = [list(each) for each in zip(["figure", *columns], *rows[1:], strict=True)]
+        for number, heading in enumerate(rows[0]):
+            table.add_column(heading, justify="right" if number else "left", no_wrap=is_turned and not number)
+        for row in rows[1:]:
+            table.add_row(*row)
         table.caption = "\n".join(
             f"{name} = {aim.value:.2f}, {aim.kind} {aim.bound:g}: {aim.verdict(self.quick)}"
             for name, aim in self.findings.aims.items()

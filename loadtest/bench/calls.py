@@ -128,7 +128,7 @@ def _run(services: Services, options: Options) -> Findings:
         }
         for name, each in found.items()
     }
-    aims = {f"{name}_added_ms": max(0.0, variants[name]["added_ms"]) for name in ("rpc", "subscribe")}
+    aims = {f"{name}_added_ms": max(0.0, variants[name]["added_ms"]) for name in ("rpc", "subscribe", "publish")}
     return Findings(
         settings={"rounds": rounds, "calls": calls},
         variants=variants,

@@ -62,9 +62,9 @@ def _run(services: Services, options: Options) -> Findings:
         aims={
             "cpu_ratio_to_floor": Aim(ratio(costs["serve"], costs["floor"], "cpu_us_per_tap"), "at most", 2.6),
             "calls_ratio_to_asgi": Aim(ratio(calls["serve"], calls["asgi"], "calls_per_s"), "at least", 0.5),
-            "overload.p99_ms": Aim(ours["overload.p99_ms"], "at most", 3 * BEARABLE_MS),
+            "overload.p99_ms": Aim(ours["overload.p99_ms"], "at most", BEARABLE_MS),
             "overload.normal_after_s": Aim(ours["overload.normal_after_s"], "at most", 2.0),
-            "storm.p99_ms": Aim(ours["storm.p99_ms"], "at most", 2500.0),
+            "storm.p99_ms": Aim(ours["storm.p99_ms"], "at most", BEARABLE_MS),
             "missing": Aim(missing, "at most", 0),
         },
         figures={key: ours[key] for key in ("cpu_us_per_tap", "taps_per_s", "calls_per_s")},
