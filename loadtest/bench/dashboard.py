@@ -278,7 +278,7 @@ def _run(services: Services, options: Options) -> Findings:
             samples |= interleave(both, rounds=options.rounds or size.rounds, warmup=options.choose(0, 1))
     variants |= {name: {"median_ms": statistics.median(each)} for name, each in samples.items()}
     return Findings(
-        settings=dataclasses.asdict(size),
+        settings=dataclasses.asdict(size) | {"repeats": repeats, "rounds": options.rounds or size.rounds},
         variants=variants,
         aims={
             "slowest_ms": Aim(slowest, "at most", 250.0),

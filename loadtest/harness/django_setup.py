@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import django
+from asgiref.local import Local
 from django.conf import settings
 from django.db import connections
 from sqlalchemy import URL, make_url
@@ -50,5 +51,6 @@ def using_django(databases: dict[str, Any], **others: Any) -> Iterator[None]:
 def _replace(databases: dict[str, Any]) -> None:
     for wrapper in connections.all(initialized_only=True):
         wrapper.close()
-        del connections[wrapper.alias]
+    # This also forgets those of other threads, such as the one of sync_to_async(). They know the former databases.
+    vars(connections)["_connections"] = Local(thread_critical=True)
     vars(connections)["settings"] = connections.configure_settings(databases)
