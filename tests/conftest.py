@@ -28,7 +28,7 @@ if _ROOT not in sys.path:
 
 from loadtest.harness.mysql9 import DEFAULT_ROOT
 from loadtest.harness.proxy import TcpProxy
-from tests.support import caches, selection
+from tests.support import caches, leftovers, selection
 from tests.support.consumers import FAST as FAST_CONSUMERS
 from tests.support.consumers import ORDERS, effects, start_consumer  # noqa: F401 - fixtures
 from tests.support.dashboard import PASSWORD, READONLY, TOKEN, Visitor, served
@@ -88,6 +88,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "variant: repeats a test on another database server, driver or Redis")
     config.addinivalue_line("markers", "third_server: runs on MariaDB 11.8 too")
     config.pluginmanager.register(selection)
+    config.pluginmanager.register(leftovers)
 
 
 def pytest_collection_finish() -> None:
