@@ -15,6 +15,7 @@ from sqlalchemy.orm import Session
 
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.facts import Facts, circuit_closed, circuit_opened, failure_of
+from tests.support.losses import wait_until_seen
 from tests.support.outbox import STREAMS, before_sending, execute
 from tests.support.streams import entries, entries_in_order, outbox_rows, statuses, values
 from tests.support.waiting import until, wait_until
@@ -63,6 +64,7 @@ def test_with_redis_down_commits_succeed_and_do_not_wait_while_the_circuit_is_op
     """There is one warning per outage, not one per event."""
     relay: Relay = make_relay(engine, STREAMS, redis_url=own_redis.url, worker=True)
     commit(relay, engine, "A", 0)
+    wait_until_seen(engine)
     own_redis.kill()
     for n in range(1, 21):
         commit(relay, engine, "A", n)
