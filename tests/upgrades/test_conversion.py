@@ -18,6 +18,7 @@ from alembic.config import Config
 from alembic.migration import MigrationContext
 from sqlalchemy import MetaData, create_engine, event, inspect, text
 from sqlalchemy.engine import Engine
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
@@ -31,7 +32,7 @@ from tests.support.waiting import wait_until
 from zzol_relay import BrokerError, BrokerUnavailableError, Event, SchemaError, Settings, Stream, migrate, stream_keys
 from zzol_relay.compat.channels import channel_of
 from zzol_relay.compat.conversion import redis_link, shards, tables
-from zzol_relay.database.migrate import head_revision, relay_table_names, upgrade
+from zzol_relay.database.migrate import _run_alembic, head_revision, relay_table_names, upgrade
 from zzol_relay.embedded import RedisServer
 from zzol_relay.streams.keys import shard_of
 from zzol_relay.streams.servers.cluster import Servers
@@ -357,6 +358,71 @@ def test_after_a_later_release_has_migrated_and_run(old_engine, settings, stored
     assert rows(old_engine, "SELECT version_num FROM shop_alembic_version") == [(head_revision(),)]
     assert len(events_in(settings.redis_url, "tap", 2)) == 12
     go_on(old_engine, settings.redis_url, make_relay, stored.ids)
+
+
+def restore(stored, engine, redis_client, url):
+    """As a dump does: it replaces the tables that it has, and leaves the others."""
+    with contextlib.closing(sqlite3.connect(stored.file)) as dump, engine.begin() as connection:
+        for (name,) in dump.execute("SELECT name FROM sqlite_master WHERE type = 'table' AND name LIKE 'shop%'"):
+            connection.exec_driver_sql(f"DROP TABLE IF EXISTS {name}")
+    stored.into_server(engine)
+    redis_client.flushall()
+    stored.into_redis(url)
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("killed_in", [None, "switch", "drop_old"])
+def test_again_after_the_backup_was_restored(killed_in, old_engine, settings, stored, redis_client, monkeypatch):
+    with monkeypatch.context() as patch, contextlib.suppress(ZeroDivisionError):
+        if killed_in:
+            patch.setattr(tables.TableConversion, killed_in, lambda self: 1 / 0)
+        migrate(old_engine, settings=settings)
+    restore(stored, old_engine, redis_client, settings.redis_url)
+    with old_engine.begin() as connection:
+        connection.exec_driver_sql("UPDATE shop_outbox_aggregate SET last_sequence = 99")
+
+    if killed_in:
+        before = all_rows(old_engine)
+        with pytest.raises(SchemaError, match="restored a backup") as refusal:
+            migrate(old_engine, settings=settings)
+        assert all_rows(old_engine) == before
+        assert "shop:{room:1}" in all_keys(settings.redis_url)
+        named = str(refusal.value).rpartition(": ")[2].split(", ")
+        assert set(named) == {name for name in before if name.endswith(("_676a3a6", "_converted"))}
+        with old_engine.begin() as connection:
+            # Notes that are left say nothing about the restored tables.
+            connection.exec_driver_sql(f"DROP TABLE {', '.join(name for name in named if 'notes' not in name)}")
+
+    migrate(old_engine, settings=settings)
+    assert set(inspect(old_engine).get_table_names()) == relay_table_names(settings)
+    assert rows(old_engine, "SELECT DISTINCT last_sequence FROM shop_outbox_channel") == [(99,)]
+    assert len(rows(old_engine, "SELECT id FROM shop_outbox_event")) == 27
+
+
+@ON_ONE_DATABASE
+def test_after_the_first_migration_has_failed_on_the_old_tables(old_engine, settings, redis_client):
+    """A later release tries it if somebody has dropped the version table."""
+    redis_client.xtrim("shop:{tap:1}", maxlen=0, approximate=False)
+    with old_engine.connect() as connection, pytest.raises(DBAPIError, match="channel"):
+        connection.exec_driver_sql("DROP TABLE shop_alembic_version")
+        _run_alembic(settings, "head", connection=connection)
+    migrate(old_engine, settings=settings)
+    assert len(rows(old_engine, "SELECT id FROM shop_outbox_event")) == 27
+    assert len(rows(old_engine, "SELECT 1 FROM shop_relay_shard WHERE given_up_until IS NOT NULL")) == 2
+
+
+def test_shards_that_a_killed_run_has_put_aside_are_found(old_sqlite, settings, redis_client, monkeypatch):
+    """SQLite forgets the notes of that run, and another deployment never had them. Direct events need no hash."""
+    redis_client.unlink("shop:{tap:0}:shard", "shop:{tap:1}:shard")
+    real = shards.StreamConversion._draft
+    with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
+        patch.setattr(
+            shards.StreamConversion, "_draft", lambda self, old: 1 / 0 if self.name.stream == "tap" else real(self, old)
+        )
+        migrate(old_sqlite, settings=settings)
+    migrate(old_sqlite, settings=settings)
+    assert [key for key in all_keys(settings.redis_url) if ":conversion:" in key] == []
+    assert len(events_in(settings.redis_url, "tap", 2)) == 6
 
 
 @ON_ONE_DATABASE

@@ -41,6 +41,7 @@ def convert(
     """
     tell = progress or (lambda step: _log.warning("converting the data of 676a3a6", extra={"step": step}))
     tables = TableConversion(connection, settings)
+    tables.refuse_two_outboxes()
     with tables.patient():
         if not tables.has_switched():
             with open_redis(settings) as redis:

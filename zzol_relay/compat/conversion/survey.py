@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from zzol_relay.compat.channels import aggregate_of
 from zzol_relay.compat.conversion.formats import Name, Shard, converted_fields, parse_key
 from zzol_relay.compat.conversion.redis_link import RedisLink
-from zzol_relay.compat.conversion.shards import STEP, by_name
+from zzol_relay.compat.conversion.shards import ASIDE, STEP, by_name
 from zzol_relay.streams.formats import check_format
 from zzol_relay.streams.keys import ShardKeys
 
@@ -45,6 +45,8 @@ def survey(redis: RedisLink, prefixes: Iterable[str]) -> dict[Name, Found]:
             _note_hash(redis, shard, found[shard.name])
         for shard in _shards(redis, f"{prefix}:{{*}}{STEP}", "string"):
             found[shard.name].needs_work = True
+        for shard in _shards(redis, f"{prefix}:{{*}}{ASIDE}", "stream"):
+            found[shard.name].shards = max(found[shard.name].shards, shard.number + 1)
     for each in found.values():
         each.was_old |= each.needs_work
     return dict(found)

@@ -18,6 +18,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from zzol_relay.compat.conversion.formats import Shard
 from zzol_relay.compat.conversion.rows import Row, partition_of, shard_in
+from zzol_relay.core.errors import SchemaError
 from zzol_relay.database.dialect import ascii_name, blob, seconds_since
 from zzol_relay.database.early_tables import EARLY
 from zzol_relay.database.tables import Tables
@@ -138,6 +139,21 @@ class TableConversion:
 
     # The steps
 
+    def refuse_two_outboxes(self) -> None:
+        """Only the operator knows which counts: the one that was put aside, or one that has come to its place since."""
+        name = self._today.outbox.name
+        if not self._is_aside or not self._has(name):
+            return
+        with self._transaction():
+            columns = {each["name"] for each in inspect(self._connection).get_columns(name, self._schema)}
+        if "channel" not in columns or not self.has_switched():
+            ours = (*self._old.values(), *self._copies.values(), self._notes)
+            raise SchemaError(
+                f"the database has {name}, and also the tables of a conversion that has not ended. If you have restored"
+                f" a backup of {EARLY} since, drop these, and migrate again:"
+                f" {', '.join(table.name for table in ours if self._has(table.name))}"
+            )
+
     def put_aside(self) -> None:
         """Rename the old tables, and create the empty copies."""
         with self._transaction():
@@ -147,6 +163,11 @@ class TableConversion:
             self._connection.execute(self._version.delete())
             self._connection.execute(self._version.insert().values(version_num=EARLY))
         if not self._is_aside:
+            with self._transaction():
+                # Left from before the old tables were restored, or from a migration that has failed on them. They
+                # belong to no outbox.
+                for table in (self._notes, *self._copies.values(), self._today.channel, self._today.shard):
+                    table.drop(self._connection, checkfirst=True)
             self._rename({table.name: f"{table.name}_{EARLY}" for table in self._old.values()})
             self._is_aside = True
             self._old = self._reflect()
@@ -187,7 +208,7 @@ class TableConversion:
         self._rename({self._copies[name].name: table.name for name, table in self._targets.items()})
 
     def has_switched(self) -> bool:
-        return bool(self.noted("complete")) and not self._has(self._copies["outbox_event"].name)
+        return self._is_aside and bool(self.noted("complete")) and not self._has(self._copies["outbox_event"].name)
 
     def drop_old(self) -> None:
         """The migrations then begin at the first. They create the other tables, and skip those that exist."""
