@@ -8,16 +8,22 @@ as ``table_prefix`` and ``schema``.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
+from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.log import get_logger
 from zzol_relay.database import migrate as internal
 from zzol_relay.database.servers.url import backend_of
+from zzol_relay.operations.checks import check_old_shards
 from zzol_relay.settings import Settings
 
 __all__ = ["IncludeName", "include_name", "migrate", "migration_sql", "pending_revisions", "upgrade"]
+
+_log = get_logger("zzol_relay.database")
 
 IncludeName = Callable[[str | None, Any, Any], bool]
 """Alembic's ``include_name`` hook. It gets a name, its kind and its parents; False leaves the name out."""
@@ -35,7 +41,7 @@ def migrate(
     Tables from before release 0.1 are converted together with their streams. That needs ``redis_url``, and commits by
     itself. See "From before release 0.1" in ``docs/releases.md``.
     """
-    return internal.upgrade(engine, settings or Settings.load(**options))
+    return _upgrade(engine, settings or Settings.load(**options))
 
 
 def upgrade(op: Any, *, settings: Settings | None = None, **options: Any) -> tuple[str, ...]:
@@ -53,7 +59,7 @@ def upgrade(op: Any, *, settings: Settings | None = None, **options: Any) -> tup
     wanted = settings or Settings.load(**options)
     context = op.get_context()
     if not context.as_sql:
-        return internal.upgrade(context.connection, wanted)
+        return _upgrade(context.connection, wanted)
     context.impl.static_output(internal.migration_sql(context.dialect.name, wanted))
     return ()
 
@@ -94,3 +100,13 @@ def migration_sql(
     """
     dialect = backend_of(engine) if isinstance(engine, str) else engine.dialect.name
     return internal.migration_sql(dialect, settings or Settings.load(**options), since)
+
+
+def _upgrade(database: Engine | AsyncEngine | Connection | str, settings: Settings) -> tuple[str, ...]:
+    applied = internal.upgrade(database, settings)
+    # Applications call this at each start, and migrations need no Redis. So the default URL may not be theirs.
+    if applied and settings.redis_url != Settings().redis_url:  # compat
+        with suppress(ConfigurationError):
+            for line in check_old_shards(settings):
+                _log.warning("676a3a6 has left shards in Redis", extra={"found": line.found, "fix": line.fix})
+    return applied

@@ -95,6 +95,21 @@ def test_what_other_programs_have_left(cli, redis_client):
     assert old_shards(cli)[0]["found"].endswith("unread entries there: not ours")
 
 
+def test_python_names_them_when_it_changes_the_tables(sqlite_url, redis_server, redis_client, caplog):
+    redis_client.xadd(SECOND, old_entry("B", 1))
+    redis_client.xgroup_create(SECOND, "ledger", 0)
+    assert migrate(sqlite_url, redis_url=redis_server.url)
+    assert not migrate(sqlite_url, redis_url=redis_server.url)
+    (told,) = [record for record in caplog.records if "676a3a6" in record.getMessage()]
+    assert (told.levelname, SECOND in told.found, "--old-entries" in told.fix) == ("WARNING", True, True)
+
+
+@pytest.mark.parametrize("form", ["{}", "{}?colour=red", "no URL"])
+def test_python_migrates_whatever_is_wrong_with_redis(form, sqlite_url, redis_proxy, proxied_url):
+    redis_proxy.close()
+    assert migrate(sqlite_url, redis_url=form.format(proxied_url))
+
+
 def test_only_the_option_needs_redis(sqlite_url, redis_proxy, proxied_url):
     redis_proxy.close()
     urls = {"ZZOL_DATABASE_URL": sqlite_url, "ZZOL_REDIS_URL": proxied_url}
