@@ -14,7 +14,20 @@ import typer
 from zzol_relay.app import Relay
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
-from zzol_relay.cli.filters import InGroup, NewerThan, OfChannel, OfConsumer, OfType, OlderThan, WithError
+from zzol_relay.cli.filters import (
+    After,
+    All,
+    Count,
+    InGroup,
+    Limit,
+    NewerThan,
+    OfChannel,
+    OfConsumer,
+    OfType,
+    OlderThan,
+    Payload,
+    WithError,
+)
 from zzol_relay.cli.output import print_groups, print_json, print_pairs, print_table, progress, record_fields
 from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter
 from zzol_relay.database.operations.audit import AuditEntry
@@ -54,9 +67,9 @@ def list_(
     group: InGroup = None,
     older_than: OlderThan = None,
     newer_than: NewerThan = None,
-    limit: Annotated[int, typer.Option(min=1, max=10_000, help="Print so many at most.")] = 100,
-    after: Annotated[int, typer.Option(min=0, metavar="NO", help="Go on after the row with this number.")] = 0,
-    count: Annotated[bool, typer.Option("--count", help="Print only how many match.")] = False,
+    limit: Limit = 100,
+    after: After = 0,
+    count: Count = False,
     json: Json = False,
 ) -> None:
     """List dead letters, oldest first, without their payloads."""
@@ -102,7 +115,7 @@ def errors(
 def show(
     context: typer.Context,
     id: Annotated[Any, typer.Argument(metavar="ID", parser=_parse_id, show_default=False)],
-    payload: Annotated[bool, typer.Option("--payload", help="Print the event's data too.")] = False,
+    payload: Payload = False,
     json: Json = False,
 ) -> None:
     """Show one dead letter, and how many events of its channel wait behind it.
@@ -125,7 +138,7 @@ def show(
 def move(
     context: typer.Context,
     ids: Annotated[list[Any] | None, typer.Argument(metavar="ID", parser=_parse_id, show_default=False)] = None,
-    every: Annotated[bool, typer.Option("--all", help="All that match the filters. Asks for confirmation.")] = False,
+    every: All = False,
     consumers: Consumers = False,
     consumer: OfConsumer = None,
     channel: OfChannel = None,
@@ -184,7 +197,7 @@ def move(
 @app.command()
 def audit(
     context: typer.Context,
-    limit: Annotated[int, typer.Option(min=1, max=10_000, help="Print so many at most.")] = 100,
+    limit: Limit = 100,
     json: Json = False,
 ) -> None:
     """Show who replayed, discarded, paused or republished what, newest first."""

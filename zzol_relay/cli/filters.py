@@ -1,4 +1,4 @@
-"""The options that select dead letters and retries."""
+"""The options that select and show dead letters and retries."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ import typer
 
 from zzol_relay.operations.formatting import parse_duration
 
-__all__ = ["InGroup", "NewerThan", "OfChannel", "OfConsumer", "OfType", "OlderThan", "WithError"]
+__all__ = [
+    "After", "All", "Count", "InGroup", "Limit", "NewerThan", "OfChannel", "OfConsumer", "OfType", "OlderThan",
+    "Payload", "WithError",
+]  # fmt: skip
 
 OfConsumer = Annotated[str | None, typer.Option("--consumer", metavar="NAME", help="Only those of this consumer.")]
 OfChannel = Annotated[
@@ -23,3 +26,8 @@ NewerThan = Annotated[
     float | None, typer.Option(parser=parse_duration, metavar="DURATION", help="Only if dead for less than this.")
 ]
 InGroup = Annotated[int | None, typer.Option("--group", metavar="NO", help="Only this error, as 'errors' lists it.")]
+Limit = Annotated[int, typer.Option(min=1, max=10_000, help="Print so many at most.")]
+After = Annotated[int, typer.Option(min=0, metavar="NO", help="Go on after the row with this number.")]
+Count = Annotated[bool, typer.Option("--count", help="Print only how many match.")]
+All = Annotated[bool, typer.Option("--all", help="All that match the filters. Asks for confirmation.")]
+Payload = Annotated[bool, typer.Option("--payload", help="Print the event's data too.")]

@@ -9,7 +9,7 @@ import typer
 
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
-from zzol_relay.cli.filters import InGroup, OfChannel, OfConsumer, OfType, WithError
+from zzol_relay.cli.filters import InGroup, Limit, OfChannel, OfConsumer, OfType, WithError
 from zzol_relay.cli.output import print_groups, print_json, print_table
 from zzol_relay.database.operations.failures.failure_list import DeadLetterFilter
 from zzol_relay.operations.formatting import format_relative
@@ -33,7 +33,7 @@ def list_(
     type: OfType = None,
     error: WithError = None,
     group: InGroup = None,
-    limit: Annotated[int, typer.Option(min=1, max=10_000, help="Print so many at most.")] = 100,
+    limit: Limit = 100,
     json: Json = False,
 ) -> None:
     """List what is being retried, with the last error and the next attempt."""

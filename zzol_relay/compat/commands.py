@@ -3,28 +3,37 @@
 from __future__ import annotations
 
 import copy
-import dataclasses
 import sys
 import uuid
 from collections.abc import Sequence
-from datetime import datetime
 from typing import Annotated, Any
 
-import orjson
 import typer
 
 from zzol_relay.cli import dead_letters as today
 from zzol_relay.cli import program
 from zzol_relay.cli.context import Json, Yes, open_relay, options_of
 from zzol_relay.cli.failures import Exit
-from zzol_relay.cli.filters import InGroup, NewerThan, OfConsumer, OfType, OlderThan, WithError
+from zzol_relay.cli.filters import (
+    After,
+    All,
+    Count,
+    InGroup,
+    Limit,
+    NewerThan,
+    OfConsumer,
+    OfType,
+    OlderThan,
+    Payload,
+    WithError,
+)
 from zzol_relay.cli.find import find as find_today
 from zzol_relay.cli.output import print_json, print_pairs, print_table, record_fields
 from zzol_relay.cli.settings import settings as settings_today
 from zzol_relay.compat import json_keys
-from zzol_relay.compat.channels import aggregate_of
 from zzol_relay.compat.dead_letters import InboxDeadLetters
 from zzol_relay.compat.deprecation import deprecated
+from zzol_relay.compat.filters import joined_aggregate
 from zzol_relay.compat.finding import OldEvents
 from zzol_relay.compat.settings_table import settings_table
 from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter
@@ -36,11 +45,6 @@ __all__ = ["app"]
 
 OfStream = Annotated[str | None, typer.Option("--stream", hidden=True)]
 OfAggregate = Annotated[str | None, typer.Option("--aggregate", metavar="TYPE:ID", hidden=True)]
-Limit = Annotated[int, typer.Option(min=1, max=10_000, help="Print so many at most.")]
-After = Annotated[int, typer.Option(min=0, metavar="NO", help="Go on after the row with this number.")]
-Count = Annotated[bool, typer.Option("--count", help="Print only how many match.")]
-All = Annotated[bool, typer.Option("--all", help="All that match the filters. Asks for confirmation.")]
-Payload = Annotated[bool, typer.Option("--payload", help="Print the event's data too.")]
 
 
 def _without(original: typer.Typer, *names: str) -> typer.Typer:
@@ -150,7 +154,7 @@ def list_inbox(
         ("No", "Consumer", "Event id", "Type", "Stream key", "Entry", "Aggregate", "Deliveries", "Since", "Error"),
         [
             (each.id, each.consumer, each.event_id, each.event_type, each.stream_key, each.entry_id,
-             _aggregate(each.channel), each.deliveries, format_time(each.updated_at), each.last_error)
+             joined_aggregate(each.channel), each.deliveries, format_time(each.updated_at), each.last_error)
             for each in found
         ],
     )  # fmt: skip
@@ -166,14 +170,11 @@ def show_inbox(
     """Show one dead letter of a consumer."""
     with open_relay(options_of(context)) as relay:
         letter = relay.consumer_dead_letters.show(number)
-    fields = _fields(letter)
-    if payload:
-        entry = {name: value.decode(errors="backslashreplace") for name, value in letter.fields.items()}
-        fields["fields"] = entry if json else orjson.dumps(entry).decode()
+    fields = _fields(letter, payload)
     if json:
         print_json(fields)
     else:
-        print_pairs([(name, format_time(v) if isinstance(v, datetime) else v) for name, v in fields.items()])
+        print_pairs([(name, today._text(value)) for name, value in fields.items()])
 
 
 @inbox.command("replay", help="Let the consumers try dead letters again.")
@@ -264,13 +265,9 @@ def _channel(stream: str | None, aggregate: str | None) -> str | None:
     return DeadLetterFilter(**old).channel
 
 
-def _aggregate(channel: str | None) -> str | None:
-    kind, id = aggregate_of(channel or "")
-    return None if id is None else f"{kind}:{id}"
-
-
 def _row(record: OutboxRecord) -> tuple[object, ...]:
-    return record.id, record.event_id, record.event_type, record.stream_key, _aggregate(record.channel), record.sequence
+    aggregate = joined_aggregate(record.channel)
+    return record.id, record.event_id, record.event_type, record.stream_key, aggregate, record.sequence
 
 
 def _took(record: OutboxRecord) -> str:
@@ -278,6 +275,5 @@ def _took(record: OutboxRecord) -> str:
     return format_duration(None if at is None else (at - record.created_at).total_seconds())
 
 
-def _fields(letter: ConsumerDeadLetter) -> dict[str, Any]:
-    fields = {field.name: getattr(letter, field.name) for field in dataclasses.fields(letter) if field.name != "fields"}
-    return fields | json_keys.of_channel(letter.channel)
+def _fields(letter: ConsumerDeadLetter, payload: bool = False) -> dict[str, Any]:
+    return today._fields(letter, payload, json=True) | json_keys.of_channel(letter.channel)

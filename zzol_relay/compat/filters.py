@@ -14,7 +14,7 @@ from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.database.operations.failures.failure_list import DeadLetterFilter, FailureList
 from zzol_relay.old_names import ANY_STREAM
 
-__all__ = ["OldFilter", "make_filter", "matching", "split_aggregate"]
+__all__ = ["OldFilter", "joined_aggregate", "make_filter", "matching", "split_aggregate"]
 
 _UNCHANGED: Any = object()
 
@@ -26,7 +26,7 @@ def make_filter(
     if stream is not _UNCHANGED or aggregate is not _UNCHANGED:
         deprecated("DeadLetterFilter(stream=, aggregate=)", 'Use channel="room" or channel="room:ABCD".')
         stream = _stream(fields.get("channel")) if stream is _UNCHANGED else stream
-        aggregate = _aggregate(fields.get("channel")) if aggregate is _UNCHANGED else aggregate
+        aggregate = joined_aggregate(fields.get("channel")) if aggregate is _UNCHANGED else aggregate
         if aggregate is None:
             fields["channel"] = stream
         else:
@@ -62,7 +62,7 @@ class OldFilter:
 
     @property
     def aggregate(self) -> str | None:
-        return _aggregate(self.channel)
+        return joined_aggregate(self.channel)
 
 
 def _stream(channel: str | None) -> str | None:
@@ -70,6 +70,7 @@ def _stream(channel: str | None) -> str | None:
     return None if stream == ANY_STREAM else stream
 
 
-def _aggregate(channel: str | None) -> str | None:
+def joined_aggregate(channel: str | None) -> str | None:
+    """``type:id``, or None if the channel has no key."""
     kind, id = aggregate_of(channel or "")
     return None if id is None else f"{kind}:{id}"
