@@ -64,6 +64,18 @@ def test_redis_keeps_its_data_over_a_restart_and_loses_it_if_killed():
         assert client.get("key") is None
 
 
+@ON_ONE_DATABASE
+@pytest.mark.skipif(not hasattr(os, "waitid"), reason="it cannot wait for a child without reaping it")
+def test_a_server_is_frozen_when_pause_returns(database_server):
+    """A signal stops the threads of a server only some time after it was sent."""
+    for _ in range(50):
+        database_server.pause()
+        stopped = os.waitid(os.P_PID, database_server.pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT)
+        database_server.pause()
+        database_server.resume()
+        assert stopped
+
+
 @pytest.mark.parametrize("kind", ["Redis", "MariaDB"])
 def test_an_unknown_setting_is_reported_with_the_servers_log(kind):
     server = mariadb(options=["no-such-option"]) if kind == "MariaDB" else RedisServer(config={"no-such-option": "1"})

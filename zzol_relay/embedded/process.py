@@ -134,6 +134,14 @@ class ChildProcess:
         """Send a signal, unless it has ended."""
         self.process.send_signal(number)
 
+    def freeze(self) -> None:
+        """Send SIGSTOP, and wait until all its threads have stopped. Until then they still answer."""
+        self.signal(signal.SIGSTOP)
+        # macOS has waitid only from Python 3.13 on.
+        if self.running and hasattr(os, "waitid"):
+            with contextlib.suppress(ChildProcessError):
+                os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+
     def end(self, timeout: float = 0.0) -> None:
         """Ask it to end, and kill it after ``timeout`` seconds; 0 kills it at once. Safe to call twice."""
         if self.running and timeout > 0:

@@ -145,7 +145,7 @@ class Server(ABC):
 
     def pause(self) -> None:
         """Freeze it with SIGSTOP. Connections stay open, and new ones are accepted, but nothing answers."""
-        self._child().signal(signal.SIGSTOP)
+        self._child().freeze()
 
     def resume(self) -> None:
         """Let it go on after ``pause()``."""
