@@ -84,6 +84,7 @@ def test_a_process_that_declares_another_number_follows_and_says_so(make, engine
     assert channels(redis_client, 1) == each_room(3)
     assert (layout(engine), second.streams["room"].shards) == ([1], 1)
     assert any("zzol-relay reshard room 4" in getattr(each, "fix", "") for each in caplog.records)
+    first.beat()
     second.beat()
     reported = {
         (each.declares("streams")["room"], each.reported("layouts")["room"]) for each in second.status().instances

@@ -219,12 +219,14 @@ def test_recording_behind_another_programs_event_wakes_the_poller(engine, make_r
 
 
 def test_recording_behind_a_dead_process_waits_for_its_lease_only(engine, make_relay, redis_client, facts):
-    dead: Relay = make_relay(engine, STREAMS, worker=False, poller_delay=1.0)
+    dead: Relay = make_relay(engine, STREAMS, worker=False, poller_delay=60.0)
     relay: Relay = make_relay(engine, STREAMS, commit_wait=0.1, poller_delay=60.0)
     with mock.patch.object(AfterCommit, "publish"):
         commit(dead, engine, "A", 1)
     commit(relay, engine, "A", 2)
+    facts.wait_for(lambda fact: isinstance(fact, Deferred) and (fact.path, fact.reason) == ("poller", "order"))
     assert entries(redis_client) == []
+    execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) WHERE sequence = 1")
     facts.wait_until(lambda: len(entries(redis_client)) == 2)
     assert values(redis_client) == [1, 2]
 

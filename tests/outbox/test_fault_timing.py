@@ -49,7 +49,7 @@ def test_commit_wait_holds_if_the_reply_drips(engine, make_relay, redis_proxy, p
     redis_proxy.stall()
     with ThreadPoolExecutor(1) as thread:
         commit = thread.submit(record, relay, engine)
-        wait_until(lambda: relay._process.outbox.after_commit._sending_since)
+        wait_until(lambda: relay._process.outbox.after_commit._sending_since or commit.done())
         for byte in b"$25\r\nPUBLISHED 1700000000000-0":
             if wait([commit], 0.1).done:
                 break

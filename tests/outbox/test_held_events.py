@@ -43,6 +43,13 @@ def mark_migrated(engine):
     execute(engine, "INSERT IGNORE INTO zzol_alembic_version VALUES (:head)", head=head_revision())
 
 
+def wait_until_parked(engine):
+    in_the_way = (
+        "SELECT COUNT(*) FROM zzol_outbox_event WHERE status = 'PENDING' AND due_at >= created_at - INTERVAL 1 DAY"
+    )
+    wait_until(lambda: column(engine, in_the_way) == [0])
+
+
 def record_other(app, engine):
     with Session(engine) as session, session.begin():
         return app.record(session, "other:A", "t")
@@ -57,15 +64,12 @@ def test_held_events_cost_the_others_nothing(cause, engine, app, backlog, make_r
     else:
         make_dead(engine, "sequence = 1")
     worker = make_relay(engine, [], database_pool=1, on_dead_letter="block")
-    in_the_way = (
-        "SELECT COUNT(*) FROM zzol_outbox_event WHERE status = 'PENDING' AND due_at >= created_at - INTERVAL 1 DAY"
-    )
-    wait_until(lambda: column(engine, in_the_way) == [0])
+    wait_until_parked(engine)
     record_other(app, engine)
     worker.facts.wait_for(Published)
     # A claim that began before the cause was known may have moved some rows back.
     worker.facts.wait_for_beats("poller", 2)
-    wait_until(lambda: column(engine, in_the_way) == [0])
+    wait_until_parked(engine)
 
     # An event whose transaction took long is only found by a search from the start.
     worker._process.scheduler.stop(10)
@@ -88,7 +92,7 @@ def test_held_events_cost_the_others_nothing(cause, engine, app, backlog, make_r
 def test_a_resumed_stream_takes_turns_with_the_others(engine, app, backlog, make_relay, make_worker):
     app.pauses.pause("stream", "room", reason="a migration", force=True)
     parking = make_relay(engine, [])
-    parking.facts.wait_for_beats("parking", 3)
+    wait_until_parked(engine)
     parking.stop()
     event = record_other(app, engine)
     app.pauses.resume("stream", "room")

@@ -55,6 +55,8 @@ def lossy(deploy: Callable[[], Relay], engine: Engine, own_redis: RedisServer) -
 
 def test_a_loss_is_reported_until_it_is_republished(lossy, deploy, database_url, own_redis, visit):
     relay = deploy()
+    # Until its first heartbeat, the status says that no worker runs.
+    wait_until(lambda: relay.status().instances)
     visitor = visit(relay)
     visitor.log_in()
     assert "Redis lost events" in visitor.get("/").text

@@ -44,12 +44,12 @@ def test_a_poller_without_streams_publishes_and_marks_events_in_order(producer, 
 
 def test_new_events_belong_to_their_process_for_poller_delay(engine, make_relay, worker, redis_client):
     """The process that recorded them is publishing them."""
-    app: Relay = make_relay(engine, STREAMS, worker=False)
+    app: Relay = make_relay(engine, STREAMS, worker=False, poller_delay=60.0)
     with mock.patch.object(AfterCommit, "publish"):
         record(app, engine)
     assert statuses(engine) == {"PENDING": 1}
     assert worker.run_once() == 0
-    execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 2 SECOND")
+    execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 60 SECOND")
     assert worker.run_once() == 1
     assert len(entries(redis_client)) == 1
 

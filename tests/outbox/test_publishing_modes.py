@@ -55,7 +55,7 @@ def test_a_poller_does_not_publish_an_event_that_is_being_published_after_its_co
     engine, make_relay, redis_client, facts
 ):
     """SKIP LOCKED does not help, because the publisher holds no lock. ``poller_delay`` and the Redis script do."""
-    relay: Relay = make_relay(engine, STREAMS, worker=False)
+    relay: Relay = make_relay(engine, STREAMS, worker=False, poller_delay=60.0)
     # Redis learns the script from this event, so the next one is sent only once.
     record(relay, engine)
     facts.wait_for(Settled)
