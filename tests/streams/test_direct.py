@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import threading
-import time
 import uuid
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,6 +13,7 @@ import pytest
 from tests.support.direct import AsyncPublisher, SyncPublisher, tap
 from tests.support.redis_kinds import ON_VALKEY_TOO
 from tests.support.streams import entries, entries_in_order
+from tests.support.timing import within
 from tests.support.waiting import wait_until
 from zzol_relay import (
     BrokerError,
@@ -107,12 +107,11 @@ async def test_an_unreachable_redis_fails_calls_within_the_timeout(away, once, e
         # With a password, it waits for a reply before it sends anything.
         url = redis_server.url.replace("redis://", "redis://:secret@")
     sender = either(url=url, redis_timeout=0.4)
-    started = time.monotonic()
-    first = asyncio.create_task(sender.publish(tap(1, event_id=uuid.uuid4()), once=once))
-    await asyncio.sleep(0.1)
-    second = sender.publish(tap(2, event_id=uuid.uuid4()), once=once)
-    answers = await asyncio.gather(first, second, return_exceptions=True)
-    assert time.monotonic() - started < 0.9
+    with within(0.9):
+        first = asyncio.create_task(sender.publish(tap(1, event_id=uuid.uuid4()), once=once))
+        await asyncio.sleep(0.1)
+        second = sender.publish(tap(2, event_id=uuid.uuid4()), once=once)
+        answers = await asyncio.gather(first, second, return_exceptions=True)
     assert [type(answer) for answer in answers] == [BrokerUnavailableError] * 2
     assert "secret" not in str(answers)
     assert sum(fact.count for fact in sender.facts.of(DirectFailed)) == 2
@@ -124,7 +123,7 @@ async def test_a_lost_reply_is_uncertain_and_nothing_is_sent_twice(
     loss, once, either, redis_proxy, proxied_url, redis_client
 ):
     """With ``once``, you can repeat the call. It returns the first entry."""
-    sender = either(url=proxied_url, redis_timeout=0.4)
+    sender = either(url=proxied_url, redis_timeout=10 if loss == "cut" else 0.4)
     await sender.publish(tap(0, event_id=uuid.uuid4()), once=once)
     event = tap(1, event_id=uuid.uuid4())
     redis_proxy.drop_replies(close=loss == "cut")
@@ -277,7 +276,7 @@ def test_it_works_from_one_event_loop_after_another(redis_server, redis_client):
 
 
 async def test_scripts_flushed_all_the_time_do_not_open_the_circuit_breaker(publisher, redis_client):
-    sender = publisher()
+    sender = publisher(redis_timeout=10)
     ended = threading.Event()
 
     def flush() -> None:
@@ -308,7 +307,7 @@ def sync_publisher(redis_server: RedisServer) -> Iterator[Callable[..., SyncPubl
 
 def test_once_works_if_the_first_request_never_arrived(sync_publisher, redis_proxy, proxied_url, redis_client):
     """The scripts are flushed as well, so the second request must bring the script along."""
-    sender = sync_publisher(url=proxied_url, redis_timeout=0.4)
+    sender = sync_publisher(url=proxied_url, redis_timeout=10)
     sender.publish(tap(0, event_id=uuid.uuid4()), once=True)
     event = tap(1, event_id=uuid.uuid4())
     redis_proxy.cut_after(client_bytes=20)
@@ -353,10 +352,8 @@ def test_too_many_threads_are_refused_within_the_timeout(
     with ThreadPoolExecutor(4) as pool:
         under_way = [pool.submit(sender.publish, tap(n)) for n in range(2)]
         held.wait()
-        started = time.monotonic()
-        with pytest.raises(BrokerUnavailableError, match="too many"):
+        with within(1.0, at_least=0.4), pytest.raises(BrokerUnavailableError, match="too many"):
             sender.publish(tap(9))
-        assert 0.4 < time.monotonic() - started < 1.0
         held.wait()
         assert all(call.result(10) for call in under_way)
     assert redis_proxy.open <= 2

@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-import time
 import uuid
 from typing import Any
 
@@ -10,6 +9,7 @@ import pytest
 
 from tests.support.direct import tap
 from tests.support.streams import entries
+from tests.support.timing import within
 from zzol_relay import BrokerError, BrokerUnavailableError, PublishUncertainError, Stream
 from zzol_relay.core.telemetry import DirectCircuitChanged, DirectFailed
 from zzol_relay.embedded import free_port
@@ -32,10 +32,8 @@ async def test_the_circuit_breaker_refuses_at_once_and_closes_by_itself(away, pu
     sender = publisher(url=own_redis.url, redis_timeout=0.4)
     await sender.publish(tap(0))
     await asyncio.to_thread(own_redis.kill if away == "killed" else own_redis.pause)
-    began = time.monotonic()
-    with pytest.raises(BrokerError):
+    with within(0.4 + 0.3), pytest.raises(BrokerError):
         await sender.publish(tap(1))
-    assert time.monotonic() - began < 0.4 + 0.3
     (opened,) = sender.facts.of(DirectCircuitChanged)
     assert opened.open
     assert opened.reason
@@ -164,13 +162,12 @@ async def test_a_stall_delays_no_call_beyond_the_timeout(publisher, redis_proxy,
     sender = publisher(url=proxied_url, redis_timeout=0.5)
     await sender.publish(tap(0))
     redis_proxy.stall()
-    began = time.monotonic()
-    first = asyncio.create_task(sender.publish(tap(1)))
-    await asyncio.sleep(0.1)
-    behind = [asyncio.create_task(sender.publish(tap(n))) for n in (2, 3)]
-    answers = await asyncio.gather(first, *behind, return_exceptions=True)
+    with within(0.9):
+        first = asyncio.create_task(sender.publish(tap(1)))
+        await asyncio.sleep(0.1)
+        behind = [asyncio.create_task(sender.publish(tap(n))) for n in (2, 3)]
+        answers = await asyncio.gather(first, *behind, return_exceptions=True)
     assert [type(a) for a in answers] == [PublishUncertainError, BrokerUnavailableError, BrokerUnavailableError]
-    assert time.monotonic() - began < 0.9
     redis_proxy.heal()
     await sender.available()
     await sender.publish(tap(4))

@@ -71,7 +71,7 @@ async def test_live_readers_stop_and_go_on_when_it_is_gone(what, engine, make_re
         add(redis_client, "A", 2)
         await relay.facts.until(refusal("subscription"))
         add(redis_client, ELSEWHERE, 50)
-        await until(lambda: 50 in got)
+        await until(lambda: 50 in got and peer.data)
         assert (got, total["A"], peer.data) == ([1, 50], 1, [1])
         assert sum(MESSAGE in each.getMessage() for each in caplog.records if each.levelno == logging.ERROR) == 1
 

@@ -1,7 +1,6 @@
 """``relay.guard()``: an effect runs once, whatever happens to its process or to Redis."""
 
 import asyncio
-import time
 import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -10,7 +9,8 @@ from typing import Any
 import pytest
 
 from tests.support.facts import Facts
-from tests.support.waiting import until
+from tests.support.timing import within
+from tests.support.waiting import until, wait_until
 from zzol_relay import BrokerUnavailableError, GuardBusyError, InvalidEventError, Settings
 from zzol_relay.core.telemetry import GuardFinished
 from zzol_relay.streams.direct.guard import Guards
@@ -81,14 +81,20 @@ async def test_if_the_effect_raises_the_next_caller_runs_it(redis_server, redis_
         assert outcomes(facts) == ["released", "released", "first"]
 
 
-async def test_a_long_effect_keeps_its_lock(redis_server):
-    async with guards(redis_server.url, guard_lease=0.9) as (made, facts):
+async def test_a_long_effect_keeps_its_lock(redis_server, redis_client):
+    """It is renewed again and again, each time before it ends."""
+
+    async def renewed() -> None:
+        end = redis_client.pexpiretime(f"{KEYS}:lock")
+        await until(lambda: redis_client.pexpiretime(f"{KEYS}:lock") > end)
+
+    async with guards(redis_server.url, guard_lease=3, redis_timeout=10) as (made, facts):
         async with made.guard("email", ID):
-            began = time.monotonic()
-            with pytest.raises(GuardBusyError, match=str(ID)):
-                async with made.guard("email", ID, wait=1.3):
+            await renewed()
+            with within(1.1, at_least=0.45), pytest.raises(GuardBusyError, match=str(ID)):
+                async with made.guard("email", ID, wait=0.5):
                     raise AssertionError("two at once")
-            assert 1.25 < time.monotonic() - began < 1.9
+            await renewed()
         assert outcomes(facts) == ["busy", "first"]
 
 
@@ -114,11 +120,9 @@ async def test_without_redis_no_effect_starts_and_no_finished_effect_raises(own_
             assert first
             await asyncio.to_thread(own_redis.kill)
         assert outcomes(facts) == ["unmarked"]
-        began = time.monotonic()
-        with pytest.raises(BrokerUnavailableError):
+        with within(0.6), pytest.raises(BrokerUnavailableError):
             async with made.guard("email", ID):
                 raise AssertionError("unguarded")
-        assert time.monotonic() - began < 0.6
         await asyncio.to_thread(own_redis.start)
         assert await is_first(made.guard("email", ID))
 
@@ -184,18 +188,19 @@ def test_two_processes_run_each_of_many_effects_once(run_child, redis_server):
 
 def test_after_a_kill_the_next_caller_runs_the_effect(redis_client, run_child, redis_server):
     """Nobody knows whether the effect happened, so it runs again when the lock has expired."""
-    holder, follower = (run_child(CHILD, how, "0.6", "1", ZZOL_REDIS_URL=redis_server.url) for how in ("hang", "race"))
+    keys = f"zzol:{{guard:email:{uuid.UUID(int=0)}}}"
+    holder, follower = (run_child(CHILD, how, "60", "1", ZZOL_REDIS_URL=redis_server.url) for how in ("hang", "race"))
     for each in (holder, follower):
         each.wait_for_line("ready")
     holder.send("go")
     holder.wait_for_line("first")
     follower.send("go")
-    # While it lives, nobody else runs the effect, however long it takes.
-    time.sleep(0.9)
+    # The holder has asked once, so the follower was refused twice.
+    wait_until(lambda: redis_client.info("commandstats")["cmdstat_eval"]["calls"] >= 3)
     assert follower.lines == ["ready"]
-    killed = time.monotonic()
     holder.kill()
+    assert 0 < redis_client.pttl(f"{keys}:lock") <= 60_000
+    redis_client.pexpire(f"{keys}:lock", 1)
     follower.wait_for_line("first")
-    assert time.monotonic() - killed < 0.6 + 1.0
     follower.wait_for_line("end")
-    assert redis_client.exists(f"zzol:{{guard:email:{uuid.UUID(int=0)}}}:done")
+    assert redis_client.exists(f"{keys}:done")

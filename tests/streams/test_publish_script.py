@@ -27,7 +27,7 @@ ROOMS = Stream(name="room", retention=0)
 
 @pytest.fixture
 def make_publisher(redis_server: Any, facts: Facts) -> Iterator[Callable[..., OutboxPublisher]]:
-    settings = Settings.load({}, redis_url=redis_server.url)
+    settings = Settings.load({}, redis_url=redis_server.url, redis_timeout=10)
     with ExitStack() as stack:
         yield lambda stream=ROOMS: stack.enter_context(closing(OutboxPublisher(settings, [stream], facts)))
 

@@ -5,6 +5,7 @@ import contextlib
 import itertools
 import uuid
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import pytest
@@ -30,11 +31,24 @@ SHARDS = 6
 _prefixes = (f"t{n}" for n in itertools.count())
 
 
+def knows_the_replicas(node: Any) -> bool:
+    with redis.Redis.from_url(node.url) as client:
+        known: Any = client.cluster("NODES")
+    return sum("slave" in each["flags"] for each in known.values()) == 3
+
+
 # With module scope it would start twice: pytest runs tests with a database apart from the others.
 @pytest.fixture(scope="session")
 def cluster() -> Iterator[Cluster]:
     """Three primaries with a replica each. Every test has its own ``prefix``."""
     with start_cluster(replicas=True) as running:
+        for node in running.nodes:
+            wait_until(partial(knows_the_replicas, node))
+        # Otherwise a node that stalls for a second, at any time of the session, would be replaced by its replica. Not
+        # from the start, because the nodes then tell each other less often who they are.
+        for node in running.nodes:
+            with redis.Redis.from_url(node.url) as client:
+                client.config_set("cluster-node-timeout", 120_000)
         yield running
 
 
@@ -45,7 +59,7 @@ def prefix() -> str:
 
 @pytest.fixture
 def options(cluster: Cluster, prefix: str) -> dict[str, Any]:
-    return {"redis_url": cluster.url, "key_prefix": prefix}
+    return {"redis_url": cluster.url, "key_prefix": prefix, "redis_timeout": 10}
 
 
 def found(cluster: Cluster, prefix: str, stream: str = "room") -> dict[str, list[int]]:

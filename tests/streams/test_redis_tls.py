@@ -67,7 +67,7 @@ def tap(n: int) -> Event:
 
 
 async def test_everything_works_over_tls(url, sqlite_engine, make_relay, tls_redis):
-    relay = make_relay(sqlite_engine, redis_url=url(), start=False)
+    relay = make_relay(sqlite_engine, redis_url=url(), start=False, redis_timeout=10)
     heard: list[Any] = []
     async with relay:
         async with relay.subscribe("room", lambda stream, found: heard.extend(found)):

@@ -2,7 +2,6 @@
 
 import asyncio
 import dataclasses
-import time
 import uuid
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -13,6 +12,7 @@ from sqlalchemy import Engine
 
 from tests.support.direct import has_closed
 from tests.support.streams import entries
+from tests.support.timing import within
 from tests.support.waiting import until
 from zzol_relay import (
     BrokerUnavailableError,
@@ -109,10 +109,8 @@ async def test_without_an_answer_the_request_times_out(relays):
     listener = Answering(answering, silent=True)
     requests = listener.requests
     async with asking, answering, answering.subscribe("room", listener):
-        began = time.monotonic()
-        with pytest.raises(TimeoutError) as caught:
+        with within(1.0, at_least=0.29), pytest.raises(TimeoutError) as caught:
             await asking.request(ask(1), timeout=0.3)
-        assert 0.29 < time.monotonic() - began < 1.0
         error = caught.value
         assert isinstance(error, RequestTimeoutError)
         assert error.entry_id == requests[0].id

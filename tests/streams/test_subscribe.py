@@ -1,7 +1,6 @@
 """Subscriptions on a real Redis: every entry once and in order, whatever happens to Redis."""
 
 import asyncio
-import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -9,6 +8,7 @@ import pytest
 
 from tests.support.redis_kinds import ON_VALKEY_TOO
 from tests.support.subscriptions import KEY, Heard, add
+from tests.support.timing import within
 from tests.support.waiting import until
 from zzol_relay import Entry, Stream
 from zzol_relay.core.telemetry import ListenerFailed, LoopFailed, LoopSucceeded
@@ -125,10 +125,9 @@ async def test_stopping_is_quick_and_complete_and_keeps_the_positions(redis_clie
     assert reader.positions[empty] == "0-0", "'' would mean that Redis was never reached"
     add(redis_client, 1)
     await heard.wait(1)
-    started = time.monotonic()
-    await reader.stop()
-    await reader.stop()
-    assert time.monotonic() - started < 0.5
+    with within(0.5):
+        await reader.stop()
+        await reader.stop()
     assert len(asyncio.all_tasks()) == 1
     assert facts.of(LoopSucceeded)
     assert reader.positions[empty] == "0-0"
