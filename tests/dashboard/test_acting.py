@@ -1,8 +1,10 @@
 """The dashboard over HTTP: replay and discard, the page of an event, search, and the audit."""
 
 import re
+import time
 import uuid
 from typing import Any
+from unittest import mock
 
 import orjson
 import pytest
@@ -57,6 +59,15 @@ def test_no_more_move_than_the_preview_counted(producer, engine, admin):
     wait_until(lambda: "Done." in admin.get(begun.place).text)
     assert producer.dead_letters.count() == 5
     assert producer.dead_letters.audit()[0].actor == "token (dashboard)"
+
+
+def test_the_page_of_a_job_that_is_just_ending_still_follows_its_events(producer, engine, admin, monkeypatch):
+    """The job has its last state, but not yet the time of its end."""
+    monkeypatch.setattr("zzol_relay.dashboard.jobs.time", mock.Mock(**{"time.side_effect": [time.time(), None]}))
+    record(producer, engine)
+    make_dead(engine)
+    _, job = act(admin, "dead-letters", "replay-matching")
+    assert ("Done." in job.text, "data-poll" in job.text) == (True, True)
 
 
 def test_a_read_only_user_sees_everything_and_changes_nothing(producer, engine, visit):

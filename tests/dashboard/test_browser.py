@@ -11,7 +11,7 @@ import msgspec
 import orjson
 import pytest
 from itsdangerous import TimestampSigner
-from playwright.sync_api import Browser, Dialog, Page, expect, sync_playwright
+from playwright.sync_api import Browser, Dialog, Page, Route, expect, sync_playwright
 from sqlalchemy.orm import Session
 
 from tests.support import consumers
@@ -22,6 +22,7 @@ from tests.support.waiting import wait_until
 from zzol_relay import Event, InboundEvent, Relay, Stream
 from zzol_relay.cli.dashboard import under_prefix
 from zzol_relay.core.telemetry import DeadLettered
+from zzol_relay.dashboard import Viewer
 from zzol_relay.database.app.instances import InstanceStore
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.timeout(240)]
@@ -80,6 +81,15 @@ class OnCall:
         hidden = "[...document.querySelectorAll('.scroll')].filter((box) => box.scrollWidth > box.clientWidth).length"
         assert self.page.evaluate(hidden) == 0, "no column is off the screen"
         self.page.set_viewport_size(SIZES["desktop"])  # type: ignore[arg-type]
+
+    def stop_the_clock(self) -> None:
+        """From now on, the timers of pages fire only in ``page.clock.run_for``."""
+        self.page.clock.install(time=0)
+        self.page.clock.pause_at(3600)
+
+    def shorten_pauses(self) -> None:
+        """From now on, the timers of pages fire ten times as early."""
+        self.page.add_init_script("const later = setTimeout; window.setTimeout = (call, ms) => later(call, ms / 10)")
 
 
 def _is_problem(said: Any) -> bool:
@@ -252,10 +262,93 @@ def test_a_reader_sees_no_buttons_and_is_asked_again_when_the_session_ends(engin
     page.wait_for_load_state()
     page.keyboard.press("g")
     page.keyboard.press("o")
-    expect(page.get_by_role("heading", name="Overview")).to_be_visible()
+    expect(page.locator("#link")).to_have_text("live")
     # The news end with the session, and lead to the login.
     monkeypatch.setattr(TimestampSigner, "get_timestamp", lambda signer: int(time.time()) + 601)
     expect(page.get_by_role("button", name="Log in")).to_be_visible(timeout=30_000)
+
+
+def test_refused_updates_are_asked_for_again_after_a_pause_and_without_a_reload(producer, open_page):
+    """The refusals are those of a proxy during a restart, of a crowded dashboard, and of a wrong rule in a proxy."""
+    on_call: OnCall = open_page(producer)
+    page, refusals = on_call.page, [502, 503, 401]
+    page.route("**/live", lambda route: route.fulfill(status=refusals.pop(0)) if refusals else route.continue_())
+    # The first answer ends after one update, as under Django.
+    one_update = 'data: ""\n\nevent: again\nretry: 10\ndata: \n\n'
+    page.route("**/live", lambda route: route.fulfill(content_type="text/event-stream", body=one_update), times=1)
+    on_call.stop_the_clock()
+    on_call.log_in()
+    link = page.locator("#link")
+    expect(link).to_have_text("connection lost, trying again")
+    page.evaluate("window.same = true")
+    page.clock.run_for(2000)
+    assert refusals == [503, 401]
+    wait_until(lambda: page.clock.run_for(500) or link.text_content() == "live", timeout=30)
+    assert not refusals
+    assert page.evaluate("window.same")
+
+
+@pytest.mark.parametrize("own_login", [False, True], ids=["password", "auth"])
+def test_a_session_that_ends_while_the_overview_is_not_connected_is_noticed(producer, open_page, own_login):
+    viewers = [Viewer("ann")]
+    options = {"password": "", "readonly_password": "", "auth": lambda request: viewers[0]} if own_login else {}
+    on_call: OnCall = open_page(producer, **options)
+    page = on_call.page
+    page.route("**/live", lambda route: route.abort())
+    on_call.stop_the_clock()
+    page.goto(f"{on_call.url}/") if own_login else on_call.log_in()
+    expect(page.locator("#link")).to_have_text("connection lost, trying again")
+    page.context.clear_cookies()
+    viewers[0] = None
+    page.unroute("**/live")
+    page.clock.run_for(3000)
+    expect(page.get_by_text("Log in first.") if own_login else page.get_by_label("Password")).to_be_visible()
+
+
+def test_a_page_whose_script_alone_is_refused_is_reloaded_only_once(producer, open_page):
+    on_call: OnCall = open_page(producer, password="", readonly_password="", no_auth=True)
+    page, asked = on_call.page, []
+
+    def proxy(route: Route) -> None:
+        asked.append(route.request.resource_type)
+        route.continue_() if route.request.is_navigation_request() else route.fulfill(status=403)
+
+    page.route(re.compile("/(live)?$"), proxy)
+    # Playwright's clock would hide from the page that it was reloaded.
+    on_call.shorten_pauses()
+    page.goto(f"{on_call.url}/", wait_until="commit")
+    # Routes are answered only while Playwright is called.
+    wait_until(lambda: page.wait_for_timeout(10) or asked.count("fetch") >= 4, timeout=30)
+    assert asked.count("document") == 2
+
+
+def test_the_page_of_a_job_outlasts_refusals_and_leads_to_the_login(engine, producer, open_page):
+    record(producer, engine)
+    make_dead(engine)
+    on_call: OnCall = open_page(producer)
+    page, refusals = on_call.page, [502, 503]
+
+    def proxy(route: Route) -> None:
+        polls = not route.request.is_navigation_request()
+        route.fulfill(status=refusals.pop(0)) if polls and refusals else route.continue_()
+
+    page.route("**/jobs/*", proxy)
+    on_call.shorten_pauses()
+    on_call.log_in()
+    page.goto(f"{on_call.url}/dead-letters")
+    page.get_by_label("Select all on this page").check()
+    page.get_by_role("button", name="Replay selected").click()
+    page.locator("#confirm").click()
+    # No worker publishes the event, so the page keeps asking.
+    expect(page.locator("#job[data-poll]")).to_be_visible()
+    job = page.url
+    with page.expect_response(lambda answer: answer.ok and answer.request.resource_type == "fetch"):
+        pass
+    assert not refusals
+    page.context.clear_cookies()
+    page.get_by_label("Password").fill(PASSWORD)
+    page.keyboard.press("Enter")
+    expect(page).to_have_url(job)
 
 
 def test_nothing_that_an_event_holds_is_run(engine, make_relay, open_page):

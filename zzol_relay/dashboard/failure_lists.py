@@ -269,7 +269,7 @@ class JobPages:
         number = min(parse_number(request.query_params.get("page", "")) or 1, pages)
         results = await self._pages[kind].results(ids[(number - 1) * _PAGE : number * _PAGE])
         waits = any(letter is not None and letter.status in (*UNPUBLISHED, RETRYING) for _, letter, _ in results)
-        recent = job is not None and job.ended is not None and time.time() - job.ended < _FOLLOWED
+        recent = job is not None and (job.ended is None or time.time() - job.ended < _FOLLOWED)
         running = job is not None and job.state == "running"
         return self._site.render(
             request, "job.html", viewer, job=job, id=id, path=kind, results=results,

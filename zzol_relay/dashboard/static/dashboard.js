@@ -34,11 +34,37 @@ function refresh(html) {
   }
 }
 
-if (live) {
-  let silence;
+// False from a reload until the server accepts a request of this script. So a proxy that refuses only those requests
+// causes no loop of reloads.
+let mayReload = performance.getEntriesByType("navigation")[0]?.type !== "reload";
+
+// Returns this page as the server has it now, or null if it does not give it. If the session has ended, the browser
+// loads the page again, and so gets to the login.
+async function fetchPage() {
+  try {
+    // The login may be on another site, where only the browser itself can follow.
+    const options = { headers: { Accept: "text/html" }, redirect: "manual", signal: AbortSignal.timeout(60000) };
+    const answer = await fetch(location.href, options);
+    if (answer.ok) {
+      mayReload = true;
+      return await answer.text();
+    }
+    if (mayReload && (answer.type === "opaqueredirect" || answer.status === 401 || answer.status === 403)) {
+      mayReload = false;
+      location.reload();
+    }
+  } catch {
+    // The caller tries again.
+  }
+  return null;
+}
+
+let silence;
+function connect() {
   const source = new EventSource(live.dataset.live);
   const late = () => showConnection("no update for 15 s", "lost");
   source.onmessage = (event) => {
+    mayReload = true;
     clearTimeout(silence);
     silence = setTimeout(late, 15000);
     refresh(JSON.parse(event.data));
@@ -53,10 +79,17 @@ if (live) {
   let endsOnPurpose = false;
   source.addEventListener("again", () => { endsOnPurpose = true; });
   source.onerror = () => {
-    if (!endsOnPurpose) showConnection("connection lost, trying again", "lost");
-    endsOnPurpose = false;
+    if (endsOnPurpose) {
+      endsOnPurpose = false;
+      return;
+    }
+    // The browser gives up after any status but 200, and does not say which it was. The page's own status does.
+    source.close();
+    showConnection("connection lost, trying again", "lost");
+    setTimeout(() => fetchPage().then(connect), 3000);
   };
 }
+if (live) connect();
 
 const list = document.querySelector("#letters");
 if (list) {
@@ -98,18 +131,12 @@ addEventListener("keydown", (event) => {
 async function follow() {
   const job = document.querySelector("#job[data-poll]");
   if (!job) return;
-  try {
-    const answer = await fetch(location.href, { headers: { Accept: "text/html" } });
-    if (answer.ok) {
-      const fresh = new DOMParser().parseFromString(await answer.text(), "text/html").querySelector("#job");
-      if (fresh && fresh.innerHTML !== job.innerHTML) {
-        const on = job.contains(document.activeElement) && document.activeElement.getAttribute("href");
-        job.replaceWith(fresh);
-        if (on) fresh.querySelector(`a[href="${CSS.escape(on)}"]`)?.focus({ preventScroll: true });
-      }
-    }
-  } catch {
-    // Try again in a second.
+  const html = await fetchPage();
+  const fresh = html && new DOMParser().parseFromString(html, "text/html").querySelector("#job");
+  if (fresh && fresh.innerHTML !== job.innerHTML) {
+    const on = job.contains(document.activeElement) && document.activeElement.getAttribute("href");
+    job.replaceWith(fresh);
+    if (on) fresh.querySelector(`a[href="${CSS.escape(on)}"]`)?.focus({ preventScroll: true });
   }
   setTimeout(follow, 1000);
 }
