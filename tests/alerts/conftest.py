@@ -17,7 +17,7 @@ from tests.support.outbox import STREAMS
 from tests.support.prometheus import Prometheus
 from tests.support.runbooks import Runbook
 from tests.support.waiting import wait_until
-from zzol_relay import migrate
+from zzol_relay import Relay, migrate
 
 
 @pytest.fixture(scope="session")
@@ -27,31 +27,37 @@ def _database_kind() -> str:
 
 
 @pytest.fixture
-def prometheus(tmp_path):
+def prometheus(tmp_path, monkeypatch):
     if shutil.which("promtool") is None:
         reason = "no promtool on PATH; loadtest/harness/prepare.sh installs it"
         if os.environ.get("CI") == "true":
             pytest.fail(reason, pytrace=False)
         pytest.skip(reason)
+    # On a busy machine, a scrape must not take a slow database for a dead one.
+    monkeypatch.setattr(Relay.gauges, "__defaults__", (30.0,))
     return Prometheus(tmp_path)
 
 
 @pytest.fixture
-def start(prometheus, engine, make_relay):
+def start(prometheus, engine, make_relay, monkeypatch):
     """``start(name, streams, handler, **options)`` starts a relay that is scraped. It is a worker by default.
 
     With ``handler``, it runs the consumer ``ranking``.
     """
     migrate(engine)
+    monkeypatch.setattr("zzol_relay.consumers.shard_reader._PAUSE", 0.2)
 
     def start(name="app", streams=STREAMS, handler=None, **options):
-        quick = {"poller_delay": 0.3, "heartbeat_interval": 0.1, "consumer_lease": 2.0, "redis_timeout": 5.0}
+        quick = {"poller_delay": 0.3, "heartbeat_interval": 0.1, "consumer_lease": 10.0, "redis_timeout": 5.0}
         # While promtool runs, it blocks the event loop of the test's subscriptions.
         quick["subscription_timeout"] = 600.0
         relay = make_relay(engine, streams, name=name, start=False, **quick | options)
         if handler is not None:
             relay.consumer("ranking", stream="room")(handler)
         prometheus.add(relay)
+        # Behind the metrics: a test that has waited for a fact finds it counted.
+        relay._process.observers.remove(relay.facts)
+        relay.observe(relay.facts)
         relay.start()
         wait_until(lambda: relay.health().ready)
         relay.facts.wait_for_beats("heartbeat", 1)

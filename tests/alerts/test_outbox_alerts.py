@@ -1,11 +1,13 @@
 """The alerts about workers, the outbox and Redis."""
 
+import asyncio
 import threading
 from datetime import timedelta
 from unittest import mock
 
 import pytest
 
+from tests.support.losses import wait_until_seen
 from tests.support.outbox import KEY, execute, let_time_pass, record
 from tests.support.streams import entries, statuses
 from tests.support.waiting import until, wait_until
@@ -143,6 +145,7 @@ async def test_a_repaired_loss_alerts_nobody(start, prometheus, engine, redis_cl
         record(app, engine, count=3)
         await app.publish("room:A", "tap")
         await until(lambda: prometheus.highest("consumer_entries") == 4 and statuses(engine) == {"PUBLISHED": 3})
+        await asyncio.to_thread(wait_until_seen, engine, groups=["ranking"])
         await until(lambda: prometheus.highest("redis_unverified") == 0)
         execute(engine, "UPDATE zzol_outbox_event SET created_at = created_at - INTERVAL 9 MINUTE")
         prometheus.hold(1)
@@ -186,6 +189,7 @@ def test_RedisLostData(start, prometheus, runbook, engine, redis_client):
     def lose_data():
         record(app, engine, count=3)
         wait_until_published(engine)
+        wait_until_seen(engine)
         app.facts.wait_for_beats("heartbeat", 2)
         redis_client.flushall()
         record(app, engine, "B")
@@ -209,6 +213,7 @@ def test_ShardUnusable(start, prometheus, runbook, engine, redis_client, caplog)
     app = start()
     record(app, engine)
     wait_until_published(engine)
+    wait_until_seen(engine)
     prometheus.hold(1)
     redis_client.set(KEY, "of another program")
     record(app, engine)

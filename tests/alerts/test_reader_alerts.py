@@ -80,7 +80,7 @@ def test_ConsumerFails(start, prometheus, runbook, engine):
 
 
 def test_ConsumerDeadLetters(start, stop, prometheus, runbook, engine):
-    app = start("app", CONSUMED, Handler(broken=True), max_attempts=2, consumer_lease=10.0)
+    app = start("app", CONSUMED, Handler(broken=True), max_attempts=2)
     record(app, engine, count=2)
     app.facts.wait_for(ConsumerDeadLettered, count=2)
     prometheus.expect("ConsumerDeadLetters", after=1)

@@ -71,7 +71,8 @@ def test_unreachable_servers_fail_and_passwords_stay_hidden(migrated, redis_serv
     # A wrong password, because MySQL 8.4 picks its answer for an unknown user at random.
     nobody = make_url(migrated).set(password="s3cret")
     assert "Access denied for user" in found(check(nobody, redis_server.url), "database")
-    answer = run_cli("status", ZZOL_DATABASE_URL=nobody.render_as_string(hide_password=False))
+    urls = {"ZZOL_DATABASE_URL": nobody.render_as_string(hide_password=False), "ZZOL_REDIS_URL": redis_server.url}
+    answer = run_cli("status", **urls)
     assert (answer.code, "Access denied for user" in answer.err, "s3cret" in answer.err) == (3, True, False)
 
 

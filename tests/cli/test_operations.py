@@ -18,7 +18,7 @@ def relay(sqlite_engine, make_relay) -> Relay:
     return relay
 
 
-def test_migrate_sql_creates_the_tables_and_does_not_connect(sqlite_url):
+def test_migrate_sql_creates_the_tables_and_does_not_connect(sqlite_url, cli_env):
     answer = run_cli("migrate", "--sql", ZZOL_DATABASE_URL=sqlite_url, ZZOL_TABLE_PREFIX="my_")
     assert (answer.code, answer.err) == (0, "")
     engine = create_engine(sqlite_url, poolclass=NullPool)
@@ -27,7 +27,7 @@ def test_migrate_sql_creates_the_tables_and_does_not_connect(sqlite_url):
         for statement in answer.out.split(";"):
             if statement.strip():
                 connection.exec_driver_sql(statement)
-    answer = run_cli("status", "--json", ZZOL_DATABASE_URL=sqlite_url, ZZOL_TABLE_PREFIX="my_")
+    answer = run_cli("status", "--json", **cli_env, ZZOL_TABLE_PREFIX="my_")
     assert answer.json["schema"]["revision"] == answer.json["schema"]["head"]
 
 

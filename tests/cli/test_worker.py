@@ -61,7 +61,7 @@ def test_it_ends_even_if_the_database_hangs(signals, code, sqlite_engine, cli_en
     from zzol_relay.cli import program
     program.worker.__globals__["_STOP_WITHIN"] = 2.0
     """
-    child = run_child(hurry + WORKER, "worker", **cli_env)
+    child = run_child(hurry + WORKER if signals == 1 else WORKER, "worker", **cli_env)
     wait_for_text(child, "relay started")
     with sqlite_engine.connect() as connection:
         # Nobody else can write, so the worker cannot sign off.

@@ -237,7 +237,7 @@ def test_a_consumer_that_hangs_is_not_live_and_one_that_waits_is(
     @relay.consumer("billing", stream="orders")
     def wait(session: Session, event: InboundEvent) -> None:
         began.set()
-        gate.wait(10)
+        gate.wait(60)
 
     assert loop not in relay.health().loops
     relay.start()
@@ -245,9 +245,8 @@ def test_a_consumer_that_hangs_is_not_live_and_one_that_waits_is(
         relay.publish_sync(Event("orders", "t"))
     assert began.wait(10)
     facts.wait_for_beats(loop, 3)
-    assert relay.health().reasons == ()
+    wait_until(lambda: relay.health().reasons == ())
     go_on.clear()
-    wait_until(lambda: not relay.health().live)
-    assert f"loop {loop} has made no progress" in relay.health().reasons[0]
+    wait_until(lambda: not (now := relay.health()).live and f"loop {loop} has made no progress" in now.reasons[0])
     go_on.set()
     wait_until(lambda: relay.health().live)

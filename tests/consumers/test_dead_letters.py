@@ -151,7 +151,8 @@ def test_a_failing_consumer_is_reported_at_once(
     broken.clear()
     wait_until(lambda: effects.of("A") == [1, 2] and not attempts())
     relay.beat()
-    assert "failing:billing" not in [each.name for each in relay.diagnose()]
+    # An older heartbeat of the relay's own thread may be written after this one.
+    wait_until(lambda: "failing:billing" not in [each.name for each in relay.diagnose()])
 
 
 @ON_ONE_DATABASE

@@ -76,7 +76,7 @@ def test_late_events_are_ignored_and_gaps_are_marked(engine, start_consumer, red
 @ON_ONE_DATABASE
 def test_unknown_types_and_newer_versions(engine, redis_client, effects, make_shop):
     """They are acknowledged and counted, or kept for a newer release while the channel waits."""
-    relay = make_shop()
+    relay = make_shop(consumer_lease=30.0)
     known = {"types": ["order.paid"], "versions": {"order.paid": 2}}
 
     def upcast(event: InboundEvent) -> InboundEvent:

@@ -2,7 +2,6 @@
 
 import threading
 import uuid
-from functools import partial
 
 import pytest
 from sqlalchemy import text
@@ -41,7 +40,7 @@ def test_after_a_loss_consumers_apply_what_they_missed_and_ignore_the_rest(
         with relay:
             record(relay, engine, [order("A", number) for number in numbers])
             for name in names:
-                wait_until(partial(group_is_done, redis_client, name))
+                wait_until(lambda: numbers[-1] in effects.of(name) and group_is_done(redis_client, name))  # noqa: B023
     redis_client.flushall()
     relay = make_shop()
     consume(relay, *both)

@@ -170,7 +170,7 @@ def test_an_entry_that_is_no_event_repeats_no_handler(start_consumer, redis_clie
 
 async def test_an_async_handler_that_fails_leaves_no_row_and_no_event(engine, make_shop, redis_client, effects):
     on = create_async_engine(engine.url.set(drivername="mysql+asyncmy"))
-    relay, calls = make_shop(on=on), []
+    relay, calls = make_shop(on=on, consumer_lease=30.0), []
 
     @relay.consumer("billing", stream="orders", types=["order.paid"])
     async def handler(session, event):
@@ -190,7 +190,7 @@ async def test_an_async_handler_that_fails_leaves_no_row_and_no_event(engine, ma
 
 @ON_ONE_DATABASE
 def test_on_sqlite_only_the_event_that_failed_runs_again(sqlite_engine, make_shop, redis_client):
-    relay, effects, calls = make_shop(on=sqlite_engine), Effects(sqlite_engine), []
+    relay, effects, calls = make_shop(on=sqlite_engine, consumer_lease=30.0), Effects(sqlite_engine), []
 
     @relay.consumer("billing", stream="orders")
     def handler(session, event):

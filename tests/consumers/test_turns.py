@@ -41,8 +41,10 @@ class RecordedLanes(Lanes):
 
 
 @pytest.fixture
-def settings(redis_server: RedisServer) -> Settings:
-    return Settings.load({}, redis_url=redis_server.url, consumer_lease=1.0, consumer_idle=0.5)
+def settings(redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch) -> Settings:
+    """A turn ends only when a test deletes it."""
+    monkeypatch.setattr("zzol_relay.consumers.shard_reader._PAUSE", 0.1)
+    return Settings.load({}, redis_url=redis_server.url, consumer_lease=60.0, consumer_idle=0.5)
 
 
 async def in_a_loop(run: Callable[[], Any]) -> None:

@@ -10,6 +10,7 @@ from tests.support.backend import SECRET, Backend
 from tests.support.consumers import FAST, KEY, ORDERS, add_entry, add_numbers, group_is_done, inbox, order, record
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.grants import create_user
+from tests.support.losses import wait_until_seen
 from tests.support.outbox import column
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, DeadLetterFilter, Event, Stream
@@ -218,6 +219,7 @@ def test_a_pause_a_loss_in_redis_and_two_processes(engine, relay_tables, start, 
     relay, other = (start(stream=stream, worker=True, heartbeat_interval=0.2) for _ in range(2))
     record(relay, engine, [order(channel, 1) for channel in "ABCD"])
     wait_until(lambda: inbox(engine) == {"applied": 4})
+    wait_until_seen(engine, "orders", 3, groups=["billing"])
     relay.pauses.pause("consumer", "billing", reason="test", force=True)
     wait_until(lambda: relay.paused() and other.paused())
     record(relay, engine, [order(channel, 2) for channel in "ABCD"])

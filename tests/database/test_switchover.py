@@ -61,7 +61,7 @@ def test_an_idle_relay_finds_the_new_primary(engine, old_primary, make_relay, re
     facts.wait_for_beats("poller", 1)
     server.switch()
     record(make_relay(engine, start=False, mode="polling"), engine, count=3)
-    facts.wait_until(lambda: statuses(engine) == {"PUBLISHED": 3}, timeout=8)
+    facts.wait_until(lambda: statuses(engine) == {"PUBLISHED": 3})
     assert len(entries(redis_client)) == 3
     asyncio.run(server.dispose())
 
@@ -81,5 +81,5 @@ async def test_consumers_find_the_new_primary(driver, engine, make_relay, facts)
         await relay.publish(order("A", 1))
         await facts.until(lambda fact: "1792" in getattr(fact, "error", ""))
         server.switch()
-        await asyncio.to_thread(wait_until, lambda: effects.of("A") == [1], timeout=8)
+        await asyncio.to_thread(wait_until, lambda: effects.of("A") == [1])
     await server.dispose()

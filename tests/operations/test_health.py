@@ -50,7 +50,8 @@ def test_loops_without_work_stay_live(sqlite_engine, make_relay, facts):
     relay: Relay = make_relay(sqlite_engine, liveness_grace=1.0, heartbeat_interval=0.1)
     for loop in ("dispatcher", "settler"):
         facts.wait_for_beats(loop, 12)
-    assert relay.health().live
+    # That took longer than the grace, so only their beats can keep them live. Any loop may be late for a moment.
+    wait_until(lambda: relay.health().live)
 
 
 def test_a_dispatcher_that_hangs_is_not_live(sqlite_engine, make_relay, redis_server):
@@ -60,8 +61,7 @@ def test_a_dispatcher_that_hangs_is_not_live(sqlite_engine, make_relay, redis_se
     wait_until(lambda: relay.health().ready)
     redis_server.pause()
     record(relay, sqlite_engine)
-    wait_until(lambda: "loop dispatcher" in " ".join(relay.health().reasons))
-    assert not relay.health().live
+    wait_until(lambda: not (health := relay.health()).live and "loop dispatcher" in " ".join(health.reasons))
     redis_server.resume()
     wait_until(lambda: relay.health().live)
 
@@ -188,8 +188,9 @@ def test_a_hanging_call_runs_once_and_callers_time_out():
         SingleFlight(lambda: 1 / 0, "test")(10.0)
 
 
-def test_probes_over_http(sqlite_engine, make_relay, facts):
-    relay: Relay = make_relay(sqlite_engine, start=False)
+def test_probes_over_http(sqlite_engine, make_relay, facts, monkeypatch):
+    monkeypatch.setattr("zzol_relay.probes._STATUS_TIMEOUT", 30.0)
+    relay: Relay = make_relay(sqlite_engine, start=False, poller_delay=20.0)
     registry = CollectorRegistry()
     Metrics(registry).attach(relay)
     with serve_probes(relay, 0, registry=registry) as server:
@@ -231,9 +232,8 @@ def test_probes_answer_while_the_database_hangs(engine, relay_tables, make_relay
     with serve_probes(relay, 0, registry=registry) as server:
         wait_until(lambda: request(server.port, "/ready", "GET")[0] == 200)
         database_server.pause()
-        wait_until(lambda: "poller" in str(request(server.port, "/live", "GET")[1]["reasons"]))
         # To restart the process may help. If no process were ready, there would be an outage.
-        assert request(server.port, "/live", "GET")[0] == 503
+        wait_until(lambda: (live := request(server.port, "/live", "GET"))[0] == 503 and "poller" in str(live[1]))
         assert request(server.port, "/ready", "GET")[0] == 200
         assert request(server.port, "/status", "GET")[1]["database"] == {"answers": False, "error": "TimeoutError"}
         assert "zzol_gauges_failures_total" in request(server.port, "/metrics", "GET")[1]

@@ -76,6 +76,8 @@ def test_a_pause_also_stops_retries(engine, start_consumer, effects):
     wait_until(relay.retries.count)
     relay.pauses.pause("all", reason="a bug")
     relay.facts.wait_for_beats("pauses", 5)
+    # An attempt that began before the pause runs to its end.
+    wait_until(lambda: not relay._process.consumers._running["billing"]._busy)
     broken.clear()
     relay.facts.wait_for_beats("pauses", 5)
     assert effects.count() == 0
