@@ -31,6 +31,13 @@ def _quick_checks(monkeypatch):
     monkeypatch.setattr(durable_streams, "LIVE_GRACE", 0.05)
 
 
+@pytest.fixture(autouse=True)
+def _patient_hubs(monkeypatch):
+    """They do not go on without a server that is only slow."""
+    monkeypatch.setattr(durable_streams, "_FIRST_ANSWER", 10)
+    monkeypatch.setattr("zzol_relay.hub.rooms._OPENING", 8)
+
+
 @pytest.fixture
 def no_checks(monkeypatch, _quick_checks):
     """Only entries and clients make the hub read the database."""
@@ -280,12 +287,15 @@ async def test_a_loss_in_redis_is_invisible(backend, redis_client):
     await ann.has("a", "b")
     backend.record("c")
     await until(lambda: backend.relay.run_once() is not None and redis_client.xlen(key("A")) == 3)
+    # A direct event would overtake one that comes from the outbox.
+    await ann.has("a", "b", "c")
     await backend.relay.publish("room:A", "t", "direct")
     await ann.has("a", "b", "c", "direct")
     assert not ann.pushes
 
 
-async def test_clients_join_and_get_recorded_events_while_redis_is_down(backend, redis_server):
+async def test_clients_join_and_get_recorded_events_while_redis_is_down(backend, redis_server, monkeypatch):
+    monkeypatch.setattr("zzol_relay.hub.rooms._OPENING", 0.2)
     redis_server.kill()
     ann = await (await backend.serve(settings={"reconnect_delay_max": 0.1})).peer("A")
     backend.record("a", send=False)
@@ -348,8 +358,9 @@ async def test_events_that_an_operator_holds_back_wait(on_mysql, held_by):
     ann = await first.peer("A")
     if held_by == "pause":
         on_mysql.pause()
-    on_mysql.record("dead", "c", "d", send=False)
+    on_mysql.record("dead", send=False)
     on_mysql.change("status = 'DEAD_LETTER'", "sequence = 3")
+    on_mysql.record("c", "d", send=False)
     await ann.has("dead")
 
     second = await on_mysql.serve(settings=settings)
@@ -519,6 +530,7 @@ async def test_without_the_database_live_delivery_and_memory_go_on(backend, outb
     server = await backend.serve()
     ann = await server.peer("A")
     outbox.down = True
+    await until(lambda: not outbox.at_once)
     backend.record("b")
     await backend.relay.publish(Event("room:A", "t", "numbered", sequence=9))
     await backend.relay.publish("room:A", "t", "direct")

@@ -17,11 +17,18 @@ from tests.hub.test_crowds import connect  # noqa: F401
 from tests.support.hub import add, key
 from tests.support.waiting import until, wait_until
 from zzol_relay import ConfigurationError
+from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.inbound_event import decode_event
 from zzol_relay.core.pauses import Pause
 from zzol_relay.core.telemetry import DirectCircuitChanged, DirectFailed, DirectPublished
 from zzol_relay.hub import Forward, RefusedError
 from zzol_relay.streams.servers.async_client import Connection
+
+
+@pytest.fixture
+def serve(serve):
+    """Its relay trusts the number of shards for long. Otherwise an input may first wait for a question to Redis."""
+    return lambda settings=None, **options: serve(settings={"heartbeat_interval": 300, **(settings or {})}, **options)
 
 
 @pytest.fixture
@@ -145,15 +152,19 @@ async def test_a_client_that_lags_gets_the_newest_of_a_kind_also_of_one_turn(ser
 async def test_a_forwarded_input_needs_no_task_timer_or_future(serve, players, monkeypatch):
     """One after the other, so that they can share nothing."""
     monkeypatch.setattr("zzol_relay.streams.direct.pipeline._GATHER", 0)
+    # The timers and loops that the whole hub shares would count more the longer this takes.
+    monkeypatch.setattr("zzol_relay.hub.overload._PERIOD", 600)
+    monkeypatch.setattr("zzol_relay.hub.turns._SHORTLY", 600)
     server = await serve(publish=Forward(), messages_per_second=1000)
     (wire,) = await players(server, 1, "A")
+    await end_tasks(server.hub._tasks)
     loop, made = asyncio.get_running_loop(), []
     with monkeypatch.context() as patch:
         for name in ("create_task", "create_future", "call_at"):
             original = getattr(loop, name)
             patch.setattr(loop, name, lambda *a, _made=original, **k: (made.append(_made), _made(*a, **k))[1])
         arrived, write = asyncio.Queue(), wire.write
-        wire.write = lambda frames: (write(frames), len(wire.messages) % 2 or next_tap())
+        wire.write = lambda frames: (write(frames), b"push" in frames.wire and next_tap())
         left = iter(range(300))
 
         def next_tap():
@@ -165,8 +176,8 @@ async def test_a_forwarded_input_needs_no_task_timer_or_future(serve, players, m
         next_tap()
         await asyncio.wait_for(arrived.get(), 60)
     assert [each["push"]["pub"]["data"] for each in wire.take() if "push" in each] == list(range(300))
-    # The loops of the hub go on meanwhile. A callback needs over 900.
-    assert len(made) < 300
+    # The timeouts of the connections need a few. A callback needs over 900.
+    assert len(made) < 100
 
 
 async def test_several_pipelines_are_under_way_and_keep_the_order(
@@ -309,13 +320,17 @@ async def test_errors_say_whether_a_retry_is_safe(first, serve, players, redis_s
     monkeypatch.setattr("zzol_relay.streams.direct.pipeline._GATHER", 0)
     server = await serve(publish=Forward(), command_timeout=2 if first == "command_timeout" else 60)
     (wire,) = await players(server, 1, "A")
-    if first == "redis_timeout":
-        server.relay._process.realtime.direct._pipelines[""]._timeout = 0.5
+    pipeline = server.relay._process.realtime.direct._pipelines[""]
     redis_server.pause()
     for number in (1, 2):
         send(wire, tap(number))
         await asyncio.sleep(0.01)
-    await until(lambda: len(answers(wire)) == 2, 30)
+    with monkeypatch.context() as patch:
+        if first == "redis_timeout":
+            patch.setattr(pipeline, "_timeout", 0.01)
+            pipeline._watchdog.cancel()
+            pipeline._watch()
+        await until(lambda: len(answers(wire)) == 2, 30)
     assert [each["error"]["temporary"] for each in answers(wire)] == [False, first == "redis_timeout"]
     redis_server.resume()
     if first == "redis_timeout":

@@ -20,7 +20,7 @@ async def test_entries_that_are_trimmed_during_a_read_are_noticed(redis_server, 
             redis_client.xtrim(key("A"), minid=ids[40], approximate=False)
         return entry
 
-    reader = HistoryReader(Settings.load({}, redis_url=redis_server.url), key("A"), trim_meanwhile)
+    reader = HistoryReader(Settings.load({}, redis_url=redis_server.url, redis_timeout=10), key("A"), trim_meanwhile)
     assert (await reader.read("A", ids[0])).verdict == "trimmed"
     whole = await reader.read("A", ids[40])
     assert (whole.verdict, [entry.id for entry in whole.items]) == ("complete", ids[41:])
@@ -54,7 +54,7 @@ async def test_reading_the_history_ends_when_redis_hangs(redis_proxy, proxied_ur
 
 async def test_the_history_of_an_empty_shard(redis_server):
     reader: HistoryReader[Entry] = HistoryReader(
-        Settings.load({}, redis_url=redis_server.url), "zzol:{room:0}", lambda entry: entry
+        Settings.load({}, redis_url=redis_server.url, redis_timeout=10), "zzol:{room:0}", lambda entry: entry
     )
     history = await reader.read("A", "0-0")
     assert (history.epoch, history.verdict, list(history.items)) == (await reader.epoch(), "complete", [])

@@ -80,9 +80,12 @@ async def test_the_members_of_a_killed_server_leave(serve, run_child, sqlite_url
     await sees(server, "", "ann")
     child.kill()
     await doomed.closed()
-    assert redis_client.zscore("zzol:{hubs}", doomed.id.partition("-")[0]) / 1000 - time.time() < 8
+    dead_hub = doomed.id.partition("-")[0]
+    assert redis_client.zscore("zzol:{hubs}", dead_hub) / 1000 - time.time() < 8
     await until(lambda: any("leave" in push for push in ann.pushes), 30)
     assert list((await ann.ask("presence", channel="room:A"))["presence"]) == [ann.id]
+    # Its members may leave one heartbeat before it is taken off the list.
+    await until(lambda: redis_client.zscore("zzol:{hubs}", dead_hub) is None)
     await server.hub.stop()
     assert redis_client.keys("zzol:{hubs}*") == ["zzol:{hubs}:layouts"]
     assert redis_client.keys("*:presence:*") == [news := f"{key('A')}:presence:2:news"]

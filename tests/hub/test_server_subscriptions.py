@@ -21,6 +21,7 @@ BOTH = ["room:A", "log:A"]
 @pytest.fixture
 async def backend(sqlite_engine, make_relay, serve, monkeypatch):
     monkeypatch.setattr(orders, "CHECK_INTERVAL", 0.05)
+    monkeypatch.setattr(orders, "_OWN_WAIT", 30)
     async with contextlib.AsyncExitStack() as exits:
         yield Backend(sqlite_engine, make_relay, serve, exits)
 

@@ -28,10 +28,14 @@ def recorded(engine):
         return [(row.event_type, row.channel, json.loads(row.payload)["user"]) for row in rows]
 
 
+@pytest.fixture(autouse=True)
+def _patient_stop(monkeypatch):
+    monkeypatch.setattr(visits, "_SIGN_OFF", 30)
+
+
 @pytest.fixture
 def quick(monkeypatch):
     monkeypatch.setattr(visits, "_HEARTBEAT", 0.05)
-    monkeypatch.setattr(visits, "_LIFETIME", 1.0)
     monkeypatch.setattr(visits, "_PATIENCE", 0.0)
 
 
@@ -49,7 +53,10 @@ def leave(hub, member):
 
 async def test_joins_and_leaves_of_two_hubs(engine, relay_tables, make_relay, redis_client):
     url = create_user(engine, "app", without="alembic_version").render_as_string(hide_password=False)
-    async with make_relay(url, STREAMS, start=False) as one, make_relay(url, STREAMS, start=False) as two:
+    # In an ordinary stream, the members would leave whenever their hub notices that Redis was emptied.
+    streams = [Stream(name="room", shards=2, durable=True), *STREAMS[1:]]
+    one, two = (make_relay(url, streams, start=False, redis_timeout=10) for _ in range(2))
+    async with one, two:
         seen = []
         async with one.subscribe("visit", lambda _, entries: seen.extend(entries)), serving(one, rules=RULES) as first:
             ann = await first.peer("A", user="ann")
@@ -88,6 +95,9 @@ async def test_a_frozen_hub_loses_its_members_and_they_join_again(engine, make_h
         frozen.changed(member)
     for _ in range(3):
         await frozen.step()
+    with monkeypatch.context() as last_heartbeat:
+        last_heartbeat.setattr(visits, "_LIFETIME", 0.2)
+        await frozen._write()
     while column(engine, HELD) == [5]:
         await other.step()
     # The other has got only so far. The hub itself finishes that.

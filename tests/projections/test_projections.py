@@ -303,7 +303,7 @@ async def test_through_a_failover_of_sentinel(process, replicated):  # noqa: F81
 
 
 async def test_in_a_cluster_that_moves_a_shard(process):
-    with start_cluster() as cluster:
+    with start_cluster(down_after_ms=120_000) as cluster:
         one = await process(cluster.url, shards=3)
         for key in "ABCDEF":
             await one.publish(f"room:{key}", "set", 300)

@@ -121,6 +121,8 @@ async def test_after_a_restore_clients_load_their_state_again_and_go_on(serve, e
     restore = back_up(engine)
     commit(engine, 3, 4, 5)
     await online.has(1, 2, 3, 4, 5)
+    # The client may have got them from the outbox. Only Redis can tell that their sequences are used again.
+    await until(lambda: statuses(engine) == {"PUBLISHED": 5}, 60)
     offline = online.positions["room:A"]
 
     restore()

@@ -84,9 +84,10 @@ class Peer:
         assert await self.ask("unsubscribe", channel=f"room:{room}") == {}
 
     async def has(self, *data: Any) -> None:
-        """Wait for so many publications in all, and compare them."""
+        """Wait for so many publications in all, as long as more come, and compare them."""
         with suppress(TimeoutError):
-            await until(lambda: len(self.data) >= len(data))
+            while (count := len(self.data)) < len(data):
+                await until(lambda: len(self.data) > count)
         assert self.data == list(data), self.data
 
     async def push(self) -> Any:

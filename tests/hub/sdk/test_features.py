@@ -222,6 +222,8 @@ def test_what_the_suites_of_the_libraries_expect_of_serve(clients, request, data
         clients.check("presence", "small:A", gives={"error": 108})
         for missed, recovered in (([1, 2], [False, True]), ([3, 4, 5], [False, True, False])):
             clients.check("toggle", "small:A", 1)
+            # The clients do not wait for the hub to unsubscribe them. This refusal shows that it has.
+            clients.check("history", "small:A", 1, False, 0, gives={"error": 103})
             for number in missed:
                 server.post("publish", {"channel": "small:A", "data": number})
             server.post("history", {"channel": "small:A"})
