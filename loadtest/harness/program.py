@@ -139,8 +139,6 @@ class Program:
         self._says = says
         self._log = log
         self._process: RunningProgram | None = None
-        self.busy = threading.Lock()
-        """Held while a fault kills it and starts it again."""
         self.starts = 0
 
     @property

@@ -5,8 +5,10 @@ import os
 import re
 import shlex
 import sys
+import threading
 from collections import Counter
 from typing import Any
+from unittest import mock
 
 import pytest
 import typer
@@ -25,6 +27,7 @@ from loadtest.game.result import Judgement, Result, add_commit_samples, check_th
 from loadtest.game.samples import COMMIT, INPUT, MOVE, Samples
 from loadtest.harness.faults import FAULTS, parse_fault, recovered_after
 from tests.support.processes import ROOT
+from tests.support.waiting import wait_until
 from zzol_relay.cli import program
 from zzol_relay.loadtest import faults
 from zzol_relay.loadtest.errors import PlanError
@@ -74,6 +77,23 @@ def test_wrong_faults_are_refused(text):
 def test_wrong_plans_are_refused(wrong):
     with pytest.raises(PlanError):
         Plan(**wrong)
+
+
+def test_faults_of_one_server_keep_their_order_if_the_first_is_late():
+    planned = [Fault("flush-redis", 0.0), Fault("redis-restart", 0.0), Fault("mysql-restart", 0.0)]
+    database_restarted = threading.Event()
+
+    class Runner(faults.FaultRunner):
+        def _run(self, fault, *rest):
+            if fault.kind == "flush-redis":
+                database_restarted.wait(30)
+            super()._run(fault, *rest)
+
+    database = mock.Mock(start=database_restarted.set)
+    runner = Runner(faults.Targets(mock.Mock(), database, [mock.Mock()]), planned, 0.0, 0)
+    runner.start()
+    wait_until(lambda: not runner.running)
+    assert [each.fault.kind for each in runner.occurrences] == ["mysql-restart", "flush-redis", "redis-restart"]
 
 
 def test_recovery_means_that_inputs_work_for_half_a_second():

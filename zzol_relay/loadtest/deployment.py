@@ -9,7 +9,6 @@ import secrets
 import socket
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import IO, NamedTuple
@@ -33,7 +32,6 @@ class _Serve(Server):
 
     def __init__(self, config: str) -> None:
         super().__init__()
-        self.busy = threading.Lock()
         self._config = config
 
     def _prepare(self) -> list[str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import random
 import re
@@ -75,10 +74,9 @@ def parse_fault(text: str, kinds: Kinds = FAULTS) -> Fault:
 
 
 class Killable(Protocol):
-    """A process of the relay. ``busy`` is held while a fault kills it and starts it again."""
+    """A process of the relay."""
 
     name: str
-    busy: threading.Lock
 
     def kill(self) -> None: ...
 
@@ -113,22 +111,24 @@ class Occurrence:
 
 class FaultRunner:
     """Runs each fault in a thread of its own, because faults may overlap. Two faults of the same server never do: the
-    second one waits. ``began`` is in Unix seconds."""
+    one that is planned later waits. ``began`` is in Unix seconds."""
 
     def __init__(self, targets: Targets, faults: Sequence[Fault], began: float, seed: int) -> None:
         self.occurrences: list[Occurrence] = []
         self._targets = targets
         self._stopping, self._hurrying = threading.Event(), threading.Event()
-        self._busy = {"redis": threading.Lock(), "mysql": threading.Lock()}
         rng = random.Random(seed)
         self._threads = []
+        last_of: dict[object, threading.Event] = {}
         for fault in sorted(faults, key=lambda fault: fault.at):
             killed = {"kill-instance": [rng.choice(targets.servers)], "kill-worker": targets.workers}.get(
                 fault.kind, ()
             )
-            self._threads.append(
-                threading.Thread(target=self._run, args=(fault, killed, began + fault.at), name=str(fault), daemon=True)
-            )
+            servers: list[object] = [*map(id, killed)] or ["redis" if "redis" in fault.kind else "mysql"]
+            earlier, over = [last_of[each] for each in servers if each in last_of], threading.Event()
+            last_of |= dict.fromkeys(servers, over)
+            arguments = fault, killed, began + fault.at, earlier, over
+            self._threads.append(threading.Thread(target=self._run, args=arguments, name=str(fault), daemon=True))
 
     def start(self) -> None:
         """Start the threads. They wait for their time."""
@@ -151,14 +151,18 @@ class FaultRunner:
         for thread in self._threads:
             thread.join(90.0)
 
-    def _run(self, fault: Fault, killed: Sequence[Killable], at: float) -> None:
-        if self._stopping.wait(max(0.0, at - time.time())):
-            return
-        with contextlib.ExitStack() as held:
-            for lock in [program.busy for program in killed] or [
-                self._busy["redis" if "redis" in fault.kind else "mysql"]
-            ]:
-                held.enter_context(lock)
+    def _run(
+        self,
+        fault: Fault,
+        killed: Sequence[Killable],
+        at: float,
+        earlier: Sequence[threading.Event],
+        over: threading.Event,
+    ) -> None:
+        try:
+            self._stopping.wait(max(0.0, at - time.time()))
+            for each in earlier:
+                each.wait()
             if self._stopping.is_set():
                 return
             occurrence = Occurrence(fault, time.time(), killed=[program.name for program in killed])
@@ -168,6 +172,8 @@ class FaultRunner:
             except Exception as error:
                 occurrence.went_wrong = f"{type(error).__name__}: {error}"
             occurrence.over = time.time()
+        finally:
+            over.set()
         self._after(occurrence)
 
     def _after(self, occurrence: Occurrence) -> None:
