@@ -23,6 +23,7 @@ from tests.support.hub import Peer
 from tests.support.releases import check_out
 from tests.support.waiting import until
 from zzol_relay import Relay, Settings, migrate
+from zzol_relay.embedded import free_port
 from zzol_relay.hub import Tokens
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(180), ON_ONE_DATABASE]
@@ -93,7 +94,8 @@ async def test_rooms_and_seats_survive_and_the_page_says_to_reload(
         pytest.skip(f"this clone does not have the commit {commit}")
     redis_client.set(LOCK, "held")
     old = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "game_server", "--migrate", "--port", "0", "--shards", "2", "--rules", json.dumps(RULES),
+        sys.executable, "-m", "game_server", "--migrate", "--shards", "2", "--rules", json.dumps(RULES),
+        "--port", str(port := free_port()),
         "--database-url", engine.url.render_as_string(hide_password=False), "--redis-url", redis_server.url,
         cwd=tmp_path, stdout=asyncio.subprocess.PIPE,
         env={"PYTHONPATH": str(tmp_path), "GAME_TOKEN_KEY": KEY, "ZZOL_REDIS_TIMEOUT": "10"},
@@ -114,7 +116,7 @@ async def test_rooms_and_seats_survive_and_the_page_says_to_reload(
     relay = Relay(engine, streams(2), settings=settings)
     write_results(relay)
     server = GameServer(relay, engine, tokens=Tokens({"key-0": KEY}))
-    async with relay, server.serve("127.0.0.1", int(url.rpartition(":")[2])):
+    async with relay, server.serve("127.0.0.1", port):
         await until(lambda: redis_client.hkeys(SNAPSHOTS) == ["LATE"])
         room = await server.rooms.load(lobby["code"], until=bool)
         assert (room.id, [each.name for each in room.players]) == (lobby["id"], ["Ann", "Bob"])

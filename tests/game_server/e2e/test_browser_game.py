@@ -60,16 +60,19 @@ class Player:
     async def screen(self, name: str) -> None:
         await self.page.wait_for_selector(f"#screen[data-screen={name}]")
 
-    async def create(self, name: str) -> str:
+    async def _enter(self, name: str, button: str) -> None:
         await self.page.fill("#name", name)
-        await self.page.click("#create")
+        # Before that, the page refuses the click.
+        await self.page.wait_for_selector("#connection[data-state=open]")
+        await self.page.click(button)
         await self.screen("lobby")
+
+    async def create(self, name: str) -> str:
+        await self._enter(name, "#create")
         return (await self.page.inner_text(".bigcode")).strip()
 
     async def join(self, name: str) -> None:
-        await self.page.fill("#name", name)
-        await self.page.click("#join")
-        await self.screen("lobby")
+        await self._enter(name, "#join")
 
     async def press(self, button: str, until: str) -> None:
         """Press the button until the page has what ``until`` selects. The server may refuse some attempts."""
