@@ -29,8 +29,10 @@ def configure(redis_server, _relays):
 
     def apply(databases, *outboxes, **others):
         # Tests look for the event in Redis right after the commit. On a slow machine that takes longer.
-        usual = {"streams": ["room"], "redis_url": redis_server.url, "commit_wait": 1.8, **FAST}
-        setting = [usual | each for each in outboxes or [{}]]
+        usual = {"streams": ["room"], "redis_url": redis_server.url, "commit_wait": 1.8, "redis_timeout": 10, **FAST}
+        # Without a poller, an event that its commit gives up never arrives.
+        patient = usual | {"commit_wait": 9, "poller_delay": 10}
+        setting = [(patient if each.get("worker") is False else usual) | each for each in outboxes or [{}]]
         current.close()
         current.enter_context(using_django(databases, ZZOL_RELAY=setting, **others))
 

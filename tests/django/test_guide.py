@@ -94,9 +94,9 @@ async def test_the_guide(browser, run_child, tmp_path, engine, redis_server):  #
     async with one.expect_response("**/relay/live"):
         await one.goto("/relay/")
     async with one.expect_response("**/relay/live", timeout=SLOW):
-        await expect(one.locator("#link")).to_have_text("live")
-    await expect(one.locator("#link")).to_have_text("live")
-    await expect(one.locator("body")).to_contain_text("word-count")
+        await expect(one.locator("#link")).to_have_text("live", timeout=SLOW)
+    await expect(one.locator("#link")).to_have_text("live", timeout=SLOW)
+    await expect(one.locator("body")).to_contain_text("word-count", timeout=SLOW)
     await one.screenshot(path=tmp_path / "dashboard.png")
     await other.screenshot(path=tmp_path / "guestbook.png")
 

@@ -119,6 +119,8 @@ def test_a_caught_deadlock_publishes_nothing(caught_in, engine):
     with ThreadPoolExecutor(2) as threads:
         both = [threads.submit(transact, *order) for order in ((1, 2), (2, 1))]
     assert [each.exception() for each in both] == [None, None]
+    # A commit does not wait while the other one finds Redis slow. Stopping sends what is left.
+    get_relay().stop()
     assert sorted(each for each in published() if each[0] != "t") == [("afterwards", 1), ("first", 1)]
     assert len(published()) == len(column(engine, "SELECT id FROM zzol_outbox_event"))
 

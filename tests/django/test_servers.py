@@ -3,6 +3,7 @@
 import importlib.util
 import json
 import signal
+import socket
 import urllib.error
 import urllib.request
 from contextlib import suppress
@@ -60,7 +61,7 @@ SERVERS = {
 def start(run_child, django_env, tmp_path):
     """Nobody polls, so an event that its commit does not publish never arrives."""
     (tmp_path / "application.py").write_text(APPLICATION)
-    setting = json.dumps({"worker": False, "commit_wait": 1.8})
+    setting = json.dumps({"worker": False, "commit_wait": 9, "poller_delay": 10, "redis_timeout": 10})
     env = django_env | {"RELAY_SETTING": setting, "XDG_RUNTIME_DIR": str(tmp_path)}
     path = f"import sys; sys.path.append({str(tmp_path)!r}); "
     return lambda code, arguments, **more: run_child(path + code, *arguments.split(), **env, **more)
@@ -97,6 +98,10 @@ def test_a_web_server(name, start, engine, redis_client):
 
     pids = set()
     wait_until(answers, 60)
+    if name == "gunicorn --preload":
+        # A worker that is still booting would miss SIGTERM. One waits for this request, so the other takes the next.
+        with socket.create_connection(("127.0.0.1", port)):
+            pids.add(order("second"))
     for number in range(6):
         pids.add(order(number))
         assert entries(redis_client)[-1].subject == f"room:{number}"
