@@ -303,8 +303,9 @@ async def test_a_client_that_does_not_read_is_closed_and_holds_up_nobody(start, 
 
 @BOTH_SERVERS
 async def test_a_refused_client_gets_the_old_code_and_opens_no_room(start, adapter):
-    server = await start(adapter, limits=Limits(handshake_timeout=1, max_message=1000))
-    silent = await server.open()
+    server = await start(adapter, limits=Limits(max_message=1000))
+    impatient = await start(adapter, limits=Limits(handshake_timeout=0.1))
+    silent = await impatient.open()
     forged = names.Tokens({"k": b"x" * 32}).issue("ann", "A")
     for token, code in (
         (None, 4300),
@@ -321,7 +322,8 @@ async def test_a_refused_client_gets_the_old_code_and_opens_no_room(start, adapt
     await wrong.send(op="say")
     assert ((await wrong.next())["code"], await wrong.closed()) == ("invalid", 4303)
     assert await silent.closed() == 4101
-    assert (server.sessions, list(server.hub._rooms)) == ([], [])
+    for each in (server, impatient):
+        assert (each.sessions, list(each.hub._rooms)) == ([], [])
     await server.client(token=TOKENS.issue("ann", allow=["room:A"]))
 
 

@@ -183,10 +183,10 @@ def test_refuse_closes_new_connections_but_no_open_ones(proxy, client):
 
 
 def test_connections_are_closed_if_the_target_does_not_answer():
-    with socket.create_server(("127.0.0.1", 0)) as gone:
-        port = gone.getsockname()[1]
-    with TcpProxy("127.0.0.1", port) as proxy, connect(proxy) as client:
-        assert read(client) == b""
+    with socket.socket() as not_listening:
+        not_listening.bind(("127.0.0.1", 0))
+        with TcpProxy(*not_listening.getsockname()) as proxy, connect(proxy) as client:
+            assert read(client) == b""
 
 
 def test_a_closed_proxy_raises(proxy, client):

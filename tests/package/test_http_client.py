@@ -29,8 +29,8 @@ async def site():
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()
 
-    def endpoint(path, timeout=30, **options):
-        url = f"http://localhost:{runner.addresses[0][1]}{path}"
+    def endpoint(path, timeout=30, host="localhost", **options):
+        url = f"http://{host}:{runner.addresses[0][1]}{path}"
         endpoints.append(Endpoint("url", url, timeout=timeout, connections=2, **options))
         return endpoints[-1]
 
@@ -69,7 +69,8 @@ async def test_an_error_says_whether_the_request_was_sent_and_keeps_secrets(site
     for endpoint, sent, text in (
         (down, False, "Connection refused"),
         (site("/drop?secret"), True, "failed"),
-        (site("/hang?secret", timeout=0.5), True, "within 0.5 s"),
+        # A thread would have to look a name up within that time.
+        (site("/hang?secret", timeout=0.5, host="127.0.0.1"), True, "within 0.5 s"),
     ):
         with pytest.raises(NoAnswerError, match=text) as caught:
             await endpoint.post(b"1")

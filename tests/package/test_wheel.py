@@ -171,7 +171,7 @@ def test_the_load_test_drives_serve_dev(clean_bin, tmp_path):
             address = server.wait_for_line("Open ", 120).split()[1]
             assert "<script" in requests.get(address, timeout=30).text
             target = ("--target", address.replace("http", "ws").rstrip("/"), "--token-key", TOKEN_KEY)
-            size = ("--rooms", "1", "--players", "2", "--seconds", "1")
+            size = ("--rooms", "1", "--players", "2", "--rate", "10", "--seconds", "1")
             answer = run(clean_bin / "zzol-relay", "loadtest", *target, *size, "--json", "--html", tmp_path / "r.html")
         finally:
             server.kill(signal.SIGTERM)

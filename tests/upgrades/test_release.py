@@ -24,7 +24,7 @@ from zzol_relay.embedded import RedisServer
 PEER = Path(__file__).with_name("release_peer.py")
 RELEASED_COMMIT = Path(__file__).with_name("released_commit.txt").read_text().strip()
 
-pytestmark = [pytest.mark.timeout(120), ON_ONE_DATABASE]
+pytestmark = [pytest.mark.timeout(240), ON_ONE_DATABASE]
 
 
 @pytest.fixture(scope="module")
@@ -60,7 +60,7 @@ def start(
         package = released if version == "old" else ROOT
         url = engine.url.render_as_string(hide_password=False)
         child = run_child(PEER, version, DATABASE_URL=url, REDIS_URL=own_redis.url, PYTHONPATH=str(package))
-        assert str(package) in child.wait_for_line("ready")
+        assert str(package) in child.wait_for_line("ready", 60)
         return child
 
     return start
@@ -99,7 +99,8 @@ def test_both_versions_share_events_across_a_migration(survivor, start, engine, 
     commit_one(engine.url, "room:1")
     own_redis.resume()
 
-    wait_until(lambda: statuses(engine) == {"PUBLISHED": 161}, timeout=30)
+    # If the killed process had claimed rows, release 0.1 finds them only after claim_lease and recovery_interval.
+    wait_until(lambda: statuses(engine) == {"PUBLISHED": 161}, timeout=90)
     with redis.Redis.from_url(own_redis.url, decode_responses=True) as client:
         found = entries(client, shards=2)
     check_order(found)
