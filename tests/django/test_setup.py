@@ -4,6 +4,7 @@ import io
 import re
 
 import pytest
+from django.apps import apps
 from django.core import checks
 from django.core.management import call_command
 from django.core.management.base import SystemCheckError
@@ -20,6 +21,7 @@ from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, RecordingError, Settings, Stream
 from zzol_relay.database.migrate import pending_revisions, upgrade
 from zzol_relay.django import get_relay, record
+from zzol_relay.django.config import configs
 from zzol_relay.embedded import DatabaseServer
 from zzol_relay.testing import run_relay_once, stream_entries
 
@@ -165,6 +167,22 @@ def test_a_test_without_a_test_database_leaves_the_real_outbox_alone(project, en
     with pytest.raises(ConfigurationError, match="not a test database"):
         run_relay_once(get_relay())
     assert column(engine, "SELECT status FROM zzol_outbox_event") == ["PENDING"]
+
+
+@pytest.mark.parametrize("test_name", [None, "chosen"])
+def test_testserver_has_its_own_keys_and_tables(test_name, configure, monkeypatch):
+    """It makes a test database for one alias, without the environment of tests. The other outbox stays the real one."""
+    names = {"default": "shop", "billing": "test_billing"}
+    databases = {alias: database_entry(f"mysql+pymysql://nobody@/{name}") for alias, name in names.items()}
+    databases["default"]["TEST"] = {"NAME": test_name}
+    configure(databases, {"schema": "real"}, {"database": "billing", "key_prefix": "billing"})
+    monkeypatch.setattr("zzol_relay.django.config._real_names", {})
+    apps.get_app_config("zzol_relay").ready()
+    assert configs()["default"].settings.key_prefix == "zzol"
+    connections.settings["default"]["NAME"] = connection.creation._get_test_db_name()
+    tested, real = configs().values()
+    assert (tested.settings.key_prefix[:5], tested.settings.schema, tested.autostart) == ("test-", None, True)
+    assert real.settings.key_prefix == "billing"
 
 
 def test_parallel_tests_have_their_own_keys_in_redis(configure, monkeypatch):

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 from django.conf import settings as django_settings
 from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from django.utils.module_loading import import_string
 
 from zzol_relay.core.errors import ConfigurationError
@@ -19,10 +20,11 @@ from zzol_relay.core.telemetry import Observer
 from zzol_relay.core.values import read, suggestion
 from zzol_relay.settings import Settings, Stream, by_name
 
-__all__ = ["SETTING", "Config", "alias_of", "configs", "forget_configs", "in_tests"]
+__all__ = ["SETTING", "Config", "alias_of", "configs", "forget_configs", "in_tests", "note_databases"]
 
 SETTING = "ZZOL_RELAY"
 _OWN_KEYS = ("database", "streams", "worker", "autostart", "observers")
+_real_names: dict[str, object] = {}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -43,10 +45,15 @@ def in_tests() -> bool:
     return hasattr(getattr(utils, "_TestState", None), "saved_data")
 
 
+def note_databases() -> None:
+    """Remember their names, before Django can put a test database in the place of one."""
+    _real_names.update({alias: each["NAME"] for alias, each in connections.settings.items()})
+
+
 def configs() -> Mapping[str, Config]:
     """The outboxes, by alias. Raises ``ConfigurationError`` if the setting is missing or wrong."""
     # The processes of parallel tests inherit the cache. They differ only in the names of their databases.
-    return _configs(tuple(str(each["NAME"]) for each in connections.settings.values()) if in_tests() else None)
+    return _configs(in_tests(), *[each["NAME"] for each in connections.settings.values()])
 
 
 def forget_configs() -> None:
@@ -67,8 +74,7 @@ def alias_of(using: str | None, stream: str | None = None) -> str:
 
 
 @functools.cache
-def _configs(test_databases: tuple[str, ...] | None) -> dict[str, Config]:
-    testing = test_databases is not None
+def _configs(testing: bool, *database_names: object) -> dict[str, Config]:
     given: Any = getattr(django_settings, SETTING, None)
     parts: Sequence[Any] = given if isinstance(given, list | tuple) else [given]
     if not parts or not all(isinstance(part, Mapping) for part in parts):
@@ -81,7 +87,7 @@ def _configs(test_databases: tuple[str, ...] | None) -> dict[str, Config]:
         except ConfigurationError as error:
             raise ConfigurationError(f"{SETTING}: {error}") from None
         found[config.database] = config
-    return {alias: _for_tests(config) for alias, config in found.items()} if testing else found
+    return {alias: _for_tests(config) if testing or _is_replaced(alias) else config for alias, config in found.items()}
 
 
 def _config(values: dict[str, Any], testing: bool) -> Config:
@@ -149,6 +155,13 @@ def _refuse_sharing(config: Config, others: Iterable[Config]) -> None:
                 f"the outboxes in {other.database!r} and {config.database!r} would share their keys in Redis;"
                 ' give one of them another "key_prefix"'
             )
+
+
+def _is_replaced(alias: str) -> bool:
+    """``manage.py testserver`` changes to a test database, but does not set up the environment of tests."""
+    values = connections.settings[alias]
+    real = _real_names.get(alias, values["NAME"])
+    return values["NAME"] != real and values["NAME"] in (values["TEST"]["NAME"], f"{TEST_DATABASE_PREFIX}{real}")
 
 
 def _for_tests(config: Config) -> Config:
