@@ -134,6 +134,12 @@ def test_each_alert_names_a_runbook_that_is_there(everything):
         assert f"### {section}\n" in (folder / name).read_text().lower()
 
 
+def test_the_runbooks_link_only_to_what_is_beside_them(everything):
+    text = (everything[0] / "relay-runbooks.md").read_text()
+    assert set(re.findall(r"\]\(([^#)]+)", text)) == {"alerts.yml"}
+    assert "finish the upgrade (`docs/releases.md#upgrade-notes`)" in text
+
+
 def test_the_check_says_that_sqlite_has_no_procedure(sqlite_url, redis_server, tmp_path):
     run_cli("init", str(tmp_path), ZZOL_DATABASE_URL=sqlite_url, ZZOL_REDIS_URL=redis_server.url)
     run_cli("--config", str(tmp_path / "relay.toml"), "migrate")

@@ -78,7 +78,7 @@ def init(
         items[KUBERNETES] = contents.kubernetes()
     if alerts:
         items["alerts.yml"] = contents.alerts()
-        items[RUNBOOKS] = File(shipped("docs/operations.md"))
+        items[RUNBOOKS] = contents.runbooks()
     if grafana:
         items["grafana.json"] = File(shipped("docs/grafana.json"))
     written = _write(folder, items)

@@ -12,7 +12,18 @@ from zzol_relay.cli.init.installation import shipped, wheel
 from zzol_relay.cli.init.new_files import File, Folder
 from zzol_relay.settings import Settings
 
-__all__ = ["COMPOSE", "IMAGE", "KUBERNETES", "RUNBOOKS", "alerts", "compose", "configuration", "image", "kubernetes"]
+__all__ = [
+    "COMPOSE",
+    "IMAGE",
+    "KUBERNETES",
+    "RUNBOOKS",
+    "alerts",
+    "compose",
+    "configuration",
+    "image",
+    "kubernetes",
+    "runbooks",
+]
 
 COMPOSE = "relay-compose"
 KUBERNETES = "relay-kubernetes"
@@ -81,6 +92,13 @@ def kubernetes() -> Folder:
 def alerts() -> File:
     """The rules, with links to the runbooks that ``init`` writes beside them."""
     return File(shipped("docs/alerts.yml").replace(b"docs/operations.md", RUNBOOKS.encode()))
+
+
+def runbooks() -> File:
+    """The other pages of the manual are not beside them, so their links become names."""
+    title, _, text = shipped("docs/operations.md").decode().partition("\n")
+    text = re.sub(r"\[([^]]+)]\(([\w/-]+\.md[^)]*)\)", r"\1 (`docs/\2`)", text)
+    return File(f"{title}\n\nThe folder `docs` is in the repository of zzol-relay.\n{text}".encode())
 
 
 def _new_keys() -> dict[str, str]:
