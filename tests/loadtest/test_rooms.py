@@ -1,6 +1,7 @@
 """``zzol-relay loadtest`` and ``python -m loadtest rooms`` drive a deployment, and notice what goes wrong."""
 
 import asyncio
+import itertools
 import json
 import os
 import resource
@@ -10,6 +11,7 @@ import sys
 
 import pytest
 from sqlalchemy import text
+from sqlalchemy.exc import OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 from typer.testing import CliRunner
 
@@ -21,6 +23,7 @@ from tests.support.server import API_KEY, TOKEN_KEY, Server, line_with, program
 from zzol_relay import Stream
 from zzol_relay.database.loadtest.backlog import waiting_events
 from zzol_relay.hub import Forward, RefusedError, Rules
+from zzol_relay.hub.overload import Gate
 
 KEY = "k" * 32
 SMALL = "--rooms 1 --players 2 --publishers 1 --rate 20 --seconds 1 --drops 0 --patience 30"
@@ -106,6 +109,27 @@ async def test_a_player_that_is_sent_away_has_lost_nothing(relay):
         answer = await loadtest(f"--target {served.url} --token-key {KEY}")
     assert (answer.code, answer.json["stranded"], answer.json["lost"]) == (1, 1, 0)
     assert "4500 out" in answer.err
+
+
+async def test_what_an_overloaded_hub_refuses_is_not_lost(relay, monkeypatch):
+    """The hub refuses every second tap. It closes the player that only listens, and refuses it three times."""
+    taps, answers, closed = itertools.count(), [], []
+
+    async def publish(member, data):
+        if is_load(member) and not closed:
+            closed.extend(each for each in served.hub.clients if each.user.endswith("-0-2"))
+            answers.extend([False] * 3)
+            closed[0].disconnect(4000, "come back")
+        await relay.publish(member.channel, "t", data)
+
+    monkeypatch.setattr(Gate, "takes_input", lambda gate, client: next(taps) % 2 == 0)
+    monkeypatch.setattr(Gate, "takes_connection", lambda gate: answers.pop() if answers else True)
+    async with serving(relay, publish=publish, messages_per_second=1000) as served:
+        answer = await loadtest(f"--target {served.url} --token-key {KEY} --players 3 --publishers 2 --seconds 2")
+    assert (answer.code, answer.json["stranded"], answer.json["recovered"]) == (0, 0, 1), answer.err
+    assert answer.json["taps"]["refused"] > 0
+    assert "taps: it was overloaded" in answer.err
+    assert "refused 3 connections" in answer.err
 
 
 async def test_the_old_command_keeps_its_output(relay):
@@ -199,13 +223,18 @@ async def test_it_records_beside_real_rooms_and_changes_nothing(make_relay, engi
         assert layout.all() == [(2, 777_000, 1)]
 
 
-async def test_events_that_wait_in_the_outbox_are_not_lost(make_relay, sqlite_engine, sqlite_url, monkeypatch):
+@pytest.mark.parametrize("readable", [True, False])
+async def test_events_that_wait_in_the_outbox_are_not_lost(
+    readable, make_relay, sqlite_engine, sqlite_url, monkeypatch
+):
     """The first look at the outbox meets a database that is still away."""
     failures = [PoolTimeoutError()]
 
     def fail_or_look(*arguments):
         if failures:
             raise failures.pop()
+        if not readable:
+            raise OperationalError("SELECT", None, Exception(1142, "SELECT command denied"))
         return waiting_events(*arguments)
 
     monkeypatch.setattr("zzol_relay.loadtest.recorder.waiting_events", fail_or_look)
@@ -220,7 +249,9 @@ async def test_events_that_wait_in_the_outbox_are_not_lost(make_relay, sqlite_en
     async with serving(relay, subscribe=subscribe, publish=Forward()) as served:
         answer = await loadtest(f"--target {served.url} --token-key {KEY}", ZZOL_DATABASE_URL=sqlite_url)
     assert (answer.code, answer.json["lost"]) == (1, 0)
-    assert answer.json["stuck"] == answer.json["transactions"]["committed"] > 0
+    committed = answer.json["transactions"]["committed"]
+    assert committed > 0
+    assert (answer.json["stuck"], answer.json["overdue"]) == ((committed, 0) if readable else (0, 2 * committed))
 
 
 async def test_the_file_of_a_server_is_enough(database_url, redis_server, tmp_path):

@@ -57,10 +57,14 @@ class Second(NamedTuple):
 
 
 class Settle(NamedTuple):
-    """The load is over. ``recorded`` has the transactions of each room. Redis may have lost entries ``in_doubt``."""
+    """The load is over. ``recorded`` has the transactions of each room. Redis may have lost entries ``in_doubt``.
+
+    If the outbox could not be read, the players wait for it until ``outbox_until``.
+    """
 
     recorded: Mapping[int, Sent]
     in_doubt: Sequence[tuple[float, float]]
+    outbox_until: float | None
 
 
 class Verdict(NamedTuple):
@@ -159,6 +163,8 @@ class _Crowd:
                 # The players of a durable stream are not told about a loss in Redis.
                 for heard in player.heard[:-1] if player.durable else ():
                     heard.gaps.append(Gap("live_only", -1, until, since))
+            if order.outbox_until is not None:
+                await self._wait_for_outbox(order, order.outbox_until)
             await self._catch_up(order)
             reporting.cancel()
         self._pipe.send(self._judge(order))
@@ -180,6 +186,21 @@ class _Crowd:
                 for sent, heard in zip(senders, player.heard, strict=True):
                     yield number, player, sent, heard
 
+    def _has_all(self, settle: Settle) -> bool:
+        return all(
+            player.sent_away or (player.inside.is_set() and is_complete(sent, heard))
+            for _, player, sent, heard in self._pairs(settle)
+        )
+
+    async def _wait_for_outbox(self, settle: Settle, until: float) -> None:
+        """It publishes a room's events in order. So it may still have those after the last that any player has got."""
+        while time.monotonic() < until and not self._has_all(settle):
+            await asyncio.sleep(0.5)
+        for room in self._rooms.values():
+            published = max(player.heard[-1].highest for player in room)
+            for player in room:
+                player.heard[-1].gaps.append(Gap("overdue", published, math.inf))
+
     async def _catch_up(self, settle: Settle) -> None:
         """Wait until all are back and have everything, or nothing has come for ``patience``."""
         began = moved_at = time.monotonic()
@@ -187,10 +208,7 @@ class _Crowd:
         while (now := time.monotonic()) < min(moved_at + patience, began + LONGEST_WAIT * patience):
             # Also at first, because a copy may still be on its way.
             await asyncio.sleep(0.5)
-            if all(
-                player.sent_away or (player.inside.is_set() and is_complete(sent, heard))
-                for _, player, sent, heard in self._pairs(settle)
-            ):
+            if self._has_all(settle):
                 return
             if (got := sum(len(heard.numbers) for *_, heard in self._pairs(settle))) != known:
                 known, moved_at = got, now

@@ -7,6 +7,7 @@ import contextlib
 import random
 import time
 from collections.abc import Callable
+from http import HTTPStatus
 from typing import Any
 
 import centrifuge
@@ -195,6 +196,7 @@ class Player(centrifuge.SubscriptionEventHandler):
 
     def _note(self, trouble: Trouble, for_good: bool) -> None:
         self._meter.note_error(str(trouble))
+        self._meter.counts["turned_away"] += trouble.code == HTTPStatus.SERVICE_UNAVAILABLE
         self.trouble = trouble
         if for_good:
             self.sent_away = True

@@ -11,7 +11,7 @@ import itertools
 import threading
 import time
 from collections.abc import Mapping
-from typing import Self
+from typing import Literal, Self
 
 import msgspec
 import orjson
@@ -95,15 +95,15 @@ class Recorder:
         with self._lock:
             return self._meter.take()
 
-    def waiting(self) -> dict[str, int] | None:
-        """How many events of each channel the outbox has still to publish.
+    def waiting(self) -> dict[str, int] | Literal["away", "refused"]:
+        """How many events of each channel the outbox has still to publish, or why the database does not tell.
 
-        None while the database is away. Empty if it does not tell, as to a user that may only call procedures.
+        It refuses a user that may only call procedures.
         """
         try:
             return waiting_events(self._database, self.plan.prefix)
         except (SQLAlchemyError, RelayError) as error:
-            return None if is_outage(error) else {}
+            return "away" if is_outage(error) else "refused"
 
     def excuse(self, waiting: Mapping[str, int]) -> None:
         """Make the last events of these channels uncertain: they are late, but not lost."""

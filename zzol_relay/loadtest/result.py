@@ -29,6 +29,7 @@ FLAWS = {
     "out_of_order": "out of order",
     "invented": "invented",
     "stuck": "stuck in the outbox",
+    "overdue": "overdue",
     "stranded": "players not back",
 }
 BUSY = 0.7
@@ -140,6 +141,11 @@ class Result:
             remarks.append(
                 f"{verdict['stuck']:,} recorded events still wait in the outbox. 'zzol-relay status' says why."
             )
+        if verdict["overdue"]:
+            remarks.append(
+                f"{verdict['overdue']:,} deliveries of recorded events did not come. They may still wait in the outbox:"
+                " the database was away at the end, or did not let this user read it. Look at 'zzol-relay status'."
+            )
         if verdict["stranded"]:
             remarks.append(
                 f"{verdict['stranded']:,} players were not in their rooms at the end, and lack {verdict['unreached']:,}"
@@ -183,6 +189,11 @@ class Result:
             remarks.append(
                 f"The load generator had to wait for the CPU ({lag:.0f} ms at p95), so the latencies are too high."
                 " Run it on a machine that has nothing else to do."
+            )
+        if counts["turned_away"]:
+            remarks.append(
+                f"The servers refused {counts['turned_away']:,} connections: they were overloaded, full or restarting."
+                " Their players tried again. A player taps on its WebSocket only while it is in its room."
             )
         if counts["held_back"] > _SHORTFALL * counts["sent"]:
             remarks.append(

@@ -144,10 +144,9 @@ class _Load:
             workers = [each for each in (recorder, faults) if each]
             while time.monotonic() < self._began + result.seconds or any(each.running for each in workers):
                 self._poll()
-            if recorder:
-                self._wait_for_outbox(recorder)
-            self._crowds.send(Settle(recorder.sent if recorder else {}, self._note_faults()))
-            deadline = time.monotonic() + LONGEST_WAIT * plan.patience + _SLACK
+            outbox_until = self._wait_for_outbox(recorder) if recorder else None
+            self._crowds.send(Settle(recorder.sent if recorder else {}, self._note_faults(), outbox_until))
+            deadline = max(time.monotonic(), outbox_until or 0.0) + LONGEST_WAIT * plan.patience + _SLACK
             while self._verdicts < plan.processes:
                 if time.monotonic() > deadline:
                     raise TimeoutError("a process of the players does not answer")
@@ -155,17 +154,20 @@ class _Load:
         if self._deployment:
             result.problems += self._deployment.crashes()
 
-    def _wait_for_outbox(self, recorder: Recorder) -> None:
-        """After a crash, a claim can hold events up for longer than the players would wait."""
+    def _wait_for_outbox(self, recorder: Recorder) -> float | None:
+        """After a crash, a claim can hold events up for longer than the players would wait.
+
+        If the outbox cannot be read, the players must wait in its place. Returns until when.
+        """
         deadline = time.monotonic() + LONGEST_WAIT * self._plan.patience
-        while (waiting := recorder.waiting()) != {} and time.monotonic() < deadline:
+        while (waiting := recorder.waiting()) not in ({}, "refused") and time.monotonic() < deadline:
             for _ in range(5):
                 self._poll()
-        if waiting is None:
-            self._result.notes.append("The database was away at the end, so events in its outbox count as lost.")
-        else:
-            self._result.verdict["stuck"] = sum(waiting.values())
-            recorder.excuse(waiting)
+        if isinstance(waiting, str):
+            return deadline
+        self._result.verdict["stuck"] = sum(waiting.values())
+        recorder.excuse(waiting)
+        return None
 
     def _stop(self) -> None:
         self._watcher.say("Stopping, and waiting for what is on its way. Press Ctrl-C again to end without a verdict.")

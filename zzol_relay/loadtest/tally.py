@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple
 
 __all__ = ["Gap", "Heard", "Sent", "is_complete", "judge", "tally"]
 
-Excuse = Literal["announced", "live_only"]
+Excuse = Literal["announced", "live_only", "overdue"]
 
 
 @dataclasses.dataclass(slots=True)
