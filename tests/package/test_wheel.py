@@ -20,6 +20,7 @@ from tests.support.cli import run_cli
 from tests.support.processes import ROOT
 from tests.support.server import TOKEN_KEY
 from tests.support.streams import entries
+from zzol_relay.cli.init.contents import runbooks
 from zzol_relay.settings_file import read_file
 
 DASHBOARD = ROOT / "zzol_relay" / "dashboard"
@@ -155,7 +156,7 @@ def test_it_runs_without_the_repository(clean_bin, sqlite_url, redis_server, red
 
 def test_init_needs_no_repository(clean_bin, wheel, tmp_path):
     run(clean_bin / "zzol-relay", "init", tmp_path, "--compose", "--kubernetes", "--alerts", "--grafana")
-    assert (tmp_path / "relay-runbooks.md").read_bytes() == (ROOT / "docs/operations.md").read_bytes()
+    assert (tmp_path / "relay-runbooks.md").read_bytes() == runbooks().content
     assert "runbook: relay-runbooks.md#" in (tmp_path / "alerts.yml").read_text()
     for copy in ("grafana.json", "relay-kubernetes/kubernetes-serve.yml", "relay-image/relay.toml"):
         (original,) = (ROOT / each for each in INCLUDED if Path(each).name == Path(copy).name)
