@@ -41,7 +41,7 @@ pytestmark = pytest.mark.timeout(120)
 
 PEER = Path(__file__).with_name("early_peer.py")
 NAMES = {"table_prefix": "shop_", "key_prefix": "shop"}
-ENV = {"ZZOL_TABLE_PREFIX": "shop_", "ZZOL_KEY_PREFIX": "shop"}
+ENV = {"ZZOL_TABLE_PREFIX": "shop_", "ZZOL_KEY_PREFIX": "shop", "ZZOL_REDIS_TIMEOUT": "10"}
 STREAMS = [Stream(name="room", shards=3, groups=True), Stream(name="log", groups=True), Stream(name="tap", shards=2)]
 CHANNELS = ["room:A", "room:player/A", "room:room/player/A", "room:방 B", channel_of("room", "player", "x" * 128)]
 LATER_RELEASE = """
