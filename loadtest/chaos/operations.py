@@ -7,13 +7,14 @@ import itertools
 import math
 import random
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 
 from sqlalchemy.exc import SQLAlchemyError
 
 from loadtest.chaos.shared import DURABLE, MAX_SHARDS, ActionLog
 from zzol_relay import Relay, RelayError, Settings, Stream
 from zzol_relay.core.pauses import PauseKind
+from zzol_relay.database.operations.statistics import MAX_RETRIES
 
 __all__ = ["Operator"]
 
@@ -46,10 +47,15 @@ class Operator:
         """A command that still fails after these seconds raises its error."""
         self._deadline = time.monotonic() + seconds
 
-    def status(self) -> tuple[list[str], set[str]]:
-        """The texts of the alerts, and the names of the notices."""
+    def status(self, lost: Collection[str]) -> tuple[list[str], set[str]]:
+        """The texts of the alerts, and the names of the notices.
+
+        ``lost`` are the ids of direct events that Redis has lost. If they had failed, they stay in the list of retries.
+        """
         with self._relay() as relay:
             found = [one for one in relay.diagnose() if one.name.partition(":")[0] not in _ABOUT_PROCESSES]
+            if all(str(one.event_id) in lost for one in relay.retries.list(limit=MAX_RETRIES)):
+                found = [one for one in found if one.name != "retries"]
         alerts = [f"{one.problem} {one.advice}" for one in found if one.level != "notice"]
         return alerts, {one.name for one in found if one.level == "notice"}
 

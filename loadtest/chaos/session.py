@@ -191,8 +191,9 @@ def _gather(
 ) -> Evidence:
     evidence = collect(stack.engine, stack.redis_url, directory)
     now = time.time()
-    alerts, notices = operator.status()
     lossy = [(one.began, one.over) for one in happened if plan.loses_entries(one.fault.kind)]
+    before_a_loss = {id_ for id_, event in evidence.sent.items() if any(event.sent <= over for _, over in lossy)}
+    alerts, notices = operator.status(lost=before_a_loss - {entry.event_id for entry in evidence.entries})
     kept_from = {stream.name: now - stream.retention for stream in streams(plan.activities)}
     for name, moving, done in operator.moves:
         # All readers have handled these entries. A loss while they are moved does not bring them back.
