@@ -163,5 +163,14 @@ def test_a_consumer_in_php_handles_each_event_once(serve, engine, database_url, 
     with consumer():
         # The server deletes the entries when the group has handled them.
         wait_until(lambda: redis_client.xlen(key) == 0, 60)
+    # An entry of an earlier release has no format. The one of a later release stops the consumer.
+    del fields["zzolformat"]
+    redis_client.xadd(key, fields)
+    unknown = redis_client.xadd(key, fields | {"id": "later", "zzolformat": "2"})
+    with consumer() as stopped:
+        wait_until(lambda: redis_client.xinfo_groups(key)[0]["last-delivered-id"] == unknown, 60)
+        assert stopped.wait(60) != 0
+        assert "format 2" in line_with(stopped, "RuntimeException")
+    assert [each["message_id"] for each in redis_client.xpending_range(key, "invoices", "-", "+", 9)] == [unknown]
     with engine.connect() as connection:
         assert connection.scalars(text("SELECT room FROM invoice ORDER BY id")).all() == list(range(120))

@@ -21,6 +21,10 @@ while (($reply = $redis->xReadGroup(GROUP, MEMBER, [KEY => $from], 100, 2000)) !
         $from = '>';
     }
     foreach ($entries as $entryId => $event) {
+        if (($event['zzolformat'] ?? '1') !== '1') {
+            // A later release has written it. It stays unacknowledged, and comes again after you update this program.
+            throw new RuntimeException("Entry $entryId has format {$event['zzolformat']}; this program reads only 1");
+        }
         if (($event['type'] ?? '') === 'booked') {
             $db->beginTransaction();
             $first = $db->prepare('INSERT IGNORE INTO invoice_inbox (event_id) VALUES (?)');
