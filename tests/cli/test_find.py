@@ -7,8 +7,8 @@ import pytest
 from sqlalchemy import Engine
 
 from tests.support.cli import run_cli, run_on_a_terminal
-from tests.support.outbox import STREAMS, execute, record
-from tests.support.streams import entries
+from tests.support.outbox import KEY, STREAMS, execute, record
+from tests.support.streams import entries, outbox_rows
 from zzol_relay import Relay
 
 
@@ -97,3 +97,18 @@ def test_republish_counts_missing_events_and_sends_them_after_confirmation(ids, 
     assert [entry.event_id for entry in entries(redis_client)] == ids
     without_redis = cli_env | {"ZZOL_REDIS_URL": "redis://127.0.0.1:1/0"}
     assert run_cli("republish", "--since", "1h", "--yes", **without_redis).code == 3
+
+
+def test_republish_says_what_to_do_about_events_that_it_has_not_sent(ids, cli_env, redis_client, sqlite_engine):
+    command = ("republish", "--since", "1h", "--include-trimmed", "--yes")
+    first, second, _ = entries(redis_client)
+    redis_client.xdel(KEY, first.entry_id)
+    redis_client.hset(f"{KEY}:shard", mapping={"trimmed_from": first.entry_id, "trimmed_to": second.entry_id})
+    before = outbox_rows(sqlite_engine, "due_at")
+    trimmed = run_cli(*command, **cli_env)
+    assert (trimmed.code, ["remembered", "1"] in trimmed.rows) == (0, True)
+    assert "run this again after that time" in trimmed.err
+    assert outbox_rows(sqlite_engine, "due_at") == before, "the same --until must find the event again"
+    redis_client.set(KEY, "not a stream")
+    refused = run_cli(*command, **cli_env)
+    assert (refused.code, "Redis refused 2 event(s), so a reported loss stays" in refused.err) == (1, True)

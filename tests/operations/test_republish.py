@@ -1,5 +1,6 @@
 """Redis loses acknowledged events. The relay notices, reports it, and sends the events again from the outbox."""
 
+import uuid
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -12,7 +13,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.older import Older, older_redis
 from tests.support.outbox import KEY, STREAMS, execute, record
 from tests.support.streams import Entry, entries, outbox_rows, statuses
-from zzol_relay import BrokerUnavailableError, ConfigurationError, Relay, Republished, Stream
+from zzol_relay import BrokerUnavailableError, ConfigurationError, Event, Relay, Republished, Stream
 from zzol_relay.core.telemetry import DataLossDetected, DeadLettered, Restored
 from zzol_relay.database.operations.republish import RepublishStore
 from zzol_relay.operations.republish import slices
@@ -168,6 +169,45 @@ def test_an_interrupted_run_can_be_repeated_without_duplicates(relay, engine, re
     assert republish(relay) == Republished(examined=12, absent=12, remembered=12)
     assert republish(relay) == Republished(examined=12)
     assert [entry.sequence for entry in entries(redis_client)] == list(range(1, 13))
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("interrupted", ["never", "its entries are there", "its entries were deleted too"])
+def test_a_loss_ends_with_all_events_back_although_redis_remembers_them(
+    interrupted, relay, engine, redis_client, monkeypatch
+):
+    """Somebody has deleted the entries within the dedup window, and left the other keys."""
+
+    def delete_by_hand() -> None:
+        redis_client.xdel(KEY, *(entry.entry_id for entry in entries(redis_client)[1:]))
+
+    publish(relay, engine, 3)
+    relay.run_once()
+    delete_by_hand()
+    relay.run_once()
+    assert relay.republish.loss() is not None
+    if interrupted != "never":
+        with monkeypatch.context() as patch:
+            patch.setattr(RepublishStore, "moved", lambda store, entries: 1 / 0)
+            with pytest.raises(ZeroDivisionError):
+                republish(relay)
+        assert relay.republish.loss() is not None
+    if interrupted == "its entries were deleted too":
+        delete_by_hand()
+    remembered = 2 if interrupted == "its entries are there" else 0
+    done = republish(relay)
+    found = entries(redis_client)
+    assert ([entry.sequence for entry in found], relay.republish.loss()) == ([1, 2, 3], None)
+    assert done == Republished(examined=3, absent=2, restored=2 - remembered, remembered=remembered)
+    assert [row.stream_entry_id for row in outbox_rows(engine)] == [entry.entry_id for entry in found]
+
+
+@ON_ONE_DATABASE
+def test_a_direct_event_is_added_once_also_if_its_entry_was_deleted(relay, redis_client):
+    event = Event("room:A", "tap", event_id=uuid.uuid4())
+    entry_id = relay.publish_sync(event, once=True)
+    redis_client.xdel(KEY, entry_id)
+    assert (relay.publish_sync(event, once=True), entries(redis_client)) == (entry_id, [])
 
 
 @ON_ONE_DATABASE

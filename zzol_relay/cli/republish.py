@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import sys
 from datetime import UTC, datetime
 from typing import Annotated, Any
 
@@ -56,9 +57,16 @@ def republish(
                 )
             if found.absent and not json:
                 _print(found, "restored", "remembered", "failed")
+            if found.remembered and include_trimmed:
+                _note(
+                    f"{found.remembered} event(s) were not sent, because Redis got them within the last"
+                    f" {format_duration(relay.settings.dedup_window)} (dedup_window). Unless an earlier run has sent"
+                    " them, run this again after that time"
+                )
     if json:
         print_json({"dry_run": dry_run, **dataclasses.asdict(found)})
     if found.failed:
+        _note(f"Redis refused {found.failed} event(s), so a reported loss stays. Fix what the log names, and try again")
         raise typer.Exit(Exit.FAILED)
 
 
@@ -79,3 +87,7 @@ def dismiss_loss(context: typer.Context, yes: Yes = False) -> None:
 
 def _print(found: object, *names: str) -> None:
     print_pairs([(name.capitalize(), getattr(found, name)) for name in names])
+
+
+def _note(text: str) -> None:
+    print(f"zzol-relay: {text}", file=sys.stderr)

@@ -32,7 +32,10 @@ class Mode(StrEnum):
     REPLAY = "replay"
     """An operator sends the event again. It need not be in order."""
     RESTORE = "restore"
-    """Redis has lost the event. Add it again, and leave the channel's last sequence alone."""
+    """Redis has lost the event. Add it again, even if Redis remembers its id, unless that entry is there or was
+    trimmed. Leave the channel's last sequence alone."""
+    ONCE = "once"
+    """A direct event. Add it unless Redis remembers its id, and leave the channel's last sequence alone."""
     UNORDERED = "unordered"
     """The event's channel has no key, and so no order."""
 

@@ -44,9 +44,9 @@ class Republished:
     - ``unknown``: cannot be looked up, because their entry id is unknown, or a change of shards has moved their
       channel.
     - ``restored``: sent again.
-    - ``remembered``: not sent, because Redis remembers that it got them within the dedup window. An interrupted run has
-      sent them already. If somebody deleted the entries by hand, run it again after the window.
-    - ``failed``: refused by Redis.
+    - ``remembered``: not sent, because Redis got them within the dedup window, and has them or has trimmed them.
+      Usually an interrupted run has sent them already. To send trimmed ones, run it again after the window.
+    - ``failed``: refused by Redis. A reported loss then stays.
     """
 
     examined: int = 0
@@ -207,15 +207,18 @@ class Republisher:
         """Returns the new counts, and why Redis is unavailable if it is."""
         moved: list[tuple[int, str, str]] = []
         restored: list[uuid.UUID] = []
-        failed = 0
+        remembered = failed = 0
         unavailable = ""
         outcomes = self._publisher.publish([dataclasses.replace(row, mode=Mode.RESTORE) for row, _ in rows])
         for (row, old_entry), outcome in zip(rows, outcomes, strict=True):
             if outcome.kind in (OutcomeKind.PUBLISHED, OutcomeKind.DUPLICATE):
-                # A duplicate was sent by a run that stopped before it could update the row.
-                moved.append((row.id, old_entry, outcome.detail))
+                # A duplicate with another entry was sent by a run that stopped before it could update the row.
+                if outcome.detail != old_entry:
+                    moved.append((row.id, old_entry, outcome.detail))
                 if outcome.kind is OutcomeKind.PUBLISHED:
                     restored.append(row.event_id)
+                else:
+                    remembered += 1
             elif outcome.kind is OutcomeKind.UNAVAILABLE:
                 unavailable = outcome.detail
             else:
@@ -230,7 +233,7 @@ class Republisher:
         so_far = dataclasses.replace(
             done,
             restored=done.restored + len(restored),
-            remembered=done.remembered + len(moved) - len(restored),
+            remembered=done.remembered + remembered,
             failed=done.failed + failed,
         )
         return so_far, unavailable

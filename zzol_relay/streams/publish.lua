@@ -4,11 +4,11 @@
 --       2 hash of the shard (epoch, retention_ms, format)
 --       and for each event:
 --       1 memory of the event's id
---       2 last sequence of the channel (unused in the modes replay, restore and unordered)
+--       2 last sequence of the channel (unused in the modes replay, restore, once and unordered)
 --       3 memory of this replay (only used in the mode replay)
 -- ARGV  of a single event:
---       1 mode: next, head, replay, restore or unordered (see Mode in core/ordering.py)
---       2 epoch in which the order was proven and the shard was chosen (unused in the mode restore)
+--       1 mode: next, head, replay, restore, once or unordered (see Mode in core/ordering.py)
+--       2 epoch in which the order was proven and the shard was chosen (unused in the modes restore and once)
 --       3 sequence of the event
 --       4 the channel's last sequence must be this (mode next), or at least this (mode head)
 --       5 milliseconds to remember the event's id
@@ -30,6 +30,7 @@
 -- XADD fails (no memory, wrong type), the event must not be remembered as published.
 
 -- include formats.lua
+-- include entry_states.lua
 
 local KEYS, call = KEYS, redis.call
 local shard = call('HMGET', KEYS[2], 'epoch', 'retention_ms', 'format')
@@ -40,19 +41,28 @@ end
 local retention = tonumber(shard[2] or '0')
 local must_trim = retention > 0
 
+-- Whether this entry of the event is gone without having been trimmed, for example because somebody has deleted it.
+local function is_lost(entry_id, event)
+  for i = 7, #event, 2 do
+    if event[i] == 'id' then
+      return entry_states(KEYS[1], KEYS[2])(entry_id, event[i + 1]) == 'A'
+    end
+  end
+end
+
 -- The event's keys come behind KEYS[k].
 local function publish(k, event)
   local mode = event[1]
   local ordered = mode == 'next' or mode == 'head'
   local replay = mode == 'replay'
 
-  if mode ~= 'restore' and shard[1] ~= event[2] then
+  if shard[1] ~= event[2] and mode ~= 'restore' and mode ~= 'once' then
     return 'EPOCH ' .. (shard[1] or '')
   end
 
   -- An operator replays an event on purpose, so its first publication does not count. But each replay happens only once.
   local seen = call('GET', KEYS[replay and k + 3 or k + 1])
-  if seen then
+  if seen and not (mode == 'restore' and is_lost(seen, event)) then
     return 'DUPLICATE ' .. seen
   end
 

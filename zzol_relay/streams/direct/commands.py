@@ -153,14 +153,14 @@ class DirectCommands:
 
         Without ``with_script``, Redis must know the script already, or it replies NOSCRIPT.
         """
-        # Mode RESTORE adds an event outside the channel's order. So it needs no epoch, and leaves the channel's last
+        # Mode ONCE adds an event outside the channel's order. So it needs no epoch, and leaves the channel's last
         # sequence alone.
         key, keys = prepared.key, ShardKeys(prepared.key)
         seen = keys.seen(prepared.once)
         return (
             *(("EVAL", scripts.PUBLISH) if with_script else ("EVALSHA", scripts.PUBLISH_SHA)),
             "5", key, keys.shard, seen, keys.last_sequence(""), seen,
-            Mode.RESTORE.value, "", "0", "0", self._dedup_ms, self._dedup_ms, *prepared.fields,
+            Mode.ONCE.value, "", "0", "0", self._dedup_ms, self._dedup_ms, *prepared.fields,
         )  # fmt: skip
 
     @staticmethod
