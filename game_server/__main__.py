@@ -125,7 +125,7 @@ async def _run(arguments: argparse.Namespace) -> None:
     relay = Relay(engine, streams(arguments.shards, arguments.retention), settings=settings, name=arguments.name)
     if arguments.only != "play":
         write_results(relay)
-    with probes(relay, arguments.probe_host, arguments.probe_port):
+    with probes(relay, arguments.probe_host, arguments.probe_port, stopping.is_set):
         async with _migrated(engine), relay:
             if arguments.only == "results":
                 print("game_server: writes results", flush=True)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
+from wsgiref.types import StartResponse, WSGIEnvironment
 
 from game_server.server import GameServer
 from zzol_relay import ConfigurationError, Relay
 from zzol_relay.metrics import Metrics
-from zzol_relay.probes import serve_probes
+from zzol_relay.probes import ProbeServer, probes_app
 
 __all__ = ["game_metrics", "probes"]
 
@@ -18,17 +19,28 @@ _log = logging.getLogger("game_server")
 
 
 @contextlib.contextmanager
-def probes(relay: Relay, host: str, port: int | None) -> Iterator[None]:
-    """Serve ``/live``, ``/ready``, ``/status`` and ``/metrics`` at this port. Does nothing without a port."""
+def probes(relay: Relay, host: str, port: int | None, stopping: Callable[[], bool] = lambda: False) -> Iterator[None]:
+    """Serve ``/live``, ``/ready``, ``/status`` and ``/metrics`` at this port. Does nothing without a port.
+
+    The relay is ready again when the hub has stopped, while the rooms still stop. So ``stopping()`` counts too.
+    """
     if port is None:
         yield
         return
+    of_relay = probes_app(relay)
+
+    def app(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        if environ.get("PATH_INFO") != "/ready" or not stopping():
+            return of_relay(environ, start_response)
+        start_response("503 Service Unavailable", [("Content-Type", "application/json"), ("Cache-Control", "no-store")])
+        return [] if environ["REQUEST_METHOD"] == "HEAD" else [b'{"ready":false,"reasons":["the server is stopping"]}']
+
     with contextlib.ExitStack() as stack:
         try:
             stack.callback(Metrics().attach(relay).close)
         except ConfigurationError as error:
             _log.warning("/metrics is not served: %s", error)
-        stack.enter_context(serve_probes(relay, port, host))
+        stack.enter_context(ProbeServer(app, host, port))
         yield
 
 

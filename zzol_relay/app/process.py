@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import os
 import socket
 import threading
@@ -80,6 +81,7 @@ class Process:
         self.observers = Observers((self.counters, *observers))
         self._state_lock = threading.Lock()
         self._state: State = "new"
+        self._stopping = False
         self.operator = Operator(
             lambda: DashboardTools(engine, settings, self.following.publisher, self._wake_poller), settings
         )
@@ -191,6 +193,7 @@ class Process:
         self._stop(time.monotonic() + self._settings.shutdown_timeout)
 
     async def stop_async(self) -> None:
+        self._stopping = True
         deadline = time.monotonic() + self._settings.shutdown_timeout
         await self.consumers.stop(self._consumer_deadline(deadline))
         await self.realtime.close(self._consumer_deadline(deadline))
@@ -202,6 +205,7 @@ class Process:
 
     def _stop(self, deadline: float) -> None:
         notice_fork()
+        self._stopping = True
         self.consumers.stop_thread(self._consumer_deadline(deadline))
         with self._state_lock:
             if self._state == "stopped":
@@ -244,7 +248,7 @@ class Process:
         if self._state == "stopped":
             return
         was_started = self._state == "started"
-        self._state = "new"
+        self._state, self._stopping = "new", False
         self._state_lock = threading.Lock()
         for observer in (self.counters, self.monitor.liveness):
             self.observers.remove(observer)
@@ -263,6 +267,13 @@ class Process:
     # The state of this process
 
     def health(self) -> Health:
+        stopping = bool(self.realtime.draining_hubs) or self._stopping
+        health = self._health_of_parts()
+        if stopping and health.ready:
+            return dataclasses.replace(health, ready=False, reasons=(*health.reasons, "the server is stopping"))
+        return health
+
+    def _health_of_parts(self) -> Health:
         return self.monitor.health(self._state, self.outbox.problems(), only_delivers=self._role == "worker")
 
     @property
@@ -271,7 +282,8 @@ class Process:
 
     def beat(self) -> None:
         counters = heartbeat(
-            self.health(),
+            # An orderly stop is no problem to report.
+            self._health_of_parts(),
             self.counters,
             self.streams,
             self.consumers,

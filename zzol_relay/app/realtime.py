@@ -74,6 +74,8 @@ class RealTime:
         streams.watch(lambda name: self._feeds[name].reshard(streams[name].shards))
         self._subscriptions: weakref.WeakSet[Subscription] = weakref.WeakSet()
         self._hubs: weakref.WeakSet[Hub] = weakref.WeakSet()
+        self.draining_hubs: set[Hub] = set()
+        """A hub is here from the start of its drain until it has stopped. Any thread may ask whether there is one."""
 
     def subscribe(
         self, stream: str, listeners: Sequence[Listener], on_loss: Callable[[Loss], None] = lambda loss: None
@@ -112,7 +114,8 @@ class RealTime:
             noted_epoch=functools.partial(noted_epoch, self._database),
             # A hub may start before its relay.
             log=ChannelLog(self._database, self._settings, self._declare if durable else lambda: None),
-            durable=durable, visits=Visits(VisitStore(self._database, self._key_of)), **options,
+            durable=durable, visits=Visits(VisitStore(self._database, self._key_of)),
+            draining_hubs=self.draining_hubs, **options,
         )  # fmt: skip
         self._hubs.add(hub)
         return hub

@@ -84,6 +84,7 @@ class Hub:
         log: ChannelLog,
         durable: Collection[str],
         visits: Visits,
+        draining_hubs: set[Hub],
     ) -> None:
         if not feeds:
             raise ConfigurationError("a hub needs at least one stream: relay.hub('room', tokens=...)")
@@ -95,6 +96,7 @@ class Hub:
         self._rules = rules
         self.streams = tuple(feed.stream for feed in feeds)
         self.draining = False
+        self._draining_hubs = draining_hubs
         self._origins = checked_origins(origins)
         self._clients: dict[str, Client] = {}
         statistics = Statistics(
@@ -174,6 +176,12 @@ class Hub:
         if not self._running:
             return
         self._running, self.draining = False, True
+        try:
+            await self._stop()
+        finally:
+            self._draining_hubs.discard(self)
+
+    async def _stop(self) -> None:
         while self._signals:
             self._signals.pop().restore()
         self._overload.stop()
@@ -203,8 +211,12 @@ class Hub:
 
         ``batch`` clients are closed every ``pause`` seconds: by default 100, or enough to reach all in half of the
         time. After ``deadline`` seconds the remaining ones are aborted; their number is returned.
+
+        From now until the hub has stopped, ``relay.health()`` is not ready.
         """
         self.draining = True
+        if self._running:
+            self._draining_hubs.add(self)
         await _try_to("note the quiet rooms", self._maintenance.note_quiet_rooms)
         if batch is None:
             batch = max(100, math.ceil(2 * len(self) * pause / deadline) if deadline > 0 else len(self))

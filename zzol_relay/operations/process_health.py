@@ -42,8 +42,8 @@ class Health:
     """Whether this process works.
 
     ``live`` is False if a loop hangs: restart the process. ``ready`` is True between start and stop if the tables fit
-    this release. ``reasons`` says why one of them is False. ``loops`` maps each loop to the seconds since it last made
-    progress.
+    this release, and no hub drains. ``reasons`` says why one of them is False. ``loops`` maps each loop to the seconds
+    since it last made progress.
 
     ``problems`` says why the process cannot deliver some events or all. An application stays ready then, because it can
     still serve its users. A worker, which declares no streams, does not.

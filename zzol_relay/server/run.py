@@ -62,7 +62,7 @@ async def _serve(settings: Settings, config: Config, dev: bool) -> None:
     metrics = Metrics().attach(relay)
     hub = _make_hub(relay, config, dev)
     api = Api(Calls(relay, hub, config), api_keys(settings, dev=dev), config.limits)
-    routes = _routes(relay, hub, api, dev)
+    routes = _routes(relay, api, dev)
     async with contextlib.AsyncExitStack() as stack:
         if config.probe_port is not None:
             stack.enter_context(serve_probes(relay, config.probe_port, config.host))
@@ -109,14 +109,12 @@ def _make_hub(relay: Relay, config: Config, dev: bool) -> Hub:
     )
 
 
-def _routes(relay: Relay, hub: Hub, api: Api, dev: bool) -> list[BaseRoute]:
+def _routes(relay: Relay, api: Api, dev: bool) -> list[BaseRoute]:
     async def live(request: Request) -> Response:
         health = relay.health()
         return _probe("live", health.live, () if health.live else health.reasons)
 
     async def ready(request: Request) -> Response:
-        if hub.draining:
-            return _probe("ready", False, ("the server is stopping",))
         health = relay.health()
         return _probe("ready", health.ready, health.problems if health.ready else health.reasons)
 
