@@ -28,7 +28,7 @@ if _ROOT not in sys.path:
 
 from loadtest.harness.mysql9 import DEFAULT_ROOT
 from loadtest.harness.proxy import TcpProxy
-from tests.support import caches, leftovers, selection
+from tests.support import caches, leftovers, ports, selection
 from tests.support.consumers import FAST as FAST_CONSUMERS
 from tests.support.consumers import ORDERS, effects, start_consumer  # noqa: F401 - fixtures
 from tests.support.dashboard import PASSWORD, READONLY, TOKEN, Visitor, served
@@ -68,6 +68,7 @@ FAST: dict[str, Any] = {
 poller.SHARD_RETRY = 0.2
 scheduler._RETRY_DELAY_MAX = 2.0
 caches.install()
+ports.keep_apart()
 # As in the programs of the tests: see tests/support/startup.
 gc.set_threshold(20_000)
 

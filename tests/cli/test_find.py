@@ -8,6 +8,7 @@ from sqlalchemy import Engine
 
 from tests.support.cli import run_cli, run_on_a_terminal
 from tests.support.outbox import KEY, STREAMS, execute, record
+from tests.support.ports import NOBODY
 from tests.support.streams import entries, outbox_rows
 from zzol_relay import Relay
 
@@ -95,7 +96,7 @@ def test_republish_counts_missing_events_and_sends_them_after_confirmation(ids, 
         "failed": 0,
     }  # fmt: skip
     assert [entry.event_id for entry in entries(redis_client)] == ids
-    without_redis = cli_env | {"ZZOL_REDIS_URL": "redis://127.0.0.1:1/0"}
+    without_redis = cli_env | {"ZZOL_REDIS_URL": f"redis://{NOBODY}/0"}
     assert run_cli("republish", "--since", "1h", "--yes", **without_redis).code == 3
 
 

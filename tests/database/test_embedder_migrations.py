@@ -17,6 +17,7 @@ from tests.database.test_migrations import REVISIONS, differences, run_statement
 from tests.support.cli import run_cli
 from tests.support.outbox import column, execute
 from tests.support.pages import Page
+from tests.support.ports import NOBODY
 from zzol_relay import SchemaError, migrations
 from zzol_relay.database import migrate
 
@@ -132,7 +133,7 @@ def test_pending_revisions(sqlite_url):
     assert migrations.pending_revisions(sqlite_url, settings=settings()) == REVISIONS
     answer = run_cli("migrate", "--check", ZZOL_DATABASE_URL=sqlite_url)
     assert (answer.code, answer.out) == (4, f"pending {', '.join(REVISIONS)}\n")
-    rows = run_cli("check", ZZOL_DATABASE_URL=sqlite_url, ZZOL_REDIS_URL="redis://127.0.0.1:1/0").rows
+    rows = run_cli("check", ZZOL_DATABASE_URL=sqlite_url, ZZOL_REDIS_URL=f"redis://{NOBODY}/0").rows
     (schema,) = [row for row in rows if row[0] == "schema"]
     assert f"pending {', '.join(REVISIONS)}" in schema[2]
     migrate.upgrade(sqlite_url, settings())

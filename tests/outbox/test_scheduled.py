@@ -15,6 +15,7 @@ from tests.support.dashboard import PASSWORD, READONLY, Visitor, served
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.grants import create_user
 from tests.support.outbox import STREAMS, column, execute, record
+from tests.support.ports import NOBODY
 from tests.support.procedures import connect, run
 from tests.support.streams import entries_in_order, outbox_rows, values
 from tests.support.waiting import wait_until
@@ -139,7 +140,7 @@ def test_the_wake_query_notices_the_time(engine, relay_tables, make_relay, redis
 
 
 def test_events_are_recorded_while_redis_is_down(sqlite_engine, make_relay):
-    relay = make_relay(sqlite_engine, redis_url="redis://127.0.0.1:1")
+    relay = make_relay(sqlite_engine, redis_url=f"redis://{NOBODY}")
     schedule(relay, sqlite_engine, 1, datetime.now(UTC) - HOUR)
     wait_until(lambda: outbox_rows(sqlite_engine, "sequence") == [(1,)])
 

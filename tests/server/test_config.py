@@ -10,13 +10,14 @@ from sqlalchemy import make_url
 
 from tests.support.cli import run_cli
 from tests.support.databases import ON_ONE_DATABASE
+from tests.support.ports import NOBODY
 from tests.support.processes import ROOT
 from tests.support.server import TOKEN_KEY, Server
 from zzol_relay.server.config import Config, load_config
 from zzol_relay.settings_file import OF_THE_SERVER, load_settings, read_file
 
 ROOM = "\n[streams.room]\n"
-NO_DATABASE = "mysql+pymysql://app:hunter2@127.0.0.1:1/game"
+NO_DATABASE = f"mysql+pymysql://app:hunter2@{NOBODY}/game"
 
 
 @pytest.mark.parametrize(
@@ -45,7 +46,9 @@ NO_DATABASE = "mysql+pymysql://app:hunter2@127.0.0.1:1/game"
         ('database_url = "jdbc:mysql://x/y?password=hunter2"' + ROOM, "write mysql://"),
         ('database_url = "mysql://app:p@hunter2@127.0.0.1/game"' + ROOM, "%40"),
         ('database_url = "mysql://app:hunter2@127.0.0.1/game?ssl=true&useSSL=false"' + ROOM, "remove one"),
-        (f'database_url = "{NO_DATABASE}"\ndashboard_password = "hunter2"' + ROOM, "fewer than 8"),
+        pytest.param(
+            f'database_url = "{NO_DATABASE}"\ndashboard_password = "hunter2"' + ROOM, "fewer than 8", id="short"
+        ),
         (ROOM, "ZZOL_DATABASE_URL_FILE. Also, there is no key"),
     ],
 )
@@ -112,7 +115,7 @@ def test_the_database_must_fit(server_env, database_url, tmp_path):
     refused("not installed")
     run("sql-api", "install")
     assert run("serve", "--check").code == 0
-    assert run("serve", "--check", ZZOL_REDIS_URL="redis://127.0.0.1:1").code == 1
+    assert run("serve", "--check", ZZOL_REDIS_URL=f"redis://{NOBODY}").code == 1
     refused("Access denied", 3, ZZOL_DATABASE_URL=make_url(database_url).set(password="x").render_as_string(False))
     path.write_text(ROOM + "shards = 3")
     refused("shards=2, not 3")
@@ -121,7 +124,7 @@ def test_the_database_must_fit(server_env, database_url, tmp_path):
 
 def test_it_starts_without_its_servers_and_without_an_api_key(tmp_path):
     (tmp_path / "relay.toml").write_text("probe_port = 0" + ROOM)
-    env = {"ZZOL_DATABASE_URL": NO_DATABASE, "ZZOL_REDIS_URL": "redis://127.0.0.1:1", "ZZOL_TOKEN_KEY": TOKEN_KEY}
+    env = {"ZZOL_DATABASE_URL": NO_DATABASE, "ZZOL_REDIS_URL": f"redis://{NOBODY}", "ZZOL_TOKEN_KEY": TOKEN_KEY}
     with Server("-c", str(tmp_path / "relay.toml"), **env) as server:
         assert (server.get("/live").status_code, server.get("/dashboard/").status_code) == (200, 404)
         assert server.post("publish", {}, key="").status_code == 401
