@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 import os
-import secrets
 import time
 import uuid
 from datetime import UTC, datetime
@@ -27,7 +26,7 @@ def complete(event: Event) -> Event:
     """Add an id and the time to an event that has none."""
     if event.event_id is not None and event.occurred_at is not None:
         return event
-    event_id = event.event_id or uuid7(time.time_ns() // 1_000_000, secrets.randbits(RANDOM_BITS))
+    event_id = event.event_id or uuid7(time.time_ns() // 1_000_000, int(_random_digits(), 16) % (1 << RANDOM_BITS))
     occurred_at = event.occurred_at or datetime.now(UTC)
     if type(event) is not Event:
         return dataclasses.replace(event, event_id=event_id, occurred_at=occurred_at)

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import dataclasses
-import itertools
-import operator
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Generic, TypeVar
+from collections.abc import Callable, Mapping
+from typing import Generic, TypeVar
 
 import msgspec
+
+from zzol_relay.projections.new_parts import ChangedFields, new_part
 
 __all__ = ["Misfit", "Misfits", "StateType", "is_other_type"]
 
 S = TypeVar("S")
 
-_LARGE = 64
-"""Of a container with more items, only the new ones are checked."""
-_CONTAINERS = (dict, list, tuple)
 _ENCODER = msgspec.json.Encoder()
 
 
@@ -45,6 +42,7 @@ class StateType(Generic[S]):
     def __init__(self, state: type[S], restore: Callable[[S], S] | None) -> None:
         self._decoder = msgspec.json.Decoder(state)
         self._restore = restore
+        self._fields = ChangedFields.of(state)
 
     def encode(self, state: S | Misfit | None) -> bytes:
         """b'' for None."""
@@ -64,7 +62,10 @@ class StateType(Generic[S]):
         if after is None or after is before:
             return None
         try:
-            self._decoder.decode(_ENCODER.encode(_new_part(before, after)))
+            if self._fields is not None and type(before) is type(after) is self._fields.owner:
+                self._fields.decoder.decode(_ENCODER.encode(self._fields.between(before, after)))
+            else:
+                self._decoder.decode(_ENCODER.encode(new_part(before, after)))
         except Exception:
             # Only the whole state decides: a part may be too short for its type.
             try:
@@ -80,34 +81,6 @@ def is_other_type(misfits: Mapping[str, Misfit], fitting: int) -> bool:
     if len(errors) <= fitting:
         return False
     return len(errors) > 1 or "missing required field" in errors[0] or " - at `$" not in errors[0]
-
-
-def _new_part(before: Any, after: Any) -> Any:
-    """``after`` without the items that its large containers share with ``before``."""
-    if type(before) is not type(after):
-        return after
-    if type(after) in _CONTAINERS:
-        return _new_items(before, after) if len(after) > _LARGE else after
-    is_struct = isinstance(after, msgspec.Struct)
-    changes = {
-        name: _new_part(getattr(before, name), value)
-        for name in (after.__struct_fields__ if is_struct else getattr(after, "__dataclass_fields__", ()))
-        if type(value := getattr(after, name)) in _CONTAINERS and len(value) > _LARGE
-    }
-    if not changes:
-        return after
-    return msgspec.structs.replace(after, **changes) if is_struct else dataclasses.replace(after, **changes)
-
-
-def _new_items(before: Any, after: Any) -> Any:
-    if isinstance(after, dict):
-        differs = map(operator.or_, _differ(before, after), _differ(before.values(), after.values()))
-        return dict(itertools.compress(after.items(), differs))
-    return type(after)(itertools.compress(after, _differ(before, after)))
-
-
-def _differ(before: Iterable[object], after: Iterable[object]) -> Iterator[bool]:
-    return itertools.chain(map(operator.is_not, before, after), itertools.repeat(True))
 
 
 def _describe(error: Exception) -> str:

@@ -1,0 +1,94 @@
+"""What a new state does not share with the state before it. Only that has to be checked against its type.
+
+A part may fail the check although the whole state fits, so the whole state decides then.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import operator
+import typing
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+__all__ = ["ChangedFields", "new_part"]
+
+_LARGE = 64
+"""Of a container with more items, only the new ones are checked, even if its type has rules for all of them."""
+_CONTAINERS = (dict, list, tuple)
+
+
+class ChangedFields:
+    """For states of the class ``owner``, whose fields fit or fail each by itself. ``decoder`` reads any of them."""
+
+    def __init__(self, owner: type, types: Mapping[str, Any]) -> None:
+        self.owner = owner
+        make_type: Any = typing.TypedDict
+        self.decoder = msgspec.json.Decoder(make_type("Fields", dict(types), total=False))
+        self._names = tuple(types)
+        self._values = operator.attrgetter(*types)
+        self._item_by_item = {name for name, type_ in types.items() if _takes_any_number_of_items(type_)}
+
+    @classmethod
+    def of(cls, state: Any) -> ChangedFields | None:
+        """None unless ``state`` is a struct or dataclass of several fields, without generics or ``__post_init__``."""
+        if not isinstance(state, type) or hasattr(state, "__post_init__") or typing.Generic in state.__mro__:
+            return None
+        try:
+            hints = typing.get_type_hints(state, include_extras=True)
+            types = {name: hints[name] for name in _field_names(state)}
+            return cls(state, types) if len(types) > 1 else None
+        except Exception:
+            # msgspec understands annotations that these functions may not.
+            return None
+
+    def between(self, before: Any, after: Any) -> dict[str, Any]:
+        olds, news = self._values(before), self._values(after)
+        changes = {}
+        for index in itertools.compress(range(len(news)), map(operator.is_not, olds, news)):
+            name, old, new = self._names[index], olds[index], news[index]
+            if type(old) is type(new) in _CONTAINERS and (name in self._item_by_item or len(new) > _LARGE):
+                new = _new_items(old, new)
+            changes[name] = new
+        return changes
+
+
+def new_part(before: Any, after: Any) -> Any:
+    """``after`` without the items that its large containers share with ``before``."""
+    if type(before) is not type(after):
+        return after
+    if type(after) in _CONTAINERS:
+        return _new_items(before, after) if len(after) > _LARGE else after
+    changes = {
+        name: new_part(getattr(before, name), value)
+        for name in _field_names(type(after))
+        if type(value := getattr(after, name)) in _CONTAINERS and len(value) > _LARGE
+    }
+    if not changes:
+        return after
+    if isinstance(after, msgspec.Struct):
+        return msgspec.structs.replace(after, **changes)
+    return dataclasses.replace(after, **changes)
+
+
+def _field_names(owner: type) -> Iterable[str]:
+    return owner.__struct_fields__ if issubclass(owner, msgspec.Struct) else getattr(owner, "__dataclass_fields__", ())
+
+
+def _takes_any_number_of_items(type_: Any) -> bool:
+    origin = typing.get_origin(type_)
+    return origin in (dict, list) or (origin is tuple and typing.get_args(type_)[1:] == (...,))
+
+
+def _new_items(before: Any, after: Any) -> Any:
+    if isinstance(after, dict):
+        differs = map(operator.or_, _differ(before, after), _differ(before.values(), after.values()))
+        return dict(itertools.compress(after.items(), differs))
+    return type(after)(itertools.compress(after, _differ(before, after)))
+
+
+def _differ(before: Iterable[object], after: Iterable[object]) -> Iterator[bool]:
+    return itertools.chain(map(operator.is_not, before, after), itertools.repeat(True))
