@@ -230,11 +230,16 @@ def test_LoopSilent(start, stop, prometheus, runbook, engine):
     """The poller hangs in an observer of the application."""
     app = start(worker=False, mode="polling")
     record(app, engine)
-    released = threading.Event()
-    hang = [lambda fact: isinstance(fact, Claimed) and released.wait(100)]
+    hangs, released = threading.Event(), threading.Event()
+
+    def hang(fact):
+        if isinstance(fact, Claimed):
+            hangs.set()
+            released.wait(100)
+
     try:
-        hung = start("hung", [], observers=hang, liveness_grace=0.5, shutdown_timeout=0.1, claim_lease=1.0)
-        hung.facts.wait_for(Claimed)
+        hung = start("hung", [], observers=[hang], liveness_grace=0.5, shutdown_timeout=0.1, claim_lease=1.0)
+        assert hangs.wait(30)
         start("standby", [])
         wait_until(lambda: any("loop poller has" in finding.problem for finding in app.diagnose()))
         prometheus.expect("LoopSilent", after=2)

@@ -8,6 +8,7 @@ from websockets.asyncio.server import serve
 from tests.support import consumers
 from tests.support.cli import run_cli
 from tests.support.hub import ELSEWHERE, Peer, add, key
+from tests.support.losses import wait_until_seen
 from tests.support.streams import statuses
 from tests.support.waiting import until, wait_until
 from zzol_relay import BrokerError, Event, Stream, migrate
@@ -154,6 +155,7 @@ def test_check_names_it_and_reshard_refuses(what, engine, make_relay, redis_clie
     with make_relay(engine, ROOMS, start=False) as relay:
         consumers.record(relay, engine, [Event("room:A", "t", 1)])
         wait_until(lambda: statuses(engine) == {"PUBLISHED": 1})
+        wait_until_seen(engine)
     assert line()["verdict"] == "ok"
     if what == "entry":
         add(redis_client, "A", 1, zzolformat="2")
