@@ -201,8 +201,9 @@ class GameServer:
 
     async def _repeat(self, step: Callable[[], Awaitable[None]], interval: float, began: float) -> None:
         # A steady pace: the time that a step takes does not delay the next one, and steps share their wake-ups.
-        beat = 0.0
-        while True:
+        beat, task = 0.0, asyncio.current_task()
+        # A step may swallow the cancellation: asyncio.wait_for does so before Python 3.12.
+        while task is not None and not task.cancelling():
             beat = max(beat, (time.monotonic() - began) // interval) + 1
             await asyncio.sleep(began + beat * interval - time.monotonic())
             try:

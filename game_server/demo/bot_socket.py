@@ -58,7 +58,8 @@ class BotSocket(WSListener):
             if not self.transport.is_closing():
                 self._websocket.send_close(WSCloseCode.OK)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self.wait_closed(), _CLOSE_TIMEOUT)
+                async with asyncio.timeout(_CLOSE_TIMEOUT):
+                    await self.wait_closed()
         finally:
             self.transport.abort()
 

@@ -6,13 +6,15 @@ brought up to date with the entries behind its snapshot, and published whole. Th
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from operator import methodcaller
 from typing import Any, Literal
 
 import jwt
 import msgspec
-import redis.asyncio
+import redis
 from redis.exceptions import RedisError, ResponseError
 
 from game_server.messages import refusal
@@ -54,18 +56,14 @@ class OldRooms:
         """Raises ``BrokerError`` while Redis is away."""
         if self.done:
             return
-        settings = self._relay.settings
-        timeouts = dict.fromkeys(("socket_timeout", "socket_connect_timeout"), settings.redis_timeout)
         try:
-            client = redis.asyncio.from_url(settings.redis_url, **timeouts)
-            client.connection_pool.make_connection()
+            self._connect().connection_pool.make_connection()
         except (ValueError, TypeError):
             # Version 1 connected in this way. So it has never run with this URL, which may be that of Sentinel.
             self.done = True
             return
         try:
-            async with client:
-                await self._take_over(client)
+            await self._take_over()
         except ResponseError as error:
             _log.warning("cannot look for rooms of version 1: %s", error)
         except (RedisError, OSError) as error:
@@ -88,9 +86,9 @@ class OldRooms:
             raise refusal("not_in_room")
         return room, player
 
-    async def _take_over(self, client: Any) -> None:
+    async def _take_over(self) -> None:
         rooms: dict[str, Room] = {}
-        async for code, saved in client.hscan_iter(self._hash, count=_PAGE):
+        for code, saved in await self._ask(lambda client: list(client.hscan_iter(self._hash, count=_PAGE))):
             try:
                 rooms[code.decode()] = _read(saved)
             except (ValueError, TypeError, KeyError):
@@ -100,7 +98,7 @@ class OldRooms:
         keys = stream_keys(self._relay.settings.key_prefix, ROOM, self._relay.streams[ROOM].shards)
         read_to = dict.fromkeys(keys, "0-0")
         saved_at = {code: room.last for code, room in rooms.items()}
-        async for entry in _entries(client, read_to):
+        async for entry in self._entries(read_to):
             milliseconds, number = entry_order(entry.id)
             if entry.key in rooms and (milliseconds, number % _MOVED) > saved_at[entry.key]:
                 rooms[entry.key] = apply_entry(rooms[entry.key], entry)[0] or rooms[entry.key]
@@ -111,22 +109,34 @@ class OldRooms:
             )
             published[code] = entry_order(await self._relay.publish(event, once=True))
         # What came meanwhile has found no room, such as the news that a result is written. Twice does no harm.
-        async for entry in _entries(client, read_to):
+        async for entry in self._entries(read_to):
             if entry.key in published and entry_order(entry.id) < published[entry.key]:
                 await self._relay.publish(channel_of(entry.key), entry.type, entry.json())
-        await client.hdel(self._hash, *rooms)
+        await self._ask(lambda client: client.hdel(self._hash, *rooms))
         _log.info("took over %d rooms of version 1", len(rooms))
 
+    async def _entries(self, read_to: dict[str, str]) -> AsyncIterator[Entry]:
+        """The entries of each shard behind its id in ``read_to``, which moves on."""
+        for key in read_to:
+            while page := await self._ask(methodcaller("xrange", key, f"({read_to[key]}", count=_PAGE)):
+                read_to[key] = page[-1][0].decode()
+                for id, fields in page:
+                    yield Entry(id.decode(), [part for pair in fields.items() for part in pair])
+                if len(page) < _PAGE:
+                    break
 
-async def _entries(client: Any, read_to: dict[str, str]) -> AsyncIterator[Entry]:
-    """The entries of each shard behind its id in ``read_to``, which moves on."""
-    for key in read_to:
-        while page := await client.xrange(key, f"({read_to[key]}", count=_PAGE):
-            read_to[key] = page[-1][0].decode()
-            for id, fields in page:
-                yield Entry(id.decode(), [part for pair in fields.items() for part in pair])
-            if len(page) < _PAGE:
-                break
+    async def _ask(self, question: Callable[[redis.Redis], Any]) -> Any:
+        """On a thread, because redis-py's client for asyncio may ignore a cancellation, or leave its socket open."""
+
+        def ask() -> Any:
+            with self._connect() as client:
+                return question(client)
+
+        return await asyncio.to_thread(ask)
+
+    def _connect(self) -> redis.Redis:
+        url, timeout = self._relay.settings.redis_url, self._relay.settings.redis_timeout
+        return redis.Redis.from_url(url, socket_timeout=timeout, socket_connect_timeout=timeout)
 
 
 def _read(saved: bytes) -> Room:

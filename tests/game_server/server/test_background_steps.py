@@ -1,11 +1,13 @@
 """What a server does for all its rooms, it does in parts."""
 
 import asyncio
+import contextlib
 
 from game_server import presence
 from game_server import server as server_module
 from game_server.messages import VERSION
 from game_server.rules.settings import Rules
+from game_server.upgrade.rooms import OldRooms
 from tests.support.game import playing, serving
 from tests.support.waiting import until
 
@@ -42,3 +44,21 @@ async def test_other_work_is_done_between_the_frames_of_two_races(sqlite_engine,
             await host.ask(op="start", phase=0)
         await until(lambda: done.count(f"room:{host.code}") > 3)
     assert set(done[1::2]) == {"other work"}
+
+
+async def test_the_server_stops_although_a_step_swallows_its_cancellation(sqlite_engine, redis_server, monkeypatch):
+    """``asyncio.wait_for`` does so before Python 3.12, if the cancellation comes just when its result does."""
+    began, calls = asyncio.Event(), []
+
+    async def take_over(self):
+        calls.append(asyncio.current_task().cancelling())
+        if len(calls) > 1:
+            raise asyncio.CancelledError
+        began.set()
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+
+    monkeypatch.setattr(OldRooms, "take_over", take_over)
+    async with serving(sqlite_engine, redis_server.url):
+        await began.wait()
+    assert calls == [0]
