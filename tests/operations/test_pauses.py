@@ -145,3 +145,13 @@ def test_processes_of_an_older_release_are_named(engine, producer):
     assert "pause-ignored" not in [finding.name for finding in producer.diagnose()]
     outbox.execute(engine, "UPDATE zzol_relay_instance SET counters = '{}'")
     assert "pause-ignored" in [finding.name for finding in producer.diagnose()]
+
+
+@ON_ONE_DATABASE
+def test_a_relay_can_pause_what_it_declares_before_its_first_heartbeat(sqlite_engine, make_relay):
+    relay = make_relay(sqlite_engine, [ORDERS], start=False)
+    relay.consumer("billing", stream="orders")(lambda session, event: None)
+    assert relay.pauses.pause("stream", "orders", reason="a migration")
+    assert relay.pauses.pause("consumer", "billing", reason="the bank is down")
+    with pytest.raises(ConfigurationError, match=r"declares the consumer 'orders' \(known: billing\)"):
+        relay.pauses.pause("consumer", "orders", reason="a typing mistake")

@@ -123,7 +123,7 @@ class Process:
             is_running=lambda: self._state == "started",
         )
         self._build_jobs()
-        self.tools = OperatorTools(database, following.publisher, settings, self._wake_poller, observe)
+        self.tools = OperatorTools(database, following.publisher, settings, self._wake_poller, observe, self._own_names)
         self.consumers = Consumers(
             self.engine, database, settings, observe, self.monitor.liveness, following.pauses, self.streams
         )
@@ -279,6 +279,11 @@ class Process:
     @property
     def circuit(self) -> str:
         return "open" if self.outbox.circuit.is_open else "closed"
+
+    def _own_names(self, kind: str) -> tuple[str, ...]:
+        return tuple(
+            self.streams.declared if kind == "stream" else self.consumers.declared if kind == "consumer" else ()
+        )
 
     def beat(self) -> None:
         counters = heartbeat(

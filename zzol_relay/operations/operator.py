@@ -31,7 +31,7 @@ from zzol_relay.operations.clients import Clients
 from zzol_relay.operations.dead_letters import DeadLetters
 from zzol_relay.operations.find import Events
 from zzol_relay.operations.neighbours import Neighbours
-from zzol_relay.operations.pauses import Pauses
+from zzol_relay.operations.pauses import OwnNames, Pauses
 from zzol_relay.operations.republish import Republisher
 from zzol_relay.operations.retries import Retries
 from zzol_relay.settings import Settings
@@ -56,6 +56,7 @@ class OperatorTools:
         settings: Settings,
         wake: Callable[[], None],
         observe: Observer = lambda event: None,
+        own_names: OwnNames = lambda kind: (),
     ) -> None:
         self._key_prefix = settings.key_prefix
         self.overview = StatisticsStore(database)
@@ -68,7 +69,7 @@ class OperatorTools:
         self.consumer_dead_letters = DeadLetters(ConsumerDeadLetterStore(database, settings), self.audit, wake)
         retries = RetryStore(database, settings)
         self.retries = Retries(retries, self.audit, wake)
-        self.pauses = Pauses(PauseStore(database), InstanceStore(database))
+        self.pauses = Pauses(PauseStore(database), InstanceStore(database), own_names)
         self.clients = Clients(settings, publisher.servers, self.pauses, self.audit)
         self.events = Events(self.finder, self.audit, retries, publisher, self.shards)
         self.republish = Republisher(

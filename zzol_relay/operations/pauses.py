@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from builtins import list as list_of
+from collections.abc import Callable, Iterable
 
 from zzol_relay.core.errors import ConfigurationError, InvalidEventError
 from zzol_relay.core.events import validate_name
@@ -11,7 +12,10 @@ from zzol_relay.database.app.instances import InstanceStore
 from zzol_relay.database.app.pauses import PauseStore
 from zzol_relay.operations.dead_letters import process_user
 
-__all__ = ["Pauses"]
+__all__ = ["OwnNames", "Pauses"]
+
+OwnNames = Callable[[PauseKind], Iterable[str]]
+"""The consumers or the streams of this process. The database learns of them only with its first heartbeat."""
 
 
 class Pauses:
@@ -26,9 +30,10 @@ class Pauses:
     ``"stream"`` wait in the outbox, and ``publish()`` raises ``PausedError``. ``"all"`` pauses every one of both.
     """
 
-    def __init__(self, store: PauseStore, instances: InstanceStore) -> None:
+    def __init__(self, store: PauseStore, instances: InstanceStore, own_names: OwnNames = lambda kind: ()) -> None:
         self._store = store
         self._instances = instances
+        self._own_names = own_names
 
     def list(self) -> list_of[Pause]:
         """What is paused now."""
@@ -36,7 +41,8 @@ class Pauses:
 
     def names(self, kind: PauseKind) -> list_of[str]:
         """The consumers or the streams that processes have declared."""
-        return sorted({name for instance in self._instances.all() for name in instance.declares(f"{kind}s")})
+        others = {name for instance in self._instances.all() for name in instance.declares(f"{kind}s")}
+        return sorted(others.union(self._own_names(kind)))
 
     def pause(
         self, kind: PauseKind, name: str = "", *, reason: str, actor: str | None = None, force: bool = False
