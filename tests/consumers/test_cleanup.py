@@ -20,7 +20,7 @@ from tests.support.outbox import add_consumer_dead_letter, column, execute
 from tests.support.redis_kinds import ON_EACH
 from tests.support.waiting import wait_until
 from zzol_relay import Event, InboundEvent, Relay, Republished, Settings, Stream
-from zzol_relay.core.telemetry import CleanedUp, ConsumerBehind, ConsumerHandled
+from zzol_relay.core.telemetry import CleanedUp, ConsumerBehind, ConsumerHandled, LoopSucceeded
 from zzol_relay.embedded import RedisServer
 from zzol_relay.streams.consumers.group import Group, Trimmed
 from zzol_relay.streams.outbox.outcome import EntryState
@@ -241,6 +241,9 @@ def test_a_consumer_that_hangs_is_not_live_and_one_that_waits_is(
 
     assert loop not in relay.health().loops
     relay.start()
+    # The first rounds of these write, and the handler will hold SQLite's lock.
+    for first in ("heartbeat", "pauses"):
+        facts.wait_for(lambda fact, first=first: isinstance(fact, LoopSucceeded) and fact.loop == first)
     for _ in range(2):
         relay.publish_sync(Event("orders", "t"))
     assert began.wait(10)

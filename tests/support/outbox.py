@@ -9,6 +9,7 @@ from unittest import mock
 import msgspec
 import redis
 from sqlalchemy import Engine, event, text
+from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
 from tests.support.databases import TABLES
@@ -34,9 +35,19 @@ def record(relay: Relay, engine: Engine, channel: str | None = "A", count: int =
 
 
 def execute(engine: Engine, statement: str, **parameters: Any) -> int:
-    """Run one statement in a transaction of its own; returns the number of rows."""
-    with engine.begin() as connection:
-        return connection.execute(text(statement), parameters).rowcount
+    """Run one statement in a transaction of its own; returns the number of rows.
+
+    It is repeated after a deadlock with a running relay, which locks its rows in another order than a search does.
+    """
+    deadlocks = 0
+    while True:
+        try:
+            with engine.begin() as connection:
+                return connection.execute(text(statement), parameters).rowcount
+        except OperationalError as error:
+            deadlocks += 1
+            if error.orig.args[0] != 1213 or deadlocks == 5:
+                raise
 
 
 def column(engine: Engine, statement: str) -> list[Any]:
