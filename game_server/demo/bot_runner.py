@@ -43,7 +43,7 @@ async def game_servers(
             )
             processes.append(process)
             assert process.stdout is not None
-            async with asyncio.timeout(30.0):
+            async with asyncio.timeout(120.0):
                 line = (await process.stdout.readline()).decode()
             if not line.startswith("game_server: "):
                 raise RuntimeError("a game server ended while it started")

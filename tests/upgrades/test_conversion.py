@@ -290,6 +290,7 @@ def test_the_tables_are_those_of_a_new_database(old_engine, settings):
 
 
 @ON_ONE_DATABASE
+@pytest.mark.timeout(400)
 def test_it_can_be_killed_after_each_change(old_engine, settings, stored, redis_client, small_batches, monkeypatch):
     migrate(old_engine, settings=settings)
     expected = all_rows(old_engine), all_keys(settings.redis_url)

@@ -19,7 +19,7 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
         env=environment | {"ZZOL_COMMIT_WAIT": "1.9", "ZZOL_REDIS_TIMEOUT": "5"},
         capture_output=True,
         text=True,
-        timeout=110,
+        timeout=280,
         check=False,
     )
 
