@@ -19,7 +19,7 @@ from zzol_relay import ConfigurationError, Event, PausedError, ReshardError, Str
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.database.app.instances import InstanceStore
 from zzol_relay.database.operations.resharding import ReshardStore
-from zzol_relay.operations.resharding import Resharding
+from zzol_relay.operations.reshard.resharding import Resharding
 from zzol_relay.streams.keys import shard_of, stream_keys
 from zzol_relay.streams.operations.resharding.entry_mover import EntryMover
 from zzol_relay.streams.operations.resharding.shards import ShardMover

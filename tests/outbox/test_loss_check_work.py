@@ -11,7 +11,7 @@ from tests.support.streams import entries
 from zzol_relay.core.shard_state import BEGINNING, Cursor, PublishedEntry
 from zzol_relay.database.outbox.losses.repair import RepairStore
 from zzol_relay.database.outbox.losses.verification import Marking, VerificationStore
-from zzol_relay.outbox import known_markings, loss_check
+from zzol_relay.outbox.losses import known_markings, loss_check
 from zzol_relay.streams.outbox.verification import Verifier
 
 pytestmark = pytest.mark.usefixtures("relay_tables")

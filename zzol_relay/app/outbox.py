@@ -31,14 +31,14 @@ from zzol_relay.outbox.after_commit import AfterCommit
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.cleanup import Cleanup, recover_claims, rewind
 from zzol_relay.outbox.delivery import Delivery
-from zzol_relay.outbox.gaps import Gaps
 from zzol_relay.outbox.holds import Holds
-from zzol_relay.outbox.loss_check import LossCheck
+from zzol_relay.outbox.losses.gaps import Gaps
+from zzol_relay.outbox.losses.loss_check import LossCheck
+from zzol_relay.outbox.losses.repair import Repair
+from zzol_relay.outbox.losses.restore_check import RestoreCheck
 from zzol_relay.outbox.poller import Poller
 from zzol_relay.outbox.poller_lease import PollerLease
 from zzol_relay.outbox.recorder import Recorder
-from zzol_relay.outbox.repair import Repair
-from zzol_relay.outbox.restore_check import RestoreCheck
 from zzol_relay.outbox.scheduled_events import ScheduledEvents
 from zzol_relay.outbox.waker import Waker
 from zzol_relay.settings import Settings

@@ -42,7 +42,7 @@ from zzol_relay.operations.dead_letters import process_user
 from zzol_relay.operations.deployment_state import Sampler
 from zzol_relay.operations.diagnosis import Finding, diagnose
 from zzol_relay.operations.process_health import Health, RelayStatus
-from zzol_relay.operations.resharding import Resharding
+from zzol_relay.operations.reshard.resharding import Resharding
 from zzol_relay.outbox.recorder import Target
 from zzol_relay.projections import Change, Projection, Timer
 from zzol_relay.settings import Settings, Stream

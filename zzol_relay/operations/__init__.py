@@ -6,7 +6,6 @@
 3. ``process_health``: whether this process is live and ready.
 4. ``deployment_state`` reads the state of all processes, with ``trends``, ``last_hour`` and ``neighbours``.
    ``diagnosis`` says what is wrong with it, and ``checks`` adds to ``zzol-relay check``.
-5. ``resharding`` changes the number of a stream's shards. It begins with ``reshard_drafts``, and ends with
-   ``moved_rows``.
+5. ``reshard`` changes the number of a stream's shards.
 6. ``formatting``: times and counts for people.
 """

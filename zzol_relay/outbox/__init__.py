@@ -17,13 +17,6 @@ When the poller runs, and what it takes:
 4. ``scheduled_events``: turns scheduled events into rows when they are due.
 5. ``cleanup``: takes back the claims of dead pollers, and deletes old rows.
 
-The way back of an event that Redis has lost:
-
-1. ``loss_check``: compares the published rows with Redis.
-2. ``known_markings``: lets it prove a whole batch with a few entries.
-3. ``repair``: gives the missing rows to the poller again, or leaves them to the operator.
-4. ``gaps``: keeps new events from overtaking them.
-
-``restore_check`` is for the opposite case: the database has gone back, and Redis has not. The SQL of all these is in
-``database/outbox``, and the commands for Redis are in ``streams/outbox``.
+``losses`` brings back the events that Redis has lost. The SQL of all these is in ``database/outbox``, and the commands
+for Redis are in ``streams/outbox``.
 """

@@ -27,7 +27,7 @@ from zzol_relay.core.telemetry import (
 from zzol_relay.database.outbox.losses.gap_query import Gap
 from zzol_relay.database.outbox.poller.claims import ClaimStore
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
-from zzol_relay.outbox.gaps import Gaps
+from zzol_relay.outbox.losses.gaps import Gaps
 from zzol_relay.streams.outbox.outcome import Outcome, OutcomeKind
 from zzol_relay.streams.outbox.publisher import OutboxPublisher
 

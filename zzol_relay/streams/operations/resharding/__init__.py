@@ -1,4 +1,4 @@
-"""Moves a stream's entries, groups and projections to new shards. ``zzol_relay.operations.resharding`` has the steps.
+"""Moves a stream's entries, groups and projections to new shards. ``zzol_relay.operations.reshard`` has the steps.
 
 1. ``shards``: reads the old shards, and writes drafts of the new ones.
 2. ``entry_mover``: copies the entries into the drafts.

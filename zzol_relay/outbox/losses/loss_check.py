@@ -35,8 +35,8 @@ from zzol_relay.database.app.layouts import Layout, LayoutStore
 from zzol_relay.database.outbox.losses.reports import LossStore
 from zzol_relay.database.outbox.losses.verification import PAGE, SLOWEST_MARKING, Marking, VerificationStore
 from zzol_relay.outbox.delivery import DeliveryResult
-from zzol_relay.outbox.known_markings import KnownMarkings
-from zzol_relay.outbox.repair import Repair
+from zzol_relay.outbox.losses.known_markings import KnownMarkings
+from zzol_relay.outbox.losses.repair import Repair
 from zzol_relay.streams.keys import logical_stream, stream_keys
 from zzol_relay.streams.outbox.verification import AT_ONCE, Verifier
 

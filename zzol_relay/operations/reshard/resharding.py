@@ -1,6 +1,6 @@
 """Changes the number of a stream's shards while the application runs.
 
-``reshard_drafts`` pauses the stream and prepares the new shards. Until the first of them is installed, a failure
+``drafts`` pauses the stream and prepares the new shards. Until the first of them is installed, a failure
 cancels the change. From then on it only goes forward: the other shards, the number in the database, and the end of
 the pause. The pause and the shards show how far it has come, so the next call finishes what a killed one has begun.
 """
@@ -21,8 +21,8 @@ from zzol_relay.database.app.pauses import PauseStore
 from zzol_relay.database.operations.resharding import ReshardStore
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.operations.formatting import format_error
-from zzol_relay.operations.moved_rows import update_moved_rows
-from zzol_relay.operations.reshard_drafts import LOOK_EVERY, Change, Drafts, StartAgainError, change_id
+from zzol_relay.operations.reshard.drafts import LOOK_EVERY, Change, Drafts, StartAgainError, change_id
+from zzol_relay.operations.reshard.moved_rows import update_moved_rows
 from zzol_relay.settings import Settings
 from zzol_relay.streams.formats import UnknownFormatError
 from zzol_relay.streams.keys import stream_keys
