@@ -21,8 +21,8 @@ import typer
 import zzol_relay
 
 MODULES = (
-    "", ".dashboard", ".embedded", ".hub", ".metrics", ".migrations", ".probes", ".projections", ".sql_api", ".testing",
-    ".tracing",
+    "", ".dashboard", ".django", ".django.testing", ".embedded", ".hub", ".metrics", ".migrations", ".probes",
+    ".projections", ".sql_api", ".testing", ".tracing",
 )  # fmt: skip
 SPECIAL_METHODS = {"__enter__", "__aenter__", "__iter__", "__aiter__", "__len__", "__getitem__", "__call__"}
 ONLY_RETURNED = {
@@ -38,7 +38,7 @@ class Undocumented(str):
 
 
 def read() -> list[str]:
-    parts = (_modules, _relay, _telemetry, _settings, _metrics, _routes, _procedures, _messages, _programs)
+    parts = (_modules, _relay, _telemetry, _settings, _metrics, _routes, _procedures, _messages, _programs, _django)
     return [line for part in parts for line in part()]
 
 
@@ -289,6 +289,30 @@ def _programs() -> Iterator[str]:
         for action in actions:
             yield from (f"command {name} {flag}" for flag in action.option_strings)
             yield from (f"command {name} {action.option_strings[0]}={value}" for value in action.choices or ())
+
+
+def _django() -> Iterator[str]:
+    """The keys of ``ZZOL_RELAY`` that are no settings of a relay, and the commands of ``manage.py``."""
+    from django.core.management import BaseCommand, find_commands, load_command_class
+
+    from zzol_relay.cli import program
+    from zzol_relay.django import config, management
+    from zzol_relay.django.management.commands import zzol
+
+    yield from (f"setting ZZOL_RELAY {key}" for key in config._OWN_KEYS)
+    of_django = {action.dest for action in BaseCommand().create_parser("", "")._actions}
+    for name in find_commands(management.__path__[0]):
+        yield f"command manage.py {name}"
+        if not name.startswith("zzol"):
+            continue  # It extends a command of Django, whose flags are not ours to promise.
+        parser = load_command_class("zzol_relay.django", name).create_parser("", name)
+        actions = [each for each in parser._actions if each.dest not in of_django]
+        required = [each.option_strings[0] for each in actions if each.required and each.option_strings]
+        yield f"requires manage.py {name} ({' '.join(required)})"
+        for action in actions:
+            yield from (f"command manage.py {name} {flag}" for flag in action.option_strings or ["<1>"])
+    commands = typer.main.get_command(program.app).commands
+    yield from (f"command manage.py zzol <1>={name}" for name in commands if name not in zzol._NOT_HERE)
 
 
 if __name__ == "__main__":
