@@ -15,9 +15,10 @@ pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 HEAD = """
     import asyncio, gc, multiprocessing, os, signal, sys, threading, time, traceback
     import redis
-    from sqlalchemy import create_engine, text
+    from sqlalchemy import create_engine, event, text
     from sqlalchemy.orm import Session
     from zzol_relay import Event, Relay, Stream
+    from zzol_relay.database.servers import sockets
 
     engine = create_engine(os.environ["DATABASE_URL"])
     streams = [Stream(name="room", retention=0)]
@@ -29,11 +30,11 @@ HEAD = """
 
     def sessions(relay):
         # Every connection of the relay's pools: MySQL's session ids, Redis's clients by their ports.
-        connections = [entry.dbapi_connection for entry in relay._process.database._pool_entries]
+        connections = [each.connection() for each in sockets._sockets.copy().values()]
         pool = relay._process.following.publisher.servers.single.connection_pool
         clients = [*pool._available_connections, *pool._in_use_connections]
         ports = [client._sock.getsockname()[1] for client in clients if client._sock is not None]
-        return {each.thread_id() for each in connections if each is not None}, set(ports)
+        return {each.thread_id() for each in connections if each is not None and each.open}, set(ports)
 
     def open_sessions():
         # What the servers say is open.
@@ -222,40 +223,136 @@ def test_the_child_may_leave_the_parents_with_block(fork, redis_client):
     assert values(redis_client) == ["parent", "parent again"]
 
 
-@ON_MYSQLDB_TOO
-def test_a_killed_parents_locks_are_released_although_its_child_lives(fork, engine):
-    """The child had inherited the sockets of its parent."""
-    child = fork("""
-    relay = Relay(engine, streams, worker=False, **options).start()
-    record(relay, 1)
-    read, write = os.pipe()
+KILLED_WITH_LOCKS = """
     locked = threading.Event()
+    read, write = os.pipe()
 
-    def lock():
-        with relay._process.database.engine.begin() as connection:
-            connection.execute(text("SELECT id FROM zzol_outbox_event FOR UPDATE"))
-            locked.set()
-            threading.Event().wait()
+    def lock(connection):
+        connection.execute(text("SELECT id FROM zzol_outbox_event FOR UPDATE"))
+        locked.set()
+        threading.Event().wait()
 
-    threading.Thread(target=lock, daemon=True).start()
-    locked.wait()
+    def lock_on_a_thread(database):
+        threading.Thread(target=database.run, args=("lock", lock), daemon=True).start()
 
-    def work():
+    def live_on():
         os.write(write, b"!")
         sys.stdin.readline()
 
-    print("CHILD", in_child(work), flush=True)
-    os.read(read, 1)
-    os.kill(os.getpid(), signal.SIGKILL)
-    """)
+    def fork():
+        pid = in_child(live_on)
+        os.read(read, 1)
+        return pid
+
+    def die(child):
+        locked.wait()
+        print("CHILD", child, flush=True)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    relay = Relay(engine, streams, worker=False, **options)
+    record(relay, 1)
+"""
+LOCKED_BY = {
+    "an open connection": """
+    lock_on_a_thread(relay._process.database)
+    locked.wait()
+    die(fork())
+    """,
+    "a connection that was logging in": """
+    logged_in = threading.Event()
+    forked = threading.Event()
+
+    @event.listens_for(engine, "do_connect")
+    def log_in_slowly(dialect, entry, arguments, keywords):
+        connection = dialect.connect(*arguments, **keywords)
+        logged_in.set()
+        forked.wait()
+        return connection
+
+    relay._process.database.dispose()
+    lock_on_a_thread(relay._process.database)
+    logged_in.wait()
+    child = fork()
+    forked.set()
+    die(child)
+    """,
+    "the dashboard": """
+    lock_on_a_thread(relay._process.operator.parts._database)
+    locked.wait()
+    die(fork())
+    """,
+    "a relay that was stopped": """
+    lock_on_a_thread(relay._process.database)
+    locked.wait()
+    relay.stop()
+    die(fork())
+    """,
+    "a consumer on the relay's own engine": """
+    other = Relay(os.environ["DATABASE_URL"], [Stream(name="order", groups=True)], **options)
+
+    @other.consumer("billing", stream="order")
+    def bill(session, event):
+        lock(session)
+
+    other.start()
+    with Session(engine) as session, session.begin():
+        other.record(session, Event("order:A", "t", 1))
+    locked.wait()
+    die(fork())
+    """,
+    "an open connection, and the child is another program": """
+    lock_on_a_thread(relay._process.database)
+    locked.wait()
+    engine.dispose()
+    die(os.posix_spawnp("cat", ["cat"], os.environ))
+    """,
+}
+
+
+@pytest.mark.parametrize(
+    ("engine_driver", "holder"),
+    [
+        *(("pymysql", holder) for holder in LOCKED_BY if "program" not in holder),
+        *(("mysqldb", holder) for holder in LOCKED_BY if "connection" in holder),
+    ],
+    indirect=["engine_driver"],
+)
+def test_a_killed_parents_locks_are_released_although_its_child_lives(holder, fork, engine):
+    """The child had inherited the sockets of its parent."""
+    child = fork(KILLED_WITH_LOCKS + LOCKED_BY[holder])
     orphan = int(child.wait_for_line("CHILD").split()[1])
     try:
         with engine.begin() as connection:
             connection.execute(text("SET SESSION innodb_lock_wait_timeout = 5"))
-            assert connection.execute(text("DELETE FROM zzol_outbox_event")).rowcount == 1
+            assert connection.execute(text("DELETE FROM zzol_outbox_event")).rowcount >= 1
         os.kill(orphan, 0)
     finally:
         os.kill(orphan, signal.SIGKILL)
+
+
+@ON_MYSQLDB_TOO
+def test_the_child_keeps_a_file_that_has_the_number_of_a_closed_connection(fork):
+    """The driver has closed the socket, and the pool does not know it yet."""
+    child = fork("""
+    relay = Relay(engine, streams, worker=False, **options)
+    pooled = relay._process.database.engine.raw_connection()
+    connection = pooled.dbapi_connection
+    number = getattr(connection, "_sock", connection).fileno()
+    connection.close()
+    os.dup2(1, number)
+    join(in_child(lambda: os.write(number, b"written")))
+    os._exit(0)
+    """)
+    assert child.output() == ["written"]
+
+
+def test_a_relay_connects_although_the_process_forks_during_each_login(fork):
+    child = fork("""
+    relay = Relay(engine, streams, worker=False, **options)
+    event.listen(engine, "do_connect", lambda *arguments: join(in_child(lambda: None)))
+    print(len(relay.status().instances))
+    """)
+    assert child.output() == ["0"]
 
 
 def test_subscriptions_of_the_parent_go_on(fork, redis_client):

@@ -245,6 +245,7 @@ class Process:
         # The child shares the event loop's epoll descriptor. If it closed these connections, the parent would get no
         # more events of its own connections. So keep them, unused.
         _connections_of_parents.append(self.realtime.of_event_loop())
+        self.database.abandon()
         if self._state == "stopped":
             return
         was_started = self._state == "started"
@@ -254,7 +255,6 @@ class Process:
             self.observers.remove(observer)
         self.counters = Counters()
         self.observers.add(self.counters)
-        self.database.abandon()
         declared = self.consumers.declared
         # Without the watchers of the parent.
         shards, self.streams = self.streams.shards(), KnownLayouts(self._settings.key_prefix, self.streams.declared)

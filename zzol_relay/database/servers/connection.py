@@ -10,11 +10,9 @@ from __future__ import annotations
 import functools
 import inspect
 import math
-import os
 import random
 import socket
 import time
-import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -41,6 +39,7 @@ from zzol_relay.database.servers.errors import (
     is_retryable,
 )
 from zzol_relay.database.servers.login import with_mysqlclient, with_pymysql
+from zzol_relay.database.servers.sockets import close_inherited, open_privately
 from zzol_relay.database.servers.url import read_url
 from zzol_relay.database.tables import Tables
 from zzol_relay.settings import Settings
@@ -81,8 +80,7 @@ class Database:
         self.tables = Tables(settings.table_prefix, settings.schema)
         self.source = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
         self._observe = observe
-        self._pool_entries: weakref.WeakSet[ConnectionPoolEntry] = weakref.WeakSet()
-        self._dedicated: dict[Any, int] = {}
+        self._dedicated: set[Any] = set()
         url = read_url(self.source) if isinstance(self.source, str) else self.source.url
         self.is_sqlite = url.get_backend_name() == "sqlite"
         if not self.is_sqlite and url.get_backend_name() not in ("mysql", "mariadb"):
@@ -122,9 +120,6 @@ class Database:
         return engine
 
     def _prepare(self, connection: Any, entry: ConnectionPoolEntry) -> None:
-        self._pool_entries.add(entry)
-        # PyMySQL keeps its socket in _sock. Ask now: mysqlclient does not answer while the connection is busy.
-        entry.info["socket"] = getattr(connection, "_sock", connection).fileno()
         if getattr(connection, "charset", "utf8mb4") != "utf8mb4":
             connection.set_character_set("utf8mb4")
         with connection.cursor() as cursor:
@@ -208,33 +203,28 @@ class Database:
     def open_dedicated(self) -> Any:
         """A connection of the bare driver, which does not count against the pool. End it with ``close_dedicated``."""
         pooled = self.engine.raw_connection()
-        self._dedicated[pooled.dbapi_connection] = pooled.info["socket"]
+        self._dedicated.add(pooled.dbapi_connection)
         pooled.detach()
         return pooled.dbapi_connection
 
     def close_dedicated(self, connection: Any) -> None:
-        if self._dedicated.pop(connection, None) is not None:
-            # The driver complains if an error has closed it already.
-            with suppress(connection.Error):
-                connection.close()
+        try:
+            self._dedicated.remove(connection)
+        except KeyError:
+            return
+        # The driver complains if an error has closed it already.
+        with suppress(connection.Error):
+            connection.close()
 
     def dispose(self) -> None:
         """Close the idle connections."""
         self.engine.dispose()
 
     def abandon(self) -> None:
-        """Call this in a forked child, which inherits its parent's connections: close them without telling the server.
-
-        If the child kept its copies of the sockets open, the sessions of a killed parent would keep their locks.
-        """
+        """Call this in a forked child: drop the parent's connections without telling the server."""
+        # Python has done this already, unless it was not told of the fork.
+        close_inherited()
         self.engine.dispose(close=False)
-        with open(os.devnull) as nowhere:
-            for entry in tuple(self._pool_entries):
-                if entry.dbapi_connection is not None:
-                    # The driver says goodbye when Python collects the connection. That must not reach the server.
-                    os.dup2(nowhere.fileno(), entry.info["socket"])
-            for number in self._dedicated.values():
-                os.dup2(nowhere.fileno(), number)
 
 
 def unsupported_driver(url: URL) -> str | None:
@@ -278,7 +268,7 @@ def connector(engine: Engine, timeout: float) -> Callable[[Any], Any]:
     open_connection = _opener(engine, timeout)
 
     def connect(entry: Any) -> Any:
-        connection = open_connection(entry)
+        connection = open_privately(lambda: open_connection(entry))
         # PyMySQL reads these at each call. The login had a shorter limit.
         for name in ("_read_timeout", "_write_timeout"):
             if hasattr(connection, name):

@@ -1,0 +1,106 @@
+"""Keeps the sockets of the relay's database connections out of child processes.
+
+A session ends when the last copy of its socket is closed. If a child kept a copy, the sessions of a killed parent would
+keep their locks for as long as the child lives.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+__all__ = ["close_inherited", "open_privately"]
+
+_LOGINS = 5
+"""How often to log in if the process forks each time. The last connection is used even so."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Socket:
+    pid: int
+    status: os.stat_result
+    connection: weakref.ref[Any]
+
+    def still_has(self, number: int) -> bool:
+        """The driver closes a socket without telling us, and the next file that is opened gets its number."""
+        connection = self.connection()
+        if connection is None or not connection.open:
+            return False
+        # Another thread may have been in the middle of closing it.
+        try:
+            return os.path.samestat(os.fstat(number), self.status)
+        except OSError:
+            return False
+
+
+@dataclasses.dataclass(slots=True)
+class _Forks:
+    """Counts the forks of this process. Other threads may run between the beginning of one and its end."""
+
+    begun: int = 0
+    ended: int = 0
+
+    def begin(self) -> None:
+        self.begun += 1
+
+    def end(self) -> None:
+        self.ended += 1
+
+    def end_all(self) -> None:
+        self.ended = self.begun
+
+
+_sockets: dict[int, _Socket] = {}
+"""The last socket that had each file descriptor. It may be closed by now."""
+_forks = _Forks()
+
+
+def open_privately(log_in: Callable[[], Any]) -> Any:
+    """A connection of the driver, made by ``log_in``, whose socket no child keeps.
+
+    We learn of a socket only after the login. So a child that is forked during the login cannot close its copy, and we
+    end that session before it has any locks.
+    """
+    for _ in range(_LOGINS - 1):
+        ended_before = _forks.ended
+        connection = log_in()
+        _remember(connection)
+        was_forked_meanwhile = _forks.begun > ended_before
+        if not was_forked_meanwhile:
+            return connection
+        with suppress(connection.Error):
+            connection.close()
+    connection = log_in()
+    _remember(connection)
+    return connection
+
+
+def close_inherited() -> None:
+    """Close this process's copies of its parent's sockets, without telling the server. You may call it again."""
+    inherited = {number: each for number, each in _sockets.copy().items() if each.pid != os.getpid()}
+    for number, each in inherited.items():
+        del _sockets[number]
+        if each.still_has(number):
+            # The number stays taken: when Python collects the connection, the driver says goodbye there, and closes it.
+            with open(os.devnull) as nowhere:
+                os.dup2(nowhere.fileno(), number, inheritable=False)
+
+
+def _remember(connection: Any) -> None:
+    # PyMySQL keeps its socket in _sock. Ask now: mysqlclient does not answer while the connection is busy.
+    number = getattr(connection, "_sock", connection).fileno()
+    # Unlike Python's own sockets, those of mysqlclient would stay open in a program that the child executes.
+    os.set_inheritable(number, False)
+    _sockets[number] = _Socket(pid=os.getpid(), status=os.fstat(number), connection=weakref.ref(connection))
+
+
+def _after_fork_in_child() -> None:
+    _forks.end_all()
+    close_inherited()
+
+
+os.register_at_fork(before=_forks.begin, after_in_parent=_forks.end, after_in_child=_after_fork_in_child)
