@@ -118,3 +118,84 @@ async def test_only_public_keys_for_signatures_count(site, serve, monkeypatch):
         "not.a.token",
     ):
         assert await connect(served, token) == 3500
+
+
+async def test_a_new_key_under_the_same_id_costs_one_fetch(site, serve, monkeypatch):
+    monkeypatch.setattr(jwks, "PAUSE", 0)
+    served = await serve(tokens=Tokens({}, jwks_url=site.url("keys")))
+    assert await connect(served, signed("old")) == "in"
+    replacement = ec.generate_private_key(ec.SECP256R1())
+    published = jwt.get_algorithm_by_name("ES256").to_jwk(replacement.public_key(), as_dict=True)
+    site.answers["keys"] = {"keys": [published | {"kid": "old"}]}
+    assert await connect(served, jwt.encode({}, replacement, "ES256", headers={"kid": "old"})) == "in"
+    assert len(site.seen) == 2
+    assert await connect(served, signed("old", exp=time.time() - 60)) == (109, True)
+    assert await connect(served, signed("old")) == 3500
+    monkeypatch.setattr(jwks, "PAUSE", 3600)
+    assert [await connect(served, signed("old")) for _ in range(5)] == [(100, True)] * 5
+    assert len(site.seen) == 3
+
+
+async def accepts(site, key, token):
+    site.answers["keys"] = {"keys": [key]}
+    tokens = Tokens({}, jwks_url=site.url("keys"))
+    await tokens._key_set.look_again()
+    try:
+        return tokens.check(token).user == "ann"
+    except TokenError:
+        return False
+
+
+@pytest.mark.parametrize(
+    ("name", "fields", "accepted"),
+    [
+        ("rsa", {"key_ops": []}, True),
+        ("rsa", {"key_ops": None, "use": None, "alg": None}, True),
+        ("rsa", {"use": "", "alg": "", "kid": ""}, True),
+        ("rsa", {"key_ops": ["sign"], "use": "SIG"}, True),
+        ("new", {"alg": "Ed25519"}, True),
+        ("rsa", {"key_ops": ["encrypt", "wrapKey"]}, False),
+        ("rsa", {"key_ops": [], "use": "enc"}, False),
+        ("rsa", {"key_ops": [], "alg": "RSA-OAEP"}, False),
+        ("rsa", {"alg": "HS256"}, False),
+        ("old", {"alg": "ECDH-ES"}, False),
+    ],
+    ids=str,
+)
+async def test_keys_as_services_publish_them(site, name, fields, accepted):
+    assert await accepts(site, public(name, **fields), signed(name)) is accepted
+
+
+@pytest.mark.parametrize("published_as", ["Ed25519", "EdDSA", None])
+async def test_a_token_may_name_its_algorithm_ed25519(site, published_as):
+    signer = jwt.PyJWS(algorithms=[])
+    signer.register_algorithm("Ed25519", jwt.get_algorithm_by_name("EdDSA"))
+    token = signer.encode(b'{"sub": "ann"}', KEYS["new"][0], "Ed25519")
+    assert await accepts(site, public("new", alg=published_as), token)
+
+
+@pytest.mark.parametrize("size", [31, 33])
+async def test_a_coordinate_may_lack_its_leading_zero_or_have_one_more(site, size):
+    # The first byte of this key's x is zero.
+    key = ec.derive_private_key(379, ec.SECP256R1())
+    published = jwt.get_algorithm_by_name("ES256").to_jwk(key.public_key(), as_dict=True)
+    published["x"] = base64.urlsafe_b64encode(key.public_key().public_numbers().x.to_bytes(size)).decode()
+    assert await accepts(site, published, jwt.encode({"sub": "ann"}, key, "ES256"))
+
+
+@pytest.mark.filterwarnings("ignore:The RSA key is")
+async def test_a_short_key_is_refused_and_the_log_names_it(site, caplog):
+    short = rsa.generate_private_key(65537, 1024)
+    published = jwt.get_algorithm_by_name("RS256").to_jwk(short.public_key(), as_dict=True)
+    assert not await accepts(site, published | {"kid": "tiny", "alg": None}, jwt.encode({"sub": "ann"}, short, "RS256"))
+    assert "kid=tiny" in caplog.text
+
+
+@pytest.mark.parametrize(("audience", "warnings"), [(None, 1), ("game", 0)])
+async def test_the_log_says_that_the_audience_is_not_checked(site, serve, caplog, audience, warnings):
+    served = await serve(tokens=Tokens({}, jwks_url=site.url("keys"), audience=audience))
+    await connect(served, signed("old"))
+    await connect(served, signed("old", aud="expired", exp=1))
+    assert "accepted a token" not in caplog.text
+    assert [await connect(served, signed("old", aud="game")) for _ in range(2)] == ["in", "in"]
+    assert caplog.text.count("accepted a token without checking its aud") == warnings

@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import codecs
 import math
 import time
-from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 import jwt
 import msgspec
 
 from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.log import get_logger
 from zzol_relay.http_client import Endpoint, NoAnswerError
+from zzol_relay.hub.public_keys import PublicKey, UnusableKeyError, public_key
 
-__all__ = ["ALGORITHMS", "KeySet", "KeysUnavailableError", "PublicKey"]
+__all__ = ["KeySet", "KeysUnavailableError"]
+
+_log = get_logger("zzol_relay.hub")
 
 REFRESH = 300.0
 """Seconds after which the keys are fetched again, so that a removed key stops working."""
@@ -23,26 +27,12 @@ PAUSE = 5.0
 """The least time between two fetches, whatever tokens come."""
 _TIMEOUT = 3.0
 _MAX_SIZE = 256 * 1024
-_SHORTEST_RSA = 2048
-_BY_KIND = {
-    "RSA": ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512"],
-    "P-256": ["ES256"],
-    "P-384": ["ES384"],
-    "P-521": ["ES512"],
-    "Ed25519": ["EdDSA"],
-}
-"""No secrets: everybody who can read the URL could sign with them."""
-ALGORITHMS = tuple(algorithm for algorithms in _BY_KIND.values() for algorithm in algorithms)
+_HEADERS = {"Accept": "application/json", "Cache-Control": "no-cache"}
+"""A token is refused for good if the answer lacks its key, so a proxy must not give an old one."""
 
 
 class KeysUnavailableError(Exception):
     """The URL gave no usable key. The message holds no secret."""
-
-
-class PublicKey(NamedTuple):
-    id: object
-    key: Any
-    algorithms: list[str]
 
 
 class _Set(msgspec.Struct):
@@ -59,6 +49,8 @@ class KeySet:
         self._http = Endpoint("the JWKS URL", url, timeout=_TIMEOUT, connections=1, max_answer=_MAX_SIZE)
         self._fetch: asyncio.Task[str | None] | None = None
         self._began = self._succeeded = -math.inf
+        self._skipped: dict[str, str] = {}
+        """Why keys of the last answer are unusable, by their ids."""
 
     async def keep_fresh(self) -> None:
         """Wait until a fetch is due, and make it. Raises ``KeysUnavailableError``."""
@@ -90,7 +82,7 @@ class KeySet:
 
     async def _read(self) -> str | None:
         try:
-            answer = await self._http.get({"Accept": "application/json"})
+            answer = await self._http.get(_HEADERS)
         except NoAnswerError as error:
             return str(error)
         finally:
@@ -98,24 +90,30 @@ class KeySet:
         if answer.status != 200:
             return f"{self._http.host} answered with HTTP status {answer.status}"
         try:
-            found = msgspec.json.decode(answer.body, type=_Set).keys
+            found = msgspec.json.decode(answer.body.removeprefix(codecs.BOM_UTF8), type=_Set).keys
         except (msgspec.MsgspecError, ValueError, RecursionError):
             return f'the answer of {self._http.host} is not {{"keys": [...]}} within {_MAX_SIZE} bytes; check the URL'
-        if not (keys := [key for each in found if (key := _usable(each))]):
+        keys = self._usable(found)
+        if not keys:
             return f"{self._http.host} has no public RSA, EC or Ed25519 key for signatures"
-        self.keys, self._succeeded = keys, time.monotonic()
+        self.keys = keys
+        self._succeeded = time.monotonic()
         return None
 
-
-def _usable(given: Any) -> PublicKey | None:
-    """A set may also have keys for encryption, and kinds that we do not know."""
-    with suppress(jwt.PyJWTError, AttributeError, LookupError, TypeError, ValueError):
-        if given.get("use", "sig") != "sig" or "verify" not in given.get("key_ops", ["verify"]):
-            return None
-        kind = given["crv"] if given["kty"] in ("EC", "OKP") else given["kty"]
-        algorithms = [each for each in _BY_KIND[kind] if given.get("alg", each) == each]
-        public = {name: given[name] for name in ("kty", "crv", "n", "e", "x", "y") if name in given}
-        key = jwt.PyJWK(public, algorithms[0]).key
-        if kind != "RSA" or key.key_size >= _SHORTEST_RSA:
-            return PublicKey(given.get("kid"), key, algorithms)
-    return None
+    def _usable(self, published: list[Any]) -> list[PublicKey]:
+        """The log names each of the others once, unless it is meant for encryption."""
+        keys: list[PublicKey] = []
+        skipped: dict[str, str] = {}
+        for given in published:
+            try:
+                key = public_key(given)
+            except UnusableKeyError as error:
+                kid = given.get("kid") if isinstance(given, dict) else None
+                skipped[str(kid)[:100]] = str(error)
+                continue
+            if key is not None:
+                keys.append(key)
+        for kid, reason in skipped.items() - self._skipped.items():
+            _log.warning("a key of the JWKS URL is not used", extra={"kid": kid, "reason": reason})
+        self._skipped = skipped
+        return keys

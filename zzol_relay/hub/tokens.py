@@ -23,26 +23,36 @@ import msgspec
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.key_forms import key_forms
 from zzol_relay.core.lazy_adapters import load
+from zzol_relay.core.log import get_logger
 from zzol_relay.core.pydantic_models import encode_model
 from zzol_relay.hub.codes import try_again
-from zzol_relay.hub.jwks import ALGORITHMS, KeySet
+from zzol_relay.hub.jwks import KeySet
+from zzol_relay.hub.public_keys import ALGORITHMS
 
 __all__ = [
+    "LEEWAY",
     "ClientAuthenticator",
     "Grant",
     "MissingKeyError",
     "TokenError",
     "TokenExpiredError",
     "Tokens",
+    "audience_warning",
     "named_subscriptions",
 ]
 
+_log = get_logger("zzol_relay.hub")
+
 T = TypeVar("T")
 
+LEEWAY = 5.0
+"""Seconds by which the clocks of two servers may differ."""
 _MAX_LENGTH = 64 * 1024
 """Enough to allow 128 channels with the longest names."""
 _MIN_SECRET = 32
+_UNREADABLE = (jwt.PyJWTError, msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError)
 _HMAC_BLOCK = 64
+_SET_THE_AUDIENCE = "set token_audience, or audience in Python"
 _KINDS = {
     **dict.fromkeys(("sub", "channel", "b64info"), "a string"),
     **dict.fromkeys(("exp", "nbf", "expire_at"), "a number, in seconds since 1970"),
@@ -58,8 +68,15 @@ class TokenExpiredError(TokenError):
     """The token was valid, but has expired."""
 
 
-class MissingKeyError(TokenError):
-    """The JWKS URL may have got the token's key since it was last read."""
+class _UnknownKeyError(TokenError):
+    """None of our keys has signed the token."""
+
+    def __init__(self) -> None:
+        super().__init__("the token is signed with an unknown key")
+
+
+class MissingKeyError(_UnknownKeyError):
+    """The JWKS URL may have got the token's key since it was last read, also under an id that we know."""
 
 
 class _NotValidYetError(TokenError):
@@ -70,7 +87,8 @@ class _NotValidYetError(TokenError):
 class Grant:
     """What a valid token says. ``expires`` is Unix time. ``Tokens.issue`` explains the rest.
 
-    ``subs`` is like ``channels``, with the ``info`` and the ``data`` of each subscription.
+    ``subs`` is like ``channels``, with the ``info`` and the ``data`` of each subscription. ``client`` is the id of
+    the only connection on which the token of a subscription works.
     """
 
     user: str
@@ -80,6 +98,7 @@ class Grant:
     info: Any = None
     channels: tuple[str, ...] = dataclasses.field(default=(), compare=False)
     subs: Mapping[str, Mapping[str, Any]] = dataclasses.field(default_factory=dict, compare=False)
+    client: str | None = None
 
     def allows(self, channel: str) -> bool:
         """Whether ``allow`` has the channel or its stream."""
@@ -104,6 +123,7 @@ class _Claims(msgspec.Struct):
     iss: Any = None
     info: Any = None
     b64info: str | None = None
+    client: Any = None
     channels: Any = None
     subs: Any = None
     room: Any = None  # compat
@@ -117,8 +137,25 @@ class _Claims(msgspec.Struct):
 
     def grant(self, subscriptions: bool) -> Grant:
         info = _json(self.info, self.b64info)
-        named = named_subscriptions(self.channels, self.subs) if subscriptions else ((), {})
-        return Grant(self.sub or "", self.channel or None, self.allow or (), self.expires, info, *named)
+        channels, subs = named_subscriptions(self.channels, self.subs) if subscriptions else ((), {})
+        return Grant(
+            user=self.sub or "",
+            channel=self.channel or None,
+            allow=self.allow or (),
+            expires=self.expires,
+            info=info,
+            channels=channels,
+            subs=subs,
+            client=self._only_client(),
+        )
+
+    def _only_client(self) -> str | None:
+        # In the token of a connection, a login service may mean something else by this claim.
+        if not self.channel or self.client in (None, ""):
+            return None
+        if not isinstance(self.client, str):
+            raise TokenError("the token is invalid: client must be a string")
+        return self.client
 
 
 def named_subscriptions(channels: object, subs: object) -> tuple[tuple[str, ...], dict[str, dict[str, Any]]]:
@@ -167,7 +204,7 @@ class Tokens:
         *,
         audience: str | None = None,
         issuer: str | None = None,
-        leeway: float = 5.0,
+        leeway: float = LEEWAY,
         jwks_url: str | None = None,
         subscriptions: bool = False,
     ) -> None:
@@ -181,6 +218,7 @@ class Tokens:
         self._leeway = leeway
         self._subscriptions = subscriptions
         self._key_set = KeySet(jwks_url) if jwks_url else None
+        self._has_warned_of_audience = False
 
     def issue(
         self,
@@ -228,7 +266,15 @@ class Tokens:
         grant = claims.grant(self._subscriptions)
         if claims.room is not None:
             grant = load("hub.tokens.with_room")(self, token, claims, grant)  # compat
+        if claims.aud and not self._audience:
+            self._warn_of_audience(claims.aud)
         return grant
+
+    def _warn_of_audience(self, audience: object) -> None:
+        if not self._has_warned_of_audience:
+            self._has_warned_of_audience = True
+            about = {"aud": str(audience)[:200], "fix": _SET_THE_AUDIENCE}
+            _log.warning("accepted a token without checking its aud; it may be meant for another service", extra=about)
 
     def _now(self) -> float:
         return time.time()
@@ -237,7 +283,7 @@ class Tokens:
         # "from None", because the text of an error may contain the token.
         try:
             return msgspec.json.decode(self._verify(token), type=_Claims)
-        except (jwt.PyJWTError, msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError) as error:
+        except _UNREADABLE as error:
             at = re.search(r" - at `\$\.(\w+)", str(error)) if isinstance(error, msgspec.ValidationError) else None
             cause = f": {at[1]} must be {_KINDS[at[1]]}" if at and at[1] in _KINDS else ""
             raise TokenError(f"the token is invalid{cause}") from None
@@ -248,22 +294,46 @@ class Tokens:
             for key, algorithms in forms:
                 with suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError, jwt.InvalidKeyError):
                     return bytes(jwt.api_jws.decode(token, key, algorithms))
-        if self._key_set is not None and (header := jwt.get_unverified_header(token)).get("alg") in ALGORITHMS:
-            kid = header.get("kid")
-            named = [each for each in self._key_set.keys if kid is None or each.id in (kid, None)]
-            for _, key, algorithms in named:
-                with suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError, jwt.InvalidKeyError):
-                    return bytes(jwt.api_jws.decode(token, key, algorithms))
-            if kid is None or kid not in [each.id for each in named]:
-                # Keys are removed when their tokens have expired. Such a client needs to hear that, and no fetch.
-                unchecked = jwt.api_jws.decode(token, options={"verify_signature": False})
-                if (msgspec.json.decode(unchecked, type=_Claims).exp or math.inf) <= time.time() - self._leeway:
-                    raise TokenExpiredError("the token has expired")
-                raise MissingKeyError("the token is signed with an unknown key")
-        raise TokenError("the token is signed with an unknown key")
+        if self._key_set is None:
+            raise _UnknownKeyError
+        return self._verify_with_published_keys(token, self._key_set)
+
+    def _verify_with_published_keys(self, token: str, key_set: KeySet) -> bytes:
+        header = jwt.get_unverified_header(token)
+        if header.get("alg") not in ALGORITHMS:
+            raise _UnknownKeyError
+        kid = header.get("kid") or None
+        candidates = [key for key in key_set.keys if kid is None or key.id in (kid, None)]
+        for key in candidates:
+            claims = key.signed_claims(token)
+            if claims is not None:
+                return claims
+        is_published = kid is not None and any(key.id == kid for key in candidates)
+        if not is_published and self._says_it_has_expired(token):
+            raise TokenExpiredError("the token has expired")
+        raise MissingKeyError
+
+    def _says_it_has_expired(self, token: str) -> bool:
+        """This trusts a token without its signature, so it may only choose between two refusals."""
+        try:
+            claims = jwt.api_jws.decode(token, options={"verify_signature": False})
+            expiry = msgspec.json.decode(claims, type=_Claims).exp
+        except _UNREADABLE:
+            return False
+        return expiry is not None and expiry <= self._now() - self._leeway
 
     def __repr__(self) -> str:
         return f"Tokens(keys={list(self._keys)})"
+
+
+def audience_warning(tokens: Tokens | None) -> str | None:
+    """What an operator must know before the start, or None. Firebase, for one, has the same keys for all projects."""
+    if tokens is None or tokens._key_set is None or tokens._audience:
+        return None
+    return (
+        "the server has a JWKS URL, but no audience: it accepts every token that these keys sign, "
+        f"also those for other projects; {_SET_THE_AUDIENCE}"
+    )
 
 
 def _matches(claim: object, wanted: str | Collection[str]) -> bool:
@@ -363,6 +433,11 @@ def _check(tokens: Tokens | None, token: str | None) -> Grant:
         raise TokenError("this server has no key for tokens; connect without one")
     try:
         return tokens.check(token)
+    except _UnknownKeyError:
+        # Keys are removed when their tokens have expired. A client that has slept since then needs a new token.
+        if token and tokens._says_it_has_expired(token):
+            raise TokenExpiredError("the token has expired") from None
+        raise
     except _NotValidYetError as error:
         # Not "token expired": the client would ask for a new token, which would be just as early.
         raise try_again(str(error)) from None

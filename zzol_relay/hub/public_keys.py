@@ -1,0 +1,94 @@
+"""Reads one JSON Web Key (RFC 7517) as login services publish it, and checks signatures with it."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import jwt
+from jwt.utils import base64url_encode, from_base64url_uint
+
+__all__ = ["ALGORITHMS", "PublicKey", "UnusableKeyError", "public_key"]
+
+_SHORTEST_RSA = 2048
+_ED25519 = ["EdDSA", "Ed25519"]
+"""Two names of one algorithm. RFC 9864 has added the second."""
+_BY_KIND = {
+    "RSA": ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512"],
+    "P-256": ["ES256"],
+    "P-384": ["ES384"],
+    "P-521": ["ES512"],
+    "Ed25519": _ED25519,
+}
+"""No secrets: everybody who can read the URL could sign with them."""
+ALGORITHMS = tuple(algorithm for algorithms in _BY_KIND.values() for algorithm in algorithms)
+_COORDINATE_BYTES = {"P-256": 32, "P-384": 48, "P-521": 66}
+_PUBLIC_FIELDS = ("kty", "crv", "n", "e", "x", "y")
+
+
+class UnusableKeyError(Exception):
+    """A key cannot serve to check tokens. The message says why."""
+
+
+class PublicKey(NamedTuple):
+    id: object
+    key: Any
+    algorithms: list[str]
+
+    def signed_claims(self, token: str) -> bytes | None:
+        """The claims of a token, or None if this key has not signed it. Raises ``jwt.PyJWTError`` if it is no JWT."""
+        with suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError, jwt.InvalidKeyError):
+            return bytes(_verifier().decode(token, self.key, self.algorithms))
+        return None
+
+
+def public_key(given: Any) -> PublicKey | None:
+    """None for a key that is meant for encryption. Raises ``UnusableKeyError``."""
+    try:
+        # Many services write all fields of their class, also the empty ones.
+        fields = {name: value for name, value in given.items() if value not in (None, "", [])}
+        return _read(fields) if _is_for_signatures(fields) else None
+    except (jwt.PyJWTError, AttributeError, LookupError, OverflowError, TypeError, ValueError):
+        raise UnusableKeyError("it is no valid public RSA, EC or Ed25519 key") from None
+
+
+def _is_for_signatures(fields: Mapping[str, Any]) -> bool:
+    # A public key that was made from an exported private key keeps its operation, "sign".
+    operations = fields.get("key_ops", ["verify"])
+    return fields.get("use", "sig").lower() == "sig" and ("verify" in operations or "sign" in operations)
+
+
+def _read(fields: Mapping[str, Any]) -> PublicKey:
+    kind = fields["crv"] if fields["kty"] in ("EC", "OKP") else fields["kty"]
+    algorithms = _algorithms(kind, fields.get("alg"))
+    public = {name: fields[name] for name in _PUBLIC_FIELDS if name in fields}
+    if kind in _COORDINATE_BYTES:
+        # A service that writes them as numbers drops a leading zero, or adds one for the sign.
+        for name in ("x", "y"):
+            number = from_base64url_uint(public[name])
+            public[name] = base64url_encode(number.to_bytes(_COORDINATE_BYTES[kind])).decode()
+    key = jwt.PyJWK(public, algorithms[0]).key
+    if kind == "RSA" and key.key_size < _SHORTEST_RSA:
+        raise UnusableKeyError(f"it has {key.key_size} bits, but needs {_SHORTEST_RSA}")
+    return PublicKey(fields.get("kid"), key, algorithms)
+
+
+def _algorithms(kind: str, named: Any) -> list[str]:
+    """A key that names its algorithm works only with that."""
+    possible = _BY_KIND[kind]
+    if named is None:
+        return possible
+    if named not in possible:
+        raise UnusableKeyError(f"its alg is none of {', '.join(possible)}")
+    return _ED25519 if named in _ED25519 else [named]
+
+
+@functools.cache
+def _verifier() -> jwt.PyJWS:
+    """Our own, so that the application's PyJWT stays as it is."""
+    verifier = jwt.PyJWS()
+    if "Ed25519" not in verifier.get_algorithms():
+        verifier.register_algorithm("Ed25519", verifier.get_algorithm_by_name("EdDSA"))
+    return verifier
