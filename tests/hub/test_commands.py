@@ -120,7 +120,7 @@ async def test_errors_of_callbacks_become_answers(serve, caplog):
     peer = await server.peer()
     answers = [await peer.ask("rpc", method=method) for method in (*errors, "hang")]
     assert [each["code"] for each in answers] == [409, 100, 100, 100, 100]
-    assert [each["temporary"] for each in answers] == [False, True, False, True, False]
+    assert [each["temporary"] for each in answers] == [False] * 5
     assert "secret" not in str(answers)
     assert "KeyError" in caplog.text
     assert (await peer.ask("rpc", data="x" * 100))["code"] == 106

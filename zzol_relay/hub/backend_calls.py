@@ -21,6 +21,7 @@ from zzol_relay.hub.durable_room import DurableRoom
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.protocol import Request, as_json
 from zzol_relay.hub.publication import publication_of
+from zzol_relay.hub.refusals import check_not_expired
 from zzol_relay.hub.room import Room
 from zzol_relay.hub.rules import Rulebook, Rules
 from zzol_relay.hub.tokens import Grant, named_subscriptions
@@ -189,5 +190,9 @@ class BackendCalls:
         return body
 
     def _expires(self, result: _Admission) -> float:
-        """The client cannot refresh this, so it gets no time for that."""
-        return result.expire_at - self._limits.refresh_grace if result.expire_at else math.inf
+        """Raises ``RefusedError`` if that time has passed."""
+        if not result.expire_at:
+            return math.inf
+        check_not_expired(result.expire_at)
+        # The client cannot refresh this, so it gets no time for that.
+        return result.expire_at - self._limits.refresh_grace

@@ -16,8 +16,9 @@ from zzol_relay.core.telemetry import BackendCalled, BackendFailed, Observer
 from zzol_relay.http_client import Endpoint, NoAnswerError
 from zzol_relay.hub.backend import SECRET_HEADER, Backend
 from zzol_relay.hub.client import Client
-from zzol_relay.hub.codes import ErrorCode, RefusedError, try_again
+from zzol_relay.hub.codes import RefusedError
 from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.refusals import backend_failed
 
 __all__ = ["BackendEndpoint", "Empty"]
 
@@ -113,7 +114,7 @@ class BackendEndpoint(Generic[R]):
 
     async def _post(self, client: Client, request: dict[str, Any]) -> bytes:
         if self._closed:
-            raise try_again("the hub is not running")
+            raise backend_failed(self._name, sent=False)
         began = time.monotonic()
         try:
             answer = await self._http.post(msgspec.json.encode(request), {**client.passed_headers, **self._secret})
@@ -145,6 +146,4 @@ class BackendEndpoint(Generic[R]):
             self._next_log[reason] = now + _LOG_INTERVAL
             about = {"call": self._name, "backend": self._http.host, "error": text}
             _log.warning("a call to the backend failed", extra=about)
-        if sent and self._name in ("publish", "rpc"):
-            return RefusedError("the backend has failed; the command may have had its effect", ErrorCode.INTERNAL)
-        return try_again("the backend is unavailable; try again")
+        return backend_failed(self._name, sent=sent)

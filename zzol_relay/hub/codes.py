@@ -6,7 +6,16 @@ from enum import IntEnum
 
 from zzol_relay.core.errors import RelayError
 
-__all__ = ["CloseCode", "ErrorCode", "RefusedError", "UnsubscribeCode", "check_close_code", "name_of", "try_again"]
+__all__ = [
+    "CloseCode",
+    "ErrorCode",
+    "RefusedError",
+    "UnavailableError",
+    "UnsubscribeCode",
+    "check_close_code",
+    "name_of",
+    "try_again",
+]
 
 _MAX_REASON = 123
 
@@ -45,6 +54,7 @@ class ErrorCode(IntEnum):
     BAD_REQUEST = 107
     NOT_AVAILABLE = 108
     TOKEN_EXPIRED = 109
+    EXPIRED = 110
     TOO_MANY_REQUESTS = 111
     UNRECOVERABLE_POSITION = 112
 
@@ -61,7 +71,7 @@ class RefusedError(RelayError):
     """Raise this in a callback to refuse a client's command. The client sees ``message``.
 
     ``code`` is 103 (permission denied), or one of your own from 400 to 1999. After a ``temporary`` error, clients
-    repeat a subscription by themselves.
+    repeat a subscription by themselves. In ``publish`` and ``rpc``, set it only if the command has had no effect.
     """
 
     def __init__(self, message: str, code: int = ErrorCode.PERMISSION_DENIED, *, temporary: bool = False) -> None:
@@ -70,8 +80,12 @@ class RefusedError(RelayError):
         self.temporary = temporary
 
 
+class UnavailableError(RefusedError):
+    """The hub cannot do one step now. ``refusals.answer_to`` decides whether the whole command may be repeated."""
+
+
 def try_again(message: str) -> RefusedError:
-    return RefusedError(message, ErrorCode.INTERNAL, temporary=True)
+    return UnavailableError(message, ErrorCode.INTERNAL, temporary=True)
 
 
 def check_close_code(code: int, reason: str) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 
-from zzol_relay.core.errors import BrokerError, InvalidEventError, PayloadTooLargeError, PublishUncertainError
+from zzol_relay.core.errors import BrokerError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubRefused, Observer
 from zzol_relay.hub.client import Client
@@ -19,15 +19,13 @@ from zzol_relay.hub.forwarding import Forwarded
 from zzol_relay.hub.limits import CommandLimiter, Limits
 from zzol_relay.hub.overload import Overload
 from zzol_relay.hub.protocol import Command, Request, UnreadableCommand
+from zzol_relay.hub.refusals import INPUTS, Closing, answer_to, is_unexpected
 from zzol_relay.hub.server_subscriptions import Connecting
-from zzol_relay.hub.tokens import TokenError, TokenExpiredError
 
 __all__ = ["Session"]
 
 _log = get_logger("zzol_relay.hub")
 
-_INPUTS = ("publish", "rpc", "send")
-"""These have effects, so they run to their end even if the client has gone."""
 _UNREADABLE = "the command has invalid JSON or text, such as NaN or half an emoji, or is nested too deeply"
 _MESSAGES_BEHIND_CONNECT = 8
 """So many of the largest size can wait. The client is not known yet, so it gets little memory."""
@@ -68,7 +66,8 @@ class Session:
                 await asyncio.wait(publishing)
         finally:
             for task, (name, _) in self._running.items():
-                if name not in _INPUTS:
+                # Inputs have effects, so they run to their end even if the client has gone.
+                if name not in INPUTS:
                     task.cancel()
             for member in tuple(client.members.values()):
                 member.end()
@@ -115,12 +114,12 @@ class Session:
             self._behind_connect.append(command)
             if not self._limiter.has_room_for(len(self._behind_connect)):
                 client.close(CloseCode.FLOOD, "far too many messages")
-        elif not self._limiter.allows(name in _INPUTS, unanswered, time.monotonic()):
+        elif not self._limiter.allows(name in INPUTS, unanswered, time.monotonic()):
             if command.id:
                 self._refuse(command.id, RefusedError("too many requests", ErrorCode.TOO_MANY_REQUESTS, temporary=True))
             if not self._limiter.forgives(time.monotonic(), hub_is_late=self._overload.is_late):
                 client.close(CloseCode.FLOOD, "far too many messages")
-        elif name in _INPUTS and client.connected and not self._overload.takes_input(client.id):
+        elif name in INPUTS and client.connected and not self._overload.takes_input(client.id):
             self._observe(_OVERLOAD)
             if command.id and name != "send":
                 client.reply({"id": command.id, "error": _OVERLOADED})
@@ -157,7 +156,7 @@ class Session:
             rest = self._commands.connect(client, request, lambda result: client.reply({"id": id_, "connect": result}))
             client.flush()
         except Exception as error:
-            self._failed(id_, "connect", error, timed_out=False)
+            self._failed(id_, "connect", error)
             return
         if rest is not None:
             self._behind_connect = []
@@ -198,7 +197,7 @@ class Session:
         try:
             forwarded = self._commands.forward(self._client, request, id_, self._on_forwarded)
         except Exception as error:
-            self._failed(id_, "publish", error, timed_out=False)
+            self._failed(id_, "publish", error)
             return None
         self._forwarded[forwarded] = request.channel
         return forwarded
@@ -215,7 +214,8 @@ class Session:
         if error is None:
             self._client.acknowledge({"id": forwarded.id, "publish": {}})
         else:
-            self._failed(forwarded.id, "publish", error, timed_out=isinstance(error, TimeoutError))
+            timed_out = isinstance(error, TimeoutError)
+            self._failed(forwarded.id, "publish", error, timed_out=timed_out, may_have_acted=timed_out)
         if self._awaited and (ended := self._awaited.pop(forwarded, None)):
             ended.set_result(None)
 
@@ -254,35 +254,20 @@ class Session:
                 execute = getattr(self._commands, name)
                 await execute(client, request, lambda result: client.reply({"id": id_, name: result}))
         except Exception as error:
-            self._failed(id_, name, error, timed_out=timeout.expired())
+            self._failed(id_, name, error, timed_out=timeout.expired(), may_have_acted=name in INPUTS)
 
-    def _failed(self, id_: int, name: str, error: Exception, *, timed_out: bool) -> None:
-        match error:
-            case RefusedError():
-                self._refuse(id_, error)
-            case TokenExpiredError():
-                # Temporary, or clients would give up a refresh instead of asking for another token.
-                self._refuse(id_, RefusedError("token expired", ErrorCode.TOKEN_EXPIRED, temporary=True))
-            case TokenError() if name in ("connect", "refresh"):
-                self._client.close(CloseCode.INVALID_TOKEN, str(error))
-            case TokenError():
-                self._refuse(id_, RefusedError(f"permission denied: {error}"))
-            case PublishUncertainError():
-                self._refuse(id_, RefusedError("it is unknown whether the event was published", ErrorCode.INTERNAL))
-            case InvalidEventError(field="data") if name in _INPUTS:
-                # The same data would fail again. The log tells the developer, whose callback may have added to it.
-                self._log_once(name, error, timed_out)
-                code = ErrorCode.LIMIT_EXCEEDED if isinstance(error, PayloadTooLargeError) else ErrorCode.BAD_REQUEST
-                self._refuse(id_, RefusedError("this data cannot be published", code))
-            case BrokerError():
-                _log.debug("a command needs Redis, which is unavailable", extra={"command": name, "error": str(error)})
-                self._refuse(id_, try_again("temporarily unavailable"))
-            case _:
-                self._log_once(name, error, timed_out)
-                if timed_out and name in _INPUTS:
-                    self._refuse(id_, RefusedError("it took too long, and may have had its effect", ErrorCode.INTERNAL))
-                else:
-                    self._refuse(id_, try_again("internal server error"))
+    def _failed(
+        self, id_: int, name: str, error: Exception, *, timed_out: bool = False, may_have_acted: bool = False
+    ) -> None:
+        if is_unexpected(error):
+            self._log_once(name, error, timed_out)
+        elif isinstance(error, BrokerError):
+            _log.debug("a command needs Redis, which is unavailable", extra={"command": name, "error": str(error)})
+        answer = answer_to(name, error, may_have_acted=may_have_acted)
+        if isinstance(answer, Closing):
+            self._client.close(answer.code, answer.reason)
+        else:
+            self._refuse(id_, answer)
 
     def _log_once(self, name: str, error: Exception, timed_out: bool) -> None:
         """A client that has found out how to make a callback fail must not fill the log. Each failure is counted."""
