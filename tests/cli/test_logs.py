@@ -2,10 +2,14 @@
 
 import json
 import logging
+import random
+import threading
 import uuid
+import warnings
 
 import pytest
 
+from tests.support.cli import run_cli
 from zzol_relay.cli.logs import JsonFormatter, TextFormatter
 from zzol_relay.core.log import get_logger
 
@@ -44,3 +48,71 @@ def test_passwords_in_urls_are_masked_even_in_tracebacks(formatter, caplog):
     assert "s3cret" not in text
     assert "redis://:***@host" in text
     assert "Traceback" in text
+
+
+def json_line(message, *arguments, **fields):
+    record = logging.makeLogRecord({"msg": message, "args": arguments, **fields})
+    (line,) = JsonFormatter().format(record).encode().decode().splitlines()
+    return json.loads(line, parse_constant=pytest.fail)
+
+
+@pytest.mark.parametrize(
+    ("sent", "logged"),
+    [
+        ('room:a?password=x"y', 'room:a?password=***"y'),
+        ("room:a?pwd=x\ny", "room:a?pwd=***\ny"),
+        ("a\u2028b\x85c", "a\u2028b\x85c"),
+        ("방 \ud83d", "방 \\ud83d"),
+        (2**70, 2**70),
+        (float("nan"), None),
+        ({(1, 2): ["redis://:s3cret@host"]}, {"(1, 2)": ["redis://:***@host"]}),
+    ],
+    ids=ascii,
+)
+def test_a_field_stays_json(sent, logged):
+    assert json_line("refused", channel=sent)["channel"] == logged
+
+
+def test_no_text_breaks_a_line_or_adds_a_field():
+    chance = random.Random(1)
+    pieces = ["?password=", "://", ":", "@", '"', "\\", "\n", "\udc00", "\u2029", ",", "}", "a", "%s", "\0"]
+    for _ in range(500):
+        text = "".join(chance.choices(pieces, k=6))
+        line = json_line(text, user=text, channel=text)
+        assert list(line) == ["time", "level", "logger", "message", "user", "channel"]
+
+
+def test_a_record_that_cannot_be_written_still_gives_a_line():
+    circle = []
+    circle.append(circle)
+    assert json_line("refused", data=circle)["message"] == "refused"
+    assert json_line("%d clients", "many")["message"] == "%d clients"
+
+
+def test_a_text_line_takes_half_a_surrogate_pair(caplog):
+    get_logger("zzol_relay.x").warning("refused", extra={"user": "방\ud83d"})
+    assert caplog.records[-1].getMessage() == 'refused user="방\\ud83d"'
+
+
+def test_all_that_a_process_says_is_json(monkeypatch):
+    """Also a warning about the settings, what Python itself prints, and the error that ends the process."""
+
+    def trouble(*arguments):
+        class Broken:
+            def __del__(self):
+                raise ValueError("in a finaliser")
+
+        Broken()
+        with warnings.catch_warnings():
+            warnings.simplefilter("always")
+            warnings.warn("of a library", stacklevel=1)
+        thread = threading.Thread(target=int, args=("in a thread",))
+        thread.start()
+        thread.join()
+        raise ValueError("the end")
+
+    monkeypatch.setattr("zzol_relay.cli.settings.print_table", trouble)
+    answer = run_cli("--log-json", "settings", ZZOL_SOURCE="shop\n")
+    lines = [json.loads(line) for line in answer.err.splitlines()]
+    phrases = ["a line end", "in a finaliser", "of a library", "in a thread", "the end"]
+    assert [phrase in str(line) for phrase, line in zip(phrases, lines, strict=True)] == [True] * 5

@@ -54,7 +54,7 @@ def open_relay(options: Options) -> Iterator[Relay]:
     try:
         yield relay
         for pause in relay.pauses.list():
-            print(f"zzol-relay: {pause}. To lift it: {pause.resume_command}", file=sys.stderr)
+            logs.tell(f"{pause}. To lift it: {pause.resume_command}")
     finally:
         relay.stop()
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import sys
+import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import IntEnum
@@ -10,6 +10,7 @@ from enum import IntEnum
 from sqlalchemy.exc import ArgumentError, DBAPIError, InterfaceError, OperationalError, SQLAlchemyError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
+from zzol_relay.cli import logs
 from zzol_relay.core.errors import (
     BrokerUnavailableError,
     ConfigurationError,
@@ -67,5 +68,5 @@ def reported() -> Iterator[None]:
         _log.debug("unexpected error", exc_info=True)
     else:
         return
-    print(f"zzol-relay: {line}", file=sys.stderr)
+    logs.tell(line, logging.ERROR)
     raise SystemExit(code)

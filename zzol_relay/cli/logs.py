@@ -4,17 +4,25 @@ from __future__ import annotations
 
 import logging
 import sys
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
 
 import orjson
 
-from zzol_relay.core.log import Message
+from zzol_relay.core.log import Message, get_logger
 from zzol_relay.core.masking import mask_url
 
-__all__ = ["JsonFormatter", "TextFormatter", "configure"]
+__all__ = ["JsonFormatter", "TextFormatter", "configure", "logging_what_python_prints", "tell"]
 
 _STANDARD = frozenset(logging.LogRecord("", 0, "", 0, "", (), None).__dict__) | {"message", "asctime", "taskName"}
+_MAX_DEPTH = 4
+_LINE_ENDS = {0x85: "\\u0085", 0x2028: "\\u2028", 0x2029: "\\u2029"}
+"""JSON allows these in a string, but some readers of logs end a line there."""
+
+_log = get_logger("zzol_relay.cli")
 
 
 def configure(level: str, *, json: bool) -> None:
@@ -25,6 +33,36 @@ def configure(level: str, *, json: bool) -> None:
     logging.getLogger("alembic.runtime").setLevel(logging.WARNING)
 
 
+def tell(text: str, level: int = logging.WARNING) -> None:
+    """Write a line for the user to stderr, at any log level. If the log is JSON, this line is too."""
+    is_json = any(isinstance(handler.formatter, JsonFormatter) for handler in logging.getLogger().handlers)
+    if is_json:
+        _log.logger.handle(logging.LogRecord(_log.name, level, "", 0, text, (), None))
+    else:
+        print(f"zzol-relay: {text}", file=sys.stderr)
+
+
+@contextmanager
+def logging_what_python_prints() -> Iterator[None]:
+    """Log warnings, and the errors of threads and finalisers. Python would write them as text between the lines."""
+
+    def log_error(found: threading.ExceptHookArgs | sys.UnraisableHookArgs) -> None:
+        if found.exc_type is not SystemExit:
+            _log.error("nothing has caught an error", exc_info=found.exc_value)
+
+    of_threads = threading.excepthook
+    of_finalisers = sys.unraisablehook
+    threading.excepthook = log_error
+    sys.unraisablehook = log_error
+    logging.captureWarnings(True)
+    try:
+        yield
+    finally:
+        logging.captureWarnings(False)
+        sys.unraisablehook = of_finalisers
+        threading.excepthook = of_threads
+
+
 class JsonFormatter(logging.Formatter):
     """One JSON object per line: ``time`` (UTC), ``level``, ``logger``, ``message``, the extra fields, ``exception``."""
 
@@ -33,12 +71,12 @@ class JsonFormatter(logging.Formatter):
             "time": _time(record),
             "level": record.levelname,
             "logger": record.name,
-            "message": record.msg.text if isinstance(record.msg, Message) else record.getMessage(),
+            "message": _message(record),
         }
         line |= {name: value for name, value in _extra(record).items() if name not in line}
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)
-        return mask_url(orjson.dumps(line, default=str, option=orjson.OPT_NON_STR_KEYS).decode())
+        return orjson.dumps(_writable(line, _MAX_DEPTH)).decode().translate(_LINE_ENDS)
 
 
 class TextFormatter(logging.Formatter):
@@ -49,6 +87,40 @@ class TextFormatter(logging.Formatter):
         if record.exc_info:
             line = f"{line}\n{self.formatException(record.exc_info)}"
         return mask_url(line)
+
+
+def _message(record: logging.LogRecord) -> str:
+    if isinstance(record.msg, Message):
+        return record.msg.text
+    try:
+        return record.getMessage()
+    except (TypeError, ValueError, KeyError):
+        # The arguments do not fit the message. The handler would print a traceback as text.
+        return str(record.msg)
+
+
+def _writable(value: object, depth: int) -> object:
+    """``value`` with masked passwords, in types that orjson always writes. Below ``depth`` levels, all is text.
+
+    Each text is masked by itself. In the finished line, a mask could swallow the backslash before a quote.
+    """
+    if value is None or isinstance(value, bool) or type(value) is float:
+        return value
+    if isinstance(value, int):
+        # orjson itself writes no more than 64 bits.
+        return orjson.Fragment(int.__repr__(value))
+    if depth and isinstance(value, Mapping):
+        return {_text(name): _writable(inner, depth - 1) for name, inner in value.items()}
+    if depth and isinstance(value, list | tuple):
+        return [_writable(inner, depth - 1) for inner in value]
+    if isinstance(value, datetime):
+        return value.isoformat()
+    return _text(value)
+
+
+def _text(value: object) -> str:
+    # Half a surrogate pair becomes the six characters of its escape.
+    return mask_url(str(value)).encode(errors="backslashreplace").decode()
 
 
 def _time(record: logging.LogRecord) -> str:

@@ -5,11 +5,10 @@ Most formatters, such as those of uvicorn and Django, print only the message and
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Mapping, MutableMapping
 from typing import Any
-
-import orjson
 
 __all__ = ["Message", "get_logger"]
 
@@ -37,4 +36,7 @@ def get_logger(name: str) -> _Logger:
 
 def _format(value: object) -> str:
     text = str(value)
-    return text if text.isprintable() and text and " " not in text else orjson.dumps(text).decode()
+    if text.isprintable() and text and " " not in text:
+        return text
+    # Half a surrogate pair, which a client can send in JSON, cannot be written as UTF-8.
+    return json.dumps(text, ensure_ascii=False).encode(errors="backslashreplace").decode()
