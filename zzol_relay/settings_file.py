@@ -10,10 +10,12 @@ from pathlib import Path
 from typing import Any
 
 from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.foreign_files import describe_foreign_file
+from zzol_relay.core.placeholders import fill
 from zzol_relay.core.values import suggestion, text_of
 from zzol_relay.settings import SECRETS, Settings, origins
 
-__all__ = ["OF_THE_SERVER", "check_names", "load_settings", "read_file"]
+__all__ = ["OF_THE_SERVER", "check_names", "load_settings", "read_file", "require_variables"]
 
 OF_THE_SERVER = (
     "host",
@@ -30,18 +32,34 @@ OF_THE_SERVER = (
 )
 """What the file may have beside settings. ``server.config`` reads these."""
 _FROM_FILES = {f"{name}_file": name for name in (*SECRETS, "database_url", "redis_url")}
+_KEYS = SECRETS | {"token_jwks_url", "token_audience", "token_issuer"}
+
+
+class _Unfilled(str):
+    """A value as it is written, because a variable that it names is missing. ``problem`` says which.
+
+    That is an error only where the value is used. The job that migrates has the servers' file, but not their keys.
+    """
+
+    problem: str
 
 
 def read_file(path: Path | None) -> dict[str, Any]:
-    """The values of the file, with each ``NAME_file`` replaced by ``NAME``. Without a path there are none."""
+    """The values of the file, with each ``${NAME}`` filled, and each ``NAME_file`` replaced by ``NAME``.
+
+    Without a path there are none. Pass the values that you use to ``load_settings`` or ``require_variables``.
+    """
     if path is None:
         return {}
     text = _read(path).removeprefix("\ufeff")
     try:
-        values = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigurationError(f"{path} is not TOML: {error}{_toml_hint(str(error), text)}") from None
-    check_names(str(path), values, (*OF_THE_SERVER, *Settings.__struct_fields__, *_FROM_FILES))
+        written = _parse(path, text)
+    except ConfigurationError:
+        description = describe_foreign_file(text)
+        if description is None:
+            raise
+        raise ConfigurationError(f"{path} is {description}") from None
+    values: dict[str, Any] = _filled(str(path), written)
     _read_named_files(path, values, _FROM_FILES)
     for table in values["webhooks"].values() if isinstance(values.get("webhooks"), dict) else ():
         if isinstance(table, dict):
@@ -49,10 +67,30 @@ def read_file(path: Path | None) -> dict[str, Any]:
     return values
 
 
-def load_settings(file: Mapping[str, Any], options: Mapping[str, Any]) -> Settings:
-    """The settings from ``options``, the environment, and the values of ``read_file``."""
-    unset = {name for name, origin in origins(os.environ).items() if origin == "default"}
-    return Settings.load(**{**{name: file[name] for name in file.keys() & unset}, **options})
+def load_settings(file: Mapping[str, Any], options: Mapping[str, Any], *, needs_keys: bool = True) -> Settings:
+    """The settings from ``options``, the environment, and the values of ``read_file``.
+
+    Without ``needs_keys``, a key or password whose variable is missing is left out.
+    """
+    unset = {name for name, origin in origins(os.environ, options).items() if origin == "default"}
+    from_file = {name: value for name, value in file.items() if name in unset}
+    if not needs_keys:
+        for name in from_file.keys() & _KEYS:
+            if isinstance(from_file[name], _Unfilled):
+                del from_file[name]
+    require_variables(from_file)
+    return Settings.load(**from_file, **options)
+
+
+def require_variables(values: object) -> None:
+    """Raises ``ConfigurationError`` if one of these values of ``read_file`` names a variable that is missing."""
+    if isinstance(values, _Unfilled):
+        raise ConfigurationError(values.problem)
+    if isinstance(values, dict):
+        require_variables(list(values.values()))
+    elif isinstance(values, list):
+        for value in values:
+            require_variables(value)
 
 
 def check_names(where: str, names: Collection[str], known: Collection[str]) -> None:
@@ -68,11 +106,40 @@ def check_names(where: str, names: Collection[str], known: Collection[str]) -> N
         raise ConfigurationError(f"{where}: {name!r} is unknown{hint or '; zzol-relay settings lists the settings'}")
 
 
+def _parse(path: Path, text: str) -> dict[str, Any]:
+    try:
+        values = tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        raise ConfigurationError(f"{path} is not TOML: {error}{_toml_hint(str(error), text)}") from None
+    check_names(str(path), values, (*OF_THE_SERVER, *Settings.__struct_fields__, *_FROM_FILES))
+    return values
+
+
+def _filled(where: str, value: Any) -> Any:
+    """``value`` with the variables in all its texts. It is parsed already, so a variable cannot add settings."""
+    if isinstance(value, dict):
+        return {name: _filled(f"{where}: {name}", inner) for name, inner in value.items()}
+    if isinstance(value, list):
+        return [_filled(where, inner) for inner in value]
+    if not isinstance(value, str):
+        return value
+    try:
+        return fill(value, os.environ)
+    except ConfigurationError as error:
+        unfilled = _Unfilled(value)
+        unfilled.problem = f"{where}: {error}"
+        return unfilled
+
+
 def _read_named_files(path: Path, values: dict[str, Any], from_files: Mapping[str, str]) -> None:
     for name in values.keys() & from_files.keys():
         if from_files[name] in values:
             raise ConfigurationError(f"{path} has both {from_files[name]} and {name}; remove one")
-        values[from_files[name]] = _read(path.parent / str(values.pop(name))).strip()
+        named = values.pop(name)
+        if isinstance(named, _Unfilled):
+            values[from_files[name]] = named
+        else:
+            values[from_files[name]] = _read(path.parent / str(named)).strip()
 
 
 def _toml_hint(error: str, text: str) -> str:

@@ -9,6 +9,7 @@ from typing import Annotated, Any, Literal
 import typer
 from typer.core import TyperGroup
 
+from zzol_relay.cli import logs
 from zzol_relay.cli.check import check
 from zzol_relay.cli.context import Options
 from zzol_relay.cli.dashboard import dashboard
@@ -123,6 +124,10 @@ def configure(
     ] = False,
 ) -> None:
     """Validate the settings for the command."""
+    if log_json:
+        # The settings may cause warnings before the command has chosen its level.
+        logs.configure(log_level or "warning", json=True)
+        context.with_resource(logs.logging_what_python_prints())
     options = {
         "database_url": database_url,
         "redis_url": redis_url,
@@ -132,7 +137,10 @@ def configure(
     }
     given = {name: value for name, value in options.items() if value is not None}
     file = read_file(config)
-    context.obj = Options(load_settings(file, given), log_level, log_json, frozenset(given), file)
+    # serve and loadtest load the settings again, with the keys of their own options.
+    needs_keys = context.invoked_subcommand in ("dashboard", "settings")
+    loaded = load_settings(file, given, needs_keys=needs_keys)
+    context.obj = Options(loaded, log_level, log_json, frozenset(given), file)
 
 
 def main() -> None:

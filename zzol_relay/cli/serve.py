@@ -23,7 +23,7 @@ from zzol_relay.operations.formatting import format_duration
 from zzol_relay.server import schema
 from zzol_relay.server.config import Config, api_keys, backend_of, client_tokens, has_dashboard, load_config
 from zzol_relay.settings import Settings, server_variables
-from zzol_relay.settings_file import load_settings, read_file
+from zzol_relay.settings_file import OF_THE_SERVER, load_settings, read_file, require_variables
 
 __all__ = ["serve"]
 
@@ -65,6 +65,7 @@ def serve(
     given = {name: getattr(options.settings, name) for name in options.given}
     settings = load_settings(file, given | _given(api_key=api_key, token_key=token_key))
     values = {"presence": dev, **file, **server_variables(os.environ), **_given(host=host, port=port, origins=origin)}
+    require_variables([values.get(name) for name in OF_THE_SERVER])
     names = stream or []
     more = {name: _OPEN_STREAM if dev else {} for name in names}
     config = load_config(values, {"room": _OPEN_STREAM | {"durable": True}, **more} if dev else more)

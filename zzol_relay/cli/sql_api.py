@@ -10,6 +10,7 @@ from zzol_relay import sql_api
 from zzol_relay.cli.context import make_relay, options_of
 from zzol_relay.server.config import load_config
 from zzol_relay.settings import Stream
+from zzol_relay.settings_file import require_variables
 
 __all__ = ["app"]
 
@@ -32,7 +33,10 @@ def install(
     options = options_of(context)
     streams = [_stream(each) for each in stream or ()]
     if "streams" in options.file:
-        streams += load_config(options.file, {}).streams.values()
+        require_variables(options.file["streams"])
+        # The rest of the file may name variables that only the servers have.
+        about_streams = {name: options.file[name] for name in options.file.keys() & {"streams", "webhooks", "presence"}}
+        streams += load_config(about_streams, {}).streams.values()
     # Checks the URLs.
     make_relay(options.settings).stop()
     options.start_logging("warning")

@@ -6,6 +6,7 @@ import functools
 from typing import AnyStr
 
 from zzol_relay.core.log import get_logger
+from zzol_relay.core.placeholders import refuse_placeholder
 
 __all__ = ["key_forms", "unwrapped"]
 
@@ -26,6 +27,7 @@ def key_forms(name: str, key: AnyStr, *, shortest: int = 1) -> tuple[AnyStr, ...
 
     The other side may have either. A cleaned form below the length ``shortest`` is left out. Logs one warning that
     names the setting ``name``. An empty key has no forms. A PEM key has only its cleaned form.
+    Raises ``ConfigurationError`` for a placeholder, such as ``${KEY}``.
     """
     if not key:
         return ()
@@ -34,6 +36,7 @@ def key_forms(name: str, key: AnyStr, *, shortest: int = 1) -> tuple[AnyStr, ...
     except UnicodeDecodeError:
         return (key,)
     clean = unwrapped(text)
+    refuse_placeholder(name, clean)
     if is_pem := "-----BEGIN" in clean:
         # A variable or a JSON file often has the key in one line.
         clean = clean.replace("\\r", "").replace("\\n", "\n")

@@ -11,6 +11,7 @@ from msgspec import Meta
 
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.key_forms import key_forms, unwrapped
+from zzol_relay.core.placeholders import refuse_placeholder
 from zzol_relay.core.values import read, read_limit
 from zzol_relay.hub import Backend, Limits, Tokens
 from zzol_relay.hub.backend_calls import check_backend
@@ -138,6 +139,8 @@ def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> C
 def backend_of(settings: Settings, config: Config) -> Backend | None:
     if config.backend and not settings.backend_secret:
         raise ConfigurationError(f"[backend] needs a secret: set ZZOL_BACKEND_SECRET(_FILE); {_MAKE_ONE}")
+    if config.backend:
+        refuse_placeholder("backend_secret", unwrapped(settings.backend_secret))
     try:
         backend = Backend(secret=settings.backend_secret, **config.backend) if config.backend else None
     except ConfigurationError as error:
