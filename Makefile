@@ -13,7 +13,7 @@ ifndef PYTHON
 PYTHON := $(shell for each in python3 /usr/bin/python3; do $$each -c '$(IS_OPTIMISED)' 2>/dev/null && echo $$each && exit; done; echo python3)
 endif
 export VENV := .venv
-# Tests start hundreds of programs. Python should compile the code once, and not for each.
+# The demo and the benchmarks start many programs. Python should compile the code once, and not for each.
 unexport PYTHONDONTWRITEBYTECODE
 export MYPY_NUM_WORKERS := 2
 # For the newest versions of everything: make test VENV=.venv-newest CONSTRAINTS=/dev/null
@@ -70,7 +70,7 @@ test: $(PY) ## Prepare the services, check, and run all tests; PYTEST_ARGS=… i
 	@loadtest/harness/prepare.sh
 	@mkdir -p build
 	@$(CHECK_WHEN_IDLE) >build/check.log 2>&1 & checks=$$!; failed=0; \
-		$(PY) $(PYTEST) --durations=25 $(PYTEST_ARGS) || failed=$$?; \
+		$(PY) $(PYTEST) --durations=10 --durations-by-file=40 $(PYTEST_ARGS) || failed=$$?; \
 		wait $$checks || { cat build/check.log; failed=1; }; \
 		exit $$failed
 

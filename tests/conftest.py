@@ -25,10 +25,13 @@ from sqlalchemy.pool import NullPool
 _ROOT = str(Path(__file__).resolve().parents[1])
 if _ROOT not in sys.path:
     sys.path.insert(0, _ROOT)
+# Tests start hundreds of programs. Python should compile the code once, and not for each.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
 
 from loadtest.harness.mysql9 import DEFAULT_ROOT
 from loadtest.harness.proxy import TcpProxy
-from tests.support import caches, leftovers, ports, selection
+from tests.support import caches, durations, leftovers, ports, selection
 from tests.support.consumers import FAST as FAST_CONSUMERS
 from tests.support.consumers import ORDERS, effects, start_consumer  # noqa: F401 - fixtures
 from tests.support.dashboard import PASSWORD, READONLY, TOKEN, Visitor, served
@@ -80,6 +83,10 @@ hypothesis.settings.load_profile("seeded")
 hypothesis.settings.register_profile("quick", hypothesis.settings(), max_examples=15)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--durations-by-file", type=int, default=0, metavar="N", help="list the N slowest test files")
+
+
 def pytest_configure(config: pytest.Config) -> None:
     # The developer's own settings must not change the tests.
     for name in [name for name in os.environ if name.startswith(ENV_PREFIX)]:
@@ -90,6 +97,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "third_server: runs on MariaDB 11.8 too")
     config.pluginmanager.register(selection)
     config.pluginmanager.register(leftovers)
+    config.pluginmanager.register(durations)
 
 
 def pytest_collection_finish() -> None:
