@@ -20,11 +20,12 @@ from tests.support.outbox import add_consumer_dead_letter, column, execute
 from tests.support.redis_kinds import ON_EACH
 from tests.support.waiting import wait_until
 from zzol_relay import Event, InboundEvent, Relay, Republished, Settings, Stream
+from zzol_relay.core.shard_state import EntryState, Witness
 from zzol_relay.core.telemetry import CleanedUp, ConsumerBehind, ConsumerHandled, LoopSucceeded
 from zzol_relay.embedded import RedisServer
 from zzol_relay.streams.consumers.group import Group, Trimmed
-from zzol_relay.streams.outbox.outcome import EntryState
 from zzol_relay.streams.outbox.publisher import OutboxPublisher
+from zzol_relay.streams.outbox.verification import Verifier
 
 ORDERS = Stream(name="orders", groups=True, retention=60)
 SHARD = f"{KEY}:shard"
@@ -102,7 +103,7 @@ async def test_trimmed_entries_can_be_told_from_lost_ones(exact, group, redis_se
     assert entry_ids(exact) == [third]
     asked = [("5-5", "of before"), (first, "1"), (second, "2"), (third, "3"), ("9999999999999-1", "of later")]
     publisher = OutboxPublisher(Settings.load({}, redis_url=redis_server.url))
-    assert publisher.look_for(KEY, asked) == [
+    assert Verifier(publisher.servers).states_by_age(KEY, [Witness(*each) for each in asked]) == [
         EntryState.ABSENT, EntryState.TRIMMED, EntryState.TRIMMED, EntryState.PRESENT, EntryState.ABSENT,
     ]  # fmt: skip
     publisher.close()

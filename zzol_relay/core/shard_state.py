@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
-from datetime import datetime
+import uuid
+from datetime import datetime, timedelta
+from enum import Enum
 from typing import NamedTuple
 
 from zzol_relay.core.entry_ids import entry_order
@@ -12,11 +14,13 @@ __all__ = [
     "BEGINNING",
     "UNVERIFIED",
     "Cursor",
+    "EntryState",
     "Holdings",
     "PublishedEntry",
     "ShardState",
     "Witness",
     "behind",
+    "earlier",
     "later",
 ]
 
@@ -35,11 +39,30 @@ _QUIET_MS = 300_000
 _RANGES = 64
 
 
+class EntryState(Enum):
+    """Whether an entry is in its shard. The values are the letters of ``verify_entries.lua``."""
+
+    PRESENT = "P"
+    TRIMMED = "T"
+    TRIMMED_OR_LOST = "O"
+    """The shard now begins behind it, but may have lost entries since it was added."""
+    ABSENT = "A"
+    """It is gone, and trimming does not explain that."""
+
+    @property
+    def may_be_lost(self) -> bool:
+        return self in (EntryState.ABSENT, EntryState.TRIMMED_OR_LOST)
+
+
 class Witness(NamedTuple):
     """An entry. ``mark`` is the end of its event's id, because a Redis that has lost an entry may use its id again."""
 
     entry_id: str = ""
     mark: str = ""
+
+    @classmethod
+    def of(cls, entry_id: str, event_id: uuid.UUID) -> Witness:
+        return cls(entry_id, event_id.hex[20:])
 
 
 UNVERIFIED = Witness("0-0", "unverified")
@@ -74,6 +97,14 @@ class Holdings(NamedTuple):
     groups: frozenset[str] | None
     needed: str
     trim_ms: int
+
+    def age_of(self, entry_id: str) -> timedelta:
+        """How long ago an entry was added."""
+        return timedelta(milliseconds=self.now_ms - entry_order(entry_id)[0])
+
+    def id_before(self, age: timedelta) -> str:
+        """The lowest id of the entries that were added so long ago."""
+        return f"{max(0, self.now_ms - age // timedelta(milliseconds=1))}-0"
 
     def kept_from(self, retention_ms: int, before: str = "") -> str:
         """Nobody needs the entries below this id any more. A ``retention_ms`` of 0 is unknown or endless.
@@ -142,6 +173,11 @@ class ShardState:
 def later(*entry_ids: str) -> str:
     """The highest of these ids."""
     return max(entry_ids, key=entry_order)
+
+
+def earlier(*entry_ids: str) -> str:
+    """The lowest of these ids."""
+    return min(entry_ids, key=entry_order)
 
 
 def behind(entry_id: str) -> str:

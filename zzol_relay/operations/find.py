@@ -16,6 +16,7 @@ from datetime import UTC
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.events import validate_channel
 from zzol_relay.core.lifecycle import SETTLED
+from zzol_relay.core.shard_state import Witness
 from zzol_relay.database.operations.audit import AuditStore
 from zzol_relay.database.operations.failures.retries import Retry, RetryStore
 from zzol_relay.database.operations.find_events import PIECE, EventFinder
@@ -24,6 +25,7 @@ from zzol_relay.operations.event_history import DirectEvent, EventHistory, direc
 from zzol_relay.streams.keys import logical_stream
 from zzol_relay.streams.operations.search_entries import search_entries
 from zzol_relay.streams.outbox.publisher import OutboxPublisher
+from zzol_relay.streams.outbox.verification import Verifier
 
 __all__ = ["Events", "Found"]
 
@@ -181,8 +183,9 @@ class Events:
     def _entry(self, record: OutboxRecord) -> str | None:
         if not record.stream_entry_id:
             return None
+        entry = Witness.of(record.stream_entry_id, record.event_id)
         try:
-            (found,) = self._publisher.look_for(record.stream_key, [(record.stream_entry_id, str(record.event_id))])
+            (found,) = Verifier(self._publisher.servers).states_by_age(record.stream_key, [entry])
         except BrokerUnavailableError:
             return "unreachable"
         return found.name.lower()

@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.ordering import Mode, OutgoingEvent
-from zzol_relay.core.shard_state import later
+from zzol_relay.core.shard_state import EntryState, Witness, later
 from zzol_relay.core.telemetry import Observer, Restored
 from zzol_relay.database.operations.audit import AuditStore
 from zzol_relay.database.operations.republish import PublishedRow, RepublishStore
@@ -23,7 +23,7 @@ from zzol_relay.database.outbox.losses.reports import DataLoss, LossStore
 from zzol_relay.operations.dead_letters import process_user
 from zzol_relay.settings import Settings
 from zzol_relay.streams.keys import key_among, stream_keys
-from zzol_relay.streams.outbox.outcome import EntryState, OutcomeKind
+from zzol_relay.streams.outbox.outcome import OutcomeKind
 from zzol_relay.streams.outbox.publisher import OutboxPublisher
 from zzol_relay.streams.outbox.verification import Verifier
 
@@ -183,7 +183,8 @@ class Republisher:
             by_shard.setdefault(row.stream_key, []).append(row)
         found: dict[int, EntryState] = {}
         for key, members in by_shard.items():
-            presences = self._publisher.look_for(key, [(row.entry_id, str(row.event_id)) for row in members])
+            entries = [Witness.of(row.entry_id, row.event_id) for row in members]
+            presences = Verifier(self._publisher.servers).states_by_age(key, entries)
             found.update(zip((row.id for row in members), presences, strict=True))
         return found
 

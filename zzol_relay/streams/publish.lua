@@ -45,7 +45,7 @@ local must_trim = retention > 0
 local function is_lost(entry_id, event)
   for i = 7, #event, 2 do
     if event[i] == 'id' then
-      return entry_states(KEYS[1], KEYS[2])(entry_id, event[i + 1]) == 'A'
+      return is_gone_early(KEYS[1], KEYS[2], entry_id, event[i + 1])
     end
   end
 end

@@ -7,7 +7,6 @@ from importlib.resources import files
 
 __all__ = [
     "CHECK_FORMAT",
-    "ENTRIES_PRESENT",
     "EPOCH",
     "FIND_MOVED",
     "FORGET",
@@ -43,7 +42,6 @@ def _read(name: str) -> str:
 
 CHECK_FORMAT = _read("check_format.lua")
 EPOCH = _read("epochs.lua")
-ENTRIES_PRESENT = _read("operations/entries_present.lua")
 FIND_MOVED = _read("operations/resharding/find_moved.lua")
 FORGET = _read("outbox/forget.lua")
 GUARD = _read("direct/guard.lua")

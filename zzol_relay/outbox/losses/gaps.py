@@ -62,7 +62,7 @@ class Gaps:
             found = self._verifier.look_up({key: ("", some)}).get(key)
             if found is None:
                 return list(rows)
-            missing += (row for row, letter in zip(some, found.letters, strict=True) if letter not in "PT")
+            missing += (row for row, state in zip(some, found.states, strict=True) if state.may_be_lost)
         for row in missing:
             self._on_missing(row)
         return missing

@@ -19,26 +19,17 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 
-from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.shard_state import (
-    BEGINNING,
-    UNVERIFIED,
-    Cursor,
-    Holdings,
-    PublishedEntry,
-    ShardState,
-    behind,
-    later,
-)
+from zzol_relay.core.shard_state import BEGINNING, Cursor, EntryState, Holdings, PublishedEntry, ShardState, Witness
 from zzol_relay.database.app.layouts import Layout, LayoutStore
 from zzol_relay.database.outbox.losses.reports import LossStore
 from zzol_relay.database.outbox.losses.verification import PAGE, SLOWEST_MARKING, Marking, VerificationStore
 from zzol_relay.outbox.delivery import DeliveryResult
+from zzol_relay.outbox.losses import rules
 from zzol_relay.outbox.losses.known_markings import KnownMarkings
 from zzol_relay.outbox.losses.repair import Repair
 from zzol_relay.streams.keys import logical_stream, stream_keys
-from zzol_relay.streams.outbox.verification import AT_ONCE, Verifier
+from zzol_relay.streams.outbox.verification import AT_ONCE, Lookup, Verifier
 
 __all__ = ["LossCheck"]
 
@@ -52,10 +43,8 @@ _SEARCH_PAGE = 4 * PAGE
 """Rows in one step of a search. Each shard with a loss among them takes queries and a commit of its own."""
 _LEAST_SAVING = 20
 """A batch is noted if that saves so many lookups. Noting it takes a query."""
-_CLOCK_STEP = timedelta(minutes=1)
-"""A search begins this much earlier than it has to, in case a clock was corrected."""
-_GRACE_MS = 60_000
-"""Lost events are sent again for this long after their retention, so that live readers get them after an outage."""
+
+_Found = list[tuple[PublishedEntry, EntryState]]
 
 
 @dataclasses.dataclass
@@ -88,7 +77,7 @@ class LossCheck:
             return
         if at := self.store.marked_at(*batch.proof[0][:2]):
             proof = [
-                PublishedEntry(id_, key, entry_id, event_id.hex[20:], str(at))
+                PublishedEntry(id_, key, entry_id, Witness.of(entry_id, event_id).mark, str(at))
                 for id_, entry_id, event_id, key in batch.proof
             ]
             self.sent.add(Marking.of(at, [row[0] for row in batch.published]), proof)
@@ -126,7 +115,7 @@ class _Shard:
     is_known: bool
     search_from: datetime | None = None
     failed: bool = False
-    may_lack: tuple[str, str] | None = None
+    may_lack: rules.EntryRange | None = None
     has_all_rows: bool = False
 
     @property
@@ -187,41 +176,37 @@ class _Round:
         epochs = self._verifier.epochs(states, {key: each.trim_ms for key, each in layouts.items() if each})
         wanted = {key: (epoch, states[key].witnesses) for key, (epoch, _) in epochs.items()}
         for key, found in self._verifier.look_up(wanted, describe=True).items():
-            assert found.holdings is not None
-            (epoch, cause), state, layout = epochs[key], states[key], layouts[key]
-            shard = self._shards[key] = _Shard(
-                key,
-                dataclasses.replace(state, epoch=epoch, witness=found.newest),
-                found.holdings,
-                layout,
-                cause if state.epoch not in ("", epoch) else "",
-                is_known=bool(state.kept_from or found.holdings.trim_ms),
-            )
-            if found.letters.strip("PT") or state.witness.mark == UNVERIFIED.mark or key in self._suspects:
-                self._plan_search(shard, self._suspects.get(key, datetime.max))
-            owed = later(state.kept_from, shard.state.given_up_until), state.witness.entry_id
-            if found.letters == "A" and state.kept_from and later(*owed) == owed[1]:
-                shard.may_lack = owed
-            if shard.cause:
-                shard.state = dataclasses.replace(shard.state, doubted_at=self._progress.now)
-                self._bring_groups_back(shard)
+            epoch, cause = epochs[key]
+            self._begin_shard(key, states[key], epoch, cause, found)
         if any(shard.cause for shard in self._shards.values()):
             self._check.on_epoch()
 
+    def _begin_shard(self, key: str, saved: ShardState, epoch: str, cause: str, found: Lookup) -> None:
+        assert found.holdings is not None
+        in_new_epoch = saved.epoch not in ("", epoch)
+        shard = _Shard(
+            key=key,
+            state=dataclasses.replace(saved, epoch=epoch, witness=found.newest),
+            holdings=found.holdings,
+            layout=self._layouts.get(logical_stream(key)),
+            cause=cause if in_new_epoch else "",
+            is_known=bool(saved.kept_from or found.holdings.trim_ms),
+        )
+        self._shards[key] = shard
+        if rules.needs_search(saved, found.states) or key in self._suspects:
+            self._plan_search(shard, self._suspects.get(key, datetime.max))
+        # The search may have given up entries that have expired meanwhile.
+        bounded = dataclasses.replace(saved, given_up_until=shard.state.given_up_until)
+        shard.may_lack = rules.may_lack(bounded, found.states)
+        if in_new_epoch:
+            shard.state = dataclasses.replace(shard.state, doubted_at=self._progress.now)
+            self._bring_groups_back(shard)
+
     def _plan_search(self, shard: _Shard, at_least_from: datetime) -> None:
         self._is_in_doubt = True
-        state, now_ms = shard.state, shard.holdings.now_ms
-        if not state.kept_from:
-            looks_back = shard.retention_ms or SLOWEST_MARKING // timedelta(milliseconds=1)
-            state = dataclasses.replace(state, kept_from=f"{max(0, now_ms - looks_back)}-0")
-        if shard.holdings.trim_ms and not state.groups:
-            expired = f"{max(0, now_ms - shard.holdings.trim_ms - _GRACE_MS)}-0"
-            state = dataclasses.replace(state, given_up_until=later(state.given_up_until, expired))
-        shard.state = state
-        # A row is marked after its entry was added. Each clock only measures how long ago that was.
-        age = timedelta(milliseconds=now_ms - entry_order(later(state.kept_from, state.given_up_until))[0])
-        since = max(self._progress.now - age - _CLOCK_STEP, BEGINNING)
-        shard.search_from = min(since, self._progress.checked.at, at_least_from)
+        shard.state = rules.before_search(shard.state, shard.holdings, shard.retention_ms)
+        start = rules.search_start(shard.state, shard.holdings, self._progress.now)
+        shard.search_from = min(start, self._progress.checked.at, at_least_from)
 
     def _bring_groups_back(self, shard: _Shard) -> None:
         """A group that is missing would not keep the entries that it needs from being trimmed."""
@@ -262,7 +247,7 @@ class _Round:
     def _proven(self, markings: Iterable[Marking], known: KnownMarkings) -> set[Marking]:
         proofs = {marking: proof for marking in markings if (proof := known.proof(marking)) is not None}
         rows = [row for proof in proofs.values() for row in proof]
-        found = {row for row, letter in self._letters(self._sound_shards(rows), rows) if letter in "PT"}
+        found = {row for row, state in self._entry_states(self._sound_shards(rows), rows) if not state.may_be_lost}
         return {marking for marking, proof in proofs.items() if found.issuperset(proof)}
 
     def _look_up_rows(self, cursor: Cursor, until: datetime) -> Iterator[list[Marking]]:
@@ -305,52 +290,50 @@ class _Round:
             shard.search_from = None
             self._report(shard)
 
-    def _absent(
-        self, shards: Mapping[str, _Shard], rows: Iterable[PublishedEntry]
-    ) -> dict[str, list[tuple[PublishedEntry, bool]]]:
-        """By shard, those of the rows that it lacks, each with whether it may have been trimmed."""
-        missing: dict[str, list[tuple[PublishedEntry, bool]]] = {}
-        for row, letter in self._letters(shards, rows):
-            if letter not in "PT":
-                missing.setdefault(row.stream_key, []).append((row, letter == "O"))
+    def _absent(self, shards: Mapping[str, _Shard], rows: Iterable[PublishedEntry]) -> dict[str, _Found]:
+        """By shard, those of the rows that it may have lost."""
+        missing: dict[str, _Found] = {}
+        for row, state in self._entry_states(shards, rows):
+            if state.may_be_lost:
+                missing.setdefault(row.stream_key, []).append((row, state))
         return missing
 
-    def _letters(
-        self, shards: Mapping[str, _Shard], rows: Iterable[PublishedEntry]
-    ) -> list[tuple[PublishedEntry, str]]:
-        """The rows with their letters of ``verify_entries.lua``, except those of other shards and of failed ones."""
+    def _entry_states(self, shards: Mapping[str, _Shard], rows: Iterable[PublishedEntry]) -> _Found:
+        """What Redis says of the rows, except those of other shards and of failed ones."""
         waiting: dict[str, list[PublishedEntry]] = {}
         for row in rows:
             if row.entry_id and row.stream_key in shards:
                 waiting.setdefault(row.stream_key, []).append(row)
-        found: dict[str, list[tuple[PublishedEntry, str]]] = {}
-        while waiting := {key: left for key, left in waiting.items() if left and not shards[key].failed}:
-            asked = {key: left[:AT_ONCE] for key, left in waiting.items()}
-            for key, letters in self._look_up(asked).items():
-                found.setdefault(key, []).extend(zip(asked[key], letters, strict=True))
+        found: dict[str, _Found] = {}
+        while True:
+            asked = {key: left[:AT_ONCE] for key, left in waiting.items() if left and not shards[key].failed}
+            if not asked:
+                return [pair for key, pairs in found.items() if not shards[key].failed for pair in pairs]
+            for key, states in self._look_up(asked).items():
+                found.setdefault(key, []).extend(zip(asked[key], states, strict=True))
             waiting = {key: left[AT_ONCE:] for key, left in waiting.items()}
-        return [pair for key, pairs in found.items() if not shards[key].failed for pair in pairs]
 
-    def _look_up(self, rows: Mapping[str, Sequence[PublishedEntry]]) -> dict[str, str]:
+    def _look_up(self, rows: Mapping[str, Sequence[PublishedEntry]]) -> dict[str, list[EntryState]]:
         """Each lookup checks the witness of the one before it, so that no loss fits between the two."""
         states = {key: self._shards[key].state for key in rows}
         answers = self._verifier.look_up({key: (s.epoch, [*rows[key], *s.witnesses]) for key, s in states.items()})
-        letters = {}
+        of_rows = {}
         for key, state in states.items():
-            found, count = answers.get(key), len(rows[key])
-            if found is None or found.letters[count:].strip("PT"):
+            found = answers.get(key)
+            count = len(rows[key])
+            if found is None or any(witness.may_be_lost for witness in found.states[count:]):
                 self._shards[key].failed = True
             else:
                 self._shards[key].state = dataclasses.replace(state, witness=found.newest)
-                letters[key] = found.letters[:count]
-        return letters
+                of_rows[key] = found.states[:count]
+        return of_rows
 
     def _owes(self, row: PublishedEntry) -> bool:
         return self._shards[row.stream_key].state.owes(row, self._progress.checked)
 
     def _report(self, shard: _Shard) -> None:
         if shard.may_lack and not shard.failed:
-            self._report_deleted_rows(shard, *shard.may_lack)
+            self._report_deleted_rows(shard, shard.may_lack)
         loss = self._repair.end(shard.key)
         if loss is None:
             return
@@ -359,7 +342,7 @@ class _Round:
         if loss.sent_again:
             _log.warning("Redis lost events; sending them again", extra={**about, "events": loss.sent_again})
         if loss.left_since is not None:
-            self._check.losses.open(shard.key, loss.left_since - _CLOCK_STEP, loss.why_left)
+            self._check.losses.open(shard.key, loss.left_since - rules.CLOCK_STEP, loss.why_left)
             _log.error(
                 "Redis lost events that are not sent again automatically; run 'zzol-relay republish'",
                 extra={**about, "reason": loss.why_left},
@@ -371,69 +354,43 @@ class _Round:
             epoch, cause = self._verifier.announce_loss(shard.key, loss.newest) or (epoch, "other")
         self._check.report_loss(shard.key, epoch, "behind" if cause == "restart" else cause)
 
-    def _report_deleted_rows(self, shard: _Shard, oldest: str, newest: str) -> None:
+    def _report_deleted_rows(self, shard: _Shard, loss: rules.EntryRange) -> None:
         """Alert the operator if the loss reaches back further than the outbox does."""
-        holdings, shard.may_lack = shard.holdings, None
-        age = timedelta(milliseconds=holdings.now_ms - entry_order(oldest)[0])
-        kept = self._repair.rows_are_kept(shard.key)
-        # The loss begins behind the newest entry that has survived.
-        young = min(f"{max(0, holdings.now_ms - kept // timedelta(milliseconds=1))}-0", newest, key=entry_order)
-        if age <= kept or self._verifier.has_any(shard.key, young, newest):
+        shard.may_lack = None
+        holdings = shard.holdings
+        young = rules.part_with_rows(loss, holdings, self._repair.rows_are_kept(shard.key))
+        if young is None or self._verifier.has_any(shard.key, young.oldest, young.newest):
             return
         if not shard.has_all_rows:
+            since = max(self._progress.now - holdings.age_of(loss.oldest), BEGINNING)
             why = "the stream held events that are older than the outbox keeps them (those are gone for good)"
-            self._check.losses.open(shard.key, max(self._progress.now - age, BEGINNING), why)
+            self._check.losses.open(shard.key, since, why)
             _log.error("Redis lost events that the outbox does not have any more", extra={"stream_key": shard.key})
-        if not shard.has_all_rows or entry_order(holdings.first or behind(newest)) > entry_order(newest):
-            # No row has such an old entry any more, so the next loss does not reach back that far.
-            searched = f"{holdings.now_ms - SLOWEST_MARKING // timedelta(milliseconds=1)}-0"
-            shard.state = dataclasses.replace(shard.state, given_up_until=later(shard.state.given_up_until, searched))
+        shard.state = rules.without_deleted_rows(shard.state, holdings, loss, has_all_rows=shard.has_all_rows)
 
     def _end(self, shard: _Shard, *, caught_up: bool) -> None:
-        state = shard.state
         if shard.failed:
             self._leave_unverified(shard.key)
             return
-        if not shard.cause and shard.holdings.groups is not None:
-            state = dataclasses.replace(state, groups=shard.holdings.groups)
-        # A lost row whose marking commits late is found at its second lookup. It has to be owed until then.
-        if state.doubted_at is not None and caught_up and self._progress.now - state.doubted_at > SLOWEST_MARKING:
-            # What nobody needed was not sent again. It stays lost if a new group begins further back.
-            given_up = later(state.given_up_until, state.kept_from)
-            state = dataclasses.replace(state, given_up_until=given_up, doubted_at=None)
-        if state.doubted_at is None:
-            state = dataclasses.replace(state, kept_from=shard.holdings.kept_from(shard.retention_ms, state.kept_from))
-        if caught_up and state.kept_from and not shard.cause and (needed := _oldest_needed(shard)):
-            state = dataclasses.replace(state, kept_from=later(state.kept_from, needed))
-        self._states[shard.key] = state
+        self._states[shard.key] = rules.after_round(
+            shard.state,
+            shard.holdings,
+            shard.retention_ms,
+            self._progress.now,
+            in_new_epoch=bool(shard.cause),
+            caught_up=caught_up,
+        )
 
     def _leave_unverified(self, key: str) -> None:
         self._is_in_doubt = True
-        state = self._states.get(key, ShardState())
-        # The witness's id still says how far a loss reaches.
-        witness = UNVERIFIED._replace(entry_id=state.witness.entry_id or UNVERIFIED.entry_id)
-        self._states[key] = dataclasses.replace(state, witness=witness)
-
-
-def _oldest_needed(shard: _Shard) -> str:
-    """A bound for ``kept_from`` that follows the shard's entries, also while it is in doubt; '' if it has none.
-
-    Without it, the next loss would seem to reach back to a time from which the shard had no entry. The bound stays
-    clear of the rows that still await their second lookup.
-    """
-    holdings = shard.holdings
-    if not holdings.first:
-        return ""
-    looked_up = f"{holdings.now_ms - 2 * SLOWEST_MARKING // timedelta(milliseconds=1)}-0"
-    needed = holdings.kept_from(shard.retention_ms, shard.state.kept_from)
-    return min(later(holdings.first, needed), looked_up, key=entry_order)
+        self._states[key] = rules.unverified(self._states.get(key, ShardState()))
 
 
 def _bound_losses(shards: Mapping[str, _Shard], page: Iterable[PublishedEntry], missing: Collection[int]) -> None:
-    """The cleanup deletes the oldest rows first. So if a row from before the loss is left, all lost ones are."""
+    """Note for which losses the outbox still has all rows."""
     for row in page:
         shard = shards.get(row.stream_key)
-        if shard and shard.may_lack and row.entry_id and not shard.state.leaves_out(row.entry_id):
-            first, last = shard.may_lack
-            if row.entry_id == first or (row.id not in missing and later(row.entry_id, last) == last):
-                shard.has_all_rows = True
+        if shard is None or shard.may_lack is None:
+            continue
+        if rules.shows_start_of_loss(shard.state, shard.may_lack, row.entry_id, is_missing=row.id in missing):
+            shard.has_all_rows = True

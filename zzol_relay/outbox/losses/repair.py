@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError
-from zzol_relay.core.shard_state import PublishedEntry, Witness, later
+from zzol_relay.core.shard_state import EntryState, PublishedEntry, Witness, later
 from zzol_relay.database.app.instances import InstanceStore
 from zzol_relay.database.outbox.losses.repair import MissingEvent, RepairStore
 from zzol_relay.settings import Settings
@@ -56,12 +56,12 @@ class Repair:
         self._bytes: collections.Counter[str] = collections.Counter()
         self._losses: dict[str, ShardLoss] = {}
 
-    def take(self, key: str, missing: Sequence[tuple[PublishedEntry, bool]], *, knows_shard: bool) -> None:
-        """``missing`` are the next rows of a shard, each with whether it may have been trimmed.
+    def take(self, key: str, missing: Sequence[tuple[PublishedEntry, EntryState]], *, knows_shard: bool) -> None:
+        """``missing`` are the next rows of a shard, each with what Redis says of its entry.
 
         ``knows_shard``: the database knows what the shard has to hold. Raises ``BrokerUnavailableError``.
         """
-        may_be_trimmed = {row.id for row, is_old in missing if is_old}
+        may_be_trimmed = {row.id for row, state in missing if state is EntryState.TRIMMED_OR_LOST}
         events = self._store.describe([row for row, _ in missing])
         memories = self._verifier.remembered(key, [(event.event_id, event.channel) for event in events])
         remembered = {event.row.id for event, memory in zip(events, memories, strict=True) if _has_had(memory, event)}
@@ -109,7 +109,7 @@ class Repair:
             found = self._verifier.look_up({key: ("", [entry for _, entry in some])}).get(key)
             if found is None:
                 raise BrokerUnavailableError(f"Redis does not say which entries {key} has")
-            had |= {id_ for (id_, _), letter in zip(some, found.letters, strict=True) if letter != "A"}
+            had |= {id_ for (id_, _), state in zip(some, found.states, strict=True) if state is not EntryState.ABSENT}
         return had
 
     @functools.cached_property

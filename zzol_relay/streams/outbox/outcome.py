@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from enum import StrEnum
 
-__all__ = ["EntryState", "Outcome", "OutcomeKind"]
+__all__ = ["Outcome", "OutcomeKind"]
 
 
 class OutcomeKind(StrEnum):
@@ -31,16 +31,6 @@ class OutcomeKind(StrEnum):
     """Redis refused only this event. ``detail`` is the error."""
     LATER = "LATER"
     """``publish_within`` cannot tell in one round trip. ``publish`` can."""
-
-
-class EntryState(StrEnum):
-    """Whether an entry is in its stream. The values are the letters of ``entries_present.lua``."""
-
-    PRESENT = "P"
-    ABSENT = "A"
-    """The entry is gone, and trimming does not explain it."""
-    TRIMMED = "T"
-    """The entry is gone, and is older than the retention or was trimmed behind the consumer groups."""
 
 
 @dataclasses.dataclass(slots=True)

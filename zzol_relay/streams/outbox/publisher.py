@@ -7,7 +7,6 @@ concerns one event, its shard or all of Redis, and watches the epoch of each sha
 from __future__ import annotations
 
 import functools
-import itertools
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
@@ -27,7 +26,7 @@ from zzol_relay.streams import scripts
 from zzol_relay.streams.epochs import LOSS_REASONS, epoch_command
 from zzol_relay.streams.formats import REFUSED, format_command
 from zzol_relay.streams.keys import ShardKeys, stream_keys
-from zzol_relay.streams.outbox.outcome import EntryState, Outcome, OutcomeKind
+from zzol_relay.streams.outbox.outcome import Outcome, OutcomeKind
 from zzol_relay.streams.servers.cluster import Servers
 from zzol_relay.streams.servers.errors import describe, error_code, is_outage
 from zzol_relay.streams.servers.sync_client import OpenConnections, exchange
@@ -206,24 +205,6 @@ class OutboxPublisher:
             for key, ids in calls
         ]
         self._exchange([key for key, _ in calls], lambda index: forget[index])
-
-    def look_for(self, stream_key: str, entries: Sequence[tuple[str, str]]) -> list[EntryState]:
-        """Find out which entries are still in a shard. ``entries`` are (entry id, event id).
-
-        An entry counts as present only if it holds that event. Raises ``BrokerUnavailableError``.
-        """
-        shard = ShardKeys(stream_key).shard
-        found: list[EntryState] = []
-        try:
-            client = self.servers.of(stream_key)
-            for start in range(0, len(entries), _AT_ONCE):
-                pairs = itertools.chain.from_iterable(entries[start : start + _AT_ONCE])
-                reply: Any = client.eval(scripts.ENTRIES_PRESENT, 2, stream_key, shard, *pairs)
-                found += map(EntryState, reply)
-            return found
-        except RedisError as error:
-            self.servers.refresh()
-            raise BrokerUnavailableError(f"cannot look for entries of {stream_key}: {describe(error)}") from error
 
     def close(self) -> None:
         """Close every connection."""

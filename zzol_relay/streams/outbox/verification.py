@@ -10,7 +10,7 @@ from redis.exceptions import RedisError
 
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError
-from zzol_relay.core.shard_state import Holdings, PublishedEntry, ShardState, Witness
+from zzol_relay.core.shard_state import EntryState, Holdings, PublishedEntry, ShardState, Witness
 from zzol_relay.streams import scripts
 from zzol_relay.streams.epochs import epoch_command
 from zzol_relay.streams.keys import ShardKeys
@@ -27,9 +27,9 @@ _HAS_ANY = "return #redis.call('XRANGE', KEYS[1], ARGV[1], ARGV[2], 'COUNT', 1)"
 
 
 class Lookup(NamedTuple):
-    """``letters`` has one of the letters of ``verify_entries.lua`` for each entry. ``newest`` is the shard's."""
+    """``states`` has an answer for each entry that was looked up. ``newest`` is the shard's newest entry."""
 
-    letters: str
+    states: list[EntryState]
     newest: Witness
     holdings: Holdings | None
 
@@ -73,12 +73,28 @@ class Verifier:
 
         A shard that is in another epoch is left out. With ``describe``, the answers have ``holdings``.
         """
-        commands = {}
-        for key, (epoch, entries) in wanted.items():
-            pairs = itertools.chain.from_iterable((each.entry_id, each.mark) for each in entries)
-            script = ("EVAL", scripts.VERIFY_ENTRIES, "2", key, ShardKeys(key).shard)
-            commands[key] = (*script, epoch, "1" if describe else "", *pairs)
+        option = "describe" if describe else ""
+        commands = {key: _verify_command(key, epoch, option, entries) for key, (epoch, entries) in wanted.items()}
         return {key: _lookup(reply) for key, reply in self._ask(commands).items() if reply is not None}
+
+    def states_by_age(self, stream_key: str, entries: Sequence[Witness]) -> list[EntryState]:
+        """For operators: a missing entry is ``TRIMMED`` if it has expired, and else ``ABSENT``.
+
+        Raises ``BrokerUnavailableError``.
+        """
+        states: list[EntryState] = []
+        try:
+            client = self._servers.of(stream_key)
+            for start in range(0, len(entries), AT_ONCE):
+                command = _verify_command(stream_key, "", "by-age", entries[start : start + AT_ONCE])
+                (reply,) = exchange(client, [command])
+                if isinstance(reply, Exception):
+                    raise reply
+                states += _lookup(reply).states
+        except (RedisError, OSError) as error:
+            self._servers.refresh()
+            raise BrokerUnavailableError(f"cannot look for entries of {stream_key}: {describe(error)}") from error
+        return states
 
     def has_any(self, stream_key: str, first: str, last: str) -> bool:
         """Whether the shard has an entry from one id to another. False if Redis does not answer."""
@@ -124,11 +140,17 @@ class Verifier:
         return replies
 
 
+def _verify_command(key: str, epoch: str, option: str, entries: Iterable[Witness | PublishedEntry]) -> tuple[str, ...]:
+    pairs = itertools.chain.from_iterable((each.entry_id, each.mark) for each in entries)
+    return ("EVAL", scripts.VERIFY_ENTRIES, "2", key, ShardKeys(key).shard, epoch, option, *pairs)
+
+
 def _lookup(reply: Sequence[Any]) -> Lookup:
-    letters, newest = reply[0], Witness(reply[1], reply[2])
+    states = [EntryState(letter) for letter in reply[0]]
+    newest = Witness(reply[1], reply[2])
     if len(reply) == 3:
-        return Lookup(letters, newest, None)
+        return Lookup(states, newest, None)
     now, first, last_id, trim_ms, groups = reply[3:]
     names = None if groups is None else frozenset(groups[::2])
     needed = min((groups or ())[1::2], key=entry_order, default="")
-    return Lookup(letters, newest, Holdings(int(now), first, last_id, names, needed, int(trim_ms)))
+    return Lookup(states, newest, Holdings(int(now), first, last_id, names, needed, int(trim_ms)))

@@ -1,9 +1,9 @@
 -- Find out which entries a shard has, and what else it holds at the same moment. No data is sent.
 --
 -- KEYS  1 the stream
---       2 hash of the shard (epoch, lost_to, retention_ms)
+--       2 hash of the shard (epoch, lost_to, retention_ms, trimmed_from, trimmed_to)
 -- ARGV  1 the epoch that the caller expects, or ''
---       2 '1' to describe the shard too
+--       2 'describe' to describe the shard too, 'by-age' (see below), or ''
 --       3 and more: pairs of an entry id and the end of its event's id
 --
 -- Replies nil in another epoch. Else {letters, id of the newest entry, end of its event's id}, with a letter for each pair:
@@ -12,9 +12,10 @@
 --   O  older than the stream's first entry, but of an earlier epoch: trimmed or lost
 --   A  absent, and trimming does not explain it
 -- The description follows: the time, first id, last id, retention_ms, and {group, oldest id it needs, ...} or nil.
-local MARK = -12
+--
+-- Operators ask 'by-age', to learn whether a missing entry should be there. It is T if it has expired, and else A.
 
--- include entry_ids.lua
+-- include entry_states.lua
 
 local function by_name(reply)
   local found = {}
@@ -24,22 +25,14 @@ local function by_name(reply)
   return found
 end
 
-local function mark_of(entry)
-  local fields = entry[2]
-  for i = 1, #fields, 2 do
-    if fields[i] == 'id' then
-      -- Other programs may write any bytes there.
-      return string.match(string.sub(fields[i + 1], MARK), '^%x+$') or ''
-    end
-  end
-  return ''
-end
-
 local shard = redis.call('HMGET', KEYS[2], 'epoch', 'lost_to', 'retention_ms')
 if ARGV[1] ~= '' and shard[1] ~= ARGV[1] then
   return false
 end
-local exists = redis.call('TYPE', KEYS[1]).ok ~= 'none'
+local has_expired = ARGV[2] == 'by-age' and expiry(KEYS[2])
+local kind = redis.call('TYPE', KEYS[1]).ok
+-- For the loss check, a key of another type is an error: the shard cannot be repaired yet.
+local exists = kind == 'stream' or (kind ~= 'none' and not has_expired)
 local info = exists and by_name(redis.call('XINFO', 'STREAM', KEYS[1])) or {}
 local first, newest, last = info['first-entry'], info['last-entry'], info['last-generated-id'] or '0-0'
 local was_trimmed = info['entries-added'] ~= info['length']
@@ -47,16 +40,17 @@ local was_trimmed = info['entries-added'] ~= info['length']
 local letters = {}
 for i = 3, #ARGV, 2 do
   local id, letter = ARGV[i], 'A'
-  local found = first and redis.call('XRANGE', KEYS[1], id, id)[1]
-  if found and mark_of(found) == ARGV[i + 1] then
+  if first and holds(KEYS[1], id, ARGV[i + 1]) then
     letter = 'P'
+  elseif has_expired then
+    letter = has_expired(id) and 'T' or 'A'
   elseif was_trimmed and not below(last, id) and (not first or below(id, first[1])) then
     letter = shard[2] and below(shard[2], id) and 'T' or 'O'
   end
   letters[#letters + 1] = letter
 end
 local reply = {table.concat(letters), newest and newest[1] or '', newest and mark_of(newest) or ''}
-if ARGV[2] ~= '1' then
+if ARGV[2] ~= 'describe' then
   return reply
 end
 
