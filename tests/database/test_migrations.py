@@ -15,7 +15,7 @@ from zzol_relay import Settings
 from zzol_relay.database import migrate
 from zzol_relay.database.tables import Tables
 
-REVISIONS = ("0001", "0002", "0003", "0004")
+REVISIONS = ("0001", "0002", "0003", "0004", "0005")
 PREFIXES = ["zzol_", "", "other_"]
 
 

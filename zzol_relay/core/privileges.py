@@ -40,6 +40,7 @@ _OPERATED = ("status", "retry_count", "due_at", "claim_token", "replays", "strea
 _READ: TableNeeds = {"SELECT": ()}
 _MAINTENANCE: dict[str, TableNeeds] = {
     "outbox_stream": _READ,
+    "outbox_undone": {"SELECT": (), "INSERT": (), "DELETE": ()},
     "relay_instance": EVERYTHING,
     "relay_duty": {"SELECT": (), "INSERT": (), "UPDATE": ()},
     "relay_audit": {"SELECT": (), "DELETE": ()},
@@ -107,6 +108,7 @@ NEEDS: dict[Role, Needs] = {
             "inbox_dead_letter": {"SELECT": (), "UPDATE": ("status", "replays", "updated_at")},
             "outbox_stream": _READ,
             "outbox_scheduled": {"SELECT": (), "UPDATE": ("due_at", "ended_at")},
+            "outbox_undone": {"SELECT": (), "UPDATE": ("status", "updated_at")},
             "relay_instance": _READ,
             "relay_duty": _READ,
             "relay_failure": {"SELECT": (), "UPDATE": ("next_at",)},

@@ -134,6 +134,29 @@ class Tables:
             self._index("outbox_scheduled", "due", "due_at", "id"),
             self._index("outbox_scheduled", "ended", "ended_at"),
         )
+        # Entries in Redis whose commits the database has lost. Consumers skip them, whatever their status.
+        self.undone = self._table(
+            "outbox_undone",
+            Column("id", big_id(), primary_key=True, autoincrement=True),
+            Column("event_id", uuid_bytes(), nullable=False),
+            Column("stream_key", ascii_name(128), nullable=False),
+            Column("entry_id", ascii_name(41), nullable=False),
+            Column("channel", unicode_name(MAX_CHANNEL), nullable=False),
+            Column("sequence", BigInteger),
+            Column("event_type", ascii_name(MAX_TYPE), nullable=False),
+            Column("schema_version", Integer, nullable=False),
+            Column("payload", blob(), nullable=False),
+            Column("correlation_id", unicode_name(MAX_TYPE)),
+            Column("causation_id", unicode_name(MAX_TYPE)),
+            Column("occurred_at", utc_datetime(), nullable=False),
+            # UNDONE, until an operator makes it DISCARDED. REPLACED is for an entry that stood behind an undone one,
+            # and whose event the outbox has sent again.
+            Column("status", ascii_name(16), nullable=False),
+            Column("found_at", utc_datetime(), nullable=False),
+            Column("updated_at", utc_datetime(), nullable=False),
+            self._unique("outbox_undone", "entry", "event_id", "stream_key", "entry_id"),
+            self._index("outbox_undone", "status", "status", "found_at", "id"),
+        )
         # The heartbeat of each process.
         self.instance = self._table(
             "relay_instance",
@@ -153,6 +176,8 @@ class Tables:
             Column("holder", uuid_bytes()),
             Column("lease_until", utc_datetime()),
             Column("last_run_at", utc_datetime()),
+            # What the last holder has left for the next one, as JSON.
+            Column("progress", blob()),
         )
         # What operators did.
         self.audit = self._table(
