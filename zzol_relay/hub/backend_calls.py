@@ -17,7 +17,6 @@ from zzol_relay.hub.backend_endpoint import BackendEndpoint, Empty
 from zzol_relay.hub.backend_state import BackendState
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.client_data import data_of, stored_data_of
-from zzol_relay.hub.durable_room import DurableRoom
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.protocol import Request, as_json
 from zzol_relay.hub.publication import publication_of
@@ -137,7 +136,7 @@ class BackendCalls:
 
     async def subscribe(self, room: Room, member: Member, request: Request) -> BackendState | None:
         """Gives the member what the backend has granted. None if the answer has no state."""
-        entry, head = room.shard.position, room.log.head if isinstance(room, DurableRoom) else 0
+        asked = room.moment()
 
         def use(result: _Subscribed) -> BackendState | None:
             member.terms = Grant(member.user, member.channel, expires=self._expires(result), info=result.shown_info)
@@ -145,7 +144,7 @@ class BackendCalls:
             start = result.for_client(member.client)
             if not start and result.offset is None:
                 return None
-            return BackendState(start, result.offset, result.epoch or "", entry, head)
+            return BackendState(start, result.offset, result.epoch or "", asked)
 
         return await self._endpoints["subscribe"].call(member.client, self._about(member, request), use)
 

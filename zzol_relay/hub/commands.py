@@ -12,13 +12,11 @@ from typing import Any
 import msgspec
 
 from zzol_relay.core.errors import BrokerError
-from zzol_relay.hub import durable_recovery, recovery
 from zzol_relay.hub.backend_calls import BackendCalls
 from zzol_relay.hub.callbacks import Callbacks, result_of
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.client_data import data_of
 from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, UnsubscribeCode
-from zzol_relay.hub.durable_room import DurableRoom
 from zzol_relay.hub.forwarding import Forwarded, Forwarder, OnEnd
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
@@ -192,20 +190,17 @@ class Commands:
 
     async def history(self, client: Client, request: Request, answer: Answer) -> None:
         since = None if request.since is None else (request.since.offset, request.since.epoch)
-        asked = request.limit, since, request.reverse, client.wait_for_turn
-        member, protobuf = self._member(client, request, "history"), client.codec.binary
+        member = self._member(client, request, "history")
         if member.rules.history == 0:
             raise RefusedError("this stream has no history", ErrorCode.NOT_AVAILABLE)
         async with self._rooms.visit(member.channel) as room:
-            if isinstance(room, DurableRoom):
-                answer(await durable_recovery.history(room, *asked, self._limits.replay_entries, protobuf=protobuf))
-                return
-            if client.has_published:
+            if client.has_published and room.keeps_direct_events:
                 # It expects to find its own publication, which the hub may not have read yet.
                 client.has_published = False
                 with suppress(BrokerError):
-                    await room.shard.catch_up()
-            answer(await recovery.history(room, *asked, protobuf=protobuf))
+                    await room.reach_end()
+            protobuf = client.codec.binary
+            answer(await room.history(request.limit, since, request.reverse, client.wait_for_turn, protobuf=protobuf))
 
     async def _roster(self, client: Client, request: Request) -> Roster:
         if not self._rules.of(self._rules.channel(request.channel)).presence:

@@ -7,35 +7,27 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal
 
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.log import get_logger
+from zzol_relay.hub.backend_state import BackendState
 from zzol_relay.hub.codes import ErrorCode, RefusedError, try_again
-from zzol_relay.hub.durable_room import DurableRoom
+from zzol_relay.hub.positions import Moment
 from zzol_relay.hub.protocol import Reply
 from zzol_relay.hub.publication import Publication, after_sequence
 from zzol_relay.hub.recovery import Snapshot
 from zzol_relay.hub.room_log import LogPage
 
-__all__ = ["Moment", "can_begin_at", "history", "missed_since", "position_of"]
+if TYPE_CHECKING:
+    from zzol_relay.hub.durable_room import DurableRoom
+
+__all__ = ["history", "missed_since", "position_of", "position_of_backend_state"]
 
 _log = get_logger("zzol_relay.hub")
 
 _MARKING = (0.0, 0.02, 0.05, 0.1, 0.25, 0.5)
 """Seconds to wait, one after the other, for a row that was sent to be marked."""
-
-
-class Moment(NamedTuple):
-    """How far a room and its shard were when the hub asked for a snapshot."""
-
-    head: int
-    head_entry: str
-    entry: str
-
-    @classmethod
-    def of(cls, room: DurableRoom) -> Moment:
-        return cls(room.log.head, room.head_entry, room.shard.position)
 
 
 async def missed_since(
@@ -54,10 +46,8 @@ async def missed_since(
     return page if await room.log.is_whole_after(page.until) else "deleted"
 
 
-async def position_of(room: DurableRoom, snapshot: Snapshot | None, asked: Moment) -> int:
-    """The last sequence that is in a snapshot. Without one, a client begins at the head."""
-    if snapshot is None:
-        return room.log.head
+async def position_of(room: DurableRoom, snapshot: Snapshot, asked: Moment) -> int:
+    """The last sequence that is in a snapshot."""
     position = snapshot.sequence
     if snapshot.id is not None or not position:
         position = max(position, await _sequence_at(room, snapshot.id or asked.entry, asked))
@@ -68,9 +58,18 @@ async def position_of(room: DurableRoom, snapshot: Snapshot | None, asked: Momen
     return position
 
 
-async def can_begin_at(room: DurableRoom, sequence: int) -> bool:
-    """Whether the channel has come so far, and the outbox has what follows."""
-    return await _exists(room, sequence) and (await room.log.after(sequence)).hole is None
+async def position_of_backend_state(room: DurableRoom, given: BackendState) -> int:
+    """The last sequence that is in the state."""
+    if given.offset is None:
+        return given.asked.head
+    if given.epoch not in ("", room.epoch) or not await _can_begin_at(room, given.offset):
+        fix = "answer with what zzol_position returns"
+        _log.warning(
+            "the backend gave a position that the outbox lacks",
+            extra={"stream": room.shard.stream, "offset": given.offset, "fix": fix},
+        )
+        raise try_again("the state of the room does not fit its events; try again")
+    return given.offset
 
 
 async def history(
@@ -122,6 +121,11 @@ async def history(
 def _first_position(room: DurableRoom) -> int:
     """The oldest position from which ``Rules.history`` lets a client go on."""
     return 0 if room.history_size is None else max(0, room.log.head - room.history_size)
+
+
+async def _can_begin_at(room: DurableRoom, sequence: int) -> bool:
+    """Whether the channel has come so far, and the outbox has what follows."""
+    return await _exists(room, sequence) and (await room.log.after(sequence)).hole is None
 
 
 async def _exists(room: DurableRoom, sequence: int) -> bool:

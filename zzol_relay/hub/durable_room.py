@@ -10,25 +10,28 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Coroutine, Sequence
+from contextlib import suppress
 from typing import Any
 
 from msgspec.structs import replace
 
-from zzol_relay.core.errors import BrokerUnavailableError
+from zzol_relay.core.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.core.events import MAX_SEQUENCE
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.telemetry import HubDelivered, Observer
+from zzol_relay.core.telemetry import HubDelivered
 from zzol_relay.database.hub.channel_log import End
+from zzol_relay.hub import durable_recovery
 from zzol_relay.hub.client import Member
 from zzol_relay.hub.codes import RefusedError, UnsubscribeCode, try_again
-from zzol_relay.hub.limits import Limits
-from zzol_relay.hub.log_reader import LogReader
+from zzol_relay.hub.positions import Moment
+from zzol_relay.hub.protocol import Reply
 from zzol_relay.hub.publication import Publication, pushes
 from zzol_relay.hub.replay_buffer import ReplayBuffer
-from zzol_relay.hub.room import Room
-from zzol_relay.hub.room_log import RoomLog
+from zzol_relay.hub.room import Room, RoomContext, WaitForTurn
+from zzol_relay.hub.room_log import LogPage, RoomLog
 from zzol_relay.hub.shard import Shard
+from zzol_relay.hub.start import Joining, Start
 from zzol_relay.streams.entry import Entry, previous_sequence
 
 __all__ = ["LIVE_GRACE", "DurableRoom"]
@@ -38,6 +41,7 @@ _log = get_logger("zzol_relay.hub")
 LIVE_GRACE = 0.25
 """Seconds that a committed event has to come through Redis, before a room reads it from the outbox."""
 _RETRY = 0.5
+_BEHIND_PAUSE = 0.02
 _LONGEST_LAG = 10.0
 """If an entry seems older than a member by more seconds, the clock of Redis was set back."""
 _ENTRY_SIZE = 512
@@ -47,37 +51,28 @@ _ENTRY_SIZE = 512
 class DurableRoom(Room):
     """``epoch`` is that of the database. The room is removed when it changes."""
 
-    def __init__(
-        self,
-        channel: str,
-        shard: Shard,
-        buffer: ReplayBuffer,
-        reads: set[asyncio.Task[Any]],
-        epoch: str,
-        reader: LogReader,
-        render: Callable[[Entry], Publication | None],
-        limits: Limits,
-        observe: Observer,
-    ) -> None:
-        super().__init__(channel, shard, buffer, reads)
+    keeps_direct_events = False
+
+    def __init__(self, channel: str, shard: Shard, buffer: ReplayBuffer, context: RoomContext, epoch: str) -> None:
+        super().__init__(channel, shard, buffer, context)
         self.epoch = epoch
-        self.reader = reader
-        self.log = RoomLog(channel, buffer, reader, render, limits, shard.turns, self._spawn)
+        self.reader = context.reader
+        self.log = RoomLog(channel, buffer, context.reader, context.render, context.limits, shard.turns, self._spawn)
         self.opened = False
         self.head_entry = "0-0"
         """A reader of the shard has had the head at this entry; '' if that is not known."""
-        self._render = render
-        self._observe = observe
+        self._render = context.render
+        self._observe = context.observe
         self._behind: dict[Member, asyncio.Task[None]] = {}
         self._returned: dict[Member, float] = {}
         self._last_return = -math.inf
         # Entries with a sequence that may or may not be recorded, and the direct ones behind them.
         self._unsure: list[Entry] = []
-        self._unsure_space = limits.max_buffered
+        self._unsure_space = context.limits.max_buffered
         self._asking: asyncio.Task[None] | None = None
         self._stuck = False
 
-    def check_not_lost(self, epoch: str = "") -> None:
+    def check_not_lost(self) -> None:
         if self.removed:
             raise try_again("the stream has changed just now; try again")
 
@@ -93,9 +88,90 @@ class DurableRoom(Room):
         if task := self._behind.pop(member, None):
             task.cancel()
 
-    def note_return(self, member: Member) -> None:
-        """It gets no direct event from before now. It may have had those from a hub that was further."""
-        self._returned[member] = self._last_return = time.monotonic()
+    def on_loss(self) -> None:
+        """The outbox has what Redis has lost."""
+
+    def move_to(self, shard: Shard) -> None:
+        self.shard.users -= 1
+        self.shard = shard
+        shard.users += 1
+        self.head_entry = ""
+
+    # Joining
+
+    async def open(self) -> None:
+        if not self.opened:
+            await self.read_end()
+
+    def moment(self) -> Moment:
+        return Moment(entry=self.shard.position, head=self.log.head, head_entry=self.head_entry)
+
+    async def start_for(self, joining: Joining) -> Start:
+        request = joining.request
+        how = "fresh"
+        if request.recover:
+            missed = await durable_recovery.missed_since(self, request.offset, request.epoch)
+            if isinstance(missed, LogPage):
+                return await self._recovered_start(joining, missed)
+            how = missed
+        joining.check_can_do_without_recovery()
+        content, position = await self._first_state(joining)
+        await joining.wait_for_turn(len(content.get("data", b"")))
+        self.check_not_lost()
+        return Start(epoch=self.epoch, offset=position, recovered=False, how=how, content=content, sequence=position)
+
+    def join(self, joining: Joining, start: Start) -> None:
+        member = joining.member
+        self.follow(member, start.sequence)
+        if joining.request.recover:
+            # It gets no direct event from before now. It may have had those from a hub that was further.
+            self._last_return = time.monotonic()
+            self._returned[member] = self._last_return
+        self.add(member)
+
+    async def _recovered_start(self, joining: Joining, missed: LogPage) -> Start:
+        """The reply has the first page of what the client has missed. The room sends it the rest."""
+        offset = joining.request.offset
+        await joining.wait_for_turn(missed.size)
+        self.check_not_lost()
+        page = self.log.in_memory(offset) or missed
+        return Start(
+            epoch=self.epoch,
+            # Clients take this offset before they have the publications. A later one would lose those at a cut.
+            offset=offset if page.publications else page.until,
+            recovered=True,
+            how=missed.source,
+            content=joining.as_publications(page.publications),
+            sequence=page.until,
+        )
+
+    async def _first_state(self, joining: Joining) -> tuple[Reply, int]:
+        """For a client that does not recover: the data of its reply, and the last sequence that is in that."""
+        if joining.given is not None:
+            return joining.given.start, await durable_recovery.position_of_backend_state(self, joining.given)
+        asked = self.moment()
+        snapshot = await joining.take_snapshot()
+        if snapshot is not None:
+            data = joining.as_data(snapshot)
+            return data, await durable_recovery.position_of(self, snapshot, asked)
+        head = self.log.head
+        if joining.has_ordered_position:
+            request = joining.request
+            since = await durable_recovery.missed_since(self, request.offset, request.epoch, ordered=True)
+            if isinstance(since, LogPage):
+                return {}, request.offset
+        return {}, head
+
+    # The past
+
+    async def history(
+        self, limit: int, since: tuple[int, str] | None, reverse: bool, wait_for_turn: WaitForTurn, *, protobuf: bool
+    ) -> Reply:
+        most = self._context.limits.replay_entries
+        return await durable_recovery.history(self, limit, since, reverse, wait_for_turn, most, protobuf=protobuf)
+
+    def quiet_since(self) -> None:
+        """Its positions do not depend on what Redis still has."""
 
     # The end of the channel
 
@@ -119,6 +195,13 @@ class DurableRoom(Room):
                 return
             await asyncio.sleep(LIVE_GRACE / 25)
         self.skip_to(released)
+
+    async def send_last_events(self, member: Member) -> None:
+        with suppress(BrokerError, RefusedError):
+            await self.reach_end()
+        await self._read_shard_if_possible()
+        while member in self._behind:
+            await asyncio.sleep(_BEHIND_PAUSE)
 
     def skip_to(self, sequence: int) -> None:
         """The members get the events up to this one from the outbox."""
@@ -167,8 +250,8 @@ class DurableRoom(Room):
 
     # New entries
 
-    def take(self, entries: Sequence[Entry]) -> None:
-        """Deliver what the stream has brought for this channel."""
+    def take(self, shard: Shard, entries: Sequence[Entry]) -> tuple[int, int]:
+        """It counts for itself, because it delivers some entries later."""
         known: list[tuple[Entry, int | None]] = []
         for entry in entries:
             sequence, before = _sequence_of(entry), previous_sequence(entry)
@@ -182,6 +265,7 @@ class DurableRoom(Room):
             else:
                 known.append((entry, None))
         self._deliver(known)
+        return 0, 0
 
     def _deliver(self, entries: Sequence[tuple[Entry, int | None]]) -> None:
         """Each comes with the sequence before it, or with None if it is direct."""
@@ -267,8 +351,8 @@ class DurableRoom(Room):
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work, name="zzol-relay-hub-read")
-        self._reads.add(task)
-        task.add_done_callback(self._reads.discard)
+        self._context.reads.add(task)
+        task.add_done_callback(self._context.reads.discard)
         return task
 
 

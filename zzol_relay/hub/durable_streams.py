@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
 from zzol_relay.core.errors import BrokerUnavailableError
+from zzol_relay.core.events import MAX_SEQUENCE
 from zzol_relay.hub.durable_room import LIVE_GRACE, DurableRoom
 from zzol_relay.hub.log_reader import ENDS_AT_ONCE, LogReader
 from zzol_relay.hub.room import Room
@@ -34,13 +35,13 @@ class DurableStreams:
         reader: LogReader,
         streams: Collection[str],
         declared: Collection[str],
-        rooms: Iterable[Room],
         remove: Callable[[Room], None],
     ) -> None:
         self.reader = reader
+        self.rooms: dict[str, DurableRoom] = {}
+        """By channel. ``Rooms`` adds and removes them."""
         self._streams = streams
         self._declared = declared
-        self._rooms = rooms
         self._remove = remove
         self._due: dict[DurableRoom, None] = {}
         self._hurry = False
@@ -62,6 +63,19 @@ class DurableStreams:
         if unknown or (claimed.startswith(_EPOCH_PREFIX) and claimed != self.epoch(stream)):
             await asyncio.shield(self.reader.refresh())
 
+    async def position(self, channel: str) -> tuple[int, str] | None:
+        """The channel's last sequence, and the epoch. None in an ordinary stream. Raises ``BrokerUnavailableError``."""
+        stream = channel.partition(":")[0]
+        await self.confirm(stream)
+        if self.epoch(stream) is None:
+            return None
+        room = self.rooms.get(channel)
+        if room is not None and room.opened:
+            return room.log.last, room.epoch
+        end = await asyncio.shield(self.reader.end(channel, MAX_SEQUENCE))
+        epoch = self.epoch(stream)
+        return None if epoch is None else (end.last, epoch)
+
     def check_all_soon(self) -> None:
         """The rooms may have missed entries."""
         self._hurry = True
@@ -70,7 +84,7 @@ class DurableStreams:
         """Read the epochs, and compare the next rooms. Raises ``BrokerUnavailableError``."""
         hurry, self._hurry = self._hurry, False
         if hurry or not self._due:
-            self._due = {room: None for room in self._rooms if isinstance(room, DurableRoom) and room.opened}
+            self._due = {room: None for room in self.rooms.values() if room.opened}
         rooms = list(itertools.islice(self._due, None if hurry else ENDS_AT_ONCE))
         for room in rooms:
             del self._due[room]

@@ -16,12 +16,11 @@ from websockets.asyncio.server import ServerConnection
 from zzol_relay.background.loops import LoopHealth, repeat
 from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.errors import BrokerError, BrokerUnavailableError, ConfigurationError
-from zzol_relay.core.events import MAX_SEQUENCE
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubClosed, HubConnected, HubDelivered, HubRefused, Observer
 from zzol_relay.database.hub.channel_log import ChannelLog
 from zzol_relay.database.servers.errors import outage_text
-from zzol_relay.hub import asgi, durable_recovery, orders, recovery
+from zzol_relay.hub import asgi, orders
 from zzol_relay.hub.backend import Backend, chosen_headers
 from zzol_relay.hub.backend_calls import BackendCalls
 from zzol_relay.hub.callbacks import Callbacks
@@ -30,7 +29,6 @@ from zzol_relay.hub.codes import CloseCode, check_close_code, name_of
 from zzol_relay.hub.commands import Commands
 from zzol_relay.hub.connection import PROTOBUF_SUBPROTOCOL, Connection, select_subprotocol
 from zzol_relay.hub.drain import DrainSignal, close_all
-from zzol_relay.hub.durable_room import DurableRoom
 from zzol_relay.hub.durable_streams import CHECK_INTERVAL
 from zzol_relay.hub.forwarding import Forward, Forwarder, PublishJson
 from zzol_relay.hub.jwks import KeysUnavailableError
@@ -392,12 +390,8 @@ class Hub:
         try:
             async with asyncio.timeout(self.limits.command_timeout), self._rooms.visit(channel, epoch) as room:
                 # The caller may just have published an event.
-                if isinstance(room, DurableRoom):
-                    await room.reach_end()
-                    return await durable_recovery.history(room, limit, since, reverse, turn, self.limits.replay_entries)
-                await room.shard.catch_up()
-                room.check_not_lost(room.shard.epoch)
-                return await recovery.history(room, limit, since, reverse, turn)
+                await room.reach_end()
+                return await room.history(limit, since, reverse, turn, protobuf=False)
         except TimeoutError:
             raise BrokerUnavailableError(f"the history of {channel} could not be read in time; try again") from None
 
@@ -413,15 +407,7 @@ class Hub:
             return offset_of(entry_id), known
         try:
             async with asyncio.timeout(self.limits.command_timeout):
-                await durable.confirm(shard.stream)
-                if durable.epoch(shard.stream) is not None:
-                    room = self._rooms.get(channel)
-                    if isinstance(room, DurableRoom) and room.opened:
-                        return room.log.last, room.epoch
-                    end = await asyncio.shield(durable.reader.end(channel, MAX_SEQUENCE))
-                    if (epoch := durable.epoch(shard.stream)) is not None:
-                        return end.last, epoch
-                return offset_of(entry_id), await shard.ask_epoch()
+                return await durable.position(channel) or (offset_of(entry_id), await shard.ask_epoch())
         except TimeoutError:
             raise BrokerUnavailableError(f"the epoch of {channel} could not be read in time") from None
 

@@ -8,7 +8,6 @@ from collections.abc import Mapping
 
 from zzol_relay.hub.client import Client
 from zzol_relay.hub.codes import CloseCode, UnsubscribeCode
-from zzol_relay.hub.durable_room import DurableRoom
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.rooms import Rooms
 from zzol_relay.hub.shard import Shard
@@ -41,8 +40,9 @@ class Maintenance:
         last entry that they got was trimmed long ago."""
         spans: dict[Shard, dict[str, str]] = {}
         for room in self._rooms:
-            if not isinstance(room, DurableRoom) and room.shard.position != room.quiet_since:
-                spans.setdefault(room.shard, {})[room.key] = room.quiet_since
+            since = room.quiet_since()
+            if since is not None:
+                spans.setdefault(room.shard, {})[room.key] = since
         # Take all positions before the first await, because the rooms may get entries then.
         for shard, epoch, position in [(shard, shard.epoch, shard.position) for shard in spans]:
             await shard.note_quiet(epoch, spans[shard], position)

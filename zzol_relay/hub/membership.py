@@ -7,36 +7,29 @@ collected.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubRefused, HubSubscribed, HubUnsubscribed, Observer
-from zzol_relay.hub import durable_recovery, recovery
 from zzol_relay.hub.backend_calls import BackendCalls
-from zzol_relay.hub.backend_state import BackendState
 from zzol_relay.hub.callbacks import Callbacks, result_of
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, try_again
-from zzol_relay.hub.durable_room import DurableRoom
 from zzol_relay.hub.limits import Limits
-from zzol_relay.hub.positions import epoch_for_client, offset_of
 from zzol_relay.hub.presence import Presence
 from zzol_relay.hub.protocol import Reply, Request
-from zzol_relay.hub.publication import publication_of, pushes
-from zzol_relay.hub.recovery import Missed, Snapshot
-from zzol_relay.hub.repairs import State
-from zzol_relay.hub.room_log import LogPage
+from zzol_relay.hub.publication import pushes
+from zzol_relay.hub.recovery import Snapshot
 from zzol_relay.hub.rooms import Room, Rooms
 from zzol_relay.hub.rules import is_among
+from zzol_relay.hub.start import Joining
 from zzol_relay.hub.visits import Visits
 from zzol_relay.streams.hub.user_table import UserTable
 
 __all__ = ["Membership"]
 
 _log = get_logger("zzol_relay.hub")
-
-_REFUSE_IF_NOT_RECOVERED = 2
-"""A flag of clients that load their state themselves."""
 
 
 class Membership:
@@ -59,8 +52,6 @@ class Membership:
         self._backend = backend
         self._limits = limits
         self._observe = observe
-        # Half of the limit, so that new entries still fit after the missed ones.
-        self._max_missed = limits.max_buffered // 2
         self._entering: dict[str, set[Member]] = {}
         """By channel. One that is taken out must ask again."""
         self._of_anonymous: dict[str, set[Member]] = {}
@@ -103,10 +94,14 @@ class Membership:
             async with self._rooms.visit(member.channel, request.epoch) as room:
                 asks = who == "backend" and not member.by_server
                 given = await self._backend.subscribe(room, member, request) if asks else None
-                if isinstance(room, DurableRoom):
-                    await self._join_durable(room, member, request, answer, given)
-                else:
-                    await self._catch_up_and_join(room, member, request, answer, given)
+                joining = Joining(
+                    member=member,
+                    request=request,
+                    given=given,
+                    snapshot=None if self._callbacks.snapshot is None else self._snapshot,
+                    wait_for_turn=functools.partial(self._wait_for_turn, member),
+                )
+                await self._join(room, joining, answer)
         finally:
             if not member.subscribed:
                 member.end()
@@ -158,95 +153,33 @@ class Membership:
         if member.rules.record_joins:
             self._visits.changed(member)
 
-    async def _catch_up_and_join(
-        self, room: Room, member: Member, request: Request, answer: Callable[[Reply], None], given: BackendState | None
-    ) -> None:
-        shard, client, epoch = room.shard, member.client, room.shard.epoch
-        missed = Missed("fresh")
-        if request.recover:
-            state = State.OWN if self._callbacks.snapshot is None else State.UNKNOWN
-            missed = await recovery.missed_since(room, request.offset, request.epoch, self._max_missed, state)
-            if not missed.complete and request.flag & _REFUSE_IF_NOT_RECOVERED:
-                raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
-        start, following = ({}, missed) if missed.complete else await self._snapshot(room, member, request, given)
-        position, size = (
-            shard.position,
-            len(start.get("data", b"")) + sum([each.size for each in following.publications]),
-        )
-        with room.collect() as meanwhile:
-            await self._wait_for_turn(member, size)
+    async def _join(self, room: Room, joining: Joining, answer: Callable[[Reply], None]) -> None:
+        member = joining.member
+        client = member.client
+        start = await room.start_for(joining)
 
-        room.check_not_lost(epoch)
-        following = recovery.continued(following, position, meanwhile, self._max_missed)
-        if missed.complete:
-            start = {"publications": [each.as_reply(client.codec.binary) for each in following.publications]}
+        # No await from here on.
         self._check_still_allowed(member)
         answer({
             "recoverable": True,
             "positioned": True,
-            "was_recovering": request.recover,
-            "recovered": missed.complete,
-            "epoch": epoch_for_client(epoch, following.sequence if following.state is State.COUNTED else None),
-            # If nothing follows, the newest position is best: it is the last to be trimmed.
-            "offset": offset_of(following.after if following.publications else shard.position),
-            **start,
+            "was_recovering": joining.request.recover,
+            "recovered": start.recovered,
+            "epoch": start.epoch,
+            "offset": start.offset,
+            **start.content,
         })  # fmt: skip
-        if following.publications and not missed.complete:
-            client.write(pushes(client.codec, member.channel_name, following.publications))
-        member.begin(following.state, following.sequence)
-        self._add(room, member, missed.how)
+        if start.following:
+            client.write(pushes(client.codec, member.channel_name, start.following))
+        room.join(joining, start)
+        client.members[room.channel] = member
+        self._changed(member)
+        self._observe(HubSubscribed(room.shard.stream, start.how))
+        self._limit_connections_of_user(room, member.user)
 
-    async def _join_durable(
-        self,
-        room: DurableRoom,
-        member: Member,
-        request: Request,
-        answer: Callable[[Reply], None],
-        given: BackendState | None,
-    ) -> None:
-        """The reply has the first page of what the client has missed. The room sends it the rest."""
-        missed = (
-            await durable_recovery.missed_since(room, request.offset, request.epoch) if request.recover else "fresh"
-        )
-        start: Reply = {}
-        if isinstance(missed, LogPage):
-            await self._wait_for_turn(member, missed.size)
-            page = room.log.in_memory(request.offset) or missed
-            start = {"publications": [each.as_reply(member.client.codec.binary) for each in page.publications]}
-            # Clients take this offset before they have the publications. A later one would lose those at a cut.
-            position, offset = page.until, request.offset if page.publications else page.until
-        elif request.recover and request.flag & _REFUSE_IF_NOT_RECOVERED:
-            raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
-        elif given is not None:
-            start, position = given.start, await given.sequence(room)
-            offset = position
-            await self._wait_for_turn(member, len(start.get("data", b"")))
-        else:
-            asked = durable_recovery.Moment.of(room)
-            snapshot = None if self._callbacks.snapshot is None else await result_of(self._callbacks.snapshot(member))
-            if snapshot is not None:
-                start = _state(snapshot, member)
-            position = offset = await durable_recovery.position_of(room, snapshot, asked)
-            if snapshot is None and _has_start(member, request):
-                since = await durable_recovery.missed_since(room, request.offset, request.epoch, ordered=True)
-                position = offset = request.offset if isinstance(since, LogPage) else position
-            await self._wait_for_turn(member, len(start.get("data", b"")))
-
-        room.check_not_lost()
-        self._check_still_allowed(member)
-        answer({
-            "recoverable": True,
-            "positioned": True,
-            "was_recovering": request.recover,
-            "recovered": isinstance(missed, LogPage),
-            "epoch": room.epoch,
-            "offset": offset,
-            **start,
-        })  # fmt: skip
-        room.follow(member, position)
-        if request.recover:
-            room.note_return(member)
-        self._add(room, member, missed.source if isinstance(missed, LogPage) else missed)
+    async def _snapshot(self, member: Member) -> Snapshot | None:
+        assert self._callbacks.snapshot is not None
+        return await result_of(self._callbacks.snapshot(member))
 
     async def _wait_for_turn(self, member: Member, size: int = 0) -> None:
         if member.client.connected:
@@ -267,32 +200,6 @@ class Membership:
         if member not in self._entering.get(member.channel, ()):
             raise try_again("the server has unsubscribed the client meanwhile; try again")
         self._check_space(member)
-
-    def _add(self, room: Room, member: Member, how: str) -> None:
-        room.add(member)
-        member.client.members[room.channel] = member
-        self._changed(member)
-        self._observe(HubSubscribed(room.shard.stream, how))
-        self._limit_connections_of_user(room, member.user)
-
-    async def _snapshot(
-        self, room: Room, member: Member, request: Request, given: BackendState | None
-    ) -> tuple[Reply, Missed]:
-        if given is not None:
-            return given.start, await given.following(room, self._max_missed)
-        position = room.shard.position
-        snapshot = None if self._callbacks.snapshot is None else await result_of(self._callbacks.snapshot(member))
-        if snapshot is None:
-            if _has_start(member, request):
-                since = await recovery.missed_since(
-                    room, request.offset, request.epoch, self._max_missed, State.OWN, ordered=True
-                )
-                if since.complete:
-                    return {}, since
-            return {}, Missed("fresh")
-        # Encode it at once, because the application's state may change while we wait.
-        start = _state(snapshot, member)
-        return start, await recovery.after_snapshot(room, snapshot, position, self._max_missed)
 
     def _check_space(self, member: Member) -> None:
         limits, room = self._limits, self._rooms.get(member.channel)
@@ -316,12 +223,3 @@ def _discard(sets: dict[str, set[Member]], key: str, member: Member) -> None:
         members.discard(member)
         if not members:
             del sets[key]
-
-
-def _has_start(member: Member, request: Request) -> bool:
-    """``Hub.subscribe`` names a position, so that no event gets lost while its order is on the way."""
-    return member.by_server and bool(request.epoch) and not request.recover
-
-
-def _state(snapshot: Snapshot, member: Member) -> Reply:
-    return {"data": publication_of(snapshot.data, member.rules.binary).data_for(member.client.codec.binary)}

@@ -6,8 +6,9 @@ An offset is an entry id as one number. It stays below 2**53, which JavaScript c
 from __future__ import annotations
 
 import re
+from typing import NamedTuple
 
-__all__ = ["entry_id_of", "epoch_for_client", "offset_of", "parse_epoch"]
+__all__ = ["Moment", "entry_id_of", "epoch_for_client", "offset_of", "parse_epoch"]
 
 _FIRST_MS = 1_735_689_600_000
 """The beginning of 2025."""
@@ -15,6 +16,17 @@ _PER_MS = 4096
 _INEXACT = _PER_MS - 1
 """The last number of each millisecond stands for all entries that do not fit. Nobody can recover from there."""
 _WITH_SEQUENCE = re.compile(r"(.*)~([0-9]{1,16})")
+
+
+class Moment(NamedTuple):
+    """How far a room was when the hub asked for its state.
+
+    ``entry`` is the position of its shard. ``head`` and ``head_entry`` are those of a durable room.
+    """
+
+    entry: str
+    head: int = 0
+    head_entry: str = ""
 
 
 def offset_of(entry_id: str) -> int:

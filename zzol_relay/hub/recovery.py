@@ -1,4 +1,4 @@
-"""The past of a room: what a client has missed, what came after a snapshot, and the history that clients ask for.
+"""The past of a ``StreamRoom``: what a client has missed, what came after a snapshot, and its history.
 
 Each answer is complete until the caller's next ``await``. All functions raise ``BrokerUnavailableError``.
 """
@@ -10,20 +10,23 @@ import enum
 import math
 import re
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import msgspec
 
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.log import get_logger
+from zzol_relay.hub.backend_state import BackendState
 from zzol_relay.hub.codes import ErrorCode, RefusedError, try_again
 from zzol_relay.hub.positions import entry_id_of, epoch_for_client, offset_of, parse_epoch
 from zzol_relay.hub.protocol import Reply
 from zzol_relay.hub.publication import Publication, latest_only
 from zzol_relay.hub.repairs import State, news
-from zzol_relay.hub.rooms import Room
 
-__all__ = ["Missed", "Snapshot", "after_loaded_state", "after_snapshot", "continued", "history", "missed_since"]
+if TYPE_CHECKING:
+    from zzol_relay.hub.stream_room import StreamRoom
+
+__all__ = ["Missed", "Snapshot", "after_backend_state", "after_snapshot", "continued", "history", "missed_since"]
 
 _log = get_logger("zzol_relay.hub")
 
@@ -80,7 +83,7 @@ class Missed(NamedTuple):
 
 
 async def missed_since(
-    room: Room, offset: int, epoch: str, max_bytes: int, state: State, *, ordered: bool = False
+    room: StreamRoom, offset: int, epoch: str, max_bytes: int, state: State, *, ordered: bool = False
 ) -> Missed:
     """All that a client has missed since its position, or nothing. ``state`` counts unless the epoch has a sequence.
 
@@ -126,7 +129,7 @@ def continued(missed: Missed, position: str, newer: Sequence[Publication], max_b
     return longer
 
 
-async def after_snapshot(room: Room, snapshot: Snapshot, position: str, max_bytes: int) -> Missed:
+async def after_snapshot(room: StreamRoom, snapshot: Snapshot, position: str, max_bytes: int) -> Missed:
     """What is not in a snapshot that was begun at ``position``.
 
     Raises a temporary ``RefusedError`` if that is too much or in doubt: a newer snapshot will do.
@@ -151,18 +154,24 @@ async def after_snapshot(room: Room, snapshot: Snapshot, position: str, max_byte
     return missed
 
 
-async def after_loaded_state(room: Room, named: str | None, asked_at: str, max_bytes: int) -> Missed:
-    """What came after the entry that a state names, or else after ``asked_at``. Raises a temporary ``RefusedError``."""
+async def after_backend_state(room: StreamRoom, given: BackendState, max_bytes: int) -> Missed:
+    """What came after the position that the backend names, or else after the call. Raises a temporary ``RefusedError``.
+
+    A backend may keep the position of a quiet room for longer than Redis does.
+    """
+    named = None
+    if given.offset is not None and parse_epoch(given.epoch)[0] == room.shard.epoch:
+        named = entry_id_of(given.offset)
     missed = Missed("invalid") if named is None else await _read_after(room, named, ignore_trimmed=True)
     if not missed.complete:
-        missed = await _read_after(room, asked_at, ignore_trimmed=True)
+        missed = await _read_after(room, given.asked.entry, ignore_trimmed=True)
     if not (missed := _shorten(missed, max_bytes)).complete:
         raise try_again("the state of the room is behind; try again")
     return missed
 
 
 async def history(
-    room: Room,
+    room: StreamRoom,
     limit: int,
     since: tuple[int, str] | None,
     reverse: bool,
@@ -208,7 +217,7 @@ async def history(
     return {"publications": publications, "epoch": epoch, "offset": offset_of(shard.position)}
 
 
-async def _read_after(room: Room, after: str, *, ignore_trimmed: bool = False) -> Missed:
+async def _read_after(room: StreamRoom, after: str, *, ignore_trimmed: bool = False) -> Missed:
     shard, buffer = room.shard, room.buffer
     known = buffer.after(after)
     if known is not None and entry_order(after) <= entry_order(shard.position):
@@ -227,7 +236,7 @@ async def _read_after(room: Room, after: str, *, ignore_trimmed: bool = False) -
     return Missed("stream", after, [*past.items, *newer])
 
 
-def _is_too_far(room: Room, after: str, sequence: int) -> bool:
+def _is_too_far(room: StreamRoom, after: str, sequence: int) -> bool:
     return room.too_far is not None and entry_order(after) <= room.too_far[0] and sequence <= room.too_far[1]
 
 

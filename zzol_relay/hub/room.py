@@ -1,33 +1,63 @@
 """A room is a channel with its members on this server.
 
-A publication is encoded once for all members.
+There are two kinds. A ``StreamRoom`` finds its past in Redis, and a ``DurableRoom`` in the outbox. The rest of the hub
+uses both through ``Room``. A publication is encoded once for all members.
 """
 
 from __future__ import annotations
 
+import abc
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from typing import Any
+import dataclasses
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Any, ClassVar
 
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.errors import BrokerError
 from zzol_relay.core.events import MAX_SEQUENCE
+from zzol_relay.core.telemetry import Observer
 from zzol_relay.hub.client import Client, Member
-from zzol_relay.hub.codes import UnsubscribeCode, try_again
+from zzol_relay.hub.codes import UnsubscribeCode
 from zzol_relay.hub.connection import Frames
+from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.log_reader import LogReader
+from zzol_relay.hub.positions import Moment
+from zzol_relay.hub.protocol import Reply
 from zzol_relay.hub.publication import Publication, after_sequence, pushes
 from zzol_relay.hub.replay_buffer import ReplayBuffer
 from zzol_relay.hub.shard import Shard
-from zzol_relay.hub.shared_read import SharedRead
+from zzol_relay.hub.start import Joining, Start
+from zzol_relay.streams.entry import Entry
 
-__all__ = ["Room"]
+__all__ = ["Room", "RoomContext", "WaitForTurn"]
+
+WaitForTurn = Callable[[str, int], Awaitable[None]]
+"""Waits until a channel may write so many bytes."""
 
 _AT_ONCE = 2 * 1024 * 1024
 """If all members together get more bytes than this, they get them in turns."""
 
 
-class Room:
-    def __init__(self, channel: str, shard: Shard, buffer: ReplayBuffer, reads: set[asyncio.Task[Any]]) -> None:
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class RoomContext:
+    """What the rooms of one stream share."""
+
+    limits: Limits
+    render: Callable[[Entry], Publication | None]
+    reader: LogReader
+    observe: Observer
+    reads: set[asyncio.Task[Any]]
+    """Tasks that end with the hub."""
+    remove: Callable[[Room], None]
+
+
+class Room(abc.ABC):
+    """The methods that wait raise ``BrokerError`` or ``RefusedError``."""
+
+    keeps_direct_events: ClassVar[bool]
+    """Whether they are in its history."""
+
+    def __init__(self, channel: str, shard: Shard, buffer: ReplayBuffer, context: RoomContext) -> None:
         self.channel = channel
         self.key = channel.partition(":")[2]
         self.shard = shard
@@ -39,24 +69,67 @@ class Room:
         self.removed = False
         self.history_size: int | None = None
         """``Rules.history`` of its stream."""
-        self.too_far: tuple[tuple[int, int], int] | None = None
-        """The last entry and sequence from which a client had missed too much."""
         self.queued_bytes = 0
         """What each member is still to get in its turn."""
         self.last_hidden = "0-0"
         """The last entry that ``render`` left out."""
-        self._collecting: dict[object, list[Publication]] = {}
         self._by_user: dict[str, list[Member]] = {}
-        self._reads = reads
-        # The history is read again if the buffer has given way to other rooms since.
-        self._history_loaded_at: int | None = None
-        self._history_read: SharedRead[None] | None = None
+        self._context = context
 
-    @property
-    def quiet_since(self) -> str:
-        """The channel got no entry after this one."""
-        newest = self.buffer.newest
-        return newest if self.last_hidden == "0-0" else max(newest, self.last_hidden, key=entry_order)
+    # What the two kinds do differently
+
+    @abc.abstractmethod
+    async def open(self) -> None:
+        """Get ready for a visitor."""
+
+    @abc.abstractmethod
+    def moment(self) -> Moment:
+        """How far it is now."""
+
+    @abc.abstractmethod
+    async def start_for(self, joining: Joining) -> Start:
+        """Find out where a client begins, and wait for its turn. Answer it and call ``join`` without an ``await``."""
+
+    @abc.abstractmethod
+    def join(self, joining: Joining, start: Start) -> None:
+        """Add the member. It gets every event after its start."""
+
+    @abc.abstractmethod
+    async def history(
+        self, limit: int, since: tuple[int, str] | None, reverse: bool, wait_for_turn: WaitForTurn, *, protobuf: bool
+    ) -> Reply:
+        """See ``Hub.history``."""
+
+    @abc.abstractmethod
+    async def reach_end(self) -> None:
+        """Wait until the history has all that its source has now."""
+
+    @abc.abstractmethod
+    async def send_last_events(self, member: Member) -> None:
+        """Wait until the member has all that is committed or published now, or cannot get it. This does not raise."""
+
+    @abc.abstractmethod
+    def take(self, shard: Shard, entries: Sequence[Entry]) -> tuple[int, int]:
+        """Deliver what a shard has brought for this channel. Returns the publications and deliveries left to count."""
+
+    @abc.abstractmethod
+    def on_loss(self) -> None:
+        """Redis has lost entries of its shard."""
+
+    @abc.abstractmethod
+    def move_to(self, shard: Shard) -> None:
+        """The number of shards has changed, and the channel belongs to this one now."""
+
+    @abc.abstractmethod
+    def quiet_since(self) -> str | None:
+        """The channel's last entry, if its clients need a note that the later ones of the shard are not for them."""
+
+    async def _read_shard_if_possible(self) -> None:
+        if self.shard.position:
+            with suppress(BrokerError):
+                await self.shard.catch_up()
+
+    # Members
 
     def add(self, member: Member) -> None:
         self.members[member] = user = member.user
@@ -84,38 +157,7 @@ class Room:
         """The oldest first. Anonymous members belong to no user."""
         return self._by_user.get(user, ())
 
-    def check_not_lost(self, epoch: str) -> None:
-        """Raises a temporary ``RefusedError`` if entries were lost during a visit. Redis has answered in ``epoch``."""
-        if self.removed or epoch != self.shard.epoch:
-            raise try_again("entries were lost just now; try again")
-
-    async def load_history(self) -> None:
-        """Fill the buffer with what came before it. Raises ``BrokerUnavailableError`` or ``RefusedError``."""
-        if self._history_loaded_at != self.buffer.given_up:
-            self._history_read = self._history_read or SharedRead(self._read_history, self._reads)
-            await self._history_read()
-
-    async def _read_history(self) -> None:
-        until, given_up = self.buffer.start, self.buffer.given_up
-        if self._history_loaded_at != given_up:
-            past = await self.shard.history(self.key, "0-0", until, partial=True)
-            self.check_not_lost(past.epoch)
-            self.buffer.prepend(past.since, past.items, until)
-            self._history_loaded_at = given_up
-
-    @contextmanager
-    def collect(self) -> Iterator[list[Publication]]:
-        """All that the room gets during the block, even if the buffer has no space. The command's timeout bounds it."""
-        ticket = object()
-        try:
-            yield self._collecting.setdefault(ticket, [])
-        finally:
-            del self._collecting[ticket]
-
-    def remember(self, publications: Sequence[Publication]) -> None:
-        self.buffer.extend(publications)
-        for collected in self._collecting.values():
-            collected.extend(publications)
+    # Writing to them
 
     def publish(self, publications: Sequence[Publication]) -> int:
         """Write to all members. Returns the number of deliveries."""

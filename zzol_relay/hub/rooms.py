@@ -25,9 +25,10 @@ from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.log_reader import LogReader
 from zzol_relay.hub.publication import Publication, Renderer
 from zzol_relay.hub.replay_buffer import ReplayBuffer, Total
-from zzol_relay.hub.room import Room
+from zzol_relay.hub.room import Room, RoomContext
 from zzol_relay.hub.rules import Rulebook
 from zzol_relay.hub.shard import NotedEpoch, Shard
+from zzol_relay.hub.stream_room import StreamRoom
 from zzol_relay.hub.turns import Turns
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.keys import key_among
@@ -59,11 +60,6 @@ class Rooms:
         self.turns = Turns()
         self._renderer = renderer
         self._limits = limits
-        # A history comes from the replay buffer, so that must be large enough.
-        self._buffer_limits = {
-            stream: dataclasses.replace(limits, replay_entries=max(limits.replay_entries, each.history or 0))
-            for stream, each in rules.by_stream.items()
-        }
         self._observe = observe
         self._running = False
         self._rooms: dict[str, Room] = {}
@@ -85,9 +81,20 @@ class Rooms:
         self.shard_counts: dict[str, int] = {}
         # The others are for publishing.
         connections = max(1, min(2, feeds[0].settings.database_pool // 2))
-        self.durable = DurableStreams(
-            LogReader(log, connections, self._on_switch), self._feeds.keys(), durable, self, self._remove
-        )
+        reader = LogReader(log, connections, self._on_switch)
+        self.durable = DurableStreams(reader, self._feeds.keys(), durable, self._remove)
+        self._contexts = {
+            stream: RoomContext(
+                # A history comes from the replay buffer, so that must be large enough.
+                limits=dataclasses.replace(limits, replay_entries=max(limits.replay_entries, each.history or 0)),
+                render=renderer,
+                reader=reader,
+                observe=observe,
+                reads=self._reads,
+                remove=self._remove,
+            )
+            for stream, each in rules.by_stream.items()
+        }
         for stream in self._feeds:
             self._follow_layout(stream)
 
@@ -169,8 +176,7 @@ class Rooms:
         self._empty_since.pop(room, None)
         room.visitors += 1
         try:
-            if isinstance(room, DurableRoom) and not room.opened:
-                await room.read_end()
+            await room.open()
             yield room
         finally:
             room.visitors -= 1
@@ -196,14 +202,14 @@ class Rooms:
             if not self._empty_since:
                 raise RefusedError("the server is full", ErrorCode.LIMIT_EXCEEDED, temporary=True)
             self._remove(next(iter(self._empty_since)))
-        limits, epoch = self._buffer_limits[shard.stream], self.durable.epoch(shard.stream)
+        context = self._contexts[shard.stream]
+        epoch = self.durable.epoch(shard.stream)
+        room: Room
         if epoch is None:
-            room = Room(channel, shard, ReplayBuffer(shard.position, limits, self._total), self._reads)
+            room = StreamRoom(channel, shard, ReplayBuffer(shard.position, context.limits, self._total), context)
         else:
-            buffer, reader = ReplayBuffer("0-0", limits, self._total), self.durable.reader
-            room = DurableRoom(
-                channel, shard, buffer, self._reads, epoch, reader, self._renderer, limits, self._observe
-            )
+            room = DurableRoom(channel, shard, ReplayBuffer("0-0", context.limits, self._total), context, epoch)
+            self.durable.rooms[channel] = room
             if not shard.position:
                 self._open_in_background(shard)
         room.history_size = self.rules.of(channel).history
@@ -233,6 +239,7 @@ class Rooms:
         room.close()
         room.shard.users -= 1
         self._empty_since.pop(room, None)
+        self.durable.rooms.pop(room.channel, None)
         del self._rooms[room.channel]
 
     def _render(self, entry: Entry) -> Publication | None:
@@ -243,32 +250,17 @@ class Rooms:
 
     def _on_entries(self, key: str, entries: Sequence[Entry]) -> None:
         shard = self._shards[key]
-        by_room: dict[Room, list[Publication]] = {}
-        durable: dict[DurableRoom, list[Entry]] = {}
+        by_room: dict[Room, list[Entry]] = {}
         for entry in entries:
             room = self._rooms.get(entry.channel)
-            if room is None:
-                continue
-            if isinstance(room, DurableRoom):
-                durable.setdefault(room, []).append(entry)
-            elif room.shard is not shard:
-                # Its writer has another number of shards. A client that comes back would not find the entry.
-                _log.warning("an entry is in the wrong shard", extra={"key": key, "id": entry.id})
-            elif (publication := self._renderer(entry)) is None:
-                room.last_hidden = entry.id
-            elif publication.data:
-                by_room.setdefault(room, []).append(publication)
-            else:
-                by_room.pop(room, None)
-                self._remove(room)
+            if room is not None:
+                by_room.setdefault(room, []).append(entry)
         shard.note_time(entries[-1].id)
-        for room, its_entries in durable.items():
-            room.take(its_entries)
         count = deliveries = 0
-        for room, publications in by_room.items():
-            deliveries += room.publish(publications)
-            room.remember(publications)
-            count += len(publications)
+        for room, its_entries in by_room.items():
+            its_count, its_deliveries = room.take(shard, its_entries)
+            count += its_count
+            deliveries += its_deliveries
         if count:
             self._observe(HubDelivered(shard.stream, count, deliveries))
 
@@ -277,8 +269,8 @@ class Rooms:
         shard.lost(loss)
         self.durable.check_all_soon()
         for room in self:
-            if room.shard is shard and not isinstance(room, DurableRoom):
-                self._remove(room)
+            if room.shard is shard:
+                room.on_loss()
 
     def _on_switch(self, stream: str) -> None:
         """The stream has another durable epoch, or none."""
@@ -300,11 +292,7 @@ class Rooms:
         for room in self:
             if room.shard.stream != stream or (shard := self.shard_of(room.channel)) is room.shard:
                 continue
-            if isinstance(room, DurableRoom):
-                room.shard.users -= 1
-                room.shard, room.head_entry = shard, ""
-                shard.users += 1
+            room.move_to(shard)
+            if not room.removed:
                 self._open_in_background(shard)
-            else:
-                self._remove(room)
         self.durable.check_all_soon()

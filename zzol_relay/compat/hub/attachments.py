@@ -36,10 +36,10 @@ from zzol_relay.hub.callbacks import result_of
 from zzol_relay.hub.client import Member
 from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, name_of
 from zzol_relay.hub.connection import Frames
-from zzol_relay.hub.durable_room import DurableRoom
 from zzol_relay.hub.hub import Hub
 from zzol_relay.hub.protocol import Reply, as_json
 from zzol_relay.hub.recovery import Snapshot
+from zzol_relay.hub.stream_room import StreamRoom
 from zzol_relay.hub.tokens import Grant
 
 __all__ = ["Attached", "Attachments", "SnapshotSource"]
@@ -214,7 +214,7 @@ class Attachments:
 
         def answer(result: Reply) -> None:
             self._check_open(client)
-            is_durable = isinstance(self._rooms.get(channel), DurableRoom)
+            is_durable = channel in self._rooms.durable.rooms
             epoch, id_ = _DURABLE if is_durable else result["epoch"], messages.id_at(result["offset"])
             told.update(room=room, epoch=epoch, id=id_, recovered=result["recovered"])
             missed = [self._codec.publication(channel, each) for each in result.get("publications", ())]
@@ -245,7 +245,7 @@ class Attachments:
         Old programs never make one, and expect the hub to go on with what it can reach.
         """
         room = self._rooms.get(channel)
-        if not is_behind or entry_id is None or room is None or isinstance(room, DurableRoom):
+        if not is_behind or entry_id is None or not isinstance(room, StreamRoom):
             return entry_id
         await room.load_history()
         return max(entry_id, room.buffer.start, key=entry_order)
@@ -290,7 +290,7 @@ class Attachments:
         before, self._quiet = self._quiet, {}
         for channel in {channel for client in self._clients.values() for channel in client.members}:
             room = self._rooms.get(channel)
-            if room is None or isinstance(room, DurableRoom):
+            if not isinstance(room, StreamRoom):
                 continue
             newest, since = before.get(channel, ("", now))
             if newest != room.buffer.newest:

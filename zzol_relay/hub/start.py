@@ -1,0 +1,75 @@
+"""What a room is asked when a client wants to join, and what it answers."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING
+
+from zzol_relay.hub.backend_state import BackendState
+from zzol_relay.hub.client import Member
+from zzol_relay.hub.codes import ErrorCode, RefusedError
+from zzol_relay.hub.protocol import Reply, Request
+from zzol_relay.hub.publication import Publication, publication_of
+from zzol_relay.hub.repairs import State
+
+if TYPE_CHECKING:
+    from zzol_relay.hub.recovery import Snapshot
+
+__all__ = ["Joining", "Start"]
+
+_REFUSE_IF_NOT_RECOVERED = 2
+"""A flag of clients that load their state themselves."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Joining:
+    """A ``member`` that is allowed to join, with the sources of its first state."""
+
+    member: Member
+    request: Request
+    given: BackendState | None
+    """The state that the backend has answered with. It takes the place of a snapshot."""
+    snapshot: Callable[[Member], Awaitable[Snapshot | None]] | None
+    """The application's callback."""
+    wait_for_turn: Callable[[int], Awaitable[None]]
+    """Waits until the client may get so many bytes."""
+
+    @property
+    def has_ordered_position(self) -> bool:
+        """``Hub.subscribe`` names a position, so that no event gets lost while its order is on the way."""
+        return self.member.by_server and bool(self.request.epoch) and not self.request.recover
+
+    def check_can_do_without_recovery(self) -> None:
+        """Raises ``RefusedError`` for a client that must load its state again."""
+        if self.request.recover and self.request.flag & _REFUSE_IF_NOT_RECOVERED:
+            raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
+
+    async def take_snapshot(self) -> Snapshot | None:
+        return None if self.snapshot is None else await self.snapshot(self.member)
+
+    def as_data(self, snapshot: Snapshot) -> Reply:
+        """Call it before the next ``await``, because the application's state may change."""
+        publication = publication_of(snapshot.data, self.member.rules.binary)
+        return {"data": publication.data_for(self.member.client.codec.binary)}
+
+    def as_publications(self, publications: Sequence[Publication]) -> Reply:
+        return {"publications": [each.as_reply(self.member.client.codec.binary) for each in publications]}
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Start:
+    """Where a member begins. It is right only until the next ``await``."""
+
+    epoch: str
+    offset: int
+    recovered: bool
+    how: str
+    """See ``HubSubscribed``."""
+    content: Reply
+    """The ``data`` or the ``publications`` of the reply."""
+    following: Sequence[Publication] = ()
+    """They are pushed right after the reply."""
+    sequence: int
+    """The member has the recorded events up to this one."""
+    state: State = State.OWN
