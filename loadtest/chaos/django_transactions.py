@@ -66,6 +66,10 @@ class DjangoTransactions:
         with _errors():
             return relay.record_all(events)
 
+    def record_at_commit(self, target: object, event: Event) -> Event:
+        with _errors():
+            return relay.record_at_commit(event)
+
     def cancel(self, target: object, event_id: uuid.UUID) -> bool:
         with _errors():
             return relay.cancel(event_id)

@@ -87,6 +87,7 @@ class Producer:
             "plain-savepoints": self._plain_savepoint,
             "hidden-deadlocks": self._call,
             "scheduled": self._schedule,
+            "at-commit": self._record_at_commit,
         }
         self._kinds |= {step: 2 for activity, step in optional.items() if activity in activities}
 
@@ -149,6 +150,18 @@ class Producer:
         remember(target, *events)
         self._steps += [f"{event.channel}#{event.sequence} {event.event_id}" for event in events]
 
+    def _record_at_commit(self, target: Target) -> None:
+        for _ in range(self._rng.randint(1, 3)):
+            event = self._recorder.record_at_commit(target, self._event())
+            remember(target, event)
+            self._steps.append(f"at the commit {event.channel} {event.event_id}")
+
+    def _record_somehow(self, target: Target) -> None:
+        if "at-commit" in self._activities and self._rng.random() < 0.4:
+            self._record_at_commit(target)
+        else:
+            self._record(target)
+
     def _schedule(self, target: Target) -> None:
         """Schedule an event, or cancel one that may be due at this moment."""
         if self._scheduled and self._rng.random() < 0.3:
@@ -180,7 +193,7 @@ class Producer:
         self._steps.append("savepoint")
         try:
             with target.begin_nested():
-                self._record(target)
+                self._record_somehow(target)
                 if self._rng.random() < 0.5:
                     raise _RolledBackError
             self._steps.append("released")
@@ -190,7 +203,7 @@ class Producer:
     def _plain_savepoint(self, target: Target) -> None:
         self._steps.append("plain savepoint")
         target.execute(text("SAVEPOINT plain"))
-        self._record(target)
+        self._record_somehow(target)
         target.execute(text("ROLLBACK TO SAVEPOINT plain"))
         self._steps.append("rolled back to it")
 

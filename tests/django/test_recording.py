@@ -1,5 +1,6 @@
 """``record()`` in Django's transactions. No process polls here, so only a commit can publish an event."""
 
+import asyncio
 import dataclasses
 import datetime
 import enum
@@ -16,6 +17,7 @@ from asgiref.sync import sync_to_async
 from django import db
 from django.core.serializers.json import DjangoJSONEncoder
 from django.db import connection, connections, transaction
+from django.db.models.signals import post_save
 from django.test import Client, override_settings
 from django.utils.functional import lazy
 from django.utils.safestring import mark_safe
@@ -24,8 +26,17 @@ from tests.django.project.shop.models import Order
 from tests.support.databases import ON_MARIADB_11_TOO, ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
-from zzol_relay import Event, InvalidEventError, RecordingError, SchemaError, SequenceError, UnknownStreamError
-from zzol_relay.django import cancel, get_relay, position, publish, record, record_all
+from zzol_relay import (
+    BrokerError,
+    Event,
+    InvalidEventError,
+    RecordingError,
+    SchemaError,
+    SequenceError,
+    UnknownStreamError,
+)
+from zzol_relay.django import apublish, cancel, get_relay, position, publish, record, record_all, record_at_commit
+from zzol_relay.django.threads import like_a_request
 from zzol_relay.testing import run_relay_once, stream_entries
 
 
@@ -263,3 +274,85 @@ def test_the_position_of_a_durable_channel(project):
     with transaction.atomic():
         record("room:A", "t")
         assert (position("room:A").offset, position("room:B").offset) == (1, 0)
+
+
+@ON_MYSQLDB_TOO
+def test_a_receiver_that_records_at_the_commit_does_not_deadlock():
+    """One transaction saves orders 1 and 2, and another only order 2. With ``record()``, one gets error 1213."""
+    one, two = Order.objects.create(name="one"), Order.objects.create(name="two")
+    has_recorded = threading.Event()
+    has_order_two = threading.Event()
+
+    def saved(instance, **signal):
+        if has_recorded.is_set():
+            has_order_two.set()
+        record_at_commit("room:orders", instance.name)
+        has_recorded.set()
+
+    def save_both():
+        with like_a_request(), transaction.atomic():
+            one.save()
+            assert has_order_two.wait(10)
+            two.save()
+
+    post_save.connect(saved, sender=Order)
+    try:
+        with ThreadPoolExecutor() as threads:
+            first = threads.submit(save_both)
+            assert has_recorded.wait(10)
+            transaction.atomic(two.save)()
+            first.result()
+    finally:
+        post_save.disconnect(saved, sender=Order)
+    get_relay().stop()
+    assert published() == [("two", 1), ("one", 2), ("two", 3)]
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("autocommit", [True, False])
+def test_events_at_the_commit_come_last_and_go_with_their_block(configure, default_database, autocommit):
+    configure({"default": default_database | {"AUTOCOMMIT": autocommit}}, {"worker": False})
+    with pytest.raises(RecordingError, match="atomic"):
+        record_at_commit("room:A", "t")
+    with suppress(ValueError), transaction.atomic():
+        record_at_commit("room:A", "raised")
+        raise ValueError
+    with transaction.atomic():
+        record_at_commit("room:A", "last", {"fee": Decimal("1.50")})
+        with suppress(ValueError), transaction.atomic():
+            record_at_commit("room:A", "inner")
+            raise ValueError
+        record("room:A", "first")
+    transaction.commit()
+    assert published() == [("first", 1), ("last", 2)]
+
+
+@ON_ONE_DATABASE
+def test_an_error_at_the_commit_rolls_back_whatever_its_kind(engine):
+    """After an error that is not the database's, ``atomic()`` only turns autocommit on. That commits."""
+    transaction.atomic(record)("room:A", "old")
+    execute(engine, "DELETE FROM zzol_outbox_channel")
+    with pytest.raises(SequenceError), transaction.atomic():
+        Order.objects.create(name="ann")
+        record_at_commit("room:A", "new")
+    assert Order.objects.count() == 0
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("wrong", [[("room:A", "t", 1)], ["room:A"], Event("room:A", "t"), [{"channel": "room:A"}]])
+def test_record_all_says_that_it_takes_events(wrong):
+    with pytest.raises(InvalidEventError, match=r'\[Event\("room:A", "created", data\)'), transaction.atomic():
+        record_all(wrong)
+
+
+@ON_ONE_DATABASE
+def test_async_views_publish_each_on_its_own_event_loop(redis_server):
+    for kind in ("first", "second"):
+        asyncio.run(apublish("room:A", kind, Decimal("1.50")))
+    assert [(each.type, each.json()) for each in stream_entries(get_relay(), "room")] == [
+        ("first", "1.50"),
+        ("second", "1.50"),
+    ]
+    redis_server.kill()
+    with pytest.raises(BrokerError):
+        asyncio.run(apublish("room:A", "t"))

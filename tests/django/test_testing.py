@@ -31,11 +31,11 @@ from contextlib import suppress
 
 from asgiref.sync import sync_to_async
 from django.db import connection, transaction
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, override_settings
 
 from rooms import open_room
-from zzol_relay import RecordingError
-from zzol_relay.django import get_relay, record
+from zzol_relay import RecordingError, UnknownStreamError
+from zzol_relay.django import apublish, get_relay, publish, record, record_at_commit
 from zzol_relay.django.testing import recorded_events
 from zzol_relay.testing import run_relay_once, stream_entries
 
@@ -63,6 +63,37 @@ class InATransaction(TestCase):
         with self.assertRaisesRegex(RecordingError, "TestCase does not count"):
             record("room:A", "t")
 
+    def test_what_has_committed_shows_inside_a_later_block(self):
+        @transaction.atomic
+        def view(kind):
+            record("room:A", kind)
+            return events.committed.types
+
+        with recorded_events() as events:
+            assert [view("first"), view("second")] == [[], ["first"]]
+            with transaction.atomic(savepoint=False):
+                record_at_commit("room:A", "third")
+            with suppress(ValueError), transaction.atomic():
+                record_at_commit("room:A", "undone")
+                assert events.committed.types == ["first", "second", "third"]
+                raise ValueError
+            with transaction.atomic():
+                record_at_commit("room:A", "fourth")
+            assert view("fifth")[-1] == "fourth"
+        assert [each.sequence for each in events.committed] == [1, 2, 3, 4, 5]
+        assert events.uncommitted.types == ["undone"]
+
+    @override_settings(ZZOL_RELAY={"streams": ["room"], "redis_url": "unix:///nonexistent/redis.sock"})
+    async def test_direct_events_need_no_redis(self):
+        publish("room:A", "unseen")
+        with recorded_events() as events:
+            publish("room:A", "tapped", {"by": "ann"})
+            await apublish("room:A", "moved")
+            with self.assertRaises(UnknownStreamError):
+                publish("other:A", "t")
+        assert (events, events.published.types) == ([], ["tapped", "moved"])
+        events.published.one(data={"by": "ann"})
+
     async def test_async(self):
         with recorded_events() as events:
             await sync_to_async(open_room)("A")
@@ -81,6 +112,8 @@ class WithCommits(TransactionTestCase):
         assert events.committed.one().sequence == 1
         assert stream_entries(get_relay(), "room") == []
         assert [entry.type for entry in run_relay_once(get_relay())] == ["opened"]
+        publish("room:A", "direct")
+        assert stream_entries(get_relay(), "room")[-1].type == "direct"
 
     test_again = test_nothing_is_left_of_other_tests
 """
@@ -90,7 +123,7 @@ class WithCommits(TransactionTestCase):
 @ON_ONE_DATABASE
 @pytest.mark.parametrize(
     ("command", "passed"),
-    [("django test --no-input", r"Ran 6 tests"), ("pytest -q -p no:cacheprovider -p no:asyncio", r"\b7 passed")],
+    [("django test --no-input", r"Ran 8 tests"), ("pytest -q -p no:cacheprovider -p no:asyncio", r"\b9 passed")],
     ids=["django", "pytest"],
 )
 def test_the_tests_of_a_project(command, passed, tmp_path, child_env, engine, redis_client):

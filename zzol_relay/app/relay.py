@@ -190,6 +190,18 @@ class Relay:
         notice_fork()
         return self._process.outbox.recorder.record_all(target, events)
 
+    def record_at_commit(self, target: Target, channel: str | Event, type: str = "", data: Any = None) -> Event:
+        """Like ``record``, but the event goes to the outbox as the last step of the transaction.
+
+        Use it where you do not know what else the transaction does, such as in a listener. The channels are locked
+        only at the commit, after your own rows and in sorted order, so they cannot deadlock with those rows.
+
+        The event is checked now, and keeps the data that it has now. It is dropped if its transaction or savepoint is
+        rolled back. Returns the event with its id and time. It has no sequence yet, and you cannot give it one.
+        """
+        notice_fork()
+        return self._process.outbox.recorder.record_at_commit(target, event_of(channel, type, data))
+
     def begin(self, engine: Engine) -> AbstractContextManager[Connection]:
         """Begin a transaction for SQLAlchemy Core. It commits at the end of the block, or rolls back if that raises.
 

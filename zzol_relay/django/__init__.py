@@ -7,8 +7,8 @@
 To read the code, begin with ``events``. ``transactions`` joins Django's transaction, ``relays`` has the ``Relay`` of
 this process, and ``config`` and ``databases`` read Django's settings.
 
-``consumers`` run in a ``handler_transaction``. ``asgi`` serves the hub, with ``handshakes``, ``hub_users`` and
-``logins``. Both use Django on ``threads`` of their own. ``dashboard`` is a view.
+``consumers`` run in a ``handler_transaction``. ``asgi`` serves the hub, with ``handshakes``, ``hub_users``,
+``sessions`` and ``logins``. Both use Django on ``threads`` of their own. ``dashboard`` is a view.
 
 ``apps`` and ``models`` connect it to Django's signals: ``tables`` for ``migrate`` and ``flush``, and ``checks``.
 ``management`` has the commands. ``data`` turns Django's values into JSON, and ``testing`` helps your tests.
@@ -17,10 +17,11 @@ this process, and ``config`` and ``databases`` read Django's settings.
 from zzol_relay.django.asgi import with_hub
 from zzol_relay.django.consumers import consumer
 from zzol_relay.django.dashboard import dashboard_urls
-from zzol_relay.django.events import cancel, position, publish, record, record_all
+from zzol_relay.django.events import apublish, cancel, position, publish, record, record_all, record_at_commit
 from zzol_relay.django.relays import get_relay
 
 __all__ = [
+    "apublish",
     "cancel",
     "consumer",
     "dashboard_urls",
@@ -29,5 +30,6 @@ __all__ = [
     "publish",
     "record",
     "record_all",
+    "record_at_commit",
     "with_hub",
 ]

@@ -2,25 +2,33 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import uuid
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
 from typing import Any
 
 from django.conf import settings
 from django.utils import timezone
 
-from zzol_relay.core.errors import InvalidEventError
+from zzol_relay.core.errors import BrokerUnavailableError, InvalidEventError
 from zzol_relay.core.events import Event, event_of
 from zzol_relay.database.outbox.positions import Position
-from zzol_relay.django.config import alias_of
+from zzol_relay.django.config import alias_of, configs, in_tests
 from zzol_relay.django.data import plain
 from zzol_relay.django.databases import borrowed
 from zzol_relay.django.relays import running_relay
 from zzol_relay.django.transactions import joined, statements
+from zzol_relay.outbox.recorder import listed_events
 
-__all__ = ["cancel", "position", "publish", "record", "record_all"]
+__all__ = ["apublish", "cancel", "position", "publish", "publish_listeners", "record", "record_all", "record_at_commit"]
+
+_NO_ENTRY = "0-0"
+"""What ``publish`` returns in a test that has no Redis."""
+
+publish_listeners: list[Callable[[str, Event], None]] = []
+"""``testing`` adds functions that get the alias of the outbox, and each event of ``publish``."""
 
 
 def record(
@@ -55,13 +63,27 @@ def record_all(events: Iterable[Event], *, using: str | None = None) -> list[Eve
 
     Use it for events of several channels: single calls of ``record()`` could deadlock with another transaction.
     """
-    given = [_event(event, "", None) for event in events]
+    given = [_event(event, "", None) for event in listed_events(events)]
     if not given:
         return []
     alias = alias_of(using, given[0].stream)
     with statements(alias) as wrapper:
         recorder = running_relay(alias)._process.outbox.recorder
         return recorder.record_all(joined(wrapper, recorder), given)
+
+
+def record_at_commit(channel: str | Event, type: str = "", data: Any = None, *, using: str | None = None) -> Event:
+    """Like ``record``, but the event goes to the outbox as the last step of the transaction. Use it in receivers.
+
+    The channels are locked only at the commit, after your own rows and in sorted order, so they cannot deadlock with
+    those rows. The event is checked now, and keeps the data that it has now. It is dropped if its block is rolled back.
+    Returns the event with its id and time. It has no sequence yet, and you cannot give it one.
+    """
+    event = _event(channel, type, data)
+    alias = alias_of(using, event.stream)
+    with statements(alias) as wrapper:
+        recorder = running_relay(alias)._process.outbox.recorder
+        return recorder.record_at_commit(joined(wrapper, recorder), event)
 
 
 def cancel(event_id: uuid.UUID | str, *, using: str | None = None) -> bool:
@@ -92,8 +114,35 @@ def publish(
 
     A rollback does not take it back. ``Relay.publish`` explains ``once``, ``latest`` and the errors.
     """
-    event = _event(channel, type, data, latest)
-    return running_relay(alias_of(using, event.stream)).publish_sync(event, once=once)
+    return _publish(_event(channel, type, data, latest), once, using)
+
+
+async def apublish(
+    channel: str | Event,
+    type: str = "",
+    data: Any = None,
+    *,
+    once: bool = False,
+    latest: str | None = None,
+    using: str | None = None,
+) -> str:
+    """Like ``publish``, for async code. It does not block the event loop."""
+    # Not relay.publish(), which belongs to one event loop: under WSGI, each async view has its own.
+    return await asyncio.to_thread(_publish, _event(channel, type, data, latest), once, using)
+
+
+def _publish(event: Event, once: bool, using: str | None) -> str:
+    alias = alias_of(using, event.stream)
+    try:
+        entry_id = running_relay(alias).publish_sync(event, once=once)
+    except BrokerUnavailableError:
+        is_test_without_relay = in_tests() and not configs()[alias].autostart
+        if not is_test_without_relay:
+            raise
+        entry_id = _NO_ENTRY
+    for listener in tuple(publish_listeners):
+        listener(alias, event)
+    return entry_id
 
 
 def _event(channel: str | Event, type: str, data: Any, latest: str | None = None) -> Event:

@@ -11,16 +11,17 @@ from django.db import connections
 
 from zzol_relay.core.events import Event
 from zzol_relay.django.config import alias_of, configs
+from zzol_relay.django.events import publish_listeners
 from zzol_relay.django.relays import get_relay
 from zzol_relay.django.transactions import commit_in_test
 from zzol_relay.outbox.recorder import RecordingListener
 from zzol_relay.testing.recorded import RecordedEvents, listening
 
-__all__ = ["recorded_events"]
+__all__ = ["ProjectEvents", "recorded_events"]
 
 
 @contextmanager
-def recorded_events(using: str | None = None) -> Iterator[RecordedEvents]:
+def recorded_events(using: str | None = None) -> Iterator[ProjectEvents]:
     """The events that are recorded within the block, on any thread, in the database ``using`` or in all::
 
         with recorded_events() as events:
@@ -29,9 +30,18 @@ def recorded_events(using: str | None = None) -> Iterator[RecordedEvents]:
 
     In a ``TestCase``, ``committed`` has the events whose outermost ``atomic()`` block has succeeded.
     """
-    events = _Events()
+    events = ProjectEvents()
+    aliases = list(configs()) if using is None else [alias_of(using)]
+
+    def published(alias: str, event: Event) -> None:
+        if alias in aliases:
+            events.published._add([event])
+            events.published._commit([event], outer=False)
+
     with ExitStack() as stack:
-        for alias in configs() if using is None else [alias_of(using)]:
+        publish_listeners.append(published)
+        stack.callback(publish_listeners.remove, published)
+        for alias in aliases:
             listener = RecordingListener(partial(events._add_from, alias), events._commit)
             stack.enter_context(listening(get_relay(alias), listener))
         stack.callback(events._connections.clear)
@@ -39,11 +49,12 @@ def recorded_events(using: str | None = None) -> Iterator[RecordedEvents]:
         yield events
 
 
-class _Events(RecordedEvents):
-    """Nothing tells us when a block ends inside the transaction of a ``TestCase``. So look when the test asks."""
+class ProjectEvents(RecordedEvents):
+    """What ``recorded_events`` gives you. ``published`` has the direct events of ``publish`` and ``apublish``."""
 
     def __init__(self) -> None:
         super().__init__()
+        self.published = RecordedEvents()
         self._connections: set[Any] = set()
 
     def _add_from(self, alias: str, events: Sequence[Event]) -> None:
@@ -54,6 +65,7 @@ class _Events(RecordedEvents):
             self._connections.add(wrapper)
 
     def _look(self) -> None:
+        """In a ``TestCase``, nothing tells us when a block without a savepoint ends. So look when the test asks."""
         for wrapper in tuple(self._connections):
             commit_in_test(wrapper)
 

@@ -1,16 +1,20 @@
 """Lets the recorder write in Django's transaction, and tells it how that transaction ends.
 
 ``transaction.on_commit()`` would not do. Django runs those hooks although the server has rolled back after a deadlock
-that the application caught, and skips them if an earlier hook raises. So, while a transaction has events, we stand in
-for ``commit()`` and ``rollback()`` of its connection.
+that the application caught, skips them if an earlier hook raises, and does not run them with ``AUTOCOMMIT = False``.
+And it has no hook before the commit. So, while we wait for a transaction, we stand in for ``commit()`` and
+``rollback()`` of its connection.
+
+A ``TestCase`` never commits. There, the end of the application's outermost block takes the place of the commit.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from django import db
 from django.apps import apps
 from django.db import connections
 from sqlalchemy.exc import DBAPIError
@@ -22,7 +26,7 @@ from zzol_relay.django.relays import running_relay
 from zzol_relay.outbox.recorder import Recorder
 from zzol_relay.outbox.transactions import OpenTransaction
 
-__all__ = ["commit_in_test", "joined", "statements"]
+__all__ = ["after_commit", "commit_in_test", "joined", "statements"]
 
 _KEY = "zzol_relay_transaction"
 
@@ -51,68 +55,140 @@ def statements(alias: str) -> Iterator[Any]:
 
 def joined(wrapper: Any, recorder: Recorder) -> OpenTransaction:
     """What ``recorder`` has recorded in the open transaction of this connection."""
-    watch: _Watch | None = vars(wrapper).get(_KEY)
-    if watch is None or watch.recorder is not recorder or not watch.is_connected:
-        watch = _Watch(wrapper, recorder)
-        vars(wrapper).update({_KEY: watch, "commit": watch.commit, "rollback": watch.rollback})
-    return watch.recorded
+    return _watch(wrapper).join(recorder)
+
+
+def after_commit(wrapper: Any, callback: Callable[[list[Any]], None], item: Hashable) -> None:
+    """Call ``callback([item, ...])`` when this connection commits, once for all its items. Without a transaction, now.
+
+    The callback must not raise. A savepoint that is rolled back does not take the item back.
+    """
+    is_manual = wrapper.connection is not None and not wrapper.autocommit and not wrapper.in_atomic_block
+    if is_manual or _outermost_own_block(wrapper) is not None:
+        _watch(wrapper).callbacks.setdefault(callback, {})[item] = None
+    else:
+        callback([item])
 
 
 def commit_in_test(wrapper: Any) -> None:
-    """``TestCase`` never commits. Report the events that would be committed by now without its transaction."""
+    """Report the events that would be committed by now without the transaction of a ``TestCase``."""
     watch: _Watch | None = vars(wrapper).get(_KEY)
-    if watch is not None and wrapper.in_atomic_block and not wrapper.needs_rollback and not _in_own_block(wrapper):
-        watch.end()
-        watch.check()
-        watch.recorded.on_commit(watch.recorded.events, True)
+    if watch is not None:
+        watch.commit_in_test()
+
+
+def _watch(wrapper: Any) -> _Watch:
+    commit_in_test(wrapper)
+    watch: _Watch | None = vars(wrapper).get(_KEY)
+    if watch is None or not watch.is_connected:
+        watch = _Watch(wrapper)
+    return watch
 
 
 class _Watch:
-    """Waits for the end of one transaction."""
+    """Waits for the end of one transaction. ``callbacks`` has the items of each callback, without repetitions."""
 
-    def __init__(self, wrapper: Any, recorder: Recorder) -> None:
+    def __init__(self, wrapper: Any) -> None:
         self._wrapper = wrapper
         self._driver_connection = wrapper.connection
-        self.recorder = recorder
-        self.recorded = recorder.join(borrowed(wrapper))
+        self._recorder: Recorder | None = None
+        self._recorded: OpenTransaction | None = None
+        self.callbacks: dict[Callable[[list[Any]], None], dict[Hashable, None]] = {}
+        is_in_test_case = wrapper.in_atomic_block and wrapper.atomic_blocks[0]._from_testcase
+        self._block_in_test = _outermost_own_block(wrapper) if is_in_test_case else None
+        self._stand_ins: dict[str, Any] = {_KEY: self, "commit": self._commit, "rollback": self._rollback}
+        if is_in_test_case:
+            self._stand_ins |= {"savepoint": self._begin_block, "savepoint_commit": self._end_block}
+        vars(wrapper).update(self._stand_ins)
 
     @property
     def is_connected(self) -> bool:
         """False if Django has closed the connection, which ends its transaction too."""
         return self._wrapper.connection is self._driver_connection and not self._wrapper.closed_in_transaction
 
-    def commit(self) -> None:
-        self._wrapper.validate_no_atomic_block()
-        self.end()
-        self.check()
-        self._wrapper.commit()
-        if self._wrapper.vendor == "sqlite":
-            running_relay(self._wrapper.alias)
-        if self.recorded.events:
-            self.recorded.on_commit(self.recorded.events, False)
+    def join(self, recorder: Recorder) -> OpenTransaction:
+        if self._recorded is None or self._recorder is not recorder:
+            self._recorder = recorder
+            self._recorded = recorder.join(borrowed(self._wrapper))
+        return self._recorded
 
-    def rollback(self) -> None:
+    def commit_in_test(self) -> None:
+        has_ended = self._block_in_test is not None and self._block_in_test not in self._wrapper.atomic_blocks
+        if has_ended and not self._wrapper.needs_rollback:
+            self._end()
+            self._finish()
+            self._report(outer=True)
+
+    def _commit(self) -> None:
         self._wrapper.validate_no_atomic_block()
-        self.end()
+        self._end()
+        try:
+            self._finish()
+        except BaseException:
+            # atomic() rolls back only after a DatabaseError. After any other, it turns autocommit on, which commits.
+            self._abort()
+            raise
+        self._wrapper.commit()
+        if self._recorded is not None and self._wrapper.vendor == "sqlite":
+            running_relay(self._wrapper.alias)
+        self._report(outer=False)
+
+    def _rollback(self) -> None:
+        self._wrapper.validate_no_atomic_block()
+        self._end()
         self._wrapper.rollback()
 
-    def check(self) -> None:
+    def _begin_block(self) -> Any:
+        # The block before this one has ended unnoticed if it had no savepoint.
+        self.commit_in_test()
+        return type(self._wrapper).savepoint(self._wrapper)
+
+    def _end_block(self, savepoint_id: str) -> None:
+        """Django also calls this after it has rolled back to the savepoint."""
+        self.commit_in_test()
+        type(self._wrapper).savepoint_commit(self._wrapper, savepoint_id)
+
+    def _finish(self) -> None:
         if not self.is_connected:
-            self.recorded.events = []
+            self._recorded = None
+        if self._recorded is None:
             return
         try:
-            self.recorded.check(self.recorded.connection)
+            self._recorded.finish()
         except DBAPIError as error:
             raise django_error(self._wrapper, error) from error.orig
 
-    def end(self) -> None:
-        for name in (_KEY, "commit", "rollback"):
+    def _abort(self) -> None:
+        try:
+            self._wrapper.rollback()
+        except db.Error:
+            self._wrapper.close()
+
+    def _report(self, *, outer: bool) -> None:
+        if self._recorded is not None and self._recorded.events:
+            self._recorded.on_commit(self._recorded.events, outer)
+        for callback, items in self.callbacks.items():
+            callback(list(items))
+
+    def _end(self) -> None:
+        for name in self._stand_ins:
             vars(self._wrapper).pop(name, None)
 
 
 def _in_own_block(wrapper: Any) -> bool:
     """The blocks of ``TestCase`` do not count: code that relies on them would fail outside of tests."""
     return bool(wrapper.in_atomic_block and not wrapper.atomic_blocks[-1]._from_testcase)
+
+
+def _outermost_own_block(wrapper: Any) -> object | None:
+    if not _in_own_block(wrapper):
+        return None
+    outermost: object = None
+    for block in reversed(wrapper.atomic_blocks):
+        if block._from_testcase:
+            break
+        outermost = block
+    return outermost
 
 
 def _no_transaction(alias: str) -> str:

@@ -6,13 +6,13 @@ import dataclasses
 import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from datetime import datetime, timedelta
 from typing import NamedTuple
 from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine
-from sqlalchemy.exc import DBAPIError, SQLAlchemyError, UnboundExecutionError
+from sqlalchemy.exc import DBAPIError, UnboundExecutionError
 from sqlalchemy.orm import Session, scoped_session
 
 from zzol_relay.core.errors import InvalidEventError, RecordingError, UnknownStreamError
@@ -23,17 +23,18 @@ from zzol_relay.core.masking import mask_url
 from zzol_relay.core.ordering import Mode, OutgoingEvent
 from zzol_relay.core.telemetry import Observer, Recorded
 from zzol_relay.database.outbox.scheduled import ScheduledStore
+from zzol_relay.database.outbox.waiting_events import WaitingEvents
 from zzol_relay.database.outbox.writer import OutboxWriter
 from zzol_relay.database.servers.connection import Database, database_identity, unsupported_driver
 from zzol_relay.database.servers.errors import is_missing_table
 from zzol_relay.database.servers.foreign_session import in_autocommit, qualified_tables
 from zzol_relay.outbox.after_commit import AfterCommit
 from zzol_relay.outbox.scheduled_events import occurring_at
-from zzol_relay.outbox.transactions import OpenTransaction, events_of
+from zzol_relay.outbox.transactions import OpenTransaction, events_of, savepoint
 from zzol_relay.settings import Settings
 from zzol_relay.streams.layouts import KnownLayouts
 
-__all__ = ["Recorder", "RecordingListener", "Target"]
+__all__ = ["Recorder", "RecordingListener", "Target", "listed_events"]
 
 _log = get_logger("zzol_relay.recorder")
 
@@ -44,7 +45,8 @@ Target = Session | scoped_session[Session] | Connection
 class RecordingListener(NamedTuple):
     """Two functions that are called on the thread that records or commits. The application gets what they raise.
 
-    ``recorded(events)``: these were just recorded in an open transaction.
+    ``recorded(events)``: these were just recorded in an open transaction. Those of ``record_at_commit`` have no
+    sequence yet.
 
     ``committed(events, outer)``: their Session or ``relay.begin`` block has committed. ``outer`` is true if this
     happened inside an outer transaction, which is still open.
@@ -52,6 +54,12 @@ class RecordingListener(NamedTuple):
 
     recorded: Callable[[Sequence[Event]], None]
     committed: Callable[[Sequence[Event], bool], None]
+
+
+class _Stores(NamedTuple):
+    writer: OutboxWriter
+    scheduled: ScheduledStore
+    waiting: WaitingEvents
 
 
 class Recorder:
@@ -74,7 +82,7 @@ class Recorder:
     ) -> None:
         self._database = database
         self._writer = writer
-        self._stores: tuple[OutboxWriter, ScheduledStore] | None = None
+        self._stores: _Stores | None = None
         self._streams = streams
         self._settings = settings
         self._epoch = epoch
@@ -84,13 +92,14 @@ class Recorder:
         self._connections: dict[Connection, OpenTransaction] = {}
         self._place = database_identity(database.source)
         self._insert = database.tables.outbox.insert()
+        self._outbox_name = database.tables.outbox.fullname
         self._checked: WeakSet[Engine] = WeakSet()
         self.hook_errors = 0
         # ``zzol_relay.testing`` adds listeners.
         self.listeners: list[RecordingListener] = []
 
     def record_all(self, target: Target | OpenTransaction, events: Iterable[Event]) -> list[Event]:
-        given = list(events)
+        given = listed_events(events)
         rows = [self._prepare(event) for event in given]
         if not rows:
             return []
@@ -100,32 +109,42 @@ class Recorder:
         _refuse_character_set(connection, given)
         # The database may refuse one of several events, or an id or a sequence that the caller has given.
         refusable = len(given) > 1 or given[0].event_id is not None or given[0].sequence is not None
-        # If this process will not publish the events, the poller may have them at once.
-        leased = self._after_commit is not None and not self._after_commit.refusal
 
         def write() -> None:
-            with _savepoint(connection) if refusable else nullcontext():
-                # Two transactions that lock channels in different orders could deadlock, so lock them in sorted order.
-                # The sort keeps the order of events within a channel.
-                for row in sorted(rows, key=lambda row: row.event.channel):
-                    recorded.writer.insert(connection, row, leased=leased)
+            with savepoint(connection) if refusable else nullcontext():
+                recorded.insert(rows)
 
-        try:
+        with self._needing_tables():
             recorded.add(rows, write)
-        except DBAPIError as error:
-            if is_missing_table(error):
-                raise self._database.not_migrated() from error
-            raise
         completed = [row.event for row in rows]
         for listener in tuple(self.listeners):
             listener.recorded(completed)
         return completed
 
+    def record_at_commit(self, target: Target | OpenTransaction, event: Event) -> Event:
+        row = self._prepare(event)
+        if event.sequence is not None:
+            raise InvalidEventError("sequence", "this event gets its sequence at the commit; use record() to choose it")
+        if isinstance(target, scoped_session):
+            target = target()
+        recorded = self._transaction_of(target)
+        _refuse_autocommit(recorded.connection)
+        _refuse_character_set(recorded.connection, [event])
+        with self._needing_tables():
+            if event.event_id is not None:
+                recorded.waiting.refuse_known(recorded.connection, event.event_id)
+            recorded.add_at_commit(row)
+        if isinstance(target, Session):
+            recorded.finish_last(target)
+        for listener in tuple(self.listeners):
+            listener.recorded([row.event])
+        return row.event
+
     def schedule(self, target: Target | OpenTransaction, event: Event, at: datetime | timedelta) -> Event:
         row = self._prepare(occurring_at(event, at))
         with self._connection_of(target) as connection:
             _refuse_character_set(connection, [event])
-            self._stores_for(connection)[1].add(connection, row, at)
+            self._stores_for(connection).scheduled.add(connection, row, at)
         return row.event
 
     def cancel(self, target: Target | OpenTransaction, event_id: uuid.UUID | str) -> bool:
@@ -134,28 +153,48 @@ class Recorder:
         except ValueError:
             raise InvalidEventError("event_id", "pass the UUID of a scheduled event") from None
         with self._connection_of(target) as connection:
-            return self._stores_for(connection)[1].cancel(connection, parsed)
+            return self._stores_for(connection).scheduled.cancel(connection, parsed)
 
     @contextmanager
     def _connection_of(self, target: Target | OpenTransaction) -> Iterator[Connection]:
         connection = self._transaction_of(target() if isinstance(target, scoped_session) else target).connection
         _refuse_autocommit(connection)
-        try:
+        with self._needing_tables():
             yield connection
+
+    @contextmanager
+    def _needing_tables(self) -> Iterator[None]:
+        try:
+            yield
         except DBAPIError as error:
             if is_missing_table(error):
                 raise self._database.not_migrated() from error
             raise
 
-    def _stores_for(self, connection: Connection) -> tuple[OutboxWriter, ScheduledStore]:
+    def _stores_for(self, connection: Connection) -> _Stores:
         if self._stores is None:
             tables = qualified_tables(self._database, connection)
-            self._stores = self._writer.for_tables(tables), ScheduledStore(self._database, tables)
+            self._stores = _Stores(
+                writer=self._writer.for_tables(tables),
+                scheduled=ScheduledStore(self._database, tables),
+                waiting=WaitingEvents(tables),
+            )
         return self._stores
 
     def join(self, connection: Connection) -> OpenTransaction:
-        """A transaction without events. Call its ``check`` before the commit, and its ``on_commit`` after it."""
-        return OpenTransaction(connection, self._stores_for(connection)[0], self._committed)
+        """A transaction without events. Call its ``finish`` before the commit, and its ``on_commit`` after it."""
+        stores = self._stores_for(connection)
+        return OpenTransaction(
+            connection=connection,
+            outbox=self._outbox_name,
+            writer=stores.writer,
+            waiting=stores.waiting,
+            will_publish=self._will_publish,
+            on_commit=self._committed,
+        )
+
+    def _will_publish(self) -> bool:
+        return self._after_commit is not None and not self._after_commit.refusal
 
     def _transaction_of(self, target: Session | Connection | OpenTransaction) -> OpenTransaction:
         if isinstance(target, OpenTransaction):
@@ -188,7 +227,7 @@ class Recorder:
             try:
                 with connection.begin():
                     yield connection
-                    recorded.check(connection)
+                    recorded.finish()
             finally:
                 del self._connections[connection]
         self._committed(recorded.events)
@@ -259,17 +298,17 @@ class Recorder:
         self._checked.add(engine)
 
 
-@contextmanager
-def _savepoint(connection: Connection) -> Iterator[None]:
-    """If the block raises, undo what it wrote, but keep the rest of the transaction."""
-    connection.exec_driver_sql("SAVEPOINT zzol_record")
-    try:
-        yield
-    except Exception:
-        # After a deadlock the savepoint is gone. The caller needs the error of the deadlock, not this one.
-        with suppress(SQLAlchemyError):
-            connection.exec_driver_sql("ROLLBACK TO SAVEPOINT zzol_record")
-        raise
+def listed_events(events: Iterable[Event]) -> list[Event]:
+    """The argument of ``record_all``. Raises ``InvalidEventError`` if it has anything but events."""
+    example = '[Event("room:A", "created", data), Event("room:B", "created", data)]'
+    if isinstance(events, str) or not isinstance(events, Iterable):
+        raise InvalidEventError("events", f"record_all() takes a list, such as {example}")
+    listed = list(events)
+    for event in listed:
+        if not isinstance(event, Event):
+            kind = type(event).__name__
+            raise InvalidEventError("event", f"a {kind} is not an Event; pass {example}, with Event from zzol_relay")
+    return listed
 
 
 def _refuse_autocommit(connection: Connection) -> None:

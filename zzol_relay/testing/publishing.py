@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import time
 import uuid
 from collections.abc import Iterator, Sequence
@@ -86,10 +87,13 @@ def publish_uncommitted_for_tests(relay: Relay) -> Iterator[None]:
     recorded = RecordedEvents()
 
     def committed(events: Sequence[Event], outer: bool) -> None:
-        ids = {event.event_id for event in events}
-        for event in recorded if outer else ():
-            if event.event_id in ids:
-                relay.publish_sync(event, once=True)
+        if not outer:
+            return
+        # The copies have the data as it was recorded. The order and the sequences are those of the commit.
+        copies = {event.event_id: event for event in recorded}
+        for event in events:
+            if event.event_id in copies:
+                relay.publish_sync(dataclasses.replace(copies[event.event_id], sequence=event.sequence), once=True)
 
     with listening(relay, RecordingListener(recorded._add, committed)):
         yield

@@ -76,12 +76,20 @@ class RecordedEvents(list[Event]):
 
     def _commit(self, events: Sequence[Event], outer: bool) -> None:
         self._committed.update(event.event_id for event in events)
+        # The events of record_at_commit() have got their sequences only now.
+        sequences = {event.event_id: event.sequence for event in events}
+        for index in reversed(range(len(self))):
+            if not sequences:
+                break
+            event = self[index]
+            if event.event_id in sequences:
+                self[index] = dataclasses.replace(event, sequence=sequences.pop(event.event_id))
 
     def _filtered(self, wanted: Callable[[Event], object]) -> RecordedEvents:
         return RecordedEvents([event for event in self if wanted(event)], self._committed)
 
     def _line(self, event: Event) -> str:
-        where = f"{event.channel} #{event.sequence}" if event.ordered else event.channel
+        where = f"{event.channel} #{event.sequence}" if event.sequence is not None else event.channel
         note = "" if event.event_id in self._committed else " (not committed)"
         data = repr(event.data)
         return f"  {event.type} [{where}] {data if len(data) <= 120 else data[:119] + '…'}{note}"
