@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, Literal
 
 from django.apps import AppConfig
 from django.core import checks
@@ -13,23 +14,28 @@ from django.utils.module_loading import autodiscover_modules
 
 from zzol_relay.core.errors import ConfigurationError, UnknownStreamError
 from zzol_relay.core.server_requirements import Check
-from zzol_relay.django.config import configs
+from zzol_relay.django.config import SETTING, configs
 from zzol_relay.django.databases import engine_of
 from zzol_relay.django.relays import get_relay
 
 __all__ = ["asking_servers", "check_relay"]
 
-_ask_servers = ContextVar("ask_servers", default=False)
+_SERVERS = ("database", "redis")
+"""The lines of the report that fail if a server cannot be reached."""
+_servers: ContextVar[Literal["not asked", "optional", "required"]] = ContextVar("servers", default="not asked")
 
 
 @contextmanager
-def asking_servers() -> Iterator[None]:
-    """Within the block, the checks include those of ``zzol-relay check``."""
-    token = _ask_servers.set(True)
+def asking_servers(*, required: bool) -> Iterator[None]:
+    """Within the block, the checks include those of ``zzol-relay check``.
+
+    Unless the servers are ``required``, one that cannot be reached is only mentioned.
+    """
+    token = _servers.set("required" if required else "optional")
     try:
         yield
     finally:
-        _ask_servers.reset(token)
+        _servers.reset(token)
 
 
 def check_relay(app_configs: Sequence[AppConfig] | None = None, **options: Any) -> list[checks.CheckMessage]:
@@ -37,7 +43,7 @@ def check_relay(app_configs: Sequence[AppConfig] | None = None, **options: Any) 
         return []
     try:
         relays = {alias: get_relay(alias) for alias in configs()}
-        if not _ask_servers.get():
+        if _servers.get() == "not asked":
             return []
         # Other commands should not pay for this import.
         from zzol_relay.cli.check import check_all
@@ -62,10 +68,34 @@ def _check_consumers() -> list[checks.CheckMessage]:
 
 
 def _message(alias: str, line: Check) -> checks.CheckMessage:
+    level = checks.ERROR if line.verdict == "fail" else checks.WARNING
+    hint = in_django_words(line.fix, alias)
+    if line.verdict == "fail" and line.name in _SERVERS:
+        if _servers.get() == "optional":
+            level = checks.INFO
+            hint = f"this server was not checked; add --database {alias} to make that an error"
+        else:
+            hint += ". Where there are no servers, as in a CI, run 'manage.py check --deploy'"
     return checks.CheckMessage(
-        checks.ERROR if line.verdict == "fail" else checks.WARNING,
-        f"{line.name}: {line.found}".replace("zzol-relay migrate", f"manage.py migrate --database {alias}"),
-        hint=line.fix.replace("zzol-relay migrate", f"manage.py migrate --database {alias}") or None,
+        level,
+        f"{line.name}: {in_django_words(line.found, alias)}",
+        hint=hint or None,
         obj=alias,
         id=f"zzol_relay.{line.name.lower().replace(' ', '_')}",
     )
+
+
+def in_django_words(advice: str, alias: str) -> str:
+    """The checks advise the settings and commands of ``zzol-relay``. A Django project has others."""
+    replacements = {
+        r"zzol-relay migrate": f"manage.py migrate --database {alias}",
+        r"zzol-relay worker": f"manage.py zzol_worker --database {alias}",
+        r"(?<=['\"])zzol-relay (?=[a-z])|^zzol-relay (?=[a-z])": f"manage.py zzol --database {alias} ",
+        r"\bdatabase_url\b": f'DATABASES["{alias}"]',
+        r"\bredis_url\b": f'"redis_url" in {SETTING}',
+        r"\bgroups=True\b": '"groups": True',
+        r", or choose another one with --role": "",
+    }
+    for pattern, replacement in replacements.items():
+        advice = re.sub(pattern, replacement, advice)
+    return advice

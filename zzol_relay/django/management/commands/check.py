@@ -13,6 +13,8 @@ from zzol_relay.django.config import in_tests
 
 class Command(check.Command):
     def handle(self, *app_labels: Any, **options: Any) -> None:
+        # People run --deploy in a CI, which has the settings of production but not its servers.
+        required = not options["deploy"] or bool(options["databases"])
         # The test runner calls this command.
-        with nullcontext() if in_tests() else asking_servers():
+        with nullcontext() if in_tests() else asking_servers(required=required):
             super().handle(*app_labels, **options)
