@@ -3,6 +3,7 @@
 import asyncio
 import socket
 import threading
+from contextlib import suppress
 
 import pytest
 import uvicorn
@@ -11,6 +12,7 @@ from django.contrib import auth
 from django.contrib.auth.backends import ModelBackend
 from django.contrib.auth.models import User
 from django.contrib.sessions.models import Session
+from django.core.cache.backends.redis import RedisCache
 from django.core.handlers.asgi import ASGIHandler
 from django.db import connection, transaction
 from django.db.models import F
@@ -22,12 +24,14 @@ from tests.django.project import settings as project_settings
 from tests.django.project.shop.models import Order
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import Peer
+from tests.support.outbox import execute
 from tests.support.waiting import until, wait_until
 from tests.support.web import answers
 from zzol_relay import ConfigurationError
 from zzol_relay.django import get_relay, record, with_hub
+from zzol_relay.django.handshakes import Socket
 from zzol_relay.django.threads import like_a_request
-from zzol_relay.embedded import free_port
+from zzol_relay.embedded import RedisServer, free_port
 from zzol_relay.hub import CloseCode, Rules
 
 PATH = "/connection/websocket"
@@ -153,9 +157,10 @@ async def test_anonymous_clients_follow_the_rules(site, serve):
 
 
 async def test_which_pages_may_connect(site, serve):
-    server = serve(origins=["https://app.example"])
+    server = serve(origins=["https://app.example", "https://*.own.example"])
     expected = {
         "https://shop.example": 101, "http://shop.example": 101, "https://a.partner.example": 101,
+        "https://partner.example": 101, "https://a.own.example": 101, "https://own.example": 403,
         "https://app.example": 101, "https://shop.example:8443": 403, "https://other.example": 403, "null": 403,
     }  # fmt: skip
     assert {each: await server.status(host="shop.example", Origin=each) for each in expected} == expected
@@ -216,6 +221,64 @@ async def test_the_hubs_hear_of_a_logout_when_its_session_is_gone(site, monkeypa
     login.auser = sync_to_async(lambda: login.user)
     await orm(logout, login)
     assert sessions == [0]
+
+
+class SilentCache(RedisCache):
+    """It swallows its errors, as django-redis does with IGNORE_EXCEPTIONS."""
+
+    def get(self, *arguments, **keywords):
+        with suppress(Exception):
+            return super().get(*arguments, **keywords)
+
+    def set(self, *arguments, **keywords):
+        with suppress(Exception):
+            super().set(*arguments, **keywords)
+
+    def has_key(self, *arguments, **keywords):
+        with suppress(Exception):
+            return super().has_key(*arguments, **keywords)
+
+
+@pytest.mark.parametrize("backend", ["django.core.cache.backends.redis.RedisCache", f"{__name__}.SilentCache"])
+async def test_an_outage_of_the_cache_with_the_sessions_logs_nobody_out(site, serve, caplog, backend):
+    with RedisServer() as cache:
+        caches = {"default": {"BACKEND": backend, "LOCATION": cache.url}}
+        with override_settings(SESSION_ENGINE="django.contrib.sessions.backends.cache", CACHES=caches):
+            server = serve(recheck=0.05)
+            login = await orm(logins.log_in, "ann")
+            ann = await server.enter(login)
+            cache.kill()
+            answer = await (await server.open(login)).ask("connect")
+            assert (answer.get("code"), answer.get("temporary")) == (100, True), answer
+            await until(lambda: "a background loop failed" in caplog.text)
+            assert await ann.ask("unsubscribe", channel="room:A") == {}
+            # Now the cache answers, and has no such session.
+            cache.start()
+            await orm(login.session.delete)
+            assert await ann.closed() == CloseCode.FORCE_RECONNECT
+            assert await (await server.open(login)).ask("connect") == {"closed": CloseCode.INVALID_TOKEN}
+            server.stop()
+
+
+@ON_ONE_DATABASE
+async def test_without_autocommit_the_hub_sees_what_others_commit(project, configure, default_database, serve, engine):
+    await orm(logins.create_tables)
+    login = await orm(logins.log_in, "ann")
+    manual = {"AUTOCOMMIT": False, "CONN_MAX_AGE": None, "OPTIONS": {"isolation_level": "repeatable read"}}
+    configure({"default": default_database | manual})
+    ann = await serve(recheck=0.05, snapshot=lambda user, member: Order.objects.count()).enter(login)
+    assert ann.snapshot == 0
+    execute(engine, "DELETE FROM django_session")
+    assert await ann.closed() == CloseCode.FORCE_RECONNECT
+
+
+@pytest.mark.parametrize(("code", "sent"), [(1009, 3501), (1011, 3004), (1001, 3004), (3001, 3001)])
+async def test_an_old_server_tells_only_a_client_that_is_wrong_to_stay_away(code, sent):
+    messages = asyncio.Queue()
+    socket = Socket({}, None, messages.put)
+    await socket.send({"type": "websocket.accept"})
+    await socket.send({"type": "websocket.close", "code": code, "reason": ""})
+    assert [messages.get_nowait().get("code") for _ in range(2)] == [None, sent]
 
 
 class CarelessBackend(ModelBackend):

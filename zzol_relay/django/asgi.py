@@ -24,7 +24,7 @@ from zzol_relay.core.values import read
 from zzol_relay.database.servers.errors import outage_text
 from zzol_relay.django.config import alias_of
 from zzol_relay.django.data import plain
-from zzol_relay.django.handshakes import Message, Receive, Send, Socket, read_handshake, trusted_origins
+from zzol_relay.django.handshakes import Message, Receive, Send, Socket, read_handshake
 from zzol_relay.django.hub_users import Login, Users, at_one_moment, with_user
 from zzol_relay.django.relays import get_relay, reset_relays, running_relay
 from zzol_relay.hub import Forward, Hub
@@ -89,7 +89,7 @@ def with_hub(
             raise ConfigurationError(f"{name} must be a plain def, not async def: it runs on a thread")
     alias = alias_of(using, streams[0])
     options |= {
-        "origins": checked_origins(origins) | trusted_origins(),
+        "origins": checked_origins(origins),
         "subscribe": subscribe and with_user(subscribe),
         "snapshot": snapshot and with_user(at_one_moment(alias, snapshot)),
         "publish": with_user(publish) if callable(publish) else publish,

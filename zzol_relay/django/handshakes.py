@@ -6,40 +6,32 @@ import io
 from collections.abc import Awaitable, Callable, MutableMapping
 from contextlib import suppress
 from typing import Any
+from urllib.parse import urlsplit
 
 from django.conf import settings
 from django.core.exceptions import DisallowedHost
 from django.core.handlers.asgi import ASGIRequest
+from django.utils.http import is_same_domain
 
-from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.hub.asgi import header
 from zzol_relay.hub.client import Client
 from zzol_relay.hub.codes import CloseCode
-from zzol_relay.hub.origins import checked_origins
 
-__all__ = ["Message", "Receive", "Send", "Socket", "read_handshake", "trusted_origins"]
+__all__ = ["Message", "Receive", "Send", "Socket", "read_handshake"]
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
+_TOO_BIG = 1009
 _OWN_CODES = 3000
 _STAY_AWAY = (range(3500, 4000), range(4500, 5000))
-
-
-def trusted_origins() -> set[str]:
-    """Those of ``CSRF_TRUSTED_ORIGINS`` that name a site."""
-    found: set[str] = set()
-    for origin in settings.CSRF_TRUSTED_ORIGINS:
-        with suppress(ConfigurationError):
-            found |= checked_origins([origin])
-    return found
 
 
 def read_handshake(scope: Message) -> tuple[Message, str | None] | None:
     """The scope for the hub, and the key of the session. None if ``ALLOWED_HOSTS`` refuses the host.
 
-    If the page is one of this site, the scope has no origin any more. The hub checks all other origins.
+    If Django trusts the page, the scope has no origin any more. The hub checks all other origins.
     """
     scheme = "https" if scope.get("scheme") == "wss" else "http"
     request = ASGIRequest({**scope, "method": "GET", "scheme": scheme, "query_string": b""}, io.BytesIO())
@@ -47,10 +39,35 @@ def read_handshake(scope: Message) -> tuple[Message, str | None] | None:
         host = request.get_host().lower()
     except DisallowedHost:
         return None
+    origin = header(scope, "origin") or ""
     # Behind a proxy, Django may not know that the site has TLS.
-    if (header(scope, "origin") or "").lower() in (f"https://{host}", f"{request.scheme}://{host}"):
+    is_of_this_site = origin.lower() in (f"https://{host}", f"{request.scheme}://{host}")
+    if is_of_this_site or _is_trusted(origin):
         scope = {**scope, "headers": [pair for pair in scope["headers"] if pair[0] != b"origin"]}
     return scope, request.COOKIES.get(settings.SESSION_COOKIE_NAME)
+
+
+def _is_trusted(origin: str) -> bool:
+    """Django's rule for ``CSRF_TRUSTED_ORIGINS``. Unlike in our ``origins``, ``*.a.example`` includes ``a.example``."""
+    try:
+        page = urlsplit(origin)
+    except ValueError:
+        return False
+    for trusted in settings.CSRF_TRUSTED_ORIGINS:
+        if "*" in trusted:
+            pattern = urlsplit(trusted)
+            if page.scheme == pattern.scheme and is_same_domain(page.netloc, pattern.netloc.lstrip("*")):
+                return True
+        elif origin == trusted:
+            return True
+    return False
+
+
+def _own_code(code: int) -> int:
+    """Daphne refuses the standard's own close codes. Only a message that is too big proves that the client is wrong."""
+    if code >= _OWN_CODES:
+        return code
+    return CloseCode.BAD_REQUEST.value if code == _TOO_BIG else CloseCode.SERVER_ERROR.value
 
 
 class Socket:
@@ -72,8 +89,7 @@ class Socket:
             self._is_open = True
         elif message["type"] == "websocket.close" and self._is_open and self._is_old:
             self._is_open = False
-            # Daphne refuses the standard's own codes.
-            code = message["code"] if message["code"] >= _OWN_CODES else CloseCode.BAD_REQUEST.value
+            code = _own_code(message["code"])
             if self.client is not None and any(code in codes for codes in _STAY_AWAY):
                 # These servers drop the reason, and without one centrifuge-js always comes back.
                 codec = self.client.codec

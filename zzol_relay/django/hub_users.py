@@ -18,9 +18,10 @@ from zzol_relay.database.servers.errors import is_outage
 from zzol_relay.django.data import plain
 from zzol_relay.django.databases import borrowed
 from zzol_relay.django.handshakes import Socket
-from zzol_relay.django.logins import LOGIN_CHANGED, user_of
+from zzol_relay.django.logins import LOGIN_CHANGED
 from zzol_relay.django.relays import get_relay
-from zzol_relay.django.threads import like_a_request
+from zzol_relay.django.sessions import SessionStoreError, user_of
+from zzol_relay.django.threads import end_manual_transactions, like_a_request
 from zzol_relay.hub import Client, CloseCode, Grant, Member, Snapshot, TokenError
 from zzol_relay.hub.codes import try_again
 
@@ -45,7 +46,10 @@ class Users:
     async def on_thread(self, work: Callable[[], T]) -> T:
         def run() -> T:
             with like_a_request():
-                return work()
+                try:
+                    return work()
+                finally:
+                    end_manual_transactions()
 
         return await asyncio.get_running_loop().run_in_executor(self._threads, run)
 
@@ -99,8 +103,8 @@ class Login:
     def _load(self) -> Grant:
         try:
             user = self.user = user_of(self.session_key)
-        except db.Error as error:
-            if is_outage(error):
+        except (db.Error, SessionStoreError) as error:
+            if isinstance(error, SessionStoreError) or is_outage(error):
                 raise try_again("temporarily unavailable") from error
             raise
         if not user.is_authenticated and not self._users.anonymous:
@@ -127,7 +131,8 @@ def at_one_moment(alias: str, read: Callable[[Any, Member], Any]) -> Callable[[A
 
     def snapshot(user: Any, member: Member) -> Snapshot | None:
         wrapper, tables = connections[alias], get_relay(alias)._process.database.tables
-        with transaction.atomic(using=alias):
+        # With AUTOCOMMIT = False, a savepoint would begin the transaction before its level is set.
+        with transaction.atomic(using=alias, savepoint=False):
             if wrapper.vendor == "mysql":
                 with wrapper.cursor() as cursor:
                     cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")

@@ -1,66 +1,64 @@
-"""Finds the user of a session, and tells all hubs when a login has ended."""
+"""Tells all hubs when a login has ended. No error here may break the logout or the ``save()`` that has caused it."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
-from importlib import import_module
-from types import SimpleNamespace
-from typing import Any, cast
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
 
 from asgiref.sync import sync_to_async
-from django.conf import settings
+from django.apps import apps
 from django.contrib import auth
-from django.core.exceptions import ObjectDoesNotExist
-from django.db import DEFAULT_DB_ALIAS, transaction
-from django.db.models.signals import post_delete, post_save
+from django.db import connections, router
+from django.db.models.signals import class_prepared, post_delete, post_save
 
-from zzol_relay.core.errors import RelayError
 from zzol_relay.core.log import get_logger
 from zzol_relay.django.config import configs, in_tests
 from zzol_relay.django.relays import get_relay
+from zzol_relay.django.transactions import after_commit
 from zzol_relay.hub.codes import CloseCode
 from zzol_relay.streams.hub.announcements import Disconnect
 from zzol_relay.streams.operations.hub_directory import HubDirectory
 
-__all__ = ["LOGIN_CHANGED", "user_of", "watch_logins"]
+__all__ = ["LOGIN_CHANGED", "watch_logins"]
 
 _log = get_logger("zzol_relay.hub")
 
 LOGIN_CHANGED = "a login has ended; connect again"
 
 
-def user_of(session_key: str | None) -> Any:
-    """The user who is logged in and active, or an ``AnonymousUser``. It asks the database."""
-    data = _Copy(import_module(settings.SESSION_ENGINE).SessionStore(session_key).items() if session_key else ())
-    try:
-        user = auth.get_user(cast(Any, SimpleNamespace(session=data)))
-    except ObjectDoesNotExist:
-        # A backend should return None for a user that is gone, but not all do.
-        return user_of(None)
-    return user if not user.is_authenticated or getattr(user, "is_active", True) else user_of(None)
-
-
-class _Copy(dict[str, Any]):
-    """Django may give a session a new key while it checks it. A WebSocket could not tell the browser that key."""
-
-    def flush(self) -> None:
-        """Left to the next request."""
-
-    cycle_key = flush
-
-
 def watch_logins() -> None:
     auth.user_logged_out.connect(_logged_out)
-    post_save.connect(_saved, sender=settings.AUTH_USER_MODEL)
-    post_delete.connect(_deleted, sender=settings.AUTH_USER_MODEL)
+    # Django names the class that was used as the sender, and that may be a proxy, a child or a parent of the user
+    # model. One receiver for all senders would make Django load every row of every model that it deletes.
+    for model in apps.get_models():
+        _watch_model(model)
+    class_prepared.connect(_watch_model)
+
+
+def _watch_model(sender: Any, **signal: Any) -> None:
+    # The models that migrations make have a registry of their own.
+    if sender._meta.apps is apps and _has_users(sender):
+        post_save.connect(_saved, sender=sender)
+        post_delete.connect(_deleted, sender=sender)
+
+
+def _has_users(model: Any) -> bool:
+    table_of_users: Any = auth.get_user_model()._meta.concrete_model
+    return issubclass(model, table_of_users) or issubclass(table_of_users, model._meta.concrete_model)
+
+
+def _hubs_are_told() -> bool:
+    """Tests need no Redis."""
+    return not in_tests() or any(config.autostart for config in configs().values())
 
 
 def _logged_out(user: Any, request: Any = None, **signal: Any) -> None:
-    if user is None:
+    if getattr(user, "pk", None) is None or not _hubs_are_told():
         return
-    reconnect = functools.partial(_reconnect_after_commit, user, DEFAULT_DB_ALIAS)
     session = getattr(request, "session", None)
+    reconnect = functools.partial(_reconnect_after_logout, session, str(user.pk))
     if getattr(session, "session_key", None) is None:
         reconnect()
     else:
@@ -69,44 +67,103 @@ def _logged_out(user: Any, request: Any = None, **signal: Any) -> None:
 
 
 def _after_flush(session: Any, then: Callable[[], None]) -> None:
-    originals = session.flush, session.aflush
+    original_flush = session.flush
+    original_aflush = session.aflush
+
+    def restore() -> None:
+        session.flush = original_flush
+        session.aflush = original_aflush
 
     def flush() -> None:
-        session.flush, session.aflush = originals
+        restore()
         session.flush()
         then()
 
     async def aflush() -> None:
-        session.flush, session.aflush = originals
+        restore()
         await session.aflush()
         await sync_to_async(then)()
 
-    session.flush, session.aflush = flush, aflush
+    session.flush = flush
+    session.aflush = aflush
 
 
-def _saved(instance: Any, created: bool, raw: bool, using: str, **signal: Any) -> None:
-    if not created and not raw and not getattr(instance, "is_active", True):
-        _reconnect_after_commit(instance, using)
+def _reconnect_after_logout(session: Any, user: str) -> None:
+    """A session in a database is gone when that database commits. Any other is gone already."""
+    model = getattr(session, "model", None)
+    if model is None:
+        _reconnect([user])
+    else:
+        after_commit(connections[router.db_for_write(model)], _reconnect, user)
+
+
+def _saved(instance: Any, created: bool, using: str, **signal: Any) -> None:
+    # The new row of a child model can belong to an old user.
+    is_new_user = created and instance._meta.concrete_model is auth.get_user_model()._meta.concrete_model
+    if is_new_user or not _hubs_are_told():
+        return
+    try:
+        is_shut_out = not _is_accepted(instance) or _is_hidden(instance, using)
+    except Exception as error:
+        _log.warning("could not tell whether a user may still log in", extra={"error": type(error).__name__})
+        return
+    if is_shut_out:
+        after_commit(connections[using], _reconnect, _name(instance))
 
 
 def _deleted(instance: Any, using: str, **signal: Any) -> None:
-    _reconnect_after_commit(instance, using)
+    if _hubs_are_told():
+        after_commit(connections[using], _reconnect, _name(instance))
 
 
-def _reconnect_after_commit(user: Any, using: str) -> None:
-    # Tests need no Redis, and should not find callbacks of ours.
-    if not in_tests() or any(config.autostart for config in configs().values()):
-        transaction.on_commit(functools.partial(_reconnect, str(user.pk)), using=using)
+def _is_accepted(user: Any) -> bool:
+    """False also if we cannot tell: a user who may stay only connects again."""
+    is_active: Any = getattr(user, "is_active", True)
+    # save() also takes "False", "0", and an expression such as ~F("is_active").
+    if not is_active or isinstance(is_active, str) or hasattr(is_active, "resolve_expression"):
+        return False
+    if not isinstance(user, auth.get_user_model()):
+        return True
+    # A project may have a rule of its own, such as a field "banned".
+    backends: list[Any] = [each for each in auth.get_backends() if hasattr(each, "user_can_authenticate")]
+    return not backends or any(backend.user_can_authenticate(user) for backend in backends)
 
 
-def _reconnect(user: str) -> None:
-    """All connections of the user close. Those with a session that is still valid come back, and lose nothing."""
-    try:
+def _is_hidden(user: Any, using: str) -> bool:
+    """Whether the default manager, which logins use, leaves this user out. That is how soft deletion works."""
+    users = auth.get_user_model()._default_manager.using(using)
+    has_filter = bool(users.query.where)
+    return has_filter and not users.filter(pk=_name(user)).exists()
+
+
+def _name(user: Any) -> str:
+    """The primary key in the user model. A child model may have another one of its own."""
+    key: Any = auth.get_user_model()._meta.pk
+    return str(key.to_python(getattr(user, key.attname, user.pk)))
+
+
+def _reconnect(users: list[str]) -> None:
+    """All connections of the users close. Those with a session that is still valid come back, and lose nothing."""
+    with _logging_failure():
         for alias in configs():
-            if (relay := get_relay(alias)).circuit == "closed":
-                order = Disconnect(user, None, CloseCode.FORCE_RECONNECT.value, LOGIN_CHANGED)
-                HubDirectory(relay.settings, relay._process.redis).announce(order)
-    except RelayError as error:
+            with _logging_failure():
+                _tell_hubs(alias, users)
+
+
+@contextmanager
+def _logging_failure() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
         _log.warning(
             "could not tell the hubs that a login has ended; they notice it later", extra={"error": str(error)}
         )
+
+
+def _tell_hubs(alias: str, users: list[str]) -> None:
+    """It stops at the first error. Otherwise each of a thousand deleted users would wait for ``redis_timeout``."""
+    relay = get_relay(alias)
+    if relay.circuit == "closed":
+        hubs = HubDirectory(relay.settings, relay._process.redis)
+        for user in users:
+            hubs.announce(Disconnect(user, None, CloseCode.FORCE_RECONNECT.value, LOGIN_CHANGED))

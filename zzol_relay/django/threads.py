@@ -11,7 +11,7 @@ from typing import Any
 from django import db
 from django.db import connections
 
-__all__ = ["close", "like_a_request"]
+__all__ = ["close", "end_manual_transactions", "like_a_request"]
 
 _local = threading.local()
 _of_parents: list[object] = []
@@ -31,6 +31,16 @@ def like_a_request(keep: str | None = None) -> Iterator[None]:
         if not hasattr(_local, "closer"):
             _local.closer = _Closer()
         _local.closer.wrappers = connections.all(initialized_only=True)
+
+
+def end_manual_transactions() -> None:
+    """With ``AUTOCOMMIT = False``, even a read leaves a transaction open. Its snapshot would never show a logout."""
+    for wrapper in connections.all(initialized_only=True):
+        if wrapper.connection is not None and not wrapper.autocommit and not wrapper.in_atomic_block:
+            try:
+                wrapper.rollback()
+            except db.Error:
+                close(wrapper)
 
 
 def close(wrapper: Any) -> None:

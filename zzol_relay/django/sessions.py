@@ -1,0 +1,89 @@
+"""Finds the user of a session. "Nobody" is an answer only if the store of the sessions has answered."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from types import SimpleNamespace
+from typing import Any, cast
+
+from django.conf import settings
+from django.contrib import auth
+from django.contrib.sessions.backends import cache as cache_sessions
+from django.contrib.sessions.backends import db as database_sessions
+from django.core.cache import InvalidCacheKey, caches
+from django.core.cache.backends.dummy import DummyCache
+from django.core.exceptions import ObjectDoesNotExist, SuspiciousOperation
+
+from zzol_relay.core.errors import RelayError
+
+__all__ = ["SessionStoreError", "user_of"]
+
+_PROBE = "zzol_relay.probe"
+
+
+class SessionStoreError(RelayError):
+    """The store of the sessions does not answer, so nobody knows whether a login is valid."""
+
+
+def user_of(session_key: str | None) -> Any:
+    """The user who is logged in and active, or an ``AnonymousUser``.
+
+    Raises ``SessionStoreError``, and the errors of the database.
+    """
+    session = _Copy(_load(session_key) if session_key else {})
+    try:
+        user = auth.get_user(cast(Any, SimpleNamespace(session=session)))
+    except ObjectDoesNotExist:
+        # A backend should return None for a user that is gone, but not all do.
+        return user_of(None)
+    return user if not user.is_authenticated or getattr(user, "is_active", True) else user_of(None)
+
+
+class _Copy(dict[str, Any]):
+    """Django may give a session a new key while it checks it. A WebSocket could not tell the browser that key."""
+
+    def flush(self) -> None:
+        """Left to the next request."""
+
+    cycle_key = flush
+
+
+def _load(session_key: str) -> dict[str, Any]:
+    new_store = import_module(settings.SESSION_ENGINE).SessionStore
+    store = new_store(session_key)
+    data = dict(store.items())
+    raises_by_itself = isinstance(store, database_sessions.SessionStore)
+    if data or raises_by_itself:
+        return data
+    # Other stores, such as the cache, swallow their errors and return an empty session.
+    _require_answer(store, session_key)
+    # It may have come back just now.
+    return dict(new_store(session_key).items())
+
+
+def _require_answer(store: Any, session_key: str) -> None:
+    try:
+        # Unlike load(), this lets errors through.
+        store.exists(session_key)
+        is_silent = isinstance(store, cache_sessions.SessionStore) and _cache_hides_an_outage()
+    except (InvalidCacheKey, SuspiciousOperation, UnicodeError):
+        # No session can have this key.
+        return
+    except Exception as error:
+        # Its text may have the key, which is a secret.
+        raise SessionStoreError(f"the store of the sessions does not answer: {type(error).__name__}") from None
+    if is_silent:
+        raise SessionStoreError("the cache of the sessions does not answer")
+
+
+def _cache_hides_an_outage() -> bool:
+    """A cache can be told to swallow errors, as by ``IGNORE_EXCEPTIONS`` of django-redis. It then finds nothing."""
+    cache = caches[settings.SESSION_CACHE_ALIAS]
+    if isinstance(cache, DummyCache) or cache.get(_PROBE):
+        return False
+    try:
+        cache.set(_PROBE, True)
+    except Exception:
+        # It is full or read-only. But it reports its errors, and so its reads were answered.
+        return False
+    return not cache.get(_PROBE)
