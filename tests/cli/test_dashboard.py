@@ -2,6 +2,7 @@
 
 import re
 import signal
+import socket
 
 from tests.support.cli import WORKER, run_cli
 from tests.support.dashboard import PASSWORD, READONLY, Visitor
@@ -29,8 +30,13 @@ def test_without_a_password_it_answers_only_this_machine(sqlite_engine, cli_env,
     assert (refused.code, "ZZOL_DASHBOARD_PASSWORD" in refused.err) == (2, True)
     assert run_cli("dashboard", "--prefix", "outbox", **cli_env).code == 2
     child = run_child(WORKER, "dashboard", "--port", "0", "--no-auth", **cli_env)
-    visitor = Visitor(int(child.wait_for_line("http://127.0.0.1:").rpartition(":")[2].strip("/")))
+    port = int(child.wait_for_line("http://127.0.0.1:").rpartition(":")[2].strip("/"))
+    visitor = Visitor(port)
     assert visitor.get("/").status == 200
     assert visitor.get("/", Host="evil.example").status == 421
+    assert visitor.get("/", **{"X-Login": "x" * 60_000}).status == 200
+    with socket.create_connection(("127.0.0.1", port), timeout=10) as too_long:
+        too_long.sendall(b"GET / HTTP/1.1\r\nCookie: ".ljust(65_537, b"x"))
+        assert too_long.recv(12) == b"HTTP/1.1 400"
     child.kill(signal.SIGINT)
     assert child.wait() == 0

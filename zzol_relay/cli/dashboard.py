@@ -60,11 +60,24 @@ def _serve(app: Any, host: str, port: int, prefix: str) -> None:
         raise ConfigurationError(
             "the dashboard needs uvicorn: run pip install '.[dashboard]' in a clone of zzol-relay"
         ) from None
+    # Other commands start faster without the hub.
+    from zzol_relay.hub.request_limits import MAX_HEAD
+
     config = uvicorn.Config(
-        app, host=host, port=port, log_config=None, access_log=False, lifespan="off", server_header=False,
+        app,
+        host=host,
+        port=port,
+        log_config=None,
+        access_log=False,
+        lifespan="off",
+        server_header=False,
+        # The other parser, httptools, takes headers without end.
+        http="h11",
+        h11_max_incomplete_event_size=MAX_HEAD,
+        limit_concurrency=200,
         # Open pages keep a connection, which would delay the end.
-        timeout_graceful_shutdown=2, limit_concurrency=200,
-    )  # fmt: skip
+        timeout_graceful_shutdown=2,
+    )
     try:
         # Listen before the address is printed, so that it works as soon as somebody reads it.
         listening = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)

@@ -18,7 +18,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
 from websockets.asyncio.server import Server, ServerConnection
-from websockets.exceptions import ConnectionClosed
+from websockets.exceptions import ConnectionClosed, SecurityError
 from websockets.frames import DATA_OPCODES, Frame, apply_mask  # type: ignore[attr-defined]
 from websockets.http11 import Request, Response
 from websockets.protocol import OPEN, Event
@@ -28,6 +28,7 @@ from zzol_relay.core.log import get_logger
 from zzol_relay.hub.codes import CloseCode
 from zzol_relay.hub.connection import Frames, select_subprotocol
 from zzol_relay.hub.limits import Limits, TokenBucket
+from zzol_relay.hub.request_limits import HEAD_TOO_LARGE, MAX_HEAD, RefusalLog
 
 if TYPE_CHECKING:
     from websockets.asyncio.connection import Connection as WebSocket
@@ -42,6 +43,7 @@ _FLOOD_CLOSE_TIMEOUT = 1.0
 _KERNEL_UNSENT = 128 * 1024
 """Without this limit the kernel takes megabytes, and the hub does not see that a client lags."""
 _MAX_PIECE = 16 * 1024
+_OVER_A_LIMIT = "it has too many headers (WEBSOCKETS_MAX_NUM_HEADERS), or too long a line (WEBSOCKETS_MAX_LINE_LENGTH)"
 
 
 def server_options(
@@ -62,8 +64,9 @@ def server_options(
             response.headers["Retry-After"] = "1"
         return response
 
+    connection = functools.partial(BoundedServerConnection, limits=limits, refused=refused, log=RefusalLog(_log))
     return {
-        "create_connection": functools.partial(BoundedServerConnection, limits=limits, refused=refused),
+        "create_connection": connection,
         "process_request": process_request,
         "select_subprotocol": lambda connection, offered: select_subprotocol(offered),
         "max_size": limits.max_message,
@@ -80,6 +83,8 @@ class BoundedServerConnection(ServerConnection):
 
     The library answers pings and collects fragments before the hub sees a message. Without a limit, one client could
     block the event loop with pings, and fill the memory with answers that it does not read.
+
+    It also limits the size of the whole handshake, and logs what the library refuses because of a limit.
     """
 
     flood_code: int = CloseCode.FLOOD  # compat
@@ -91,11 +96,14 @@ class BoundedServerConnection(ServerConnection):
         *,
         limits: Limits,
         refused: Callable[[str], None],
+        log: RefusalLog,
         **options: Any,
     ) -> None:
         super().__init__(protocol, server, **options)
         self._frames = TokenBucket(limits.frames_per_second, limits.frames_burst, time.monotonic())
         self._refused = refused
+        self._log = log
+        self._head_bytes_left = MAX_HEAD
         self._flooded = False
         self.on_message: Callable[[bytes], None] | None = None
         """While this is set, it gets the messages instead of ``recv()``. That saves waking a task for each."""
@@ -110,12 +118,39 @@ class BoundedServerConnection(ServerConnection):
                 self._close_for_flood()
             return
         self._between_frames = False
+        if self.request is None:
+            data = self._read_head(data)
+        self._parse(data)
+        self._between_frames = not self._flooded and _expects_a_frame(self.protocol)
+
+    def _parse(self, data: bytes) -> None:
         # One read can contain 40,000 frames. Pass it on in pieces, to stop in time.
         for begin in range(0, len(data), _MAX_PIECE):
             if self._flooded:
                 return
             super().data_received(data[begin : begin + _MAX_PIECE])
-        self._between_frames = not self._flooded and _expects_a_frame(self.protocol)
+
+    def _read_head(self, data: bytes) -> bytes:
+        """Parse as much as the handshake may still have. Returns the rest, unless the handshake is refused."""
+        allowed = data[: self._head_bytes_left]
+        if not allowed:
+            return b""
+        self._head_bytes_left -= len(allowed)
+        self._parse(allowed)
+        if self.request is not None:
+            return data[len(allowed) :]
+        error = self.protocol.handshake_exc
+        if error is not None:
+            # The library has refused it.
+            self._head_bytes_left = 0
+            is_over_a_limit = isinstance(error, SecurityError) or isinstance(error.__cause__, SecurityError)
+            self._log.refused("a handshake", _OVER_A_LIMIT if is_over_a_limit else "it is not valid HTTP")
+        elif not self._head_bytes_left:
+            self._log.refused("a handshake", HEAD_TOO_LARGE)
+            text = f"The handshake is refused: {HEAD_TOO_LARGE}.\n"
+            self.protocol.send_response(self.respond(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, text))
+            self.send_data()
+        return b""
 
     def process_event(self, event: Event) -> None:
         if self._flooded:
@@ -133,6 +168,10 @@ class BoundedServerConnection(ServerConnection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
+        closed = self.protocol.close_sent
+        is_our_decision = not self.protocol.close_rcvd_then_sent
+        if closed is not None and closed.code == CloseCode.TOO_BIG and is_our_decision:
+            self._log.refused("a message", "it is over the limit max_message, or has too many parts")
         # These refer back to the connection. It would stay in memory until a full garbage collection, which would then
         # stop the server for a tenth of a millisecond for each client that has left.
         vars(self.protocol).pop("select_subprotocol", None)

@@ -30,6 +30,7 @@ from websockets.server import ServerProtocol
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.log import get_logger
 from zzol_relay.hub import Hub
+from zzol_relay.hub.request_limits import HEAD_TOO_LARGE, MAX_HEAD, RefusalLog
 from zzol_relay.server.handshakes import PER_TURN, Handshakes
 
 __all__ = ["SOCKET_PATH", "Listener", "listen"]
@@ -44,7 +45,12 @@ _BLANK_LINE = re.compile(rb"\n\r?\n")
 _LOG_INTERVAL = 10.0
 _KEEP_ALIVE = 75
 """Longer than the 60 s of most load balancers, so that they do not send a call into a closing connection."""
-_MAX_HEAD = 64 * 1024
+_BACKLOG = 2048
+"""Connections that wait in the kernel to be accepted, such as a crowd that comes back after a restart."""
+_GRACEFUL_SHUTDOWN = 3
+_MAX_QUEUED_FRAMES = 16
+"""Frames of a client that the hub has not taken yet. With more, the connection stops reading."""
+_CLOSE_TIMEOUT = 10.0
 
 
 def listen(host: str, port: int) -> socket.socket:
@@ -58,13 +64,21 @@ class Listener(uvicorn.Server):
     """Serves ``app`` and the hub until ``should_exit`` is set. ``local_pages`` allows all origins on this machine."""
 
     def __init__(self, app: ASGIApp, hub: Hub, *, http_timeout: float, local_pages: bool) -> None:
+        http = functools.partial(_Http, http_timeout, Handshakes(hub._note_overload), RefusalLog(_log))
         config = uvicorn.Config(
             app,
-            http=cast("Any", functools.partial(_Http, http_timeout, Handshakes(hub._note_overload))),
+            http=cast("Any", http),
             ws=cast("Any", _WebSockets(hub, local_pages).connection),
-            lifespan="off", log_config=None, access_log=False, server_header=False,
-            timeout_keep_alive=_KEEP_ALIVE, timeout_graceful_shutdown=3,
-        )  # fmt: skip
+            lifespan="off",
+            log_config=None,
+            access_log=False,
+            server_header=False,
+            backlog=_BACKLOG,
+            # The hub and the API have limits of their own. This one would refuse the probes too.
+            limit_concurrency=None,
+            timeout_keep_alive=_KEEP_ALIVE,
+            timeout_graceful_shutdown=_GRACEFUL_SHUTDOWN,
+        )
         super().__init__(config)
 
     async def serve(self, sockets: list[socket.socket] | None = None) -> None:
@@ -88,9 +102,10 @@ class _Http(HttpToolsProtocol):
     line feed ends a header, as in scripts that write requests by hand, but not the size of a chunk.
     """
 
-    def __init__(self, timeout: float, handshakes: Handshakes, **options: Any) -> None:
+    def __init__(self, timeout: float, handshakes: Handshakes, log: RefusalLog, **options: Any) -> None:
         super().__init__(**options)
         self._handshakes = handshakes
+        self._log = log
         self._is_new, self._has_turn = True, False
         self._timeout = timeout
         self._deadline: asyncio.TimerHandle | None = None
@@ -134,10 +149,12 @@ class _Http(HttpToolsProtocol):
             while data:
                 data = self._parse(data)
         except httptools.HttpParserError:
+            self._log.refused("a request", "it is not valid HTTP; if it is HTTPS, end TLS in your proxy")
             self._refuse("Invalid HTTP request received.")
             return
-        if self._head > _MAX_HEAD:
-            self._refuse(f"The headers have over {_MAX_HEAD} bytes.")
+        if self._head > MAX_HEAD:
+            self._log.refused("a request", HEAD_TOO_LARGE)
+            self._refuse(f"The headers have over {MAX_HEAD} bytes.")
         self._head_ends_with = (self._head_ends_with + end)[-2:] if self._incomplete and self._in_head else b""
         self._watch(self._incomplete)
 
@@ -222,10 +239,16 @@ class _Http(HttpToolsProtocol):
 
     def _watch(self, incomplete: bool) -> None:
         if incomplete and self._deadline is None:
-            self._deadline = self.loop.call_later(self._timeout, self.transport.abort)
+            self._deadline = self.loop.call_later(self._timeout, self._time_is_up)
         elif not incomplete and self._deadline is not None:
             self._deadline.cancel()
             self._deadline = None
+
+    def _time_is_up(self) -> None:
+        # Browsers and load balancers open connections that they never use.
+        if not self._is_new:
+            self._log.refused("a request", "it was not complete within the limit http_timeout")
+        self.transport.abort()
 
 
 def _with_crlf(before: bytes, data: bytes) -> bytes:
@@ -261,8 +284,15 @@ class _WebSockets:
     def connection(self, **of_uvicorn: Any) -> ServerConnection:
         options = self._options
         protocol = ServerProtocol(select_subprotocol=options["select_subprotocol"], max_size=options["max_size"])
-        # The hub has pings of its own.
-        return cast("ServerConnection", options["create_connection"](protocol, self, ping_interval=None))
+        connection: ServerConnection = options["create_connection"](
+            protocol,
+            self,
+            # The hub has pings of its own.
+            ping_interval=None,
+            max_queue=_MAX_QUEUED_FRAMES,
+            close_timeout=_CLOSE_TIMEOUT,
+        )
+        return connection
 
     def _check(self, connection: ServerConnection, request: Request) -> Response | None:
         if request.path.partition("?")[0] != SOCKET_PATH:
