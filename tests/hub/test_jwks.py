@@ -194,6 +194,7 @@ async def test_a_short_key_is_refused_and_the_log_names_it(site, caplog):
 @pytest.mark.parametrize(("audience", "warnings"), [(None, 1), ("game", 0)])
 async def test_the_log_says_that_the_audience_is_not_checked(site, serve, caplog, audience, warnings):
     served = await serve(tokens=Tokens({}, jwks_url=site.url("keys"), audience=audience))
+    assert caplog.text.count("has a JWKS URL, but no audience") == warnings
     await connect(served, signed("old"))
     await connect(served, signed("old", aud="expired", exp=1))
     assert "accepted a token" not in caplog.text

@@ -2,14 +2,19 @@
 
 import asyncio
 import time
+from types import SimpleNamespace
 
+import jwt
 import pytest
 
 from tests.support.hub import TOKENS
 from tests.support.site import Site
+from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError
-from zzol_relay.hub import Backend, Forward, RefusedError, Rules, TokenError, Tokens
+from zzol_relay.hub import Backend, CloseCode, Forward, Grant, Hub, RefusedError, Rules, TokenError, Tokens, keepalive
 from zzol_relay.hub.codes import try_again
+
+KEY = b"k" * 32
 
 
 @pytest.fixture
@@ -24,6 +29,23 @@ def backend(site, *calls):
 
 def refusal(answer):
     return answer.get("closed") or (answer.get("code"), answer.get("temporary"))
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """The hub's checks see a time that is ``clock.ahead`` seconds later."""
+    clock = SimpleNamespace(ahead=0, time=time.time, monotonic=lambda: time.monotonic() + clock.ahead)
+    monkeypatch.setattr(keepalive, "time", clock)
+    return clock
+
+
+@pytest.fixture
+def identify_with(monkeypatch):
+    def identify_with(identify):
+        serve = Hub.serve
+        monkeypatch.setattr(Hub, "serve", lambda *given, **more: serve(*given, **more | {"identify": identify}))
+
+    return identify_with
 
 
 @pytest.mark.parametrize("command", ["rpc", "publish"])
@@ -59,6 +81,59 @@ async def test_a_publication_that_the_backend_has_seen_invites_no_repeat(serve, 
     assert refusal(await peer.ask("publish", channel="chat:1", data=1)) == (100, True)
 
 
+async def test_a_connect_may_take_longer_than_the_handshake(serve, site, clock):
+    released = site.hold("connect", {"result": {"user": "ann"}})
+    served = await serve(backend=backend(site, "connect"), command_timeout=60, ping_interval=0.1)
+    waiting = await served.open()
+    silent = await served.open()
+    answer = asyncio.ensure_future(waiting.ask("connect"))
+    await until(lambda: site.seen)
+    clock.ahead = 12
+    assert await silent.closed() == CloseCode.STALE
+    released.set()
+    assert "client" in await answer
+
+
+@pytest.mark.parametrize(("temporary", "code"), [(True, CloseCode.SERVER_ERROR), (False, CloseCode.STALE)])
+async def test_a_client_that_was_told_to_try_again_is_not_sent_away(serve, site, clock, temporary, code):
+    site.answers["connect"] = {"error": {"code": 500, "temporary": temporary}}
+    served = await serve(backend=backend(site, "connect"), command_timeout=60, ping_interval=0.1)
+    peer = await served.open()
+    assert refusal(await peer.ask("connect")) == (500, temporary)
+    clock.ahead = 12
+    assert await peer.closed() == code
+
+
+async def test_one_connect_after_another_does_not_keep_a_stranger_connected(serve, site, clock):
+    released = site.hold("connect", {"error": {"code": 500, "temporary": True}})
+    served = await serve(backend=backend(site, "connect"), command_timeout=60)
+    peer = await served.open()
+    answers = asyncio.gather(*(peer.ask("connect") for _ in range(3)))
+    await until(lambda: site.seen)
+    clock.ahead = 12
+    released.set()
+    assert [refusal(each) for each in await answers] == [(500, True), 3004, 3004]
+    assert len(site.seen) == 1
+
+
+async def test_a_hub_that_stood_still_reads_before_it_calls_a_client_silent(serve, clock):
+    served = await serve(handshake_timeout=600)
+    await served.open()
+    await until(lambda: served.hub.clients)
+    clock.ahead = 700
+    await served.hub._maintenance.check()
+    assert not served.hub.clients[0].closed
+    await served.hub._maintenance.check()
+    assert await served.peers[0].closed() == CloseCode.STALE
+
+
+async def test_an_identify_that_hangs_is_a_temporary_error(serve, identify_with):
+    identify_with(lambda client: asyncio.Event().wait())
+    peer = await (await serve(handshake_timeout=1, command_timeout=0.1)).open()
+    assert refusal(await peer.ask("connect")) == (100, True)
+    assert await peer.closed() == CloseCode.SERVER_ERROR
+
+
 async def test_an_admission_that_has_expired_lets_nobody_in(serve, site):
     rules = {"room": Rules(subscribe="backend")}
     options = {"backend": backend(site, "connect", "subscribe"), "command_timeout": 60, "publish": Forward()}
@@ -73,6 +148,14 @@ async def test_an_admission_that_has_expired_lets_nobody_in(serve, site):
     assert [refusal(each) for each in answers] == [(110, True), (103, False), (103, False)]
 
 
+async def test_a_grant_of_identify_that_has_expired_lets_nobody_in(serve, identify_with):
+    async def identify(client):
+        return Grant("ann", expires=time.time() - 3600)
+
+    identify_with(identify)
+    assert refusal(await (await (await serve()).open()).ask("connect")) == (110, True)
+
+
 async def test_an_expired_token_of_a_removed_key_gets_the_client_a_new_one(serve):
     served = await serve()
     removed = Tokens({"last year": b"o" * 32})
@@ -82,3 +165,22 @@ async def test_an_expired_token_of_a_removed_key_gets_the_client_a_new_one(serve
     # An application may take TokenExpiredError for the proof that the token was valid once.
     with pytest.raises(TokenError, match="unknown key"):
         TOKENS.check(expired)
+
+
+async def test_a_subscription_token_with_a_client_works_only_on_that_connection(serve):
+    served = await serve()
+    first = await served.peer()
+    second = await served.peer()
+
+    def token(client):
+        return jwt.encode({"sub": "ann", "channel": "room:A", "client": client}, KEY)
+
+    # After a reconnect, a library tries its old token first. With 109 it asks for a new one.
+    assert refusal(await second.subscribe(token=token(first.id))) == (109, True)
+    assert refusal(await second.subscribe(token=token(7))) == (103, False)
+    assert "epoch" in await first.subscribe(token=token(first.id))
+    assert refusal(await first.ask("sub_refresh", channel="room:A", token=token(second.id))) == (109, True)
+    for own in (first.id, "", None):
+        assert await first.ask("sub_refresh", channel="room:A", token=token(own)) == {}
+    # In the token of a connection, other services mean something else by it.
+    assert "client" in await (await served.open()).ask("connect", token=jwt.encode({"client": {"name": "web"}}, KEY))

@@ -4,6 +4,7 @@ import base64
 import hmac
 import json
 import time
+import uuid
 from pathlib import Path
 from typing import Any
 
@@ -188,3 +189,9 @@ def test_limits_must_be_positive(value):
 def test_the_docs_name_every_code():
     page = (Path(__file__).parents[2] / "docs" / "client-protocol.md").read_text(encoding="utf-8")
     assert [code for code in (*CloseCode, *ErrorCode, *UnsubscribeCode) if f" {code}" not in page] == []
+
+
+@pytest.mark.parametrize("key", [0, 42, uuid.UUID(int=42)])
+def test_a_primary_key_stands_for_its_text(key):
+    tokens = Tokens({"k": b"k" * 32})
+    assert Grant(key).user == tokens.check(tokens.issue(key)).user == str(key)

@@ -15,6 +15,7 @@ from zzol_relay.hub.connection import Connection, Frames
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.protocol import Codec, Reply
 from zzol_relay.hub.publication import Publication, publication_of, pushes
+from zzol_relay.hub.refusals import SILENT, Closing
 from zzol_relay.hub.repairs import State, news
 from zzol_relay.hub.rules import Rules
 from zzol_relay.hub.tokens import Grant
@@ -51,6 +52,8 @@ class Client:
         self.passed_headers = _NO_HEADERS
         self.backend_meta = b""
         self.connected = False
+        # How it is closed if it is not connected after handshake_timeout. None while its connect runs.
+        self.closing_if_late: Closing | None = SILENT
         self.closed_with: int | None = None
         # Since it has last asked for a history.
         self.has_published = False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import math
 import time
@@ -23,6 +24,7 @@ from zzol_relay.hub.membership import Membership
 from zzol_relay.hub.presence import Presence
 from zzol_relay.hub.protocol import Reply, Request
 from zzol_relay.hub.publication import publication_of
+from zzol_relay.hub.refusals import check_not_expired
 from zzol_relay.hub.rooms import Rooms
 from zzol_relay.hub.roster import Roster
 from zzol_relay.hub.rules import is_among
@@ -81,12 +83,14 @@ class Commands:
             # Told of an expiry, the client would ask for a token.
             answer({name: value for name, value in result.items() if name not in ("expires", "ttl")} | data)
 
-        if client.identify is not None:
-            grant = await client.identify(client)
-        elif request.token:
-            grant = await self._authenticator.with_new_keys(lambda: self._authenticator.connection(request.token))
-        else:
-            grant, data = await self._backend.connect(client, request)
+        async with asyncio.timeout(max(self._limits.command_timeout, self._limits.handshake_timeout)):
+            if client.identify is not None:
+                grant = await client.identify(client)
+                check_not_expired(grant.expires)
+            elif request.token:
+                grant = await self._authenticator.with_new_keys(lambda: self._authenticator.connection(request.token))
+            else:
+                grant, data = await self._backend.connect(client, request)
         reply = answer if request.token and client.identify is None else answer_of_backend
         if not client.closed and (rest := self._admit(client, grant, request, reply)):
             await rest()
@@ -122,7 +126,7 @@ class Commands:
             raise RefusedError("already subscribed", ErrorCode.ALREADY_SUBSCRIBED)
         if request.tf is not None or request.type:
             raise RefusedError("filters, maps and shared polls are not supported", ErrorCode.NOT_AVAILABLE)
-        grant = await self._subscription_grant(request, name, client.user) if request.token else None
+        grant = await self._subscription_grant(client, request, name, client.user) if request.token else None
         rules = self._rules.of(channel)
         data = data_of(request, self._limits.max_data, rules.binary)
         member = Member(client, channel, grant, data, request.join_leave, self._membership.leave, rules, name)
@@ -130,7 +134,7 @@ class Commands:
 
     async def sub_refresh(self, client: Client, request: Request, answer: Answer) -> None:
         member = self._member(client, request, "sub_refresh")
-        grant = await self._subscription_grant(request, member.channel_name, member.user)
+        grant = await self._subscription_grant(client, request, member.channel_name, member.user)
         if not member.subscribed:
             raise RefusedError("permission denied: subscribe to the channel first")
         member.take_grant(grant)
@@ -207,9 +211,9 @@ class Commands:
             raise RefusedError("presence is not turned on", ErrorCode.NOT_AVAILABLE)
         return await self._presence.of(self._member(client, request, "presence").channel)
 
-    async def _subscription_grant(self, request: Request, name: str, user: str) -> Grant | None:
+    async def _subscription_grant(self, client: Client, request: Request, name: str, user: str) -> Grant | None:
         return await self._authenticator.with_new_keys(
-            lambda: self._authenticator.subscription(request.token, name, user)
+            lambda: self._authenticator.subscription(request.token, name, user, client.id)
         )
 
     def _forwards(self, name: str) -> bool:

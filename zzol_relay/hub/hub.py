@@ -41,6 +41,7 @@ from zzol_relay.hub.positions import offset_of
 from zzol_relay.hub.presence import Presence, PresenceListener
 from zzol_relay.hub.protocol import JSON, Codec
 from zzol_relay.hub.publication import Renderer, publication_of
+from zzol_relay.hub.request_limits import allow_long_header_lines
 from zzol_relay.hub.rooms import Rooms
 from zzol_relay.hub.rules import Rulebook
 from zzol_relay.hub.server_subscriptions import Options, ServerSubscriptions
@@ -102,6 +103,7 @@ class Hub:
         )
         self._observe = observe = statistics.observe
         self._backend, self._calls = backend, BackendCalls(backend, rules, limits, observe)
+        self._authenticator = authenticator
         self._key_set = authenticator.key_set
         silent = {stream for stream, each in rules.by_stream.items() if each.joins == "off"}
         self._registry = HubRegistry(feeds[0].settings, announces=len(silent) < len(feeds), silent=silent)
@@ -141,6 +143,8 @@ class Hub:
         """Start serving. While Redis is unavailable, clients can connect, and repeat their subscriptions."""
         if self._running:
             return self
+        self._authenticator.log_warnings()
+        allow_long_header_lines()
         self._registry.begin()
         self._running, self.draining = True, False
         self._calls.start()

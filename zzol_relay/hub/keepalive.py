@@ -12,7 +12,7 @@ from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.rooms import Rooms
 from zzol_relay.hub.shard import Shard
 
-__all__ = ["Maintenance"]
+__all__ = ["Maintenance", "close_if_late"]
 
 _CLIENTS_AT_ONCE = 200
 """After checking so many, let the event loop deliver messages."""
@@ -24,14 +24,22 @@ class Maintenance:
         self._clients = clients
         self._rooms = rooms
         self._limits = limits
+        self._checked_at = time.monotonic()
 
     async def check(self) -> None:
-        self._rooms.remove_unused(time.monotonic())
+        began = time.monotonic()
+        # After the process has stood still, a connect may wait unread. Its client must not be sent away for good.
+        has_stood_still = began - self._checked_at > self._limits.handshake_timeout / 2
+        self._checked_at = began
+        self._rooms.remove_unused(began)
         clients = tuple(self._clients.values())
         for first in range(0, len(clients), _CLIENTS_AT_ONCE):
             now, expired = time.monotonic(), time.time() - self._limits.refresh_grace
             for client in clients[first : first + _CLIENTS_AT_ONCE]:
-                self._check_pings(client, now)
+                if client.connected:
+                    self._check_pings(client, now)
+                elif not has_stood_still:
+                    close_if_late(client, self._limits)
                 _check_tokens(client, expired)
             await asyncio.sleep(0)
 
@@ -49,10 +57,7 @@ class Maintenance:
 
     def _check_pings(self, client: Client, now: float) -> None:
         limits = self._limits
-        if not client.connected:
-            if now - client.pinged_at > limits.handshake_timeout:
-                client.close(CloseCode.STALE, "no valid connect came")
-        elif client.owes_pong_since is not None and now - client.owes_pong_since > limits.ping_timeout:
+        if client.owes_pong_since is not None and now - client.owes_pong_since > limits.ping_timeout:
             if client.unsent:
                 # The ping waits behind what the client does not read.
                 client.close(CloseCode.SLOW, "too slow", abort=True)
@@ -62,6 +67,13 @@ class Maintenance:
             client.pinged_at = now
             client.owes_pong_since = client.owes_pong_since or now
             client.reply({})
+
+
+def close_if_late(client: Client, limits: Limits) -> None:
+    """For a client that is not connected. A ``connect`` that runs has a time limit of its own."""
+    closing = client.closing_if_late
+    if closing is not None and time.monotonic() - client.pinged_at > limits.handshake_timeout:
+        client.close(closing.code, closing.reason)
 
 
 def _check_tokens(client: Client, expired: float) -> None:

@@ -43,7 +43,7 @@ class Limits:
     user_connections: int = 20
     """Connections of one user in one channel. A further one closes the oldest with 3504."""
     handshake_timeout: float = 10.0
-    """Time for the opening handshake, and again for the command ``connect``."""
+    """Time for the opening handshake, and again for the client to send ``connect``."""
     command_timeout: float = 10.0
     """Time for a command, with your callback. After it, the callback is cancelled and the client gets error 100."""
     max_delay: float = 0.25

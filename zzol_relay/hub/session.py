@@ -16,10 +16,11 @@ from zzol_relay.hub.client import Client
 from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, name_of, try_again
 from zzol_relay.hub.commands import Commands
 from zzol_relay.hub.forwarding import Forwarded
+from zzol_relay.hub.keepalive import close_if_late
 from zzol_relay.hub.limits import CommandLimiter, Limits
 from zzol_relay.hub.overload import Overload
 from zzol_relay.hub.protocol import Command, Request, UnreadableCommand
-from zzol_relay.hub.refusals import INPUTS, Closing, answer_to, is_unexpected
+from zzol_relay.hub.refusals import INPUTS, Closing, answer_to, closing_after, is_unexpected
 from zzol_relay.hub.server_subscriptions import Connecting
 
 __all__ = ["Session"]
@@ -159,6 +160,7 @@ class Session:
             self._failed(id_, "connect", error)
             return
         if rest is not None:
+            client.closing_if_late = None
             self._behind_connect = []
             task = asyncio.create_task(self._finish_connect(id_, rest), name="zzol-relay-hub-command")
             self._running[task] = "connect", ""
@@ -169,7 +171,10 @@ class Session:
             await rest()
         except Exception as error:
             self._failed(id_, "connect", error, timed_out=isinstance(error, TimeoutError))
-        waiting, self._behind_connect = self._behind_connect or [], None
+            # Otherwise a stranger could keep its connection for ever, with one slow connect after another.
+            close_if_late(self._client, self._limits)
+        waiting = self._behind_connect or []
+        self._behind_connect = None
         try:
             for command in waiting:
                 if not self._client.dismissed:
@@ -264,6 +269,8 @@ class Session:
         elif isinstance(error, BrokerError):
             _log.debug("a command needs Redis, which is unavailable", extra={"command": name, "error": str(error)})
         answer = answer_to(name, error, may_have_acted=may_have_acted)
+        if name == "connect":
+            self._client.closing_if_late = closing_after(answer)
         if isinstance(answer, Closing):
             self._client.close(answer.code, answer.reason)
         else:

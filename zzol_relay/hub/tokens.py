@@ -13,6 +13,7 @@ import json
 import math
 import re
 import time
+import uuid
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
@@ -100,9 +101,18 @@ class Grant:
     subs: Mapping[str, Mapping[str, Any]] = dataclasses.field(default_factory=dict, compare=False)
     client: str | None = None
 
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "user", _as_text(self.user))
+
     def allows(self, channel: str) -> bool:
         """Whether ``allow`` has the channel or its stream."""
         return channel in self.allow or channel.partition(":")[0] in self.allow
+
+
+def _as_text(user: Any) -> Any:
+    """A primary key stands for its text. Blocks and other orders find a user only by that."""
+    is_a_key = isinstance(user, int | uuid.UUID) and not isinstance(user, bool)
+    return str(user) if is_a_key else user
 
 
 class _Key(NamedTuple):
@@ -243,9 +253,15 @@ class Tokens:
             if isinstance(value, str):
                 raise ConfigurationError(f"{what} must be a list: {what}=[{value!r}]")
         claims = {
-            "sub": user, "exp": math.ceil(self._now() + lifetime), "allow": list(allow) or None, "channel": channel,
-            "info": info, "aud": self._audience, "iss": self._issuer, "channels": list(channels) or None,
-        }  # fmt: skip
+            "sub": _as_text(user),
+            "exp": math.ceil(self._now() + lifetime),
+            "allow": list(allow) or None,
+            "channel": channel,
+            "info": info,
+            "aud": self._audience,
+            "iss": self._issuer,
+            "channels": list(channels) or None,
+        }
         given = {claim: value for claim, value in claims.items() if value is not None}
         return jwt.encode(given, self._keys[name][0].key, "HS256", headers={"kid": name}, json_encoder=_ClaimsEncoder)
 
@@ -387,6 +403,11 @@ class ClientAuthenticator:
     def key_set(self) -> KeySet | None:
         return None if self.tokens is None else self.tokens._key_set
 
+    def log_warnings(self) -> None:
+        warning = audience_warning(self.tokens)
+        if warning is not None:
+            _log.warning(warning)
+
     async def with_new_keys(self, check: Callable[[], T]) -> T:
         """The result of ``check``, which runs again if the JWKS URL may have a new key.
 
@@ -416,7 +437,7 @@ class ClientAuthenticator:
             grant = load("hub.tokens.in_stream")(grant, self)  # compat
         return grant
 
-    def subscription(self, token: str | None, channel: str, user: str) -> Grant | None:
+    def subscription(self, token: str | None, channel: str, user: str, client_id: str) -> Grant | None:
         """Raises ``TokenError``."""
         if self.tokens is None and not self.asks_backend:
             return None
@@ -425,6 +446,9 @@ class ClientAuthenticator:
             raise TokenError("the token is not for this channel")
         if user not in ("", grant.user):
             raise TokenError("the token is for another user")
+        if grant.client not in (None, client_id):
+            # After a reconnect, a library tries its old token first. This error makes it ask for a new one.
+            raise TokenExpiredError("the token is for another connection")
         return grant
 
 
