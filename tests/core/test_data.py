@@ -81,6 +81,7 @@ def test_long_integers_are_written_wherever_they_stand():
 
 def test_a_fragment_must_be_json():
     assert encode_data(orjson.Fragment(b"1.10"), 100) == b"1.10"
+    assert encode_data(orjson.Fragment(b"1e400"), 100) == b"1e400"
     with pytest.raises(InvalidEventError):
         encode_data(orjson.Fragment(b"{"), 100)
 

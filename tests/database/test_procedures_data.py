@@ -8,10 +8,10 @@ import pymysql
 import pytest
 
 from tests.support.databases import ON_MARIADB_11_TOO
-from tests.support.json_texts import CARRIED, REFUSED, damaged, meaning, meaning_of, random_json
+from tests.support.json_texts import CARRIED, HUGE, REFUSED, damaged, random_json, spelling
 from tests.support.procedures import call, connect, run
 from zzol_relay import InvalidEventError, Stream, sql_api
-from zzol_relay.core.data import read_data
+from zzol_relay.core.data import JsonText, read_data
 from zzol_relay.core.events import validate_channel
 
 pytestmark = ON_MARIADB_11_TOO
@@ -57,10 +57,15 @@ def test_both_accept_the_same_json(connection):
     for text in [*REFUSED, *(each.encode() for each in CARRIED), *texts]:
         if procedure_accepts(connection, data=text):
             stored = run(connection, "SELECT payload FROM zzol_outbox_event ORDER BY id DESC LIMIT 1")
-            assert meaning_of(read_data(stored)) == meaning(text), text
+            assert spelling(JsonText(stored).text) == spelling(text), text
         else:
             # The servers refuse some unusual ways to write a huge number, such as 0.1e309.
             assert not python_accepts(read_data, text) or re.search(rb"[eE][+]?[0-9]{3}", text), text
+
+
+@pytest.mark.parametrize("text", HUGE, ids=["exponent", "negative", "digits"])
+def test_the_procedure_takes_the_huge_numbers_that_its_server_takes(connection, text):
+    assert procedure_accepts(connection, data=text) == bool(run(connection, "SELECT JSON_VALID(%s)", text.decode()))
 
 
 def test_an_emoji_that_the_connection_cannot_carry_does_not_reach_another_channel(connection):

@@ -34,7 +34,7 @@ def test_a_changed_procedure_needs_a_new_version():
     assert zlib.crc32(after) == 3784609006
     assert zlib.crc32(position) == 3773752658
     assert zlib.crc32(public.replace(b"$latest ", b"")) == 2681151700
-    assert (procedures.VERSION, zlib.crc32(inner)) == (4, 2150142890)
+    assert (procedures.VERSION, zlib.crc32(inner)) == (5, 3930061770)
 
 
 def test_callers_do_not_notice_upgrades_and_older_releases_change_nothing(engine, monkeypatch):

@@ -5,6 +5,7 @@ import contextlib
 import html
 import itertools
 import json
+import math
 import random
 import re
 from collections import Counter
@@ -16,9 +17,12 @@ import pytest
 
 from tests.support.cli import run_cli
 from tests.support.dashboard import PASSWORD, Visitor
+from tests.support.databases import ON_ONE_DATABASE
 from tests.support.json_texts import (
     CARRIED,
     DEEP,
+    DEEPER,
+    HUGE,
     KEYS,
     REFUSED,
     REFUSED_KEYS,
@@ -142,6 +146,8 @@ async def send_everything(doors):
             channel = next(channels)
             sent.append((door, channel, await doors.enter(door, channel, next(types), text.encode()), text))
         wrong = [("room:a", "t", text) for text in REFUSED]
+        if door.endswith("client") or door in Doors.OF_PYTHON:
+            wrong += [("room:a", "t", text) for text in (*HUGE, DEEPER)]
         if door != "dashboard":
             # Its forms forgive spaces around a value.
             wrong += [(f"room:{key}", "t", b"0") for key in REFUSED_KEYS]
@@ -157,6 +163,23 @@ async def send_everything(doors):
 def shown(page):
     assert page.status == 200
     return html.unescape(re.search(r'<pre class="payload"[^>]*>(.*?)</pre>', page.text, re.DOTALL)[1])
+
+
+@ON_ONE_DATABASE
+async def test_a_backend_may_send_huge_numbers_and_deep_data(serve, engine, make_relay):
+    server = serve(CONFIG)
+    relay = make_relay(engine, STREAMS, start=False, redis_timeout=30)
+    texts = [*HUGE, DEEPER]
+    consumed = []
+    relay.consumer("reader", stream="room")(lambda session, event: consumed.append(event))
+    async with relay, Wire.open(server.socket_url, token(allow=["room"]), False) as wire:
+        await wire.ask("subscribe", channel="room:a")
+        for text in texts:
+            assert "result" in server.post("publish", b'{"channel":"room:a","data":%b}' % text).json()
+        await until(lambda: len(consumed) == len(wire.live.get("room:a", ())) == len(texts), PATIENCE)
+    assert [spelling(each.data) for each in wire.live["room:a"]] == list(map(spelling, texts))
+    assert [event.raw_data for event in consumed] == texts
+    assert [event.data for event in consumed[:3]] == [math.inf, [-math.inf], 10**309 - 1]
 
 
 async def test_every_reader_gets_what_any_door_accepts(serve, server_env, engine, make_relay):

@@ -16,10 +16,13 @@ CARRIED = [
 DEEP = "[" * 254 + "1" + "]" * 254
 """The databases do not take this as an argument of the procedure."""
 REFUSED = [
-    b'"hi \\ud83d"', b'{"\\udc00":1}', b'"\xff"', b'"\xed\xa0\xbd"', b'"a\0b"', b'{"a\tb":1}', b"NaN", b"1e999",
-    b"-1.8e308", b"9" * 309, b"9" * 5000, b"1.", b"[" * 255 + b"1" + b"]" * 255, b"[" * 2000 + b"]" * 2000,
+    b'"hi \\ud83d"', b'{"\\udc00":1}', b'"\xff"', b'"\xed\xa0\xbd"', b'"a\0b"', b'{"a\tb":1}', b"NaN",
+    b"9" * 5000, b"1.", b"[" * 513 + b"1" + b"]" * 513, b"[" * 2000 + b"]" * 2000,
 ]  # fmt: skip
 """No door takes these as text."""
+HUGE = [b"1e400", b"[-1.8e308]", b"9" * 309]
+DEEPER = b"[" * 512 + b"1" + b"]" * 512
+"""A backend may send these as text. Clients may not, and Python cannot write them."""
 KEYS = ["a", "A", "á", "a\u0301", "a b", "ss", "ß", "😀", "😁", "\U0001fae8", "\U0001fae9" * 128, "a:\\'\"%_{b}"]
 """All differ. Python 3.11 knows a version of Unicode without the last two emoji."""
 REFUSED_KEYS = ["a ", " a", "a\0", "a\n", "a\xa0", "a\u200db", "\ufeffa", "\U00013439", "😀" * 129]

@@ -1,16 +1,20 @@
 """The data of events as JSON. Everything that takes data in, or hands it to Python code, goes through here.
 
 Data travels as text and is never rewritten on its way. What is accepted, every reader can decode: valid UTF-8, no half
-surrogate pairs, numbers within the range of a double, and at most 254 levels. ``procedures.sql`` accepts no
-more than that.
+surrogate pairs, and at most 512 levels. ``procedures.sql`` accepts no more than that.
+
+A backend's text may have any number. What clients send must also be data that Python can write again: its numbers are
+within the range of a double, and it has at most 254 levels.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import math
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from enum import Enum
 from typing import Any
@@ -25,6 +29,8 @@ __all__ = ["JsonText", "check_json", "decode_data", "encode_data", "format_data"
 
 _MAX_DEPTH = 254
 """orjson writes no more levels."""
+_MAX_DEPTH_OF_TEXT = 512
+"""Readers decode by recursion, and Python allows 1,000 calls."""
 _TOO_LARGE = 2**1024 - 2**970
 """From here on, a double is infinite."""
 _SHORT = 308
@@ -40,28 +46,33 @@ class JsonText:
     text: bytes
 
     def __post_init__(self) -> None:
-        check_json(self.text)
+        _check_readable(self.text)
 
 
 _decode = msgspec.json.Decoder().decode
+_decode_huge = msgspec.json.Decoder(float_hook=float).decode
 
 
 def decode_data(text: bytes) -> Any:
     """Decode JSON. Unlike with orjson, integers keep all digits. Raises ``ValueError`` if it is not JSON.
 
     Other numbers become plain floats, because orjson and msgspec refuse a type that would keep their digits.
+    ``1e400`` becomes infinity, as in the module ``json`` and in JavaScript.
     """
     try:
-        return _decode(text)
+        try:
+            return _decode(text)
+        except msgspec.ValidationError:
+            return _decode_huge(text)
     except (msgspec.DecodeError, RecursionError) as error:
         raise ValueError(str(error)) from None
 
 
 def read_data(text: bytes) -> Any:
-    """Decode JSON from outside. Raises ``InvalidEventError`` unless it could be the data of an event."""
+    """Decode the JSON of a client. Raises ``InvalidEventError`` unless Python could send it as data."""
     try:
-        value = decode_data(text)
-    except ValueError as error:
+        value = _decode(text)
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
         check_json(text)
         raise InvalidEventError("data", f"not JSON: {error}") from None
     if len(text) > _SHORT:
@@ -85,7 +96,7 @@ def format_data(text: bytes, indent: int = -1) -> str:
 
 
 def check_json(text: bytes) -> None:
-    """Raises ``InvalidEventError`` unless the text could be the data of an event."""
+    """Raises ``InvalidEventError`` unless Python could decode the text, and send it again as data."""
     try:
         value = orjson.loads(text)
         if len(text) > _SHORT:
@@ -111,13 +122,33 @@ def encode_data(data: object, limit: int) -> bytes:
         except orjson.JSONEncodeError as error:
             encoded = _encode_long_integers(data, error)
         if type(data) is orjson.Fragment:
-            check_json(encoded)
+            _check_readable(encoded)
         # NaN was written as null. So only data with a null needs the slow search.
         elif b"null" in encoded and _has_non_finite(data):
             raise InvalidEventError("data", "NaN and infinities are not JSON")
     if len(encoded) > limit:
         raise PayloadTooLargeError(len(encoded), limit)
     return encoded
+
+
+def _check_readable(text: bytes) -> None:
+    """Raises ``InvalidEventError`` unless every reader can decode the text."""
+    with suppress(InvalidEventError):
+        # This is the quick way, and almost all data passes it.
+        check_json(text)
+        return
+    try:
+        decode_data(text)
+    except ValueError as error:
+        raise InvalidEventError("data", f"not JSON: {error}") from None
+    if _depth(text) > _MAX_DEPTH_OF_TEXT:
+        raise InvalidEventError("data", f"nested more than {_MAX_DEPTH_OF_TEXT} levels deep")
+
+
+def _depth(text: bytes) -> int:
+    brackets = re.findall(rb"[][{}]", _STRING.sub(b"", text))
+    depths = itertools.accumulate(1 if bracket in b"[{" else -1 for bracket in brackets)
+    return max(depths, default=0)
 
 
 def _encode_other(value: object) -> object:

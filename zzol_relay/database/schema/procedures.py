@@ -24,7 +24,7 @@ __all__ = ["TOKEN", "VERSION", "Fault", "Procedures", "StreamRow"]
 
 _log = get_logger("zzol_relay.database")
 
-VERSION = 4
+VERSION = 5
 """Raise it when a procedure of ``procedures.sql`` changes. The release before must be able to publish its rows."""
 TOKEN = b"zzol_record(sql)"
 """The ``claim_token`` of the procedure's rows. No process has it. The reader of the binary log searches for it."""

@@ -113,14 +113,11 @@ BEGIN
     WHEN NOT JSON_VALID(p_data) THEN 'data: not valid JSON, or nested too deeply'
     -- MySQL stops reading JSON at a zero byte.
     WHEN LOCATE(0x00, CAST(p_data AS BINARY)) THEN 'data: not valid JSON'
-    -- MariaDB accepts what readers refuse, such as 1. and \x, a tab in a key, and 1e999. So look at each token.
-    -- A number has no positive exponent, or a small one, or is one digit and a fraction up to the largest double.
+    -- MariaDB accepts what readers refuse, such as 1. and \x, and a tab in a key. So look at each token.
+    -- Python reads no integer of more than 4,300 digits.
     WHEN $mariadb AND p_data NOT REGEXP CONCAT(
         '^(?:[\\[\\]{}:, \\t\\r\\n]++|true|false|null|"(?:[^"\\\\\\x00-\\x1f]++|\\\\["\\\\/bfnrtu])*+"|-?(?:',
-        '[0-9]{1,308}+(?:[.][0-9]++)?+(?:[eE]-[0-9]++)?+',
-        '|[0-9]{1,209}+(?:[.][0-9]++)?+[eE][+]?0*[0-9]{1,2}',
-        '|[0-9](?:[.][0-9]++)?+[eE][+]?0*(?:[12][0-9]{2}|30[0-7])',
-        '|1(?:[.](?:(?:[0-6]|7[0-8])[0-9]*+|79?|797693134862315[0-7]?))?[eE][+]?308',
+        '[0-9]{1,4000}+(?:[.][0-9]++)?+(?:[eE][+-]?[0-9]++)?+',
         ')(?![-+.0-9eE]))*+\\z')
       THEN 'data: not valid JSON, or a number is too large'
   END;
