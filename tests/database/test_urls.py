@@ -10,6 +10,7 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.support.cli import run_cli
+from tests.support.ports import NOBODY
 from tests.support.tls import Authority
 from zzol_relay import ConfigurationError, Settings, Stream
 from zzol_relay.database.servers.connection import Database
@@ -162,6 +163,13 @@ def test_the_command_line_takes_the_url_of_another_tool_and_says_what_it_ignores
     assert "connection_limit has no effect; set database_pool" in caplog.text
     assert run_cli("migrate", ZZOL_DATABASE_URL=f'"{url}"\r').code == 0
     assert "CREATE TABLE" in migration_sql(url)
+
+
+@pytest.mark.parametrize("scheme", ["mariadb", "mariadb+pymysql", "mariadb+asyncmy"])
+def test_the_scheme_mariadb_works_with_both_servers(database_url, scheme):
+    url = f"{scheme}://{database_url.partition('://')[2]}"
+    assert run_cli("migrate", ZZOL_DATABASE_URL=url, ZZOL_REDIS_URL=f"redis://{NOBODY}").code == 0
+    assert run_cli("migrate", "--check", ZZOL_DATABASE_URL=url, ZZOL_REDIS_URL=f"redis://{NOBODY}").code == 0
 
 
 def test_options_that_would_be_misread_do_not_reach_the_driver(caplog):

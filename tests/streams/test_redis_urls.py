@@ -8,6 +8,7 @@ import redis
 
 from loadtest.harness.sentinel import SentinelServer
 from zzol_relay import BrokerUnavailableError, ConfigurationError, Relay
+from zzol_relay.core.urls import warn
 from zzol_relay.embedded import RedisServer, free_port
 from zzol_relay.streams.servers.async_client import AsyncClient
 from zzol_relay.streams.servers.sync_client import connect
@@ -103,6 +104,26 @@ def test_an_option_counts_for_every_connection_or_is_reported(redis_server, capl
     assert "health_check_interval has no effect on the connections for asyncio" in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("end", "db", "said"),
+    [
+        ("/main", "0", "not a number, so it counts as 0"),
+        ("/db1", "0", "not a number, so it counts as 0"),
+        ("/1/cache", "0", "not a number, so it counts as 0"),
+        ("/1/2", "12", "not a number, so it counts as 12"),
+        ("/main?db=3", "3", "not a number, so it has no effect"),
+        ("?db=3&db=4", "3", "the first one is used"),
+    ],
+)
+def test_an_odd_database_is_the_one_that_redis_py_chooses(redis_server, caplog, end, db, said):
+    warn.cache_clear()
+    url = f"redis://127.0.0.1:{redis_server.port}{end}"
+    with redis.Redis.from_url(url) as client:
+        assert str(client.client_info()["db"]) == db
+    assert [each["db"] for each in who(url)] == [db, db]
+    assert said in caplog.text
+
+
 def test_a_unix_socket(tmp_path_factory):
     path = tmp_path_factory.mktemp("r") / "s"
     with RedisServer(config={"unixsocket": str(path)}):
@@ -112,8 +133,9 @@ def test_a_unix_socket(tmp_path_factory):
 @pytest.mark.parametrize(
     ("url", "said"),
     [
-        ("redis://:hunter2@127.0.0.1/db1", "must be a number"),
-        ("redis://:hunter2@127.0.0.1/1/cache", "set key_prefix"),
+        ("sentinel://:hunter2@127.0.0.1/main/db1", "must be a number"),
+        ("cluster://:hunter2@127.0.0.1/main", "must be a number"),
+        ("rediss://:hunter2@127.0.0.1?ssl_cert_reqs=none&ssl_cert_reqs=required", "twice"),
         ("redis://:hunter2@127.0.0.1?xyzzy=1", "'xyzzy' is unknown here; remove it"),
         ("redis://:hunter2@127.0.0.1?ssl_cert_reqs=none", "needs TLS"),
         ("redis://:hunter2@127.0.0.1?ssl=perhaps", "write true or false"),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from urllib.parse import unquote
 
 from zzol_relay.core.errors import ConfigurationError
@@ -27,8 +27,13 @@ def plain_name(option: str) -> str:
     return option.lower().replace("-", "").replace("_", "")
 
 
-def options_in(setting: str, query: str, rename: Callable[[str], str]) -> dict[str, str]:
-    """The options of a query that have a value, by the names that ``rename`` gives them."""
+def options_in(
+    setting: str, query: str, rename: Callable[[str], str], *, first_counts: Collection[str] = ()
+) -> dict[str, str]:
+    """The options of a query that have a value, by the names that ``rename`` gives them.
+
+    An option with two values is refused, unless it is in ``first_counts``.
+    """
     options: dict[str, str] = {}
     for pair in filter(None, query.replace("&amp;", "&").split("&")):
         written, _, value = (unescaped(part.replace("+", " ")) for part in pair.partition("="))
@@ -37,8 +42,11 @@ def options_in(setting: str, query: str, rename: Callable[[str], str]) -> dict[s
         if not value:
             warn(setting, f"the option {name} has no value, and so no effect")
             continue
-        if options.setdefault(name, value) != value:
+        if options.setdefault(name, value) == value:
+            continue
+        if name not in first_counts:
             raise ConfigurationError(f"{setting} has the option {name} twice; remove one")
+        warn(setting, f"it has the option {name} twice; the first one is used")
     return options
 
 

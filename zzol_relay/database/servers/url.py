@@ -92,15 +92,11 @@ def read_url(text: str) -> URL:
     url, query = _split(text)
     if url.get_backend_name() not in ("mysql", "mariadb"):
         return url
-    if "+" not in url.drivername:
-        # SQLAlchemy's default driver is not one of our dependencies.
-        driver = "pymysql" if importlib.util.find_spec("MySQLdb") is None else "mysqldb"
-        url = url.set(drivername=f"{url.drivername}+{driver}")
-    if url.get_driver_name() in ("aiomysql", "asyncmy"):
-        url = url.set(drivername="mysql+pymysql")
-    driver = url.get_driver_name()
+    driver = _synchronous_driver(url)
     if driver not in _OF_DRIVER:
         return url
+    # SQLAlchemy's dialect "mysql" finds out which server it is. Its dialect "mariadb" refuses MySQL.
+    url = url.set(drivername=f"mysql+{driver}")
     # For Prisma, sslcert is the authority. Elsewhere it is the client's certificate, and has a key.
     prisma = {} if re.search("ssl.?key=", query, re.IGNORECASE) else {"sslcert": "ssl_ca"}
     options = options_in(_SETTING, query, lambda name: prisma.get(name) or _NAMES.get(plain_name(name), name))
@@ -115,6 +111,14 @@ def read_url(text: str) -> URL:
 def backend_of(text: str) -> str:
     """``mysql``, ``mariadb``, ``sqlite``, or whatever else the URL names."""
     return _split(text)[0].get_backend_name()
+
+
+def _synchronous_driver(url: URL) -> str:
+    driver = url.drivername.partition("+")[2]
+    if not driver:
+        # SQLAlchemy's default driver is not one of our dependencies.
+        return "pymysql" if importlib.util.find_spec("MySQLdb") is None else "mysqldb"
+    return "pymysql" if driver in ("aiomysql", "asyncmy") else driver
 
 
 def _split(text: str) -> tuple[URL, str]:

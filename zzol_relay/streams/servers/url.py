@@ -55,6 +55,7 @@ _PARTLY: dict[str, Callable[[str], Any]] = {
 }
 """Only redis-py's own connections have these options."""
 _PASSED: dict[str, Callable[[str], Any]] = {**_TLS, **_PARTLY, "client_name": str, "socket_keepalive": boolean}
+_NOT_OF_SECURITY = frozenset(("db", "client_name", "socket_keepalive", *_PARTLY))
 _NO_EFFECT = frozenset(map(plain_name, (
     "protocol", "decode_responses", "legacy_responses", "encoding", "encoding_errors", "retry_on_timeout",
     "retry_on_error", "timeout", "family", "pool_size", "pool_timeout", "dial_timeout", "read_timeout", "write_timeout",
@@ -123,7 +124,9 @@ def read_url(text: str) -> RedisUrl:
         rest, _, query = f"{hosts}/{path}?{query}".partition("#")[0].partition("?")
         hosts, _, path = rest.partition("/")
     seeds = () if kind == "unix" else _addresses(hosts, kind)
-    options = options_in(_SETTING, query, lambda name: _NAMES.get(plain_name(name), name))
+    options = options_in(
+        _SETTING, query, lambda name: _NAMES.get(plain_name(name), name), first_counts=_NOT_OF_SECURITY
+    )
     if kind == "server" and not hosts:
         seeds = ((options.pop("host", "localhost"), _take(options, "port", integer, 6379)),)
     name = ""
@@ -180,8 +183,10 @@ def _addresses(hosts: str, kind: Kind) -> tuple[Address, ...]:
 def _database(path: str, options: dict[str, str], kind: Kind) -> int:
     written, _, more = path.strip("/").partition("/")
     if not re.fullmatch("[0-9]{0,9}", written) or (more and written != "0"):
-        raise _wrong("the database must be a number, such as /0; to keep keys apart, set key_prefix")
-    if more:
+        if kind != "server":
+            raise _wrong("the database must be a number, such as /0; to keep keys apart, set key_prefix")
+        written = _as_redis_py_reads(path, is_overridden="db" in options)
+    elif more:
         warn(_SETTING, "what follows the database has no effect; to keep keys apart, set key_prefix")
     db: int = _take(options, "db", integer, int(written or 0))
     if written and db != int(written):
@@ -190,6 +195,22 @@ def _database(path: str, options: dict[str, str], kind: Kind) -> int:
     if db < 0 or (db and kind == "cluster"):
         raise _wrong("a cluster has only database 0" if db > 0 else "db must be at least 0")
     return db
+
+
+def _as_redis_py_reads(path: str, *, is_overridden: bool) -> str:
+    """The database of a path that is not a number. The data of such a URL is there, so no other one may be chosen.
+
+    ``/main``, ``/db1`` and ``/1/cache`` are database 0. redis-py drops slashes, so ``/1/2`` is 12.
+    """
+    if is_overridden:
+        warn(_SETTING, "the database after the host is not a number, so it has no effect")
+        return ""
+    try:
+        number = int(unquote(path).replace("/", ""))
+    except ValueError:
+        number = 0
+    warn(_SETTING, f"the database is not a number, so it counts as {number}; to keep keys apart, set key_prefix")
+    return str(number)
 
 
 def _either(name: str, value: str, options: dict[str, str]) -> str:
