@@ -15,12 +15,14 @@ data:
 ---
 # Run it again for each new version and each new stream. The secret "zzol-relay-migrator" has a ZZOL_DATABASE_URL whose
 # user has the privileges of zzol_migrate and zzol_procedures (docs/grants.md). Keep it: the procedures run as this user.
+# The image of a job cannot be changed, so this one deletes itself a minute after its end. If it is still there, run
+# `kubectl delete job zzol-relay-setup --ignore-not-found` before you apply this file again.
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: zzol-relay-setup
 spec:
-  ttlSecondsAfterFinished: 600
+  ttlSecondsAfterFinished: 60
   template:
     spec:
       restartPolicy: OnFailure

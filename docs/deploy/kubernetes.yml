@@ -1,10 +1,13 @@
 # Two workers, and the job that migrates before them. An application gets the same probes from `serve_probes`.
+# The image of a job cannot be changed, so this one deletes itself a minute after its end. If it is still there, run
+# `kubectl delete job zzol-relay-migrate --ignore-not-found` before you apply this file again.
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: zzol-relay-migrate
 spec:
   backoffLimit: 5
+  ttlSecondsAfterFinished: 60
   template:
     spec:
       restartPolicy: OnFailure

@@ -63,6 +63,15 @@ def test_kubernetes_restarts_nothing_for_an_outage(name):
     assert [container[probe]["httpGet"]["path"] for probe in ("startupProbe", "livenessProbe")] == ["/live", "/live"]
 
 
+@pytest.mark.parametrize("name", ["kubernetes.yml", "kubernetes-serve.yml"])
+def test_kubernetes_can_apply_the_job_again(name):
+    """The image of a job cannot be changed, so the job of the last release must be gone."""
+    text = (DOCS / "deploy" / name).read_text()
+    (job,) = (each for each in yaml.safe_load_all(text) if each["kind"] == "Job")
+    assert job["spec"]["ttlSecondsAfterFinished"] <= 60
+    assert f"kubectl delete job {job['metadata']['name']} --ignore-not-found" in text
+
+
 def test_the_systemd_unit_is_valid():
     if shutil.which("systemd-analyze") is None:
         pytest.skip("systemd is not on this machine")
