@@ -117,6 +117,17 @@ def open_page(browser: Browser) -> Iterator[Callable[..., OnCall]]:
             assert each.problems == []
 
 
+def test_no_page_of_the_menu_stands_alone_on_a_line(engine, make_relay, open_page):
+    on_call: OnCall = open_page(make_relay(engine, STREAMS))
+    on_call.log_in(READONLY, name="annabelle.richardson@example.com")
+    on_call.page.goto(f"{on_call.url}/consumer-dead-letters")
+    for width in (1920, 1440, 1366, 1280, 1100, 1024):
+        on_call.page.set_viewport_size({"width": width, "height": 800})
+        tops = on_call.page.locator("nav[aria-label=Pages] a").evaluate_all("all => all.map(a => a.offsetTop)")
+        assert len(set(tops)) == 1, width
+        assert on_call.page.evaluate("document.documentElement.scrollWidth") <= width
+
+
 def test_an_outage_of_redis_appears_and_clears(engine, make_relay, own_redis, open_page):
     """It appears without a reload, says what to do, and disappears again."""
     streams = [Stream(name="room", shards=2), Stream(name="results", groups=True)]

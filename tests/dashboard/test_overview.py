@@ -9,6 +9,7 @@ import pytest
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import add_consumer_dead_letter, execute, make_dead, record
 from tests.support.waiting import wait_until
+from zzol_relay.core.observers import AGE_BOUNDS
 from zzol_relay.database.app.instances import InstanceStore
 from zzol_relay.database.dialect import from_now
 
@@ -32,6 +33,17 @@ def bars(page, title):
 
 def beat(database, name, **counters):
     InstanceStore(database).beat(name.encode().ljust(16), name, "1", "worker", "closed", counters)
+
+
+def test_events_from_before_the_dashboard_was_opened_are_measured(database, visit):
+    ages = [0] * (len(AGE_BOUNDS) + 1)
+    ages[AGE_BOUNDS.index(0.01)] = 50
+    beat(database, "box", ages={"after_commit": ages})
+    visitor = visit()
+    visitor.log_in()
+    page = visitor.get("/").text
+    assert figure(page, "Commit to publish") == "7.5 ms"
+    assert "since the processes started" in page
 
 
 def test_dead_letters_of_consumers_count_as_dead_letters(producer, engine, visit):

@@ -47,6 +47,8 @@ class Point:
     oldest: float | None
     rates: Mapping[str, float] | None
     quantiles: tuple[float | None, float | None, float | None]
+    is_since_start: bool = False
+    """The ``quantiles`` are of all that the running processes have published, because the last minute gave none."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -143,11 +145,15 @@ class Sampler:
         if overview is None:
             return Point(None, None, None, (None, None, None))
         ages = self._trends.ages()
+        is_since_start = not any(ages)
+        if is_since_start:
+            ages = self._trends.ages_since_start()
         return Point(
             sum(overview.backlog.by_status.get(status.value, 0) for status in UNPUBLISHED),
             overview.backlog.oldest_unpublished_age or 0.0,
             self._trends.rates() if self._trends.has_rates else None,
             (quantile(ages, 0.5), quantile(ages, 0.95), quantile(ages, 0.99)),
+            is_since_start=is_since_start,
         )
 
     def _refresh_hour(self, overview: Overview, instances: Sequence[Instance]) -> None:

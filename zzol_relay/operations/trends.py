@@ -99,6 +99,16 @@ class Trends:
                     total = [so_far + max(0, a - b) for so_far, a, b in zip(total, last, first, strict=True)]
         return total
 
+    def ages_since_start(self) -> list[int]:
+        """Like ``ages``, for all that the running processes have published. One heartbeat is enough for this."""
+        total = [0] * (len(AGE_BOUNDS) + 1)
+        for kept in self._heartbeats.values():
+            for path in ("after_commit", "poller"):
+                counts = _ages(kept[-1], path)
+                if len(counts) == len(total):
+                    total = [so_far + count for so_far, count in zip(total, counts, strict=True)]
+        return total
+
 
 def quantile(counts: Sequence[int], share: float) -> float | None:
     """The age in seconds below which ``share`` of the events lie, interpolated within its bucket. Ages above the last
