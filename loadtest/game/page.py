@@ -11,7 +11,7 @@ from markupsafe import Markup
 from loadtest.game.result import Result, means, peaks
 from loadtest.game.samples import COMMIT, CREATE, INPUT, JOIN, MOVE, WAYS, Samples
 from loadtest.harness.measuring import percentile
-from zzol_relay.loadtest.charts import TEMPLATES, distribution_chart, linear_chart, log_chart
+from zzol_relay.loadtest.charts import TEMPLATES, FaultMark, distribution_chart, linear_chart, log_chart
 
 __all__ = ["render"]
 
@@ -25,7 +25,7 @@ def render(result: Result) -> str:
     """The page."""
     seconds = max(1, int(result.seconds))
     samples, began = result.samples, result.began
-    faults = [moment for one in result.recoveries for moment in (one.at, one.at + one.lasted)]
+    faults = [FaultMark(str(one.fault), one.at, one.at + one.lasted) for one in result.recoveries]
 
     def over_time(way: str, share: float) -> list[tuple[float, float | None]]:
         each = samples.by_second(way, began, seconds)

@@ -6,13 +6,13 @@ import math
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from markupsafe import Markup
 from pygal import XY
 from pygal.style import Style
 
-__all__ = ["TEMPLATES", "distribution_chart", "line_chart", "linear_chart", "log_chart"]
+__all__ = ["TEMPLATES", "FaultMark", "distribution_chart", "line_chart", "linear_chart", "log_chart"]
 
 # pygal leaves a finder for plugins here, which Python 3.12 does not support: every failed import would warn.
 sys.meta_path[:] = [finder for finder in sys.meta_path if type(finder).__name__ != "PluginImportFixer"]
@@ -23,6 +23,28 @@ _Point = tuple[float, float | None]
 _Lines = Mapping[str, Sequence[_Point]]
 _MIN_MS = 0.1
 _SHARES = (0.0, 0.25, 0.5, 0.75, 0.9, 0.95, 0.99, 0.995, 0.999)
+_WIDTH = 900
+_MARGIN = 12
+_AXIS = 100
+"""The y axis and the margins take at most this much of the width."""
+_LETTER = 7.5
+_ROW = 16
+"""The height of a row of labels. ``_LETTER`` is the width of a letter, also in a wide font."""
+
+
+class FaultMark(NamedTuple):
+    """A fault on the time axis. It gets a dashed line at each end, and its name above the first."""
+
+    name: str
+    began: float
+    ended: float
+
+
+class _Label(NamedTuple):
+    text: str
+    x: float
+    row: int
+    anchor: str
 
 
 def line_chart(
@@ -30,12 +52,13 @@ def line_chart(
     *,
     y_range: tuple[float, float],
     marks: tuple[str, Sequence[float]] = ("", ()),
+    labels: Sequence[tuple[str, float]] = (),
     text: str,
     grid: str,
     colors: Sequence[str],
     **options: Any,
 ) -> str:
-    """Lines over x. ``marks`` are a name, and the x of vertical dashed lines.
+    """Lines over x. ``marks`` are a name, and the x of vertical dashed lines. ``labels`` stand above them.
 
     ``text``, ``grid`` and ``colors`` are CSS colours. ``options`` go to pygal.
     """
@@ -57,9 +80,15 @@ def line_chart(
     )
     # With a title under the axis, pygal puts the legend below the edge of the picture.
     bottom = 44 if "x_title" in options else 16
+    xs = [*marks[1], *(x for points in lines.values() for x, _ in points)]
+    placed = _place(labels, xs)
+    rows = len({label.row for label in placed})
+    if rows:
+        options["height"] += rows * _ROW
+        options["margin_top"] = _MARGIN + rows * _ROW
     plot = XY(
-        style=style, js=[], disable_xml_declaration=True, show_dots=False, width=900, legend_at_bottom=True,
-        legend_at_bottom_columns=len(lines) + 1, legend_box_size=10, margin=12, margin_bottom=bottom,
+        style=style, js=[], disable_xml_declaration=True, show_dots=False, width=_WIDTH, legend_at_bottom=True,
+        legend_at_bottom_columns=len(lines) + 1, legend_box_size=10, margin=_MARGIN, margin_bottom=bottom,
         stroke_style={"width": 2.5, "linejoin": "round"}, no_data_text="nothing measured", range=y_range, **options,
     )  # fmt: skip
     for name, points in lines.items():
@@ -69,6 +98,7 @@ def line_chart(
         low, high = y_range
         vertical = [point for x in times for point in ((x, low), (x, high), (x, None))]
         plot.add(name, vertical, stroke_style={"width": 1.2, "dasharray": "4,3"}, allow_interruptions=True)
+    plot.add_xml_filter(lambda root: _add_labels(root, plot, placed, colors[-1]))
     plot.add_xml_filter(_remove_scripts)
     return str(plot.render(is_unicode=True))
 
@@ -80,8 +110,8 @@ def distribution_chart(percentiles: Mapping[str, Callable[[float], float]]) -> M
     return log_chart(lines, (), x_labels=labels, x_title="percentile")
 
 
-def linear_chart(lines: _Lines, faults: Sequence[float]) -> Markup:
-    """For a page with ``base.css``. ``faults`` are the x of dashed lines."""
+def linear_chart(lines: _Lines, faults: Sequence[FaultMark]) -> Markup:
+    """For a page with ``base.css``."""
     high = max((y for points in lines.values() for _, y in points if y is not None), default=1.0) or 1.0
     unit = 10.0 ** math.floor(math.log10(high / 5))
     step = next(unit * factor for factor in (1, 2, 5, 10) if 5 * unit * factor >= high * 0.999)
@@ -89,7 +119,7 @@ def linear_chart(lines: _Lines, faults: Sequence[float]) -> Markup:
     return _draw(lines, (0.0, step * (len(labels) - 1)), labels, faults)
 
 
-def log_chart(lines: _Lines, faults: Sequence[float], **options: Any) -> Markup:
+def log_chart(lines: _Lines, faults: Sequence[FaultMark], **options: Any) -> Markup:
     """The y axis is logarithmic. pygal's own logarithm would apply to x as well."""
     scaled = {
         name: [(x, None if y is None else math.log10(max(y, _MIN_MS))) for x, y in points]
@@ -103,17 +133,56 @@ def log_chart(lines: _Lines, faults: Sequence[float], **options: Any) -> Markup:
 
 
 def _draw(
-    lines: _Lines, y_range: tuple[float, float], y_labels: Sequence[Any], faults: Sequence[float], **options: Any
+    lines: _Lines, y_range: tuple[float, float], y_labels: Sequence[Any], faults: Sequence[FaultMark], **options: Any
 ) -> Markup:
     measured = {name: points for name, points in lines.items() if any(y is not None for _, y in points)}
+    if not measured:
+        # pygal fails on labels for an axis without values.
+        return Markup('<p class="quiet">Nothing was measured.</p>')
     # The colours are variables of the page, so that they follow its light and dark mode.
     colors = [*(f"var(--c{1 + index % 6})" for index in range(len(measured))), "var(--cm)"]
+    marks = ("a fault begins or ends", [x for fault in faults for x in (fault.began, fault.ended)])
     svg = line_chart(
-        measured, y_range=y_range, marks=("faults", faults), text="var(--quiet)", grid="var(--line)", colors=colors,
-        height=320, y_labels=y_labels, **{"x_title": "seconds", **options},
+        measured, y_range=y_range, marks=marks, labels=[(fault.name, fault.began) for fault in faults],
+        text="var(--quiet)", grid="var(--line)", colors=colors, height=320, y_labels=y_labels,
+        **{"x_title": "seconds", **options},
     )  # fmt: skip
     # The library escapes what it is given.
     return Markup(svg)  # noqa: S704
+
+
+def _place(labels: Sequence[tuple[str, float]], xs: Sequence[float]) -> list[_Label]:
+    """Put each label into the lowest row that has room for it. One near the right edge ends at its line."""
+    if not labels:
+        return []
+    room = _WIDTH - _AXIS
+    first = min(xs)
+    span = (max(xs) - first) or 1.0
+    placed = []
+    ends_of_rows: list[float] = []
+    for text, x in sorted(labels, key=lambda label: label[1]):
+        width = (len(text) + 1) * _LETTER
+        left = (x - first) / span * room
+        anchor = "start"
+        if left + width > room:
+            anchor = "end"
+            left -= width
+        row = next((number for number, end in enumerate(ends_of_rows) if end <= left), len(ends_of_rows))
+        if row == len(ends_of_rows):
+            ends_of_rows.append(0.0)
+        ends_of_rows[row] = left + width
+        placed.append(_Label(text, x, row, anchor))
+    return placed
+
+
+def _add_labels(root: Any, plot: Any, labels: Sequence[_Label], color: str) -> Any:
+    """pygal has no labels for lines. Its view knows where an x is only while it renders."""
+    for label in labels:
+        style = f"fill: {color}; font-size: 12px; text-anchor: {label.anchor}"
+        place = {"x": plot.view.x(label.x), "y": -3 - label.row * _ROW}
+        node = plot.svg.node(plot.nodes["plot"], "text", class_="mark", style=style, **place)
+        node.text = label.text
+    return root
 
 
 def _remove_scripts(root: Any) -> Any:

@@ -8,7 +8,7 @@ from datetime import datetime
 
 from jinja2 import Environment, FileSystemLoader
 
-from zzol_relay.loadtest.charts import TEMPLATES, distribution_chart, linear_chart, log_chart
+from zzol_relay.loadtest.charts import TEMPLATES, FaultMark, distribution_chart, linear_chart, log_chart
 from zzol_relay.loadtest.machine import machine_line
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.result import FLAWS, WAYS, Result
@@ -43,7 +43,7 @@ def render(result: Result) -> str:
 
         return {label: of(name) for name, label in names.items() if result.total.counts[name]}
 
-    marks = [moment for _, at, over in result.faults for moment in (at, over)]
+    marks = [FaultMark(kind, at, over) for kind, at, over in result.faults]
     took = result.total.took
     latencies = {f"{way} p{p}": latency(way, p / 100) for way in ("tap", "recorded") for p in (50, 99)}
     ways = {way: took[way].percentile for way in ("tap", "recorded", "commit", "join", "return") if took.get(way)}

@@ -1,0 +1,53 @@
+"""The report of ``zzol-relay loadtest`` in a browser."""
+
+import itertools
+from collections import Counter
+
+import pytest
+from playwright.sync_api import sync_playwright
+
+from tests.support.browser import launch_options
+from zzol_relay.loadtest.page import render
+from zzol_relay.loadtest.plan import Plan
+from zzol_relay.loadtest.result import Result
+
+FAULTS = [("kill-redis", 0.0, 3.0), ("kill-server", 10.0, 10.0), ("pause-database", 10.5, 14.0), ("drain", 30.0, 31.0)]
+BOXES = "all => all.map(each => each.getBoundingClientRect().toJSON())"
+
+
+def report():
+    plan = Plan(rooms=1, players=2, publishers=1, rate=1, size=10, seconds=30, drops=0, patience=1)
+    result = Result(plan, "a private deployment", whole_seconds=30, faults=FAULTS, verdict=Counter(expected=1))
+    result.cpu[0] = [0.2 + second / 100 for second in range(30)]
+    return render(result)
+
+
+@pytest.fixture(scope="module")
+def page():
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(**launch_options())
+        page = browser.new_page()
+        page.set_content(report())
+        yield page
+        browser.close()
+
+
+@pytest.mark.parametrize("width", [360, 600, 768, 1024, 1280, 1920])
+def test_no_tile_stands_alone(page, width):
+    page.set_viewport_size({"width": width, "height": 800})
+    rows = Counter(box["top"] for box in page.locator(".verdict div").evaluate_all(BOXES))
+    assert min(rows.values()) > 1
+    assert page.evaluate("document.documentElement.scrollWidth") <= width
+
+
+def test_each_fault_has_a_label_that_can_be_read(page):
+    page.set_viewport_size({"width": 1280, "height": 800})
+    plot = page.locator("svg").last
+    labels = plot.locator(".mark")
+    assert labels.all_text_contents() == [kind for kind, _, _ in FAULTS]
+    (whole,) = plot.evaluate_all(BOXES)
+    boxes = labels.evaluate_all(BOXES)
+    assert all(whole["left"] <= box["left"] and box["right"] <= whole["right"] for box in boxes)
+    assert all(whole["top"] <= box["top"] for box in boxes)
+    for left, right in itertools.combinations(boxes, 2):
+        assert left["right"] <= right["left"] or abs(left["top"] - right["top"]) >= left["height"] - 1
