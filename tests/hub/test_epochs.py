@@ -95,7 +95,9 @@ async def test_offset_0_without_an_epoch_is_the_start_of_the_stream(
 
 
 @pytest.mark.parametrize("why", ["trimmed", "restarted", "emptied", "emptied, and the worker has noticed"])
-async def test_a_stream_that_is_not_complete_has_no_start(why, older, sqlite_engine, make_relay, serve):
+async def test_a_stream_that_is_not_complete_is_not_recovered_from_the_start(
+    why, older, sqlite_engine, make_relay, serve
+):
     settings = {"redis_url": older.server.url, "redis_timeout": 10}
     worker = make_relay(sqlite_engine, [Stream(name="room", shards=2)], start=False, **settings)
     worker.run_once()
@@ -112,7 +114,9 @@ async def test_a_stream_that_is_not_complete_has_no_start(why, older, sqlite_eng
         worker.run_once()
     server = await serve(settings=settings)
     peer = await server.peer()
-    assert (await peer.subscribe(**FROM_THE_START)).get("code") == 112
+    assert (await peer.subscribe(**FROM_THE_START)).get("recovered") is False
+    await peer.has(*([2] if why == "trimmed" else []))
+    await peer.leave()
     position = await server.hub.history("room:A")
     assert (await peer.subscribe(**FROM_THE_START, offset=position["offset"], epoch=position["epoch"]))["recovered"]
 

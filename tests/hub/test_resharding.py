@@ -58,5 +58,5 @@ async def test_no_client_recovers_across_a_change_of_shards(before, after, engin
             moved, new = await other.peer(like=moves), await other.peer()
             for room in ROOMS:
                 assert (await moved.subscribe_patiently(room))["recovered"]
-                assert (await new.subscribe(room, recover=True, flag=2)).get("code") == 112
+                assert (await new.subscribe(room, recover=True, flag=2)).get("recovered") is False
             assert moved.data == [3] * 6

@@ -22,7 +22,7 @@ from zzol_relay.hub.room_log import LogPage
 if TYPE_CHECKING:
     from zzol_relay.hub.durable_room import DurableRoom
 
-__all__ = ["history", "missed_since", "position_of", "position_of_backend_state"]
+__all__ = ["history", "missed_since", "oldest_position", "position_of", "position_of_backend_state"]
 
 _log = get_logger("zzol_relay.hub")
 
@@ -44,6 +44,20 @@ async def missed_since(
     if page.hole is not None:
         return page.hole.why
     return page if await room.log.is_whole_after(page.until) else "deleted"
+
+
+async def oldest_position(room: DurableRoom) -> int:
+    """Where a client gets the most events, and no gap. If the events 1, 2 and 500 are deleted, that is 500."""
+    log = room.log
+    oldest = position = _first_position(room)
+    while True:
+        page = await log.after(position)
+        if page.hole is not None:
+            oldest = position = page.hole.until
+        elif await log.is_whole_after(page.until):
+            return oldest
+        else:
+            position = page.until
 
 
 async def position_of(room: DurableRoom, snapshot: Snapshot, asked: Moment) -> int:

@@ -147,13 +147,15 @@ class DurableRoom(Room):
 
     async def _first_state(self, joining: Joining) -> tuple[Reply, int]:
         """For a client that does not recover: the data of its reply, and the last sequence that is in that."""
-        if joining.given is not None:
+        if joining.given is not None and not joining.loads_own_state:
             return joining.given.start, await durable_recovery.position_of_backend_state(self, joining.given)
         asked = self.moment()
         snapshot = await joining.take_snapshot()
         if snapshot is not None:
             data = joining.as_data(snapshot)
             return data, await durable_recovery.position_of(self, snapshot, asked)
+        if joining.from_the_start:
+            return {}, await durable_recovery.oldest_position(self)
         head = self.log.head
         if joining.has_ordered_position:
             request = joining.request

@@ -26,7 +26,16 @@ from zzol_relay.hub.repairs import State, news
 if TYPE_CHECKING:
     from zzol_relay.hub.stream_room import StreamRoom
 
-__all__ = ["Missed", "Snapshot", "after_backend_state", "after_snapshot", "continued", "history", "missed_since"]
+__all__ = [
+    "Missed",
+    "Snapshot",
+    "after_backend_state",
+    "after_snapshot",
+    "all_that_is_left",
+    "continued",
+    "history",
+    "missed_since",
+]
 
 _log = get_logger("zzol_relay.hub")
 
@@ -117,6 +126,22 @@ async def missed_since(
     if missed.how == "far" and not any(each.former for each in publications):
         room.too_far = entry_order(after), sequence
     return missed
+
+
+async def all_that_is_left(room: StreamRoom, max_bytes: int, state: State) -> Missed:
+    """The newest publications that the channel still has, as many as the limits and ``Rules.history`` allow."""
+    after, publications = await _whole_past(room)
+    publications = latest_only(news(publications, state, 0) or [])
+    most = len(publications) if room.history_size is None else room.history_size
+    kept: list[Publication] = []
+    size = 0
+    for each in reversed(publications):
+        size += each.size
+        if len(kept) == most or (kept and size > max_bytes):
+            after = each.id
+            break
+        kept.append(each)
+    return Missed("stream", after, kept[::-1], state=state)
 
 
 def continued(missed: Missed, position: str, newer: Sequence[Publication], max_bytes: int) -> Missed:
@@ -234,6 +259,21 @@ async def _read_after(room: StreamRoom, after: str, *, ignore_trimmed: bool = Fa
         room.check_not_lost(past.epoch)
     newer = [each for each in meanwhile if entry_order(each.id) > entry_order(after)]
     return Missed("stream", after, [*past.items, *newer])
+
+
+async def _whole_past(room: StreamRoom) -> tuple[str, list[Publication]]:
+    """An entry, and all publications after it. They come from memory, unless Redis may have older ones."""
+    buffer = room.buffer
+    if room.readable_since is None or entry_order(room.readable_since) < entry_order(buffer.start):
+        until = buffer.newest
+        with room.collect() as meanwhile:
+            past = await room.shard.history(room.key, "0-0", until, partial=True)
+        room.check_not_lost(past.epoch)
+        buffer.prepend(past.since, past.items, until)
+        room.readable_since = past.since
+        if entry_order(past.since) < entry_order(buffer.start):
+            return past.since, [*past.items, *meanwhile]
+    return buffer.start, list(buffer.publications)
 
 
 def _is_too_far(room: StreamRoom, after: str, sequence: int) -> bool:

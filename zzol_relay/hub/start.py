@@ -40,13 +40,28 @@ class Joining:
         """``Hub.subscribe`` names a position, so that no event gets lost while its order is on the way."""
         return self.member.by_server and bool(self.request.epoch) and not self.request.recover
 
+    @property
+    def from_the_start(self) -> bool:
+        """Offset 0 without an epoch. A backend names this position for a channel that has had no event yet."""
+        return self.request.recover and not self.request.offset and not self.request.epoch
+
+    @property
+    def loads_own_state(self) -> bool:
+        """As with ``getState`` of the SDKs. Such a client has no use for a snapshot."""
+        return self.request.recover and bool(self.request.flag & _REFUSE_IF_NOT_RECOVERED)
+
     def check_can_do_without_recovery(self) -> None:
-        """Raises ``RefusedError`` for a client that must load its state again."""
-        if self.request.recover and self.request.flag & _REFUSE_IF_NOT_RECOVERED:
+        """Raises ``RefusedError`` for a client that must load its state again.
+
+        One that is ``from_the_start`` would only come back with the same position, for ever.
+        """
+        if self.loads_own_state and not self.from_the_start:
             raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
 
     async def take_snapshot(self) -> Snapshot | None:
-        return None if self.snapshot is None else await self.snapshot(self.member)
+        if self.snapshot is None or self.loads_own_state:
+            return None
+        return await self.snapshot(self.member)
 
     def as_data(self, snapshot: Snapshot) -> Reply:
         """Call it before the next ``await``, because the application's state may change."""

@@ -40,6 +40,8 @@ class StreamRoom(Room):
         super().__init__(channel, shard, buffer, context)
         self.too_far: tuple[tuple[int, int], int] | None = None
         """The last entry and sequence from which a client had missed too much."""
+        self.readable_since: str | None = None
+        """A read of its whole past has ended at this entry. No later one gets further back."""
         # Half of the limit, so that new entries still fit after the missed ones.
         self._max_missed = context.limits.max_buffered // 2
         self._collecting: dict[object, list[Publication]] = {}
@@ -68,7 +70,7 @@ class StreamRoom(Room):
             following = missed
         else:
             joining.check_can_do_without_recovery()
-            content, following = await self._first_state(joining)
+            content, following = await self._first_state(joining, missed)
 
         position = self.shard.position
         size = len(content.get("data", b"")) + sum([each.size for each in following.publications])
@@ -102,15 +104,19 @@ class StreamRoom(Room):
         state = State.OWN if joining.snapshot is None else State.UNKNOWN
         return await recovery.missed_since(self, request.offset, request.epoch, self._max_missed, state)
 
-    async def _first_state(self, joining: Joining) -> tuple[Reply, Missed]:
+    async def _first_state(self, joining: Joining, missed: Missed) -> tuple[Reply, Missed]:
         """For a client that does not recover: the data of its reply, and the events that are not in that."""
-        if joining.given is not None:
+        if joining.given is not None and not joining.loads_own_state:
             return joining.given.start, await recovery.after_backend_state(self, joining.given, self._max_missed)
         position = self.shard.position
         snapshot = await joining.take_snapshot()
         if snapshot is not None:
             data = joining.as_data(snapshot)
             return data, await recovery.after_snapshot(self, snapshot, position, self._max_missed)
+        if joining.from_the_start:
+            # After a loss, the client lacks the repaired events too.
+            state = State.COUNTED if missed.how == "epoch" else State.OWN
+            return {}, await recovery.all_that_is_left(self, self._max_missed, state)
         if joining.has_ordered_position:
             request = joining.request
             since = await recovery.missed_since(

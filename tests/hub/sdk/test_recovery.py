@@ -220,3 +220,20 @@ def test_many_large_recoveries_do_not_make_a_client_too_slow(clients, start, pro
     clients.check("resume")
     clients.wait(lambda client: all(client.data(channel) == [text] for channel in channels))
     clients.wait(lambda client: len(client.seen("connected")), 2)
+
+
+def test_get_state_may_name_offset_0_after_the_shard_was_trimmed(clients, start, proxy, redis_client):
+    start()
+    for number in range(3):
+        redis_client.xadd(CHAT, {"type": "t", "subject": "chat:old", "data": number}, maxlen=2, approximate=False)
+    clients.connect(proxy.port)
+    able = clients.without("node-oldest", "chromium-oldest", "python-oldest")
+    for channel in ("chat:old", "chat:new"):
+        able.do("subscribe", channel, "", "", None, {"offset": 0, "epoch": ""}, "getState")
+        able.wait(lambda client, channel=channel: client.recovered(channel), [False])
+    able.do("pause")
+    for channel in ("chat:old", "chat:new"):
+        redis_client.xadd(CHAT, {"type": "t", "subject": channel, "data": 3})
+    able.do("resume")
+    able.wait(lambda client: (client.data("chat:old"), client.data("chat:new")), ([1, 2, 3], [3]))
+    able.wait(lambda client: len(client.seen("state", "chat:old")), 1)
