@@ -1,11 +1,14 @@
 """A hub of an earlier release passes over the orders that it does not know."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
 from tests.support.hub import TOKENS, Peer, serving
+from tests.support.orders import player
 from tests.support.releases import check_out
+from tests.support.waiting import until
 from tests.support.web import answers
 from zzol_relay import Stream
 from zzol_relay.embedded.process import free_port
@@ -46,3 +49,81 @@ async def test_orders_beside_an_earlier_release(
         await new.hub.block("ann")
         assert (await ann.closed(), ann.websocket.close_reason, ann.pushes) == (3503, "blocked", [])
         assert sorted(bool(each.version) for each in relay.clients.hubs().values()) == [False, True]
+
+
+GIVING_ORDERS = """
+    import asyncio, sys
+    sys.path.insert(0, sys.argv.pop())
+    from websockets.asyncio.server import serve
+    import zzol_relay
+    from zzol_relay import Relay, Stream
+    from zzol_relay.hub import Tokens
+
+    async def main(port, database, redis):
+        async def rpc(client, method, arguments):
+            await getattr(hub, method)(*arguments)
+
+        assert zzol_relay.__file__.startswith(sys.path[0])
+        relay = Relay(database, [Stream(name="room")], redis_url=redis, redis_timeout=10)
+        hub = relay.hub("room", tokens=Tokens({"k": b"k" * 32}), rpc=rpc, presence=True)
+        async with hub, serve(hub.websocket_handler, "127.0.0.1", int(port), **hub.websocket_options):
+            await asyncio.to_thread(sys.stdin.readline)
+
+    asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+@pytest.mark.timeout(300)
+async def test_orders_and_joins_beside_9e4b595(
+    tmp_path, run_child, make_relay, sqlite_engine, sqlite_url, redis_server
+):
+    if not check_out("9e4b595", tmp_path):
+        pytest.skip("this clone does not have the commit 9e4b595")
+    child = run_child(GIVING_ORDERS, str(port := free_port()), sqlite_url, redis_server.url, str(tmp_path))
+    await asyncio.to_thread(answers, child, port)
+    relay = make_relay(sqlite_engine, [Stream(name="room")], start=False, redis_timeout=10)
+    async with relay, serving(relay, presence=True) as new:
+        old = SimpleNamespace(url=f"ws://127.0.0.1:{port}", peers=new.peers)
+        operator = await player(old, "operator", allow=["room"])
+        await operator.subscribe("lobby", join_leave=True)
+        await operator.push()
+
+        async def old_hub(method, *arguments):
+            assert "code" not in await operator.ask("rpc", method=method, data=arguments)
+
+        # Its number is a user here.
+        number = await player(new, "42")
+        await old_hub("disconnect", 42)
+        assert await number.closed() == 3503
+
+        # Its order is made up for here, and it passes over the note.
+        phone = await player(new, "ann")
+        phone.websocket.transport.pause_reading()
+        await old_hub("subscribe", "room:A", "ann")
+        await until(lambda: new.hub._registry.unconfirmed.of_user("ann"), 30)
+        guest = await player(new, "ann")
+        assert (await guest.push())["channel"] == "room:A"
+        assert list((await player(old, like=guest)).subs) == ["room:A"]
+
+        # A block from either side ends the subscription on both.
+        guest.positions["room:B"] = guest.positions["room:A"]
+        known = SimpleNamespace(positions=dict(guest.positions))
+        await new.hub.subscribe("room:B", "ann")
+        await new.hub.block("ann", "room:B")
+        await old_hub("block", "ann", "room:A")
+        for channel in known.positions:
+            await old_hub("unblock", "ann", channel)
+        assert (await player(new, like=known)).subs == {}
+        async with asyncio.timeout(30):
+            while (back := await player(old, like=known)).subs:
+                await back.cut()
+                await asyncio.sleep(0.2)
+
+        # It reads the joins of clients that only pass by.
+        passer = await new.peer(user="bob")
+        for _ in range(3):
+            await passer.subscribe("lobby")
+            await passer.leave("lobby")
+            assert ["join" in await operator.push(), "leave" in await operator.push()] == [True, True]
+    # It cannot read its own number, but all that is new.
+    assert child.errors.count("a background loop failed") == 1

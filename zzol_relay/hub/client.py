@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import math
 import time
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from typing import Any
@@ -62,6 +63,11 @@ class Client:
         # When the last ping was sent, or else when the connection was opened.
         self.pinged_at = time.monotonic()
         self.owes_pong_since: float | None = None
+        # After pong number 3, the client has all that was sent before ping number 3.
+        self.pings = 0
+        self.pongs = 0
+        # Unix time, because other hubs compare it with theirs.
+        self.opened_at = time.time()
         self._limits = limits
         self._backlog: _HeldBack | None = None
         self._turns = turns
@@ -119,6 +125,16 @@ class Client:
 
     def reply(self, reply: Reply) -> None:
         self.write(Frames((self.codec.encode(reply),), self.codec.binary))
+
+    def ping(self) -> int:
+        """Send a ping behind all that was written. Returns its number."""
+        self.reply({})
+        self.pings += 1
+        return self.pings
+
+    def note_pong(self) -> None:
+        self.pongs += 1
+        self.owes_pong_since = None
 
     def acknowledge(self, reply: Reply) -> None:
         """Answer a publication. That comes back from Redis a moment later, and then both share one system call."""
@@ -274,6 +290,10 @@ class Member:
         self.wants_join_leave = rules.joins == "always" or (rules.joins == "asked" and wants_join_leave)
         # Recorded events up to this one are in the client's snapshot.
         self.snapshot_sequence = 0
+        # The ``time.monotonic()`` at which it has entered the room.
+        self.joined_at = math.inf
+        # The offset, if it goes on with a subscription that it had before.
+        self.goes_on_from = math.inf
         self._state = State.OWN
         self.ended = False
         self._on_end = on_end

@@ -106,6 +106,9 @@ class DurableRoom(Room):
     def moment(self) -> Moment:
         return Moment(entry=self.shard.position, head=self.log.head, head_entry=self.head_entry)
 
+    def offset(self) -> int:
+        return self.log.head
+
     async def start_for(self, joining: Joining) -> Start:
         request = joining.request
         how = "fresh"

@@ -35,6 +35,7 @@ from zzol_relay.hub.jwks import KeysUnavailableError
 from zzol_relay.hub.keepalive import Maintenance
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
+from zzol_relay.hub.orders import User
 from zzol_relay.hub.origins import checked_origins, origin_allowed
 from zzol_relay.hub.overload import Overload
 from zzol_relay.hub.positions import offset_of
@@ -49,6 +50,7 @@ from zzol_relay.hub.session import Session
 from zzol_relay.hub.shard import NotedEpoch
 from zzol_relay.hub.statistics import Statistics
 from zzol_relay.hub.tokens import ClientAuthenticator
+from zzol_relay.hub.unconfirmed import Unconfirmed
 from zzol_relay.hub.visits import Visits
 from zzol_relay.hub.websockets import WebSocketConnection, server_options
 from zzol_relay.streams.hub.registry import ClientInfo, HubRegistry
@@ -111,12 +113,21 @@ class Hub:
         self._rooms = Rooms(feeds, renderer, limits, observe, noted_epoch, log, durable, rules)
         self._presence = Presence(self._registry, self._clients, self._rooms, statistics.report, observe)
         self._visits = visits
+        self._unconfirmed = Unconfirmed(self._registry.unconfirmed, self._registry.subscriptions)
         membership = Membership(
-            self._rooms, self._presence, visits, callbacks, limits, observe, self._registry.blocks, self._calls
+            self._rooms,
+            self._presence,
+            visits,
+            callbacks,
+            limits,
+            observe,
+            self._registry.blocks,
+            self._calls,
+            self._unconfirmed,
         )
         self._by_server = ServerSubscriptions(self._rooms, membership, self._registry.subscriptions, limits, observe)
         self._orders = orders.Orders(
-            self._registry, self._clients, self._rooms, membership, self._by_server, limits, observe
+            self._registry, self._clients, self._rooms, membership, self._by_server, self._unconfirmed, limits, observe
         )
         forwarder = Forwarder(callbacks.publish, forward, limits) if isinstance(callbacks.publish, Forward) else None
         self._commands = Commands(
@@ -190,6 +201,7 @@ class Hub:
         tasks, self._tasks = self._tasks, []
         await end_tasks(tasks)
         await self._orders.stop()
+        await _try_to("note the unconfirmed orders", functools.partial(self._unconfirmed.write, stopping=True))
         await _try_to("note the quiet rooms", self._maintenance.note_quiet_rooms)
         for client in self.clients:
             client.close(CloseCode.SHUTDOWN, "the server restarts")
@@ -333,6 +345,10 @@ class Hub:
     def _refused(self, reason: str) -> None:
         self._observe(HubRefused(reason))
 
+    def _check_channel(self, name: str) -> None:
+        """Raises ``RefusedError`` if the hub does not serve it."""
+        self._rooms.shard_of(self._rules.channel(name))
+
     def _counts(self) -> tuple[int, int]:
         return len(self._by_server.by_user), self._rooms.occupied
 
@@ -417,7 +433,7 @@ class Hub:
 
     async def disconnect(
         self,
-        user: str | None = None,
+        user: User | None = None,
         client: str | None = None,
         code: int = CloseCode.FORCE_DISCONNECT,
         reason: str = "",
@@ -429,12 +445,12 @@ class Hub:
         They first get the events that were committed before. They may connect again; ``block`` prevents that.
         """
         check_close_code(code, reason)
-        await self._orders.disconnect(user or "", client or "", int(code), reason, keep)
+        await self._orders.disconnect(user, client, int(code), reason, keep)
 
     async def subscribe(
         self,
         channel: str,
-        user: str | None = None,
+        user: User | None = None,
         client: str | None = None,
         *,
         info: Any = None,
@@ -446,37 +462,38 @@ class Hub:
 
         They get ``data``, and then a snapshot or else every event after this call, or after the offset and epoch
         ``since``. Presence shows ``info``. The subscription ends at the Unix time ``until``. If you name the user, a
-        client that reconnects within a day keeps it, and recovers.
+        client that reconnects within a day keeps it, and recovers. If a connection turns out to be dead, the user's
+        next connections get the subscription in its place.
         """
 
         async def position() -> tuple[int, str]:
             now = await self.history(channel)
             return (since[0], since[1] or now["epoch"]) if since else (now["offset"], now["epoch"])
 
-        await self._orders.subscribe(channel, user or "", client or "", Options(info, data, until or 0.0), position)
+        await self._orders.subscribe(channel, user, client, Options(info, data, until or 0.0), position)
 
-    async def unsubscribe(self, channel: str, user: str | None = None, client: str | None = None) -> None:
+    async def unsubscribe(self, channel: str, user: User | None = None, client: str | None = None) -> None:
         """Remove a ``user``, or one ``client``, from a channel on all servers.
 
         They first get the events that were committed before. They may subscribe again; ``block`` prevents that.
         """
-        await self._orders.unsubscribe(channel, user or "", client or "")
+        await self._orders.unsubscribe(channel, user, client)
 
-    async def block(self, user: str, channel: str | None = None, *, until: float | None = None) -> None:
+    async def block(self, user: User, channel: str | None = None, *, until: float | None = None) -> None:
         """Kick a user from a ``channel``, or else from all servers, and keep the user out.
 
         Its clients first get the events that were committed before. The block ends at the Unix time ``until``, by
-        default after a day, or with ``unblock``.
+        default after a day, or with ``unblock``. The subscriptions that ``subscribe`` has made there end for good.
         """
         await self._orders.block(user, channel, until)
 
-    async def unblock(self, user: str, channel: str | None = None) -> None:
+    async def unblock(self, user: User, channel: str | None = None) -> None:
         """End the block that was made with the same ``user`` and ``channel``."""
         await self._orders.unblock(user, channel)
 
-    async def refresh(self, user: str | None = None, client: str | None = None, *, until: float | None = None) -> None:
+    async def refresh(self, user: User | None = None, client: str | None = None, *, until: float | None = None) -> None:
         """Let the connections of a ``user``, or one ``client``, expire at the Unix time ``until``, or else never."""
-        await self._orders.refresh(user or "", client or "", until or 0.0)
+        await self._orders.refresh(user, client, until or 0.0)
 
 
 def _asked_in(query: str) -> str | None:

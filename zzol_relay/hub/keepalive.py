@@ -66,7 +66,7 @@ class Maintenance:
         elif now - client.pinged_at >= limits.ping_interval - self.interval:
             client.pinged_at = now
             client.owes_pong_since = client.owes_pong_since or now
-            client.reply({})
+            client.ping()
 
 
 def close_if_late(client: Client, limits: Limits) -> None:

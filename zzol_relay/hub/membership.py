@@ -8,6 +8,7 @@ collected.
 from __future__ import annotations
 
 import functools
+import time
 from collections.abc import Callable
 
 from zzol_relay.core.log import get_logger
@@ -24,6 +25,7 @@ from zzol_relay.hub.recovery import Snapshot
 from zzol_relay.hub.rooms import Room, Rooms
 from zzol_relay.hub.rules import is_among
 from zzol_relay.hub.start import Joining
+from zzol_relay.hub.unconfirmed import Unconfirmed
 from zzol_relay.hub.visits import Visits
 from zzol_relay.streams.hub.user_table import UserTable
 
@@ -43,6 +45,7 @@ class Membership:
         observe: Observer,
         blocks: UserTable,
         backend: BackendCalls,
+        unconfirmed: Unconfirmed,
     ) -> None:
         self.blocks = blocks
         self._rooms = rooms
@@ -50,6 +53,7 @@ class Membership:
         self._visits = visits
         self._callbacks = callbacks
         self._backend = backend
+        self._unconfirmed = unconfirmed
         self._limits = limits
         self._observe = observe
         self._entering: dict[str, set[Member]] = {}
@@ -160,6 +164,10 @@ class Membership:
 
         # No await from here on.
         self._check_still_allowed(member)
+        if not member.by_server:
+            member.goes_on_from = joining.goes_on_from
+            if self._unconfirmed.has_missed_unsubscribe(member):
+                raise RefusedError("permission denied: the server has unsubscribed the client while it was away")
         answer({
             "recoverable": True,
             "positioned": True,
@@ -171,6 +179,7 @@ class Membership:
         })  # fmt: skip
         if start.following:
             client.write(pushes(client.codec, member.channel_name, start.following))
+        member.joined_at = time.monotonic()
         room.join(joining, start)
         client.members[room.channel] = member
         self._changed(member)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import bisect
 import functools
 import itertools
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.log import get_logger
@@ -36,6 +37,8 @@ _GATHER = 0.1
 """The pause after a write. Changes meanwhile are written together, because each write wakes the hubs of its shard."""
 _KEEP_ROSTER = 30.0
 """Seconds after the last question. Until then a roster follows each change on this hub."""
+_KEEP_STAY = 10.0
+"""Seconds after a change on this hub. By then it has heard its own announcement."""
 _MAX_QUEUED = 256 * 1024
 """Bytes for each member of a room that wait for their turn. With more, further announcements wait in Redis."""
 
@@ -48,6 +51,13 @@ class _Asked:
         self.refresh = refresh
         self.others: _Written = {}
         self.at = 0.0
+
+
+class _Stay(NamedTuple):
+    """When a client of this hub has last joined a channel, and when it has last joined or left it."""
+
+    joined_at: float
+    changed_at: float
 
 
 class Presence:
@@ -74,6 +84,8 @@ class Presence:
         self._reported_at = 0.0
         self._wake = asyncio.Event()
         self._asked: dict[str, _Asked] = {}
+        self._stays: dict[MemberPlace, _Stay] = {}
+        """The one that has changed last comes last."""
         self._reads: set[asyncio.Task[Any]] = set()
         self._others: dict[tuple[str, ...], SharedRead[_Written]] = {}
 
@@ -88,6 +100,9 @@ class Presence:
         info = self._info_at(place)
         if asked := self._asked.get(member.channel):
             asked.roster.put(member.client.id, info)
+        if member.rules.joins != "off":
+            self._stays.pop(place, None)
+            self._stays[place] = _Stay(member.joined_at, time.monotonic())
         self._registry.put(place, info)
         self._wake.set()
 
@@ -120,6 +135,11 @@ class Presence:
         if not self._asked:
             self._others.clear()
 
+    def _forget_stays(self) -> None:
+        old = time.monotonic() - _KEEP_STAY
+        for place in list(itertools.takewhile(lambda place: self._stays[place].changed_at < old, self._stays)):
+            del self._stays[place]
+
     async def wait_and_write(self) -> None:
         """Write as soon as something changes, or when the heartbeat is due."""
         with suppress(TimeoutError):
@@ -127,6 +147,7 @@ class Presence:
                 await self._wake.wait()
         self._wake.clear()
         self._forget_rosters()
+        self._forget_stays()
         await self.write()
         await asyncio.sleep(_GATHER)
 
@@ -146,12 +167,19 @@ class Presence:
             if room := self._rooms.get(change.channel):
                 by_room.setdefault(room, []).append(change)
         for room, of_room in by_room.items():
-            _tell_members(room, of_room)
+            _tell_members(room, of_room, [self._moment_of(change) for change in of_room])
         for change in changes:
             self._tell_listeners(change)
         for room in by_room:
             if room.queued_bytes > _MAX_QUEUED:
                 await self._rooms.turns.take(room.channel)
+
+    def _moment_of(self, change: PresenceChange) -> float:
+        """From when on ``of`` has shown the change. For a client of this hub that is at once."""
+        stay = self._stays.get((change.info.client, change.channel))
+        if stay is None:
+            return change.at
+        return stay.joined_at if change.joined else stay.changed_at
 
     def _tell_listeners(self, change: PresenceChange) -> None:
         for listener in self.listeners:
@@ -182,14 +210,28 @@ def _as_push(change: PresenceChange, member: Member) -> Reply:
     return {"push": {"channel": member.channel_name, kind: {"info": info_as_reply(change.info)}}}
 
 
-def _tell_members(room: Room, changes: list[PresenceChange]) -> None:
-    """Encode once, and write once to each member: a whole room may come or go at the same time."""
-    members = [member for member in room.members if member.wants_join_leave]
-    encoded = {
-        form: Frames([one.client.codec.encode(_as_push(each, one)) for each in changes], one.client.codec.binary)
-        for form, one in {member.form: member for member in members}.items()
-    }
-    if encoded:
-        write = room.writer(len(members), max(len(frames.wire) for frames in encoded.values()))
-        for member in members:
-            write(member.client, encoded[member.form])
+def _tell_members(room: Room, changes: Sequence[PresenceChange], moments: Sequence[float]) -> None:
+    """Each member hears of the changes since it has joined. It finds the earlier ones by asking who is there.
+
+    Encode once, and write once to each member: a whole room may come or go at the same time.
+    """
+    in_order = sorted(moments)
+    encoded: dict[int, list[bytes]] = {}
+    # Members with the same form, and the same number of changes before them, get the same bytes.
+    framed: dict[tuple[int, int], Frames] = {}
+    told: list[tuple[Client, Frames]] = []
+    for member in room.members:
+        if not member.wants_join_leave or member.joined_at > in_order[-1]:
+            continue
+        codec = member.client.codec
+        if member.form not in encoded:
+            encoded[member.form] = [codec.encode(_as_push(each, member)) for each in changes]
+        group = member.form, bisect.bisect_left(in_order, member.joined_at)
+        if group not in framed:
+            timed = zip(encoded[member.form], moments, strict=True)
+            framed[group] = Frames([message for message, at in timed if at >= member.joined_at], codec.binary)
+        told.append((member.client, framed[group]))
+    if told:
+        write = room.writer(len(told), max(len(frames.wire) for frames in framed.values()))
+        for client, frames in told:
+            write(client, frames)

@@ -87,6 +87,10 @@ class Room(abc.ABC):
         """How far it is now."""
 
     @abc.abstractmethod
+    def offset(self) -> int:
+        """The offset that a new member would get now."""
+
+    @abc.abstractmethod
     async def start_for(self, joining: Joining) -> Start:
         """Find out where a client begins, and wait for its turn. Answer it and call ``join`` without an ``await``."""
 

@@ -38,16 +38,21 @@ _log = get_logger("zzol_relay.hub")
 Connecting = Callable[[], Awaitable[None]]
 """The rest of a ``connect`` that could not be answered at once."""
 
-_RETRY = 0.25
+_FIRST_RETRY = 0.25
+_LONGEST_RETRY = 2.0
 _IN_PUSH = ("recoverable", "positioned", "epoch", "offset", "data")
 
 
 class Options(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Of one subscription. The client gets ``data`` with it. ``expires`` is Unix time, or 0."""
+    """Of one subscription. The client gets ``data`` with it. ``expires`` is Unix time, or 0.
+
+    ``id`` is that of the order which began it. Further orders keep the id, until the subscription is ended.
+    """
 
     info: Any = None
     data: Any = None
     expires: float = 0.0
+    id: str = ""
 
 
 class _TooLargeError(Exception):
@@ -67,6 +72,8 @@ class ServerSubscriptions:
         """The clients that are connected, or about to be."""
         self.connecting: dict[Client, asyncio.Event] = {}
         """The clients that are entering their first channels, with the end of that."""
+        self.on_admitted: Callable[[Client], None] = lambda client: None
+        """Called for each client as soon as orders can reach it."""
         self._rooms = rooms
         self._rules = rooms.rules
         self._membership = membership
@@ -86,9 +93,11 @@ class ServerSubscriptions:
         self.by_user.setdefault(client.user, {})[client] = None
         if wanted := self._wanted(client, request):
             self.connecting[client] = asyncio.Event()
+            self.on_admitted(client)
             return functools.partial(self._connect, client, wanted, request, answer)
         client.connected = True
         answer({})
+        self.on_admitted(client)
         return None
 
     def forget(self, client: Client) -> None:
@@ -99,14 +108,18 @@ class ServerSubscriptions:
                 del self.by_user[client.user]
         self._end_connecting(client)
 
-    async def add(self, client: Client, name: str, options: Options, offset: int = 0, epoch: str = "") -> None:
-        """Subscribe a connected client. Unless it gets a snapshot, it begins at this position if that is possible."""
+    async def add(self, client: Client, name: str, options: Options, offset: int = 0, epoch: str = "") -> bool:
+        """Subscribe a connected client. Unless it gets a snapshot, it begins at this position if that is possible.
+
+        Returns False if it was not possible in time, and may be possible later.
+        """
 
         def answer(result: Reply) -> None:
             client.reply(
                 {"push": {"channel": name, "subscribe": {key: result[key] for key in _IN_PUSH if key in result}}}
             )
 
+        pause = _FIRST_RETRY
         try:
             async with asyncio.timeout(self._limits.command_timeout):
                 while not client.closed and self._rules.channel(name) not in client.members:
@@ -115,11 +128,20 @@ class ServerSubscriptions:
                     except (RefusedError, BrokerError) as error:
                         if isinstance(error, RefusedError) and not error.temporary:
                             self._refused(error)
-                            return
-                        await asyncio.sleep(_RETRY)
+                            return True
+                        await asyncio.sleep(pause)
+                        pause = min(2 * pause, _LONGEST_RETRY)
         except TimeoutError:
             _log.warning("a client could not be subscribed in time", extra={"stream": name.partition(":")[0]})
             self._observe(HubRefused("internal"))
+            return False
+        return True
+
+    def ordered(self, user: str, channel: str) -> Options | None:
+        """The subscription that an order has given the user, while it lasts."""
+        stored = self._ordered.get(user, channel)
+        options = msgspec.json.decode(stored, type=Options) if stored else None
+        return None if options is None or 0 < options.expires < time.time() else options
 
     def _wanted(self, client: Client, request: Request) -> dict[str, Options]:
         """By the name that the client is told."""
@@ -132,10 +154,9 @@ class ServerSubscriptions:
         wanted |= dict.fromkeys(grant.channels, Options())
         wanted |= {name: Options(given.get("info"), given.get("data")) for name, given in grant.subs.items()}
         for name in request.subs or ():
-            if name not in wanted and (noted := self._ordered.get(user, self._rules.channel(name))):
-                options = msgspec.json.decode(noted, type=Options)
-                if not 0 < options.expires < time.time():
-                    wanted[name] = options
+            options = self.ordered(user, self._rules.channel(name))
+            if options is not None:
+                wanted.setdefault(name, options)
         return dict(list(wanted.items())[: self._limits.subscriptions])
 
     async def _connect(
@@ -159,8 +180,8 @@ class ServerSubscriptions:
             for name in later:
                 if name in results:
                     await self._recover(client, name, wanted[name], results[name])
-                else:
-                    await self.add(client, name, wanted[name])
+                elif not await self.add(client, name, wanted[name]):
+                    raise TimeoutError
         except Exception as error:
             if not isinstance(error, RefusedError | BrokerError | TimeoutError):
                 _log.exception("a client could not be subscribed")

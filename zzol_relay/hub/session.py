@@ -109,8 +109,8 @@ class Session:
         client = self._client
         name, request = command.request()
         unanswered = len(self._running) + len(self._forwarded)
-        if not command.id and not name and client.owes_pong_since is not None:
-            client.owes_pong_since = None
+        if not command.id and not name and client.pongs < client.pings:
+            client.note_pong()
         elif self._behind_connect is not None:
             self._behind_connect.append(command)
             if not self._limiter.has_room_for(len(self._behind_connect)):

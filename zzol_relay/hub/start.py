@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING
 
@@ -49,6 +50,14 @@ class Joining:
     def loads_own_state(self) -> bool:
         """As with ``getState`` of the SDKs. Such a client has no use for a snapshot."""
         return self.request.recover and bool(self.request.flag & _REFUSE_IF_NOT_RECOVERED)
+
+    @property
+    def goes_on_from(self) -> float:
+        """See ``Member.goes_on_from``."""
+        if not self.request.recover or not self.request.epoch:
+            return math.inf
+        # Such a client also names the present end of a channel when it subscribes for the first time.
+        return self.request.offset + 1 if self.loads_own_state else self.request.offset
 
     def check_can_do_without_recovery(self) -> None:
         """Raises ``RefusedError`` for a client that must load its state again.

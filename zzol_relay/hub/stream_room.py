@@ -62,6 +62,9 @@ class StreamRoom(Room):
     def moment(self) -> Moment:
         return Moment(entry=self.shard.position)
 
+    def offset(self) -> int:
+        return offset_of(self.shard.position or "0-0")
+
     async def start_for(self, joining: Joining) -> Start:
         epoch = self.shard.epoch
         missed = await self._missed_by(joining)

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import itertools
+import math
 import operator
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import msgspec
 from msgspec import Struct
 
 from zzol_relay.core.errors import BrokerError
+from zzol_relay.core.log import get_logger
 from zzol_relay.settings import Settings
 from zzol_relay.streams.hub.member_table import ClientInfo, is_earlier_release, main_table
 from zzol_relay.streams.servers.async_client import Command
@@ -21,6 +24,8 @@ from zzol_relay.streams.servers.node_clients import NodeClients, NodeTasks
 from zzol_relay.streams.servers.url import Address
 
 __all__ = ["Disconnect", "News", "NewsReader", "Order", "PresenceChange", "TableChange", "announcement"]
+
+_log = get_logger("zzol_relay.hub")
 
 _POLL = 0.1
 """XREAD cannot wait for several slots of a cluster. Then they are asked after so many seconds."""
@@ -34,6 +39,14 @@ class PresenceChange(Struct, frozen=True):
     channel: str
     joined: bool
     info: ClientInfo
+    at: float = math.inf
+    """From this ``time.monotonic()`` on at the latest, the tables have shown the change, or have no trace of it."""
+
+
+class _Delay(Struct):
+    """Of a client that had left before its join was written."""
+
+    late_ms: int = 0
 
 
 class Disconnect(Struct, frozen=True):
@@ -47,6 +60,15 @@ class Disconnect(Struct, frozen=True):
     def __post_init__(self) -> None:
         if not self.user and not self.client:
             raise ValueError("name the user or the client to disconnect")
+
+
+class _WrittenDisconnect(Struct):
+    """Earlier releases write a user that is a number as it is."""
+
+    user: str | int | None
+    client: str | None
+    code: int
+    reason: str
 
 
 class TableChange(Struct, frozen=True):
@@ -94,6 +116,15 @@ class _Cursor:
     table: str
     since: float
     position: bytes = b""
+    clock_offset: float = 0.0
+    """Our ``time.monotonic()`` minus the time of Redis, at the last read. The way of the reply makes it too large."""
+    last_added: float = -math.inf
+
+    def added_by(self, entry_id: bytes) -> float:
+        """When Redis had its next entry at the latest. It never goes back, so a leave is not before its join."""
+        added = (_milliseconds(entry_id) + 1) / 1000 + self.clock_offset
+        self.last_added = max(self.last_added, min(added, time.monotonic()))
+        return self.last_added
 
 
 _Read = list[tuple[_Cursor, list[Any]]]
@@ -127,14 +158,13 @@ class NewsReader:
         if error is not None and not reads:
             raise error
         self._error = error
-        found = [
-            (int(entry_id.partition(b"-")[0]), news)
-            for read in reads
-            for cursor, entries in read
-            if self._cursors.get(cursor.table) is cursor
-            for entry_id, fields in entries
-            if (news := self._decode(cursor.table, *fields)) is not None
-        ]
+        found = []
+        for cursor, entries in itertools.chain.from_iterable(reads):
+            if self._cursors.get(cursor.table) is cursor:
+                for entry_id, fields in entries:
+                    news = self._decode_or_skip(cursor, entry_id, fields)
+                    if news is not None:
+                        found.append((_milliseconds(entry_id), news))
         return [news for _, news in sorted(found, key=operator.itemgetter(0))]
 
     async def stop(self) -> None:
@@ -153,7 +183,7 @@ class NewsReader:
         groups = [[news] for news in cursors] if polls else [list(cursors)]
         commands = [(*read, *group, *[cursors[news].position for news in group]) for group in groups]
         try:
-            replies = await self._clients.run(node, *commands, wait=self._block)
+            *replies, (seconds, micros) = await self._clients.run(node, *commands, ("TIME",), wait=self._block)
         except BrokerError as error:
             if error_code(error.__cause__) != "CROSSSLOT":
                 raise
@@ -161,7 +191,9 @@ class NewsReader:
             self._one_slot_at_a_time = True
             return []
         found = [(cursors[news.decode()], entries) for reply in replies for news, entries in reply or ()]
+        clock_offset = time.monotonic() - int(seconds) - int(micros) / 1e6
         for cursor, entries in found:
+            cursor.clock_offset = clock_offset
             cursor.position = entries[-1][0]
         if all(len(entries) < count for _, entries in found):
             self._pauses[node] = _POLL if polls else _PAUSE_PER_TABLE * (len(cursors) - 1)
@@ -176,17 +208,33 @@ class NewsReader:
             end = last[0][0] if last else b"0-0"
             start = now - int((time.monotonic() - cursor.since) * 1000) - 2
             # If the end is in the future, the clock was set back, and ids say nothing about the time.
-            cursor.position = b"%d-0" % start if 0 < start <= int(end.partition(b"-")[0]) <= now else end
+            cursor.position = b"%d-0" % start if 0 < start <= _milliseconds(end) <= now else end
 
-    def _decode(self, table: str, kind: bytes, value: bytes, *rest: bytes) -> News | None:
+    def _decode_or_skip(self, cursor: _Cursor, entry_id: bytes, fields: Sequence[bytes]) -> News | None:
+        """The cursor has moved on, so an error would lose all other entries of the read."""
+        try:
+            return self._decode(cursor.table, cursor.added_by(entry_id), *fields)
+        except Exception as error:
+            extra = {"key": f"{cursor.table}:news", "id": entry_id.decode(), "error": type(error).__name__}
+            _log.warning("an announcement of another process could not be read, and is skipped", extra=extra)
+            return None
+
+    def _decode(self, table: str, added_by: float, kind: bytes, value: bytes, *rest: bytes) -> News | None:
         if kind == b"order":
             order = msgspec.json.decode(value, type=Order)
             return msgspec.structs.replace(order, change=TableChange(rest[1].decode(), *rest[3:8:2])) if rest else order
         if kind == b"disconnect":
-            return msgspec.json.decode(value, type=Disconnect)
+            written = msgspec.json.decode(value, type=_WrittenDisconnect)
+            user = None if written.user is None else str(written.user)
+            return Disconnect(user, written.client, written.code, written.reason)
         if kind in (b"join", b"leave"):
             info = msgspec.json.decode(value, type=ClientInfo)
             # In the main table, the others are copies.
             if table != self._main or is_earlier_release(info.hub):
-                return PresenceChange(rest[1].decode(), kind == b"join", info)
+                late = msgspec.json.decode(value, type=_Delay).late_ms / 1000
+                return PresenceChange(rest[1].decode(), kind == b"join", info, at=added_by - late)
         return None
+
+
+def _milliseconds(entry_id: bytes) -> int:
+    return int(entry_id.partition(b"-")[0])

@@ -13,6 +13,7 @@ import math
 import secrets
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgspec
@@ -97,8 +98,8 @@ class MemberTable:
         self._changed: dict[MemberPlace, bool] = {}
         """With whether to announce the change."""
         self._sent: set[MemberPlace] = set()
-        self._passed: dict[MemberPlace, ClientInfo] = {}
-        """They have left before their join was written."""
+        self._passed: dict[MemberPlace, tuple[ClientInfo, float]] = {}
+        """They have left before their join was written, at this ``time.monotonic()``."""
         self._version = self._next_version = 0
         self._written_at = self._healthy_since = -math.inf
 
@@ -121,7 +122,7 @@ class MemberTable:
             return
         elif place not in self._sent:
             if self._changed.pop(place, False) and announce and len(self._passed) < _PASSERS:
-                self._passed[place] = gone
+                self._passed[place] = gone, time.monotonic()
             return
         self._changed[place] = announce or self._changed.get(place, False)
 
@@ -147,10 +148,11 @@ class MemberTable:
         With its last member, the hub leaves the table of a shard.
         """
         changes: list[str | bytes | int] = []
-        for place, gone in itertools.islice(self._passed.items(), limit // 4):
+        for place, (gone, left_at) in itertools.islice(self._passed.items(), limit // 4):
             # After a write that failed, Redis may turn out to have it. Then its change is all that it needs.
             if place not in self._sent:
-                changes += " ".join(place), msgspec.json.encode(gone, enc_hook=encode_model), 1, " ".join(place), b"", 1
+                changes += " ".join(place), _as_passer(gone, left_at), 1
+                changes += " ".join(place), b"", 1
         self._passed.clear()
         for place in list(itertools.islice(self._changed, limit - len(changes) // 3)):
             if (info := self.members.get(place)) is None:
@@ -209,7 +211,11 @@ def alive_hubs(now: Sequence[Any], hubs: Sequence[Any]) -> set[str]:
 def present(now: Sequence[Any], hubs: Sequence[Any], members: Sequence[Any]) -> list[ClientInfo]:
     """The members whose hub is alive, from the replies to ``read_hubs`` and the hash of a channel."""
     alive = alive_hubs(now, hubs)
-    found = (msgspec.json.decode(info, type=ClientInfo) for info in members[1::2])
+    found = []
+    for info in members[1::2]:
+        # A bad entry must not hide the other members.
+        with suppress(msgspec.DecodeError):
+            found.append(msgspec.json.decode(info, type=ClientInfo))
     return [each for each in found if each.hub in alive]
 
 
@@ -230,6 +236,12 @@ def listed_layouts(now: Sequence[Any], listed: Sequence[Any]) -> dict[Layout, bo
 def pairs(flat: Sequence[Any]) -> list[tuple[str, Any]]:
     names = (name if isinstance(name, str) else name.decode() for name in flat[::2])
     return list(zip(names, flat[1::2], strict=True))
+
+
+def _as_passer(info: ClientInfo, left_at: float) -> bytes:
+    """Both of its announcements say how late they are. Earlier releases ignore that."""
+    late = {"late_ms": int((time.monotonic() - left_at) * 1000)}
+    return msgspec.json.encode(msgspec.structs.asdict(info) | late, enc_hook=encode_model)
 
 
 def _script(table: str, *arguments: str | bytes | int) -> Command:

@@ -103,6 +103,8 @@ class HubRegistry:
         """The users that are blocked, in one channel or everywhere."""
         self.subscriptions = UserTable(self._prefix, "subscriptions", self._run_at_main, evicts=True)
         """The subscriptions that were ordered."""
+        self.unconfirmed = UserTable(self._prefix, "unconfirmed", self._run_at_main, evicts=True)
+        """The orders that may not have reached their clients."""
         self.begin()
 
     def begin(self) -> None:

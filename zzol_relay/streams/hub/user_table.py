@@ -9,17 +9,20 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
 
+from zzol_relay.core.log import get_logger
 from zzol_relay.streams import scripts
 from zzol_relay.streams.hub.announcements import Order, TableChange
 from zzol_relay.streams.hub.member_table import main_table
 from zzol_relay.streams.servers.async_client import Command
 
 __all__ = ["MAX_RECORDS", "UserTable"]
+
+_log = get_logger("zzol_relay.hub")
 
 Key = tuple[str, str]
 """A user, and a channel or ''."""
@@ -51,6 +54,10 @@ class UserTable:
         self._run = run
         self._evicts = evicts
         self._records: dict[Key, _Record] = {}
+        self._channels: dict[str, set[str]] = {}
+        """Of each user's records."""
+        self._ended_here: dict[Key, _Record] = {}
+        """Removals that only this copy has."""
         self._mark: bytes | None = None
         """The copy has every change up to this one. None if that is not known."""
         self._awaited: bytes | None = None
@@ -62,6 +69,22 @@ class UserTable:
         record = self._records.get((user, channel))
         return record.value if record is not None and record.ends > time.time() * 1000 else b""
 
+    def of_user(self, user: str) -> dict[str, bytes]:
+        """The values of a user, by channel."""
+        values = {channel: self.get(user, channel) for channel in self._channels.get(user, ())}
+        return {channel: value for channel, value in values.items() if value}
+
+    def changed_at(self, user: str, channel: str) -> int:
+        """When the value was stored, in microseconds by the clock of Redis. 0 if there is none."""
+        return self._records[user, channel].at if self.get(user, channel) else 0
+
+    def end(self, user: str, channel: str, *, stored_before: int) -> None:
+        """Remove the value at once, unless it is newer. The next ``check`` tells Redis, if nobody else has by then."""
+        if 0 < self.changed_at(user, channel) < stored_before:
+            key = user, channel
+            removal = self._records[key]._replace(at=stored_before, value=b"")
+            self._records[key] = self._ended_here[key] = removal
+
     async def put(self, order: Order, value: bytes, until: float) -> bool:
         """Store a value for the order's user and channel, and announce the order. False if the table is full."""
         key, mode = msgspec.json.encode((order.user, order.channel)), "evict" if self._evicts else "refuse"
@@ -72,7 +95,8 @@ class UserTable:
         await self.put(order, b"", time.time() + _REMOVAL_LIFETIME)
 
     def heard(self, change: TableChange) -> None:
-        self._take(*_parse(change.record))
+        for key, record in self._readable([change.record]):
+            self._take(key, record)
         if change.before == self._mark:
             self._mark = change.mark
         if self._awaited == self._mark:
@@ -89,7 +113,11 @@ class UserTable:
         """
         if time.monotonic() - self._purged_at > _PURGE_INTERVAL:
             self._purged_at, now = time.monotonic(), time.time() * 1000
-            self._records = {key: record for key, record in self._records.items() if record.ends > now}
+            for key in [key for key, record in self._records.items() if record.ends <= now]:
+                self._drop(key)
+        ended = dict(self._ended_here)
+        await self._restore([key for key, removal in ended.items() if self._records.get(key) is removal])
+        self._ended_here = {key: each for key, each in self._ended_here.items() if ended.get(key) is not each}
         known = self._mark
         mark = (await self._run(("HGET", self._key, "")))[0] or b""
         if self._mark is None or self._awaited is not None:
@@ -106,13 +134,15 @@ class UserTable:
         lacking, start = dict(self._records), b"-"
         while start:
             (page,) = await self._run(("ZRANGE", f"{self._key}:ends", start, "+", "BYLEX", "LIMIT", 0, _PAGE))
-            for key, record in map(_parse, page):
+            for key, record in self._readable(page):
                 if key in lacking and lacking[key].at <= record.at:
                     del lacking[key]
                 if self._take(key, record) and self.get(*key):
                     on_new(*key)
             start = b"(" + page[-1] if len(page) == _PAGE else b""
-        keys = list(lacking)
+        await self._restore(list(lacking))
+
+    async def _restore(self, keys: Sequence[Key]) -> None:
         for first in range(0, len(keys), _PAGE):
             now = time.time() * 1000
             present = [(key, self._records.get(key)) for key in keys[first : first + _PAGE]]
@@ -127,10 +157,26 @@ class UserTable:
                 record = record._replace(ends=max(record.ends, old.ends))
             del self._records[key]
         self._records[key] = record
+        self._channels.setdefault(key[0], set()).add(key[1])
         # Not at the table's own limit, because the copy also has records that have just ended.
         if len(self._records) > 2 * MAX_RECORDS:
-            del self._records[next(iter(self._records))]
+            self._drop(next(iter(self._records)))
         return True
+
+    def _drop(self, key: Key) -> None:
+        user, channel = key
+        del self._records[key]
+        self._channels[user].remove(channel)
+        if not self._channels[user]:
+            del self._channels[user]
+
+    def _readable(self, texts: Sequence[bytes]) -> Iterator[tuple[Key, _Record]]:
+        """A bad record must not cost the others."""
+        for text in texts:
+            try:
+                yield _parse(text)
+            except (ValueError, msgspec.DecodeError):
+                _log.warning("a record could not be read, and is skipped", extra={"key": self._key})
 
     def _script(self, mode: str, *arguments: bytes | int) -> Command:
         return (
@@ -149,7 +195,7 @@ class UserTable:
 def _parse(text: bytes) -> tuple[Key, _Record]:
     ends, at, rest = text.split(b" ", 2)
     key, _, value = rest.partition(b"\t")
-    user, channel = msgspec.json.decode(key)
+    user, channel = msgspec.json.decode(key, type=Key)
     return (user, channel), _Record(int(ends), int(at), value)
 
 

@@ -1,0 +1,180 @@
+"""Orders that may not have reached a client, so that its next connection makes up for them.
+
+A hub counts a dead connection until a ping stays unanswered. So a ping follows each push for an order, and its pong is
+the receipt. If that is late, the hub stores a note for all hubs. It removes the note if the pong comes after all.
+
+    0 s  A phone changes its network.
+    2 s  The backend subscribes its user to a chat. Hub A sends the push and a ping into the dead connection.
+    3 s  There is no pong, so hub A stores a note with the position of the order.
+    5 s  The phone connects to hub B, which finds the note and subscribes it from that position.
+
+Nothing says which new connection is the phone's. So each one gets the subscription, for as long as that lasts.
+
+A missed ``unsubscribe`` shows by itself: the client tries to go on in the channel, from a position before the order.
+That is refused once. Orders that name a client get no notes, because they end with its connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import itertools
+import math
+import time
+from collections.abc import Iterator
+
+import msgspec
+
+from zzol_relay.hub.client import Client, Member
+from zzol_relay.streams.hub.announcements import Order
+from zzol_relay.streams.hub.user_table import UserTable
+
+__all__ = ["NOTE", "Note", "Unconfirmed"]
+
+NOTE = "note"
+"""The action with which a change of the notes is announced."""
+
+_PATIENCE = 0.5
+"""Seconds that a pong may take before a note is stored."""
+_LIFETIME = 24 * 3600.0
+_WRITES_AT_ONCE = 500
+
+
+class Note(msgspec.Struct, frozen=True, omit_defaults=True):
+    """An ``order`` that a hub carried out at the Unix time ``at``.
+
+    The offset of a subscribe is where the client begins, and ``subscription`` is the id of its ``Options``. The offset
+    of an unsubscribe is where the channel was when the client was removed.
+    """
+
+    order: Order
+    at: float
+    subscription: str = ""
+
+
+@dataclasses.dataclass(slots=True)
+class _Awaited:
+    client: Client
+    note: Note
+    began: float
+    ping: float = math.inf
+    """The number of the ping that follows the push."""
+    stored: Note | None = None
+    """What Redis may have for this client and channel."""
+
+    @property
+    def confirmed(self) -> bool:
+        return self.client.pongs >= self.ping
+
+
+class Unconfirmed:
+    """In the ``table``, a note is under its user and "<client> <channel>"."""
+
+    def __init__(self, table: UserTable, ordered: UserTable) -> None:
+        self._table = table
+        self._ordered = ordered
+        self._awaited: dict[tuple[str, str], _Awaited] = {}
+        """By user and key."""
+        self._obsolete: dict[tuple[str, str], None] = {}
+        """Notes that are still to be removed from Redis."""
+
+    # The hub that has the connection
+
+    def expect(self, client: Client, note: Note) -> None:
+        """The order is being carried out. Call ``pushed`` or ``needs_no_push`` when that is done."""
+        place = _place(client, note.order)
+        earlier = self._awaited.get(place)
+        if earlier is None:
+            self._awaited[place] = _Awaited(client, note, time.monotonic())
+            return
+        # A repeated subscribe has a later position, which would leave events out.
+        is_repeated = earlier.note.order.action == note.order.action and earlier.note.subscription == note.subscription
+        if earlier.confirmed or not is_repeated:
+            earlier.note = note
+            earlier.began = time.monotonic()
+            earlier.ping = math.inf
+
+    def pushed(self, client: Client, order: Order) -> None:
+        awaited = self._awaited.get(_place(client, order))
+        if awaited is not None and not client.closed:
+            awaited.ping = client.ping()
+
+    def needs_no_push(self, client: Client, order: Order) -> None:
+        """The client was refused, or is in the channel already."""
+        awaited = self._awaited.get(_place(client, order))
+        if awaited is not None and awaited.ping == math.inf:
+            awaited.ping = 0
+
+    async def write(self, *, stopping: bool = False) -> None:
+        """Store the notes whose pongs are late, and remove the obsolete ones. The next call makes up for an error."""
+        late = []
+        for place, awaited in tuple(self._awaited.items()):
+            if awaited.confirmed:
+                del self._awaited[place]
+                if awaited.stored is not None:
+                    self._obsolete[place] = None
+            elif awaited.stored is not awaited.note:
+                if stopping or awaited.client.closed or time.monotonic() - awaited.began > _PATIENCE:
+                    late.append((place, awaited))
+            elif awaited.client.closed:
+                del self._awaited[place]
+        while self._obsolete:
+            await asyncio.gather(*map(self._remove, list(itertools.islice(self._obsolete, _WRITES_AT_ONCE))))
+        for first in range(0, len(late), _WRITES_AT_ONCE):
+            await asyncio.gather(*itertools.starmap(self._store, late[first : first + _WRITES_AT_ONCE]))
+
+    async def _store(self, place: tuple[str, str], awaited: _Awaited) -> None:
+        note = awaited.note
+        # A copy, so that the write is repeated if it fails, and undone if it has only seemed to.
+        awaited.stored = msgspec.structs.replace(note)
+        await self._table.put(_announcement(place), msgspec.json.encode(note), note.at + _LIFETIME)
+        awaited.stored = note
+
+    async def _remove(self, place: tuple[str, str]) -> None:
+        await self._table.remove(_announcement(place))
+        self._obsolete.pop(place, None)
+
+    # The hub that gets the next connection
+
+    def subscribes(self, user: str) -> list[Note]:
+        """The notes of this user's subscribes, the oldest first."""
+        notes = [note for _, note in self._notes(user) if note.order.action == "subscribe"]
+        return sorted(notes, key=lambda note: note.at)
+
+    def has_missed_unsubscribe(self, member: Member) -> bool:
+        """Whether it only goes on with a subscription that the server has ended. This uses the note up.
+
+        Any other subscription shows that the user has come back on purpose, and ends the notes of the channel.
+        """
+        came_back = []
+        for place, note in self._notes(member.user):
+            if note.order.action != "unsubscribe" or note.order.channel != member.channel:
+                continue
+            if member.subscribed and member.joined_at < time.monotonic() - (time.time() - note.at):
+                # The order is still on its way to this one.
+                continue
+            if self._goes_on_from_before(member, note):
+                self._obsolete[place] = None
+                return True
+            came_back.append(place)
+        self._obsolete |= dict.fromkeys(came_back)
+        return False
+
+    def _goes_on_from_before(self, member: Member, note: Note) -> bool:
+        was_subscribed_again = bool(self._ordered.get(member.user, member.channel))
+        is_new_connection = member.client.opened_at > note.at
+        return is_new_connection and not was_subscribed_again and member.goes_on_from <= note.order.offset
+
+    def _notes(self, user: str) -> Iterator[tuple[tuple[str, str], Note]]:
+        for key, value in self._table.of_user(user).items():
+            if (user, key) not in self._obsolete:
+                yield (user, key), msgspec.json.decode(value, type=Note)
+
+
+def _place(client: Client, order: Order) -> tuple[str, str]:
+    return order.user, f"{client.id} {order.channel}"
+
+
+def _announcement(place: tuple[str, str]) -> Order:
+    user, key = place
+    return Order(NOTE, user=user, channel=key)
