@@ -71,6 +71,7 @@ def test_subscribe_look_and_unsubscribe(server, api):
             return [(each.num_clients, each.num_users, each.num_subs, each.num_channels) for each in found]
 
         wait_until(lambda: stats() == (2, 1) and channels("room:*") == ({"room:1": 2, "room:2": 1}, False), 30)
+        assert channels("{room:{2,9},user:#a*}")[0] == {"room:2": 1, "user:#ann": 2}
         wait_until(lambda: nodes() == [(3, 2, 6, 4)], 30)
         assert "subscribe" in ann.ask("subscribe", channel="room:3")
         wait_until(lambda: channels()[1], 30)
@@ -89,6 +90,46 @@ def test_whitelist_and_refresh(server, api):
         api.refresh(cent.RefreshRequest(user="eve", expired=True))
         with pytest.raises(ConnectionClosed, match="3005"):
             new.publication()
+
+
+def test_a_session_narrows_a_call_down(server, api):
+    with server.client(token("sam"), "room:s") as sam:
+        who = {"user": "sam", "session": "of another connection"}
+        api.subscribe(cent.SubscribeRequest(channel="room:other", **who))
+        api.unsubscribe(cent.UnsubscribeRequest(channel="room:s", **who))
+        api.refresh(cent.RefreshRequest(expired=True, **who))
+        api.disconnect(cent.DisconnectRequest(**who))
+        api.subscribe(cent.SubscribeRequest(user="sam", channel="room:last", session=""))
+        assert push(sam, "subscribe")["channel"] == "room:last"
+        assert "presence" in server.post("presence", {"channel": "room:s"}).json()["result"]
+        assert sam.ask("subscribe", channel="room:s")["error"]["code"] == 105
+        # The library sends the code 0 if it has only a reason.
+        api.disconnect(cent.DisconnectRequest(user="sam", disconnect=cent.Disconnect(reason="bye")))
+        with pytest.raises(ConnectionClosed, match=r"3503.*bye"):
+            sam.publication()
+
+
+def test_null_is_a_field_that_was_left_out(server):
+    def post(method, **body):
+        reply = server.post(method, body).json()
+        return reply["result"] if "result" in reply else reply["error"]["code"]
+
+    post("publish", channel="room:null", data=None)
+    assert post("history", channel="room:null", limit=None, since=None, reverse=None)["publications"] == []
+    found = post("history", channel="room:null", limit=5, since={"offset": None, "epoch": None})
+    assert [each["data"] for each in found["publications"]] == [None]
+    with server.client(token("nil")) as nil, server.client(token("None")) as other:
+        for method in ("disconnect", "refresh", "block_user", "unblock_user"):
+            assert post(method, user=None) == 107
+        assert post("refresh", user=None, expired=True) == 107
+        for method in ("subscribe", "unsubscribe"):
+            assert post(method, user=None, client=None, session=None, channel="room:null") == 107
+        client = nil.ask("refresh", token=token("nil"))["refresh"]["client"]
+        assert post("subscribe", user=None, client=client, channel="room:null", recover_since={"epoch": None}) == {}
+        assert post("disconnect", user=None, client=client, disconnect={"code": None, "reason": None}) == {}
+        with pytest.raises(ConnectionClosed, match="3503"):
+            nil._line('"never"')
+        assert "subscribe" in other.ask("subscribe", channel="room:null")
 
 
 @pytest.mark.parametrize("parallel", [False, True])
@@ -120,7 +161,9 @@ def test_a_batch_is_bounded(server):
         (cent.PublishRequest(channel="nope:1", data=1), 102, "^unknown channel$"),
         (cent.SubscribeRequest(user="ann", channel="nope:1"), 102, "^unknown channel$"),
         (cent.SubscribeRequest(user="", channel="room:1"), 107, "name a user"),
-        (cent.SubscribeRequest(user="ann", channel="room:1", session="s"), 107, "'session' is not supported"),
+        (cent.SubscribeRequest(user="ann", channel="room:1", b64info="MQ=="), 107, "'b64info' is not supported"),
+        (cent.UnsubscribeRequest(user="ann", channel="nope:1", session="s"), 102, "^unknown channel$"),
+        (cent.ChannelsRequest(pattern="{a,b}" * 20), 107, "alternatives"),
         (cent.SubscribeRequest(user="ann", channel="audit:1"), 103, "nobody"),
         (cent.SubscribeRequest(user="ann", channel="user:#bob"), 103, "personal"),
         (cent.BlockUserRequest(user="ann", expire_at=600), 107, "future"),

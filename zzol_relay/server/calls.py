@@ -84,9 +84,9 @@ class Presence(msgspec.Struct):
 
 class History(msgspec.Struct):
     channel: str
-    limit: Annotated[int, Meta(ge=-1)] = 0
+    limit: Annotated[int, Meta(ge=-1)] | None = None
     since: Position | None = None
-    reverse: bool = False
+    reverse: bool | None = None
 
 
 class Batch(msgspec.Struct):
@@ -154,8 +154,8 @@ class Calls(ClientCalls):
 
     async def history(self, request: History) -> Reply:
         channel = self._channel(request.channel)
-        since = (request.since.offset, request.since.epoch) if request.since is not None else None
-        return await self._hub.history(channel, limit=request.limit, since=since, reverse=request.reverse)
+        since = None if request.since is None else request.since.pair
+        return await self._hub.history(channel, limit=request.limit or 0, since=since, reverse=bool(request.reverse))
 
     async def _publish(self, name: str, message: Message, data: JsonText | bytes) -> Reply:
         channel = self._channel(name)

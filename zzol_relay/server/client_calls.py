@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import fnmatch
-import re
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from typing import Annotated, Any
 
 import msgspec
@@ -16,6 +14,7 @@ from zzol_relay.hub import CloseCode, Hub, RefusedError
 from zzol_relay.hub.codes import ErrorCode
 from zzol_relay.hub.protocol import Reply
 from zzol_relay.server.config import Config
+from zzol_relay.server.patterns import matcher
 
 __all__ = ["CLIENT_REQUESTS", "ClientCalls", "Position"]
 
@@ -23,20 +22,35 @@ _SEARCHED = 50_000
 """A pattern is compared with so many channels, the largest first."""
 
 
+# Libraries send null for a field that they do not use. It always means the same as leaving the field out.
+
+
 class Position(Struct):
-    offset: Annotated[int, Meta(ge=0, lt=1 << 53)] = 0
-    epoch: str = ""
+    offset: Annotated[int, Meta(ge=0, lt=1 << 53)] | None = None
+    epoch: str | None = None
+
+    @property
+    def pair(self) -> tuple[int, str]:
+        return self.offset or 0, self.epoch or ""
 
 
 class Close(Struct):
-    code: Annotated[int, Meta(ge=3000, le=4999)] = 3503
+    code: int | None = None
     # A close frame has room for 123 bytes.
-    reason: Annotated[str, Meta(pattern=r"\A[ -~]{0,123}\Z")] = "force disconnect"
+    reason: Annotated[str, Meta(pattern=r"\A[ -~]{0,123}\Z")] | None = None
+
+    def __post_init__(self) -> None:
+        # Libraries send 0 if they are given only a reason.
+        if self.code and not 3000 <= self.code <= 4999:
+            raise ValueError("Expected a `code` from 3000 to 4999")
 
 
 class Connections(Struct, kw_only=True):
-    user: str | int = ""
+    user: str | int | None = None
     client: str | None = None
+    session: str | None = None
+    """Narrows the call down to the connection with this session. Only Centrifugo's HTTP transports have sessions, and
+    WebSocket connections have none. So such a call concerns nobody."""
 
 
 class Disconnect(Connections, kw_only=True):
@@ -61,7 +75,7 @@ class Refresh(Connections, kw_only=True):
 
 
 class Unblock(Struct, kw_only=True):
-    user: str | int
+    user: str | int | None
     channel: str | None = None
 
 
@@ -105,43 +119,61 @@ class ClientCalls:
         self._looking = asyncio.Lock()
 
     async def disconnect(self, request: Disconnect) -> Reply:
-        if not str(request.user) and not request.client:
-            raise RefusedError("name a user or a client", ErrorCode.BAD_REQUEST)
-        close, keep = request.disconnect or Close(), request.whitelist or ()
-        return await _done(self._hub.disconnect(str(request.user), request.client, close.code, close.reason, keep=keep))
+        if request.session:
+            return {}
+        close = request.disconnect or Close()
+        code = close.code or CloseCode.FORCE_DISCONNECT
+        reason = "force disconnect" if close.reason is None else close.reason
+        return await _done(
+            self._hub.disconnect(request.user, request.client, code, reason, keep=request.whitelist or ())
+        )
 
     async def subscribe(self, request: Subscribe) -> Reply:
-        data, since = bytes(request.data), request.recover_since
+        if request.session:
+            return self._for_nobody(request.channel)
+        data = bytes(request.data)
         order = self._hub.subscribe(
-            request.channel, str(request.user), request.client, info=request.info,
+            request.channel,
+            request.user,
+            request.client,
+            info=request.info,
             data=None if data == b"null" else data,
-            since=None if since is None else (since.offset, since.epoch), until=request.expire_at,
-        )  # fmt: skip
+            since=None if request.recover_since is None else request.recover_since.pair,
+            until=request.expire_at,
+        )
         return await _done(order)
 
     async def unsubscribe(self, request: Unsubscribe) -> Reply:
-        return await _done(self._hub.unsubscribe(request.channel, str(request.user), request.client))
+        if request.session:
+            return self._for_nobody(request.channel)
+        return await _done(self._hub.unsubscribe(request.channel, request.user, request.client))
 
     async def block_user(self, request: Block) -> Reply:
-        return await _done(self._hub.block(str(request.user), request.channel or None, until=request.expire_at or None))
+        return await _done(self._hub.block(_user(request), request.channel or None, until=request.expire_at or None))
 
     async def unblock_user(self, request: Unblock) -> Reply:
-        return await _done(self._hub.unblock(str(request.user), request.channel or None))
+        return await _done(self._hub.unblock(_user(request), request.channel or None))
 
     async def refresh(self, request: Refresh) -> Reply:
+        if request.session:
+            return {}
         if request.expired:
             return await _done(
-                self._hub.disconnect(str(request.user), request.client, CloseCode.EXPIRED, "connection expired")
+                self._hub.disconnect(request.user, request.client, CloseCode.EXPIRED, "connection expired")
             )
-        return await _done(self._hub.refresh(str(request.user), request.client, until=request.expire_at))
+        return await _done(self._hub.refresh(request.user, request.client, until=request.expire_at))
 
     async def presence_stats(self, request: Channel) -> Reply:
         present = await self._hub.presence(request.channel)
         return {"num_clients": len(present), "num_users": len({each.user for each in present})}
 
     async def channels(self, request: Channels) -> Reply:
+        try:
+            matches = matcher(request.pattern) if request.pattern else None
+        except ValueError as error:
+            raise RefusedError(str(error), ErrorCode.BAD_REQUEST) from None
         async with self._looking:
-            return await asyncio.to_thread(self._channels, request.pattern)
+            return await asyncio.to_thread(self._channels, matches)
 
     async def info(self, request: Info) -> Reply:
         async with self._looking:
@@ -162,14 +194,22 @@ class ClientCalls:
         )
         raise RefusedError(text, ErrorCode.NOT_AVAILABLE)
 
-    def _channels(self, pattern: str | None) -> Reply:
-        total, found = self._relay.clients.rooms(0, max(self._most, _SEARCHED) if pattern else self._most)
+    def _for_nobody(self, channel: str) -> Reply:
+        """It still says if the channel is unknown."""
+        self._hub._check_channel(channel)
+        return {}
+
+    def _channels(self, matches: Callable[[str], object] | None) -> Reply:
+        total, found = self._relay.clients.rooms(0, max(self._most, _SEARCHED) if matches else self._most)
         searched = len(found)
-        if pattern:
-            matches = re.compile(fnmatch.translate(pattern)).match
+        if matches:
             found = [each for each in found if matches(each[0])]
         channels = {channel: {"num_clients": members} for channel, members in found[: self._most]}
         return {"channels": channels, "truncated": searched < total or len(channels) < len(found)}
+
+
+def _user(request: Unblock) -> str | int:
+    return "" if request.user is None else request.user
 
 
 async def _done(order: Awaitable[None]) -> Reply:

@@ -1,0 +1,63 @@
+"""The patterns of the call ``channels``, as in Centrifugo: ``*``, ``?``, ``[a-c]``, ``[!a]``, ``{a,b}``, ``\\*``."""
+
+from __future__ import annotations
+
+import fnmatch
+import glob
+import itertools
+import re
+from collections.abc import Callable
+
+__all__ = ["matcher"]
+
+_MAX_ALTERNATIVES = 256
+"""Braces multiply: ``{a,b}{c,d,e}`` has six."""
+_PART = re.compile(r"\\.|\[!?.[^\]]*\]|.", re.DOTALL)
+"""An escaped character, a set of characters, or any other character."""
+
+
+def matcher(pattern: str) -> Callable[[str], object]:
+    """A test for the names of channels. Raises ``ValueError`` if the pattern has too many alternatives."""
+    parts = [glob.escape(part[1]) if _is_escaped_wildcard(part) else part for part in _PART.findall(pattern)]
+    # A channel may have braces or backslashes in its name, so the pattern also counts as it is written.
+    alternatives = {pattern, *_without_braces(parts)}
+    return re.compile("|".join(map(fnmatch.translate, sorted(alternatives)))).match
+
+
+def _is_escaped_wildcard(part: str) -> bool:
+    return part in (r"\*", r"\?", r"\[")
+
+
+def _without_braces(parts: list[str]) -> list[str]:
+    """``a{b,c}`` gives ``ab`` and ``ac``. A brace without a partner is an ordinary character."""
+    finished = []
+    unfinished = [parts]
+    while unfinished:
+        parts = unfinished.pop()
+        borders = _outer_braces(parts)
+        if borders:
+            before = parts[: borders[0]]
+            after = parts[borders[-1] + 1 :]
+            for start, end in itertools.pairwise(borders):
+                unfinished.append([*before, *parts[start + 1 : end], *after])
+        else:
+            finished.append("".join(part.removeprefix("\\") or part for part in parts))
+        if len(finished) + len(unfinished) > _MAX_ALTERNATIVES:
+            raise ValueError(f"the pattern has more than {_MAX_ALTERNATIVES} alternatives; use fewer braces")
+    return finished
+
+
+def _outer_braces(parts: list[str]) -> list[int]:
+    """The places of the first opening brace, its own commas and its closing brace. Empty if there is no such pair."""
+    borders = []
+    depth = 0
+    for place, part in enumerate(parts):
+        if part == "{":
+            depth += 1
+        if depth == 1 and part in ("{", ",", "}"):
+            borders.append(place)
+        if depth and part == "}":
+            depth -= 1
+            if not depth:
+                return borders
+    return []
