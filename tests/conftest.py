@@ -8,6 +8,7 @@ may always be missing.
 
 import gc
 import os
+import shutil
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
@@ -92,12 +93,26 @@ def pytest_configure(config: pytest.Config) -> None:
     for name in [name for name in os.environ if name.startswith(ENV_PREFIX)]:
         del os.environ[name]
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), STARTUP)))
+    if hasattr(config, "workerinput"):
+        # Linux shares the processor equally between sessions, and each server or program of a test has its own. In one
+        # session, all test processes together would get no more than a single one of those.
+        os.setsid()
     config.addinivalue_line("markers", "slow: takes seconds, or starts programs or a browser")
     config.addinivalue_line("markers", "variant: repeats a test on another database server, driver or Redis")
     config.addinivalue_line("markers", "third_server: runs on MariaDB 11.8 too")
     config.pluginmanager.register(selection)
     config.pluginmanager.register(leftovers)
     config.pluginmanager.register(durations)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    # Nearly all that is made now stays, so looking for garbage among it is wasted time.
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
 
 
 def pytest_collection_finish() -> None:
@@ -199,11 +214,24 @@ def sqlite_url(tmp_path: Path) -> str:
     return make_sqlite_url(tmp_path)
 
 
+@pytest.fixture(scope="session")
+def _sqlite_tables(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """A SQLite file with the relay's tables. A copy takes 1 ms, and creating them 50."""
+    engine = create_engine(make_sqlite_url(tmp_path_factory.mktemp("tables")), poolclass=NullPool)
+    TABLES.metadata.create_all(engine)
+    return str(engine.url.database)
+
+
 @pytest.fixture
-def sqlite_engine(sqlite_url: str, _relays: ExitStack) -> Iterator[Engine]:
+def sqlite_engine(sqlite_url: str, _sqlite_tables: str, _relays: ExitStack) -> Iterator[Engine]:
     """An engine on a SQLite file, with the relay's tables."""
     engine = caches.create_engine(sqlite_url, poolclass=NullPool)
-    TABLES.metadata.create_all(engine)
+    file = Path(str(engine.url.database))
+    if file.exists():
+        # Another fixture has used it already.
+        TABLES.metadata.create_all(engine)
+    else:
+        shutil.copyfile(_sqlite_tables, file)
     yield engine
     _relays.close()
     engine.dispose()
