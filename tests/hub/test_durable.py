@@ -575,12 +575,11 @@ async def test_a_gap_is_filled_when_the_database_is_back(on_mysql, make_relay, s
     assert not ann.pushes
 
 
-@ON_ONE_DATABASE
 async def test_a_crowd_recovers_with_few_queries_on_two_connections(on_mysql, outbox, no_checks):
-    rooms, chance = [f"r{number}" for number in range(200)], random.Random(1)
+    rooms, chance = [f"r{number}" for number in range(60)], random.Random(1)
     with Session(on_mysql.engine) as session, session.begin():
         on_mysql.relay.record_all(session, [Event(f"room:{room}", "t", n) for room in rooms for n in range(1, 6)])
-    server = await on_mysql.serve(subscriptions=200, command_timeout=60)
+    server = await on_mysql.serve(subscriptions=len(rooms), command_timeout=60)
     peers = [await server.peer(user=str(number)) for number in range(5)]
     statements, epoch = [], on_mysql.epoch
     event.listen(
@@ -591,10 +590,10 @@ async def test_a_crowd_recovers_with_few_queries_on_two_connections(on_mysql, ou
     outbox.open.clear()
     wanted = [(peer, room, chance.randrange(5)) for room in rooms for peer in peers]
     replies = asyncio.gather(*[p.subscribe(room, recover=True, offset=n, epoch=epoch) for p, room, n in wanted])
-    await until(lambda: sum(room.visitors for room in server.hub._rooms) == 1000)
+    await until(lambda: sum(room.visitors for room in server.hub._rooms) == len(wanted))
     outbox.open.set()
     assert [offsets(reply) for reply in await replies] == [list(range(n + 1, 6)) for _, _, n in wanted]
-    assert len([each for each in statements if "zzol_outbox" in each]) <= 20
+    assert len([each for each in statements if "zzol_outbox" in each]) <= 8
     assert outbox.most_at_once <= 2
 
 

@@ -153,12 +153,12 @@ def test_the_server_frees_the_rows_of_a_process_that_froze_in_a_transaction(engi
 def test_a_poller_that_hangs_lets_another_one_poll(engine, relay_tables, make_relay):
     """The rest of its process still works, and could renew the lease for ever."""
     released = threading.Event()
-    hanging = make_relay(engine, mode="polling", claim_lease=1.0, poller_lease=0.4, redis_timeout=0.2)
+    hanging = make_relay(engine, mode="polling", claim_lease=1.0, redis_timeout=0.2)
     when(hanging, Claimed, lambda: released.wait(60))
     try:
         record(hanging, engine)
         hanging.facts.wait_for(Claimed)
-        make_relay(engine, [], poller_lease=0.4)
+        make_relay(engine, [])
         wait_until(lambda: statuses(engine) == {"PUBLISHED": 1})
     finally:
         released.set()

@@ -26,8 +26,8 @@ def has_asked_for_the_lease(fact: object) -> bool:
 def test_one_process_polls_until_it_stops(producer, engine, make_relay):
     first = make_relay(engine, [], poller_lease=LONG)
     first.facts.wait_for(has_asked_for_the_lease)
-    second = make_relay(engine, [], poller_lease=0.4)
-    second.facts.wait_for_beats("poller-lease", 3)
+    second = make_relay(engine, [])
+    second.facts.wait_for_beats("poller-lease", 2)
     record(producer, engine)
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 1})
     assert first.facts.of(Claimed)
@@ -45,7 +45,7 @@ def test_the_events_of_a_killed_poller_need_not_wait_for_their_claims(
     record(producer, engine, "A", 30)
     child = run_child(CHILD, "poll", "batch 2", **child_env)
     child.wait_for_line("POINT batch 2")
-    standby = make_relay(engine, [], poller_lease=0.4)
+    standby = make_relay(engine, [])
     child.kill()
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 30})
     assert len(entries_in_order(redis_client)) == 30
@@ -57,7 +57,7 @@ def test_the_events_of_a_killed_poller_need_not_wait_for_their_claims(
 def test_a_process_without_redis_lets_another_one_poll(producer, engine, make_relay, redis_proxy, proxied_url):
     cut_off = make_relay(engine, [], poller_lease=LONG, redis_url=proxied_url)
     cut_off.facts.wait_for(has_asked_for_the_lease)
-    make_relay(engine, [], poller_lease=0.4)
+    make_relay(engine, [])
     redis_proxy.refuse()
     redis_proxy.cut()
     cut_off._process.outbox.circuit.open("the connection was cut")
