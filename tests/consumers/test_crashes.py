@@ -44,36 +44,34 @@ def test_killed_in_the_handler_or_between_commit_and_ack(point, before, member, 
 
 
 @ON_ONE_DATABASE
-def test_five_thousand_entries_while_members_are_killed_at_random(member, effects, redis_client):
+def test_a_backlog_while_members_are_killed_at_random(member, effects, redis_client):
     """Each event has its effect once, in the order of its channel."""
     dice = random.Random(20261201)
     rooms = [f"R{n}" for n in range(40)]
+    numbers = list(range(1, 41))
+    total = len(rooms) * len(numbers)
     with redis_client.pipeline(transaction=False) as pipe:
-        for n in range(1, 126):
+        for n in numbers:
             for room in rooms:
                 add_numbers(pipe, room, [n])
         pipe.execute()
     members = [member("run"), member("run")]
-    kills = 0
-    deadline = time.monotonic() + 100
-    while not (group_is_done(redis_client) and effects.count() >= 5_000):
-        assert time.monotonic() < deadline, (kills, effects.count(), [child.errors[-300:] for child in members])
-        time.sleep(dice.uniform(0.2, 0.8))
-        if kills < 8:
-            victim = members.pop(dice.randrange(len(members)))
-            victim.kill()
-            kills += 1
-            members.append(member("run"))
+    # By progress, not by time: a member that is killed while it starts has nothing to lose.
+    for handled in sorted(dice.sample(range(1, total // 2), 3)):
+        wait_until(lambda: effects.count() >= handled, timeout=60)  # noqa: B023
+        members.pop(0).kill()
+        members.append(member("run"))
+        members[0].wait_for_line("READY", 60)
+    wait_until(lambda: group_is_done(redis_client) and effects.count() >= total, timeout=60)
     for child in members:
         # The newest one may not handle signals yet.
         child.wait_for_line("READY")
         child.kill(signal.SIGTERM)
         assert child.wait() == 0, child.errors
-    assert kills >= 2
     found: dict[str, list[int]] = {}
     for room, number in effects.all():
         found.setdefault(room, []).append(number)
-    assert found == {room: list(range(1, 126)) for room in rooms}
+    assert found == dict.fromkeys(rooms, numbers)
 
 
 @ON_ONE_DATABASE

@@ -1,4 +1,7 @@
-"""The benchmarks run, and print their result in the documented form. Their figures are not tested."""
+"""Benchmarks print their result in the documented form. Their figures are not tested.
+
+Only those that check a promise run here. ``make bench`` runs all of them briefly.
+"""
 
 import json
 from typing import Any
@@ -28,12 +31,12 @@ def test_list_names_every_benchmark():
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("name", sorted(BENCHMARKS))
+@pytest.mark.parametrize("name", ["repair", "taps"])
 def test_benchmark_reports_in_json(name):
     (line,) = bench(name, "--quick", "--json")
     report: dict[str, Any] = json.loads(line)
     assert (report["bench"], report["quick"]) == (name, True)
-    assert report["aims"]
+    assert any(aim["bound"] == 0 for aim in report["aims"].values())
     for key, aim in report["aims"].items():
         assert at(report, key) >= 0
         # Such as lost events. Other aims mean nothing in a quick run.

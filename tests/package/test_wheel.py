@@ -165,6 +165,7 @@ def test_init_needs_no_repository(clean_bin, wheel, tmp_path):
     assert package_in(tmp_path / "relay-image" / wheel.name) == package_in(wheel)
 
 
+@pytest.mark.parametrize("clean_bin", ["wheel"], indirect=True)
 def test_the_load_test_drives_serve_dev(clean_bin, tmp_path):
     serve = [str(clean_bin / "zzol-relay"), "serve", "--dev", "--port", "0", "--token-key", TOKEN_KEY]
     with RunningProgram(["sh", "-c", 'cd / && exec "$@"', "sh", *serve], environment()) as server:
