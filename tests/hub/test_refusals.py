@@ -4,6 +4,7 @@ import asyncio
 import time
 from types import SimpleNamespace
 
+import centrifuge
 import jwt
 import pytest
 
@@ -134,6 +135,15 @@ async def test_an_identify_that_hangs_is_a_temporary_error(serve, identify_with)
     assert await peer.closed() == CloseCode.SERVER_ERROR
 
 
+async def test_an_identify_that_is_cancelled_leaves_no_connection_open(serve, identify_with):
+    async def identify(client):
+        raise asyncio.CancelledError
+
+    identify_with(identify)
+    peer = await (await serve()).open()
+    assert refusal(await asyncio.wait_for(peer.ask("connect"), 15)) == CloseCode.SERVER_ERROR
+
+
 async def test_an_admission_that_has_expired_lets_nobody_in(serve, site):
     rules = {"room": Rules(subscribe="backend")}
     options = {"backend": backend(site, "connect", "subscribe"), "command_timeout": 60, "publish": Forward()}
@@ -184,3 +194,24 @@ async def test_a_subscription_token_with_a_client_works_only_on_that_connection(
         assert await first.ask("sub_refresh", channel="room:A", token=token(own)) == {}
     # In the token of a connection, other services mean something else by it.
     assert "client" in await (await served.open()).ask("connect", token=jwt.encode({"client": {"name": "web"}}, KEY))
+
+
+async def test_the_official_client_gets_in_after_these_refusals(serve, site):
+    ends = [0, time.time() - 3600]
+    site.answers["connect"] = lambda request: {"result": {"user": "ann", "expire_at": ends.pop()}}
+    served = await serve(backend=backend(site, "connect"), command_timeout=60)
+
+    def token(client_id):
+        return jwt.encode({"sub": "ann", "channel": "room:A", "client": client_id}, KEY)
+
+    async def new_token(channel):
+        return token(site.asked("connect")[-1]["client"])
+
+    client = centrifuge.Client(served.url, min_reconnect_delay=0.01, max_reconnect_delay=0.05)
+    await client.new_subscription("room:A", token=token("an earlier connection"), get_token=new_token).subscribe()
+    try:
+        await client.connect()
+        await until(lambda: served.hub.members("room:A"))
+    finally:
+        await client.disconnect()
+    assert [reason for reason in served.refused() if reason != "internal"] == ["expired", "token_expired"]

@@ -169,6 +169,11 @@ class Session:
     async def _finish_connect(self, id_: int, rest: Connecting) -> None:
         try:
             await rest()
+        except asyncio.CancelledError:
+            # Usually the client has gone. But identify may also have awaited something that was cancelled.
+            if not self._client.closed:
+                self._client.close(CloseCode.SERVER_ERROR, "the server failed")
+            raise
         except Exception as error:
             self._failed(id_, "connect", error, timed_out=isinstance(error, TimeoutError))
             # Otherwise a stranger could keep its connection for ever, with one slow connect after another.
