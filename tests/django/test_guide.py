@@ -9,6 +9,7 @@ from playwright.async_api import expect
 from tests.support.chromium import _chromium, browser  # noqa: F401 - fixtures
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.node import installed
+from tests.support.outbox import column
 from tests.support.pages import Page
 from tests.support.web import answers
 from zzol_relay.embedded import free_port
@@ -84,6 +85,8 @@ async def test_the_guide(browser, run_child, tmp_path, engine, redis_server):  #
     await other.goto("/")
     await write("hello")
     await both_see(5)
+    await expect(one.locator("#thanks")).to_have_text("Thank you, ann!", timeout=SLOW)
+    assert column(engine, "SELECT DISTINCT channel FROM zzol_outbox_event WHERE event_type = 'thanked'") == ["user:#1"]
 
     consumer.kill()
     await write("nobody counts")

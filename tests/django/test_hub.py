@@ -412,3 +412,37 @@ async def test_daphne_has_no_lifespan_and_drops_the_reason(site, run_child, sqli
     assert await ann.closed() == CloseCode.SHUTDOWN
     assert daphne.wait(30) == 0
     assert "Traceback" not in daphne.errors
+
+
+RUNSERVER = """
+import sys, types
+from django.core.management import execute_from_command_line
+from tests.django.project import settings
+settings.INSTALLED_APPS.insert(0, "daphne")
+settings.ASGI_APPLICATION = "served.application"
+from django.core.asgi import get_asgi_application
+from zzol_relay.django import with_hub
+from zzol_relay.hub import Rules
+sys.modules["served"] = types.SimpleNamespace(
+    application=with_hub(get_asgi_application(), "room", rules={"room": Rules(personal=True)})
+)
+execute_from_command_line(["manage.py", "runserver", "--noreload", sys.argv[1]])
+"""
+
+
+async def test_runserver_with_daphne_sends_a_message_to_one_user(site, run_child, sqlite_url, redis_server):
+    port = free_port()
+    env = {"DATABASE_URL": sqlite_url, "REDIS_URL": redis_server.url}
+    runserver = run_child(RUNSERVER, str(port), DJANGO_SETTINGS_MODULE=project_settings.__name__, **env)
+    answers(runserver, port, 60)
+    server = Served(port)
+    ann, bob = [await server.open(await orm(logins.log_in, name)) for name in ("ann", "bob")]
+    for peer in (ann, bob):
+        peer.positions |= (await peer.ask("connect"))["subs"]
+    assert (list(ann.positions), list(bob.positions)) == (["room:#1"], ["room:#2"])
+    await orm(transaction.atomic(record), "room:#1", "said", "only for ann")
+    await ann.has("only for ann")
+    assert (await bob.ask("subscribe", channel="room:#1"))["code"] == 103
+    assert bob.data == []
+    for peer in server.peers:
+        await peer.cut()

@@ -33,6 +33,7 @@ from asgiref.sync import sync_to_async
 from django.db import connection, transaction
 from django.test import TestCase, TransactionTestCase, override_settings
 
+from moves import move
 from rooms import open_room
 from zzol_relay import RecordingError, UnknownStreamError
 from zzol_relay.django import apublish, get_relay, publish, record, record_at_commit
@@ -58,6 +59,11 @@ class InATransaction(TestCase):
             open_room("A")
         assert (events.committed.types, events.uncommitted.types, hooks) == (["kept", "opened"], ["undone"], [])
         assert [each for each in threading.enumerate() if "zzol" in each.name] == []
+
+    def test_several_channels(self):
+        with recorded_events() as events:
+            move("ann", "B", "A")
+        assert events.committed.types == ["left", "joined"]
 
     def test_the_transaction_of_the_test_does_not_count(self):
         with self.assertRaisesRegex(RecordingError, "TestCase does not count"):
@@ -123,7 +129,7 @@ class WithCommits(TransactionTestCase):
 @ON_ONE_DATABASE
 @pytest.mark.parametrize(
     ("command", "passed"),
-    [("django test --no-input", r"Ran 8 tests"), ("pytest -q -p no:cacheprovider -p no:asyncio", r"\b9 passed")],
+    [("django test --no-input", r"Ran 9 tests"), ("pytest -q -p no:cacheprovider -p no:asyncio", r"\b10 passed")],
     ids=["django", "pytest"],
 )
 def test_the_tests_of_a_project(command, passed, tmp_path, child_env, engine, redis_client):

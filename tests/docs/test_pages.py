@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
-from sqlalchemy import text
-from sqlalchemy.orm import Session
+from sqlalchemy import Column, Integer, event, text
+from sqlalchemy.orm import Session, declarative_base, sessionmaker
 
 from tests.support.outbox import column, execute
 from tests.support.streams import entries
@@ -74,12 +74,19 @@ async def test_state_machine(page, capsys):
     assert "captured" in capsys.readouterr().out
 
 
-async def test_sqlalchemy_core(page, engine, relay):
+async def test_sqlalchemy_core_and_a_listener(page, engine, relay):
     execute(engine, "CREATE TABLE room (code VARCHAR(8))")
     core = page("embedding.md")
+    execute(engine, "CREATE TABLE shop_order (id INT AUTO_INCREMENT PRIMARY KEY)")
+
+    class Order(declarative_base()):
+        __tablename__ = "shop_order"
+        id = Column(Integer, primary_key=True)
+
     core.names |= {"engine": engine, "relay": relay, "text": text}
+    core.names |= {"event": event, "sessionmaker": sessionmaker, "Order": Order}
     await core.run()
-    assert column(engine, "SELECT channel FROM zzol_outbox_event") == ["room:CORE"]
+    assert column(engine, "SELECT channel FROM zzol_outbox_event ORDER BY id") == ["room:CORE", "room:shop"]
 
 
 async def test_projections(page, capsys, relay_tables):

@@ -1,5 +1,6 @@
 """``record_at_commit()``: checked at once, written last and in sorted order, and dropped by every kind of rollback."""
 
+import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -8,13 +9,14 @@ import pytest
 from sqlalchemy import create_engine, event, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, object_session, scoped_session, sessionmaker
 
 from tests.support.databases import ON_MARIADB_11_TOO, ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.streams import outbox_rows, values
 from tests.support.waiting import until
-from zzol_relay import Event, InvalidEventError, RecordingError, SequenceError, Stream, UnknownStreamError
+from zzol_relay import Event, InvalidEventError, RecordingError, SequenceError, Settings, Stream, UnknownStreamError
+from zzol_relay.migrations import migrate
 from zzol_relay.testing import publish_uncommitted_for_tests, recorded_events
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
@@ -46,7 +48,8 @@ def rows(engine):
 @ON_MARIADB_11_TOO
 def test_a_listener_does_not_deadlock_with_the_rows_of_the_application(relay, engine):
     """One transaction saves orders 1 and 2, and another only order 2. With ``record()``, one gets error 1213."""
-    sessions = sessionmaker(engine)
+    # At REPEATABLE READ, MariaDB 11 would refuse the second change of order 2, with or without events.
+    sessions = sessionmaker(engine.execution_options(isolation_level="READ COMMITTED"))
     has_recorded = threading.Event()
     has_order_2 = threading.Event()
 
@@ -235,3 +238,37 @@ async def test_only_the_attempt_of_a_handler_that_succeeds_records(engine, make_
         await until(lambda: len(column(engine, "SELECT 1 FROM zzol_inbox_event")) == 2)
     assert attempts == [1, 2, 2]
     assert rows(engine)[2:] == [("room:echo", 1, "echoed"), ("room:echo", 2, "echoed")]
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("twophase", [False, True])
+def test_a_listener_of_a_mapper(relay, engine, twophase):
+    def inserted(mapper, connection, order):
+        relay.record_at_commit(object_session(order), "room:A", "ordered")
+
+    event.listen(Order, "after_insert", inserted)
+    try:
+        with Session(engine, twophase=twophase) as session, session.begin():
+            session.add(Order(id=3))
+    finally:
+        event.remove(Order, "after_insert", inserted)
+    if twophase:
+        relay.run_once()
+    assert rows(engine) == [("room:A", 1, "ordered")]
+
+
+@ON_ONE_DATABASE
+def test_relays_that_share_a_transaction_lock_in_a_fixed_order(relay, engine, make_relay):
+    migrate(engine.url.render_as_string(hide_password=False), settings=Settings(table_prefix="billing_"))
+    billing = make_relay(engine, start=False, table_prefix="billing_", key_prefix="billing")
+    locked = []
+
+    def note(connection, cursor, statement, *rest):
+        locked.extend(re.findall(r"INTO \S*?(\w+)_outbox_channel", statement))
+
+    with Session(engine) as session, session.begin():
+        event.listen(session.connection(), "before_cursor_execute", note)
+        relay.record_at_commit(session, "room:A", "t")
+        billing.record_at_commit(session, "room:A", "t")
+        assert locked == []
+    assert locked == ["billing", "zzol"]

@@ -86,7 +86,7 @@ class RedisFacts:
 
 def judge_database(facts: DatabaseFacts, *, max_payload_bytes: int) -> list[Check]:
     if facts.error:
-        return [Check("database", "fail", facts.error, "start it, or correct database_url")]
+        return [Check("database", "fail", facts.error, "start it, or correct database_url (in Django: DATABASES)")]
     if facts.sqlite:
         advice = "use MySQL or MariaDB in production; SQLite is only for trying things out with one process"
         return [Check("database version", "warn", f"SQLite {facts.version}", advice), *_schema(facts)]
@@ -183,7 +183,8 @@ def _binlog(facts: DatabaseFacts) -> Check:
 
 def _writable(facts: DatabaseFacts) -> Check:
     if facts.read_only:
-        return Check("database role", "fail", "read-only, perhaps a replica", "point database_url at the primary")
+        fix = "point database_url (in Django: DATABASES) at the primary"
+        return Check("database role", "fail", "read-only, perhaps a replica", fix)
     return Check("database role", "ok", "accepts writes")
 
 

@@ -69,7 +69,7 @@ def _check_consumers() -> list[checks.CheckMessage]:
 
 def _message(alias: str, line: Check) -> checks.CheckMessage:
     level = checks.ERROR if line.verdict == "fail" else checks.WARNING
-    hint = in_django_words(line.fix, alias)
+    hint = _in_django_words(line.fix, alias)
     if line.verdict == "fail" and line.name in _SERVERS:
         if _servers.get() == "optional":
             level = checks.INFO
@@ -78,20 +78,20 @@ def _message(alias: str, line: Check) -> checks.CheckMessage:
             hint += ". Where there are no servers, as in a CI, run 'manage.py check --deploy'"
     return checks.CheckMessage(
         level,
-        f"{line.name}: {in_django_words(line.found, alias)}",
+        f"{line.name}: {_in_django_words(line.found, alias)}",
         hint=hint or None,
         obj=alias,
         id=f"zzol_relay.{line.name.lower().replace(' ', '_')}",
     )
 
 
-def in_django_words(advice: str, alias: str) -> str:
+def _in_django_words(advice: str, alias: str) -> str:
     """The checks advise the settings and commands of ``zzol-relay``. A Django project has others."""
     replacements = {
         r"zzol-relay migrate": f"manage.py migrate --database {alias}",
         r"zzol-relay worker": f"manage.py zzol_worker --database {alias}",
         r"(?<=['\"])zzol-relay (?=[a-z])|^zzol-relay (?=[a-z])": f"manage.py zzol --database {alias} ",
-        r"\bdatabase_url\b": f'DATABASES["{alias}"]',
+        r"\bdatabase_url\b( \(in Django: DATABASES\))?": f'DATABASES["{alias}"]',
         r"\bredis_url\b": f'"redis_url" in {SETTING}',
         r"\bgroups=True\b": '"groups": True',
         r", or choose another one with --role": "",
