@@ -21,7 +21,6 @@ NOW = datetime(2026, 1, 2)
 NOW_MS = 1_800_000_000_000
 MINUTE_MS = 60_000
 HOUR = timedelta(hours=1)
-MAIL = frozenset({"mail"})
 
 
 def ago(minutes, number=0):
@@ -29,8 +28,11 @@ def ago(minutes, number=0):
     return f"{NOW_MS - minutes * MINUTE_MS}-{number}"
 
 
-def holdings(first="", last_id="0-0", groups=frozenset(), needed="", trim_minutes=0):
-    return Holdings(NOW_MS, first, last_id, groups, needed, trim_minutes * MINUTE_MS)
+MAIL = {"mail": ago(40)}
+
+
+def holdings(first="", last_id="0-0", needs=(), trim_minutes=0):
+    return Holdings(NOW_MS, first, last_id, None if needs is None else dict(needs), trim_minutes * MINUTE_MS)
 
 
 def seen(**fields):
@@ -77,7 +79,7 @@ def test_how_far_a_loss_may_reach(saved, witness, lacks):
         (ShardState(), 0, 0, (ago(3), ""), 4),
         (seen(kept_from=ago(60)), 0, 10, (ago(60), ""), 61),
         (seen(kept_from=ago(60)), 10, 10, (ago(60), ago(11)), 12),
-        (seen(kept_from=ago(60), groups=MAIL), 10, 10, (ago(60), ""), 61),
+        (seen(kept_from=ago(60), needs=MAIL), 10, 10, (ago(60), ""), 61),
         (seen(kept_from=ago(60), given_up_until=ago(2)), 10, 10, (ago(60), ago(2)), 3),
     ],
     ids=["never seen", "never seen, endless", "known", "expired in an outage", "a group needs it", "given up"],
@@ -131,7 +133,7 @@ def test_what_is_given_up_after_a_very_old_loss(first, has_all_rows, given_up_un
 
 
 BUSY = holdings(ago(50), ago(0))
-BEHIND = holdings(ago(50), ago(0), MAIL, needed=ago(40))
+BEHIND = holdings(ago(50), ago(0), MAIL)
 JUST_NOW = NOW - timedelta(minutes=1)
 LONG_AGO = NOW - timedelta(minutes=4)
 
@@ -140,14 +142,14 @@ LONG_AGO = NOW - timedelta(minutes=4)
     ("doubted_at", "held", "in_new_epoch", "caught_up", "expected"),
     [
         (None, BUSY, False, True, {"kept_from": ago(10)}),
-        (None, BEHIND, False, True, {"kept_from": ago(40), "groups": MAIL}),
-        (None, holdings(ago(50), ago(0), groups=None), False, True, {"kept_from": ago(50), "groups": MAIL}),
+        (None, BEHIND, False, True, {"kept_from": ago(40), "needs": MAIL}),
+        (None, holdings(ago(50), ago(0), needs=None), False, True, {"kept_from": ago(50), "needs": MAIL}),
         (None, holdings(ago(1), ago(0)), False, True, {"kept_from": ago(6)}),
         (None, holdings(ago(90), ago(80)), False, True, {"kept_from": ago(5)}),
-        (NOW, holdings(), True, True, {"kept_from": ago(60), "groups": MAIL, "doubted_at": NOW}),
+        (NOW, holdings(), True, True, {"kept_from": ago(60), "needs": MAIL, "doubted_at": NOW}),
         (JUST_NOW, BUSY, False, True, {"kept_from": ago(10), "doubted_at": JUST_NOW}),
         (LONG_AGO, BUSY, False, False, {"kept_from": ago(60), "doubted_at": LONG_AGO}),
-        (LONG_AGO, BEHIND, False, True, {"kept_from": ago(40), "given_up_until": ago(60), "groups": MAIL}),
+        (LONG_AGO, BEHIND, False, True, {"kept_from": ago(40), "given_up_until": ago(60), "needs": MAIL}),
     ],
     ids=[
         "it follows the retention",
@@ -162,9 +164,16 @@ LONG_AGO = NOW - timedelta(minutes=4)
     ],
 )
 def test_the_state_after_a_round(doubted_at, held, in_new_epoch, caught_up, expected):
-    before = seen(kept_from=ago(60), groups=MAIL, doubted_at=doubted_at)
+    before = seen(kept_from=ago(60), needs=MAIL, doubted_at=doubted_at)
     after = rules.after_round(before, held, 10 * MINUTE_MS, NOW, in_new_epoch=in_new_epoch, caught_up=caught_up)
     assert after == seen(**expected)
+
+
+@pytest.mark.parametrize(
+    ("sorted_for", "resharded_to", "expected"), [(0, None, False), (2, 2, False), (0, 2, True), (4, 2, True)]
+)
+def test_a_copy_from_before_a_change_of_shards_is_recognised(sorted_for, resharded_to, expected):
+    assert rules.is_sorted_otherwise(holdings()._replace(sorted_for=sorted_for), resharded_to) == expected
 
 
 def test_a_failed_round_keeps_how_far_a_loss_reaches():

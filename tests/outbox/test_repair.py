@@ -368,7 +368,7 @@ def start_an_earlier_release(here):
     ("settings", "before", "lose", "why"),
     [
         ({"restore": "manual"}, None, "FLUSHALL", '"manual"'),
-        ({"restore_bytes": 500}, None, "FLUSHALL", "restore_bytes"),
+        ({"restore_bytes": 100}, None, "FLUSHALL", "restore_bytes"),
         ({}, start_an_earlier_release, "FLUSHALL", "web-7 runs an earlier release"),
         ({}, None, f"DEL {KEY}", "deleted by hand"),
     ],
@@ -410,9 +410,9 @@ def test_a_loss_that_reaches_back_further_than_the_outbox_is_not_silent(deploy, 
     here = deploy(Stream(name="room", groups=True))
     here.redis.xgroup_create(KEY, "behind", "0", mkstream=True)
     (event,) = here.record("old")
-    entry_id = f"{(here.redis.time()[0] - 2 * 86400) * 1000}-0"
+    entry_id = f"{(here.redis.time()[0] - 8 * 86400) * 1000}-0"
     here.redis.xadd(KEY, {"id": str(event.event_id)}, id=entry_id)
-    published = "status = 'PUBLISHED', stream_entry_id = :entry, due_at = due_at - INTERVAL 2 DAY"
+    published = "status = 'PUBLISHED', stream_entry_id = :entry, due_at = due_at - INTERVAL 8 DAY"
     execute(here.engine, f"UPDATE zzol_outbox_event SET {published}", entry=entry_id)
     if read:
         here.redis.xreadgroup("behind", "one", {KEY: ">"}, noack=True)

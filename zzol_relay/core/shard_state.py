@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import uuid
+from collections.abc import Mapping
 from datetime import datetime, timedelta
 from enum import Enum
 from typing import NamedTuple
@@ -86,17 +87,18 @@ class PublishedEntry(NamedTuple):
 class Holdings(NamedTuple):
     """What a shard holds at the moment ``now_ms``, by Redis's clock.
 
-    ``first`` is its oldest entry ('' if it is empty), and ``last_id`` the highest id that it has given. ``needed`` is
-    the oldest entry that one of its ``groups`` has not acknowledged; '' without groups. ``groups`` is None if Redis
-    does not tell. Publishers delete entries after ``trim_ms``, unless that is 0.
+    ``first`` is its oldest entry ('' if it is empty), and ``last_id`` the highest id that it has given. ``needs`` has
+    the oldest entry that each consumer group has not acknowledged; it is None if Redis does not tell. Publishers delete
+    entries after ``trim_ms``, unless that is 0. ``sorted_for`` is the number of shards after the last change of shards
+    that this copy of Redis has seen, or 0.
     """
 
     now_ms: int
     first: str
     last_id: str
-    groups: frozenset[str] | None
-    needed: str
+    needs: Mapping[str, str] | None
     trim_ms: int
+    sorted_for: int = 0
 
     def age_of(self, entry_id: str) -> timedelta:
         """How long ago an entry was added."""
@@ -109,14 +111,14 @@ class Holdings(NamedTuple):
     def kept_from(self, retention_ms: int, before: str = "") -> str:
         """Nobody needs the entries below this id any more. A ``retention_ms`` of 0 is unknown or endless.
 
-        A search for lost events reads all rows from that time on, of all shards. So it must not stay behind in an idle
+        A search for lost events reads the rows from that time on. So it must not stay behind in an idle
         shard. But mostly it stays what it was ``before``, so that it need not be written.
         """
         end = behind(self.last_id)
-        if not retention_ms or self.groups is None:
+        if not retention_ms or self.needs is None:
             needed = self.first or end
         else:
-            needed = min(f"{max(0, self.now_ms - retention_ms)}-0", self.needed or end, end, key=entry_order)
+            needed = earlier(self.id_before(timedelta(milliseconds=retention_ms)), *self.needs.values(), end)
         if needed != end:
             return needed
         is_recent = _QUIET_MS <= self.now_ms - entry_order(before)[0] < 2 * _QUIET_MS
@@ -131,16 +133,29 @@ class ShardState:
     that the check has looked up. Entries below ``kept_from`` were past their retention, and every group had
     acknowledged them. Those below ``given_up_until`` are not sent again by a repair. Nor are those in ``left_out``:
     the first and last entry of each loss that was left to the operator. ``doubted_at`` is set for a while after a loss
-    or a restart of Redis.
+    or a restart of Redis. ``needs`` has the oldest entry that each consumer group had not acknowledged, or '' if that
+    is unknown.
     """
 
     epoch: str = ""
     witness: Witness = UNVERIFIED
     kept_from: str = ""
     given_up_until: str = ""
-    groups: frozenset[str] = frozenset()
+    needs: Mapping[str, str] = dataclasses.field(default_factory=dict)
     doubted_at: datetime | None = None
     left_out: tuple[tuple[str, str], ...] = ()
+
+    @property
+    def groups(self) -> frozenset[str]:
+        """The names of the consumer groups."""
+        return frozenset(self.needs)
+
+    @property
+    def unhandled_from(self) -> str:
+        """All consumer groups had handled the entries below this id. '' if no group is known to need any."""
+        known = [entry_id for entry_id in self.needs.values() if entry_id]
+        # A group that was lost begins at 0 again, but gets only what is sent again.
+        return later(earlier(*known), self.kept_from) if known else ""
 
     @property
     def witnesses(self) -> tuple[Witness, ...]:

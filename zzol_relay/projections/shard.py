@@ -34,6 +34,7 @@ from zzol_relay.projections.state_type import Misfit, StateType, is_other_type
 from zzol_relay.projections.states import Apply, Change, States
 from zzol_relay.projections.timers import Timer, Timers
 from zzol_relay.streams.entry import Entry
+from zzol_relay.streams.keys import key_among, stream_keys
 from zzol_relay.streams.live.seen_events import SeenEvents
 from zzol_relay.streams.live.shard import LiveShard
 from zzol_relay.streams.live.subscription import Feed, Loss, Subscription
@@ -381,12 +382,34 @@ class Shard(Generic[S]):
         elif header.position == "0-0":
             states.count = 0
         if header.epoch != epoch:
+            if header.epoch and (notes.shards or check.shards) not in (0, self._shards):
+                self._take_from_other_layout(states, is_sure=bool(notes.shards))
             states.seen.lost(check.lost_to)
         if states.incomplete:
             _log.warning(
                 "the saved states lack entries that were trimmed before they were read", extra={"key": self.key}
             )
         return states, basis, header
+
+    def _take_from_other_layout(self, states: States[S], *, is_sure: bool) -> None:
+        """Redis has returned with a snapshot from before a change of shards.
+
+        Unless that ``is_sure``, the snapshot may be of a change that is not finished, and all its states must stay.
+        """
+        _log.error(
+            "Redis has a snapshot from before a change of shards; the states of channels that were moved are computed"
+            " anew from the events that the stream still has",
+            extra={"key": self.key},
+        )
+        # The repair sends the events of channels that were moved here. Their old ids are below the snapshot's position.
+        states.seen = SeenEvents.up_to("0-0")
+        if not is_sure:
+            return
+        stream = self._context.subscription.stream
+        keys = stream_keys(self.key.rpartition(":{")[0], stream, self._shards)
+        for key in list(states.by_key):
+            if key_among(keys, f"{stream}:{key}") != self.key:
+                del states.by_key[key]
 
     def _gap_before(self, page: Page, states: States[S]) -> Gap | None:
         size = None if states.count is None else page.trimmed - states.count

@@ -14,9 +14,30 @@ local function mark_of(entry)
   return ''
 end
 
-local function holds(stream, entry_id, mark)
-  local found = redis.call('XRANGE', stream, entry_id, entry_id)[1]
-  return found ~= nil and mark_of(found) == mark
+-- Returns a function of an entry id and a mark: whether the stream has that event.
+--
+-- A change of shards keeps the milliseconds of an id, and may raise its number. So a copy of the stream from before the
+-- change can have the entry 1700-5 as 1700-2.
+local function presence(stream)
+  local marks_by_time = {}
+  return function(entry_id, mark)
+    local found = redis.call('XRANGE', stream, entry_id, entry_id)[1]
+    if found and mark_of(found) == mark then
+      return true
+    end
+    local ms, number = string.match(entry_id, '^(%d+)-(%d+)$')
+    if number == '0' or mark == '' then
+      return false
+    end
+    if not marks_by_time[ms] then
+      marks_by_time[ms] = {}
+      for _, entry in ipairs(redis.call('XRANGE', stream, ms, ms, 'COUNT', 2000)) do
+        marks_by_time[ms][mark_of(entry)] = entry[1]
+      end
+    end
+    local other_id = marks_by_time[ms][mark]
+    return other_id ~= nil and below(other_id, entry_id)
+  end
 end
 
 -- Returns a function of an entry id: whether it is older than the retention, or was trimmed behind the consumer groups.
@@ -37,7 +58,7 @@ end
 
 -- Whether an event's entry is gone although it has not expired, for example because somebody has deleted it.
 local function is_gone_early(stream, hash, entry_id, event_id)
-  if redis.call('TYPE', stream).ok == 'stream' and holds(stream, entry_id, string.sub(event_id, -12)) then
+  if redis.call('TYPE', stream).ok == 'stream' and presence(stream)(entry_id, string.sub(event_id, -12)) then
     return false
   end
   return not expiry(hash)(entry_id)

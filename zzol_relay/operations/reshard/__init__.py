@@ -1,1 +1,51 @@
-"""Changes the number of a stream's shards. ``resharding`` begins with ``drafts``, and ends with ``moved_rows``."""
+"""Changes the number of a stream's shards while the application runs.
+
+A channel's shard follows from its name and that number, so most channels move. The stream is copied into *drafts*
+beside its shards, and one script for each shard then puts the drafts in its place.
+
+**The states.** No table records them. The pause, the shards in Redis and the number in the database show them, so the
+next call goes on where a killed one has stopped::
+
+    running -> copied -> paused, fenced -> drained -> drafted, sealed        any failure cancels the change
+                                                          |
+    running <- rows updated <- resumed <- switched <- installed              from here it only goes forward
+
+- *fenced*: the old shards have new epochs, so Redis refuses recorded events that were prepared before the pause.
+- *drained*: every group, projection and subscription has handled every entry.
+- *sealed*: the loss check does not look for the entries that move.
+- *switched*: the database has the new number, and each process follows it.
+- *rows updated*: each published row names its new shard and entry, and the loss check looks for them again.
+
+**What always holds.**
+
+1. One command at a time changes a stream. It holds a lock in the database, and checks it before each step.
+2. Nothing moves before every reader has handled it. So moved entries are history, and all readers begin behind them.
+3. A process uses an epoch only after it has read the pauses and the numbers. So no recorded event goes astray.
+4. An entry keeps its milliseconds. Only the number behind the dash may rise.
+5. A loss that is open or being repaired holds the change up.
+
+**What is kept by shard or by entry id**, and what becomes of it, also if Redis loses data later:
+
+- A row's shard and entry id are updated. In a copy from before, an entry is recognised by its milliseconds.
+- The loss check's state is sealed and begun anew. A copy from before is always searched, whatever its witness.
+- Groups are created behind the moved entries, and the database has their names.
+- Where a consumer has begun stays as it is. After a change, its latest start counts for all shards.
+- A shard's memory of events and of last sequences is deleted for the channels that have left it.
+- The states of projections move. Of a snapshot from before, a shard keeps only the channels that it still has.
+- Scheduled events and dead letters get their shard when they are sent. Checkpoints and the inbox go by channel.
+
+**A failure.** Four shards become two. The command installs shard 0 and is killed. The stream stays paused, and events
+wait in the outbox. The next call finds the pause, which names both numbers, and the plan in the hash of shard 0. It
+installs the drafts of the shards 1 to 3, switches the number, lifts the pause and updates the rows. If Redis has lost
+the drafts meanwhile, it installs the shards without them: the groups are back, and only history is missing.
+
+**The files.**
+
+1. ``resharding``: the steps in their order, and all from the first installed shard on.
+2. ``drafts``: the half that can be cancelled.
+3. ``moved_rows``: the last step, while the stream runs again.
+4. ``streams/operations/resharding`` and ``database/operations/resharding.py``: the commands for Redis, and the SQL.
+5. ``app/following.py``, ``streams/layouts.py`` and ``streams/app/layout_notes.py``: how processes learn the number.
+6. ``app/consumers.py``, ``streams/live/shard.py`` and ``projections/shard.py``: how readers follow.
+7. ``cli/reshard.py``: the command.
+"""

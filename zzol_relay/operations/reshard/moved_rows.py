@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 
 from zzol_relay.core.entry_ids import entry_order
-from zzol_relay.core.shard_state import BEGINNING, Cursor, behind, later
+from zzol_relay.core.shard_state import BEGINNING, behind, later
 from zzol_relay.database.app.layouts import LayoutStore
 from zzol_relay.database.operations.resharding import ReshardStore
 from zzol_relay.database.outbox.losses.verification import VerificationStore
@@ -40,7 +40,8 @@ def update_moved_rows(
     bounds = {key: later(start, redis.find_moved(key, ())[0] or sealed) for key in keys}
     age = timedelta(milliseconds=now_ms - min(map(entry_order, bounds.values()))[0])
     changed = 0
-    for page in checks.published(Cursor(max(progress.now - age - _CLOCK_STEP, BEGINNING)), progress.now):
+    since = max(progress.now - age - _CLOCK_STEP, BEGINNING)
+    for page in checks.published_in({stream: since}, progress.now):
         rows = {
             row.id: row
             for row in page
@@ -49,9 +50,14 @@ def update_moved_rows(
             and row.stream_key.startswith(keys[0].rpartition(":")[0] + ":")
         }
         by_shard: dict[str, list[tuple[int, str]]] = {}
+        have_left: dict[str, list[tuple[str, str]]] = {}
         for id_, channel, event_id in store.events(rows):
             key = key_among(keys, channel if ":" in channel else event_id)
             by_shard.setdefault(key, []).append((id_, event_id))
+            if key != rows[id_].stream_key:
+                have_left.setdefault(rows[id_].stream_key, []).append((channel, event_id))
+        for key, left in have_left.items():
+            redis.forget(key, left)
         places = {}
         for key, events in by_shard.items():
             _, found = redis.find_moved(key, [(rows[id_].entry_id, event_id) for id_, event_id in events])

@@ -1,10 +1,47 @@
-"""The way back of an event that Redis has lost:
+"""The way back of a recorded event that Redis has lost.
 
-1. ``loss_check``: compares the published rows with Redis.
-2. ``known_markings``: lets it prove a whole batch with a few entries.
-3. ``repair``: gives the missing rows to the poller again, or leaves them to the operator.
-4. ``gaps``: keeps new events from overtaking them.
+A published row names its entry, and the process that polls looks each one up in Redis. It cannot do that again and
+again, and need not: Redis loses the *end* of a stream. So the database remembers a *witness* for each shard, its newest
+entry. While Redis has the witness, it has all that was looked up before.
 
-``restore_check`` is for the opposite case: the database has gone back, and Redis has not. The SQL of all these is in
-``database/outbox/losses``, and the commands for Redis are in ``streams/outbox``.
+**The states of a shard**, as ``ShardState`` saves them::
+
+              the witness or a row is missing                 missing rows are pending again
+    sound  ------------------------------------>  searched  ---------------------------------->  in doubt
+      ^                                             |  ^       or left to the operator              |
+      |                                Redis fails  v  |  the next round                            |
+      |                                          unverified                                         |
+      +----------------------------------  three minutes later  ------------------------------------+
+
+A shard *owes* its entries from ``kept_from`` on: those within its retention, and those that a consumer group needs. A
+search looks up all of them. In doubt, a shard goes on owing what it owed, because the *marking* of a lost row (the
+UPDATE that makes it PUBLISHED) may commit up to three minutes late. For the same reason each row is passed twice.
+
+**What always holds.**
+
+1. A lookup checks the last witness and takes the next one in one script. So no loss fits between two lookups.
+2. Witnesses and cursors are saved together, and only if nobody else has saved since the round began.
+3. A row is made pending only while it names the entry that was found missing. So two checks send it once.
+4. An event does not overtake an earlier one of its channel that the shard owes.
+5. An owed event that is not sent again is reported before the shard stops owing it.
+6. The poller sends lost events like any others, with their former entry ids. Readers recognise repeats by those.
+
+**A failure.** A room has published the events 1 to 5, and 4 is the witness. A replica takes over that has only 1 to 3.
+The application commits 6, and Redis defers it, because the room's last sequence there is 3. ``gaps`` finds that 5 is
+published, owed and missing, so 6 waits. The next round misses its witness, begins a new epoch, and searches the shard.
+``repair`` makes 4 and 5 pending, and the poller sends 4, 5 and 6. If the worker dies before it has saved the round, the
+next one misses the same witness, and finds nothing left to do but to save.
+
+**The files.**
+
+1. ``loss_check``: a round, which asks the database and Redis.
+2. ``rules``: what it concludes, as pure functions. The state and what a shard owes are in ``core/shard_state.py``.
+3. ``known_markings``: lets it prove a whole batch with a few entries.
+4. ``repair``: gives the missing rows to the poller again, or leaves them to the operator. ``budget`` chooses among
+   them if they are too many.
+5. ``gaps``: keeps new events from overtaking them.
+6. ``database/outbox/losses``: the SQL. ``database/outbox/cleanup.py`` keeps the rows that consumer groups still need.
+7. ``streams/outbox/verification.py``, with ``verify_entries.lua`` and ``streams/epochs.lua``: the questions to Redis.
+8. ``streams/live/seen_events.py`` and ``consumers/repaired.py``: what readers do with an event that comes again.
+9. ``operations/republish.py``: what is left to the operator.
 """

@@ -14,6 +14,7 @@ and both go by what the database says was marked:
 from __future__ import annotations
 
 import dataclasses
+import functools
 import itertools
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -165,6 +166,10 @@ class _Round:
             looked_up.add(marking)
         return more or more_again
 
+    @functools.cached_property
+    def _resharded(self) -> dict[str, int]:
+        return self._check.layouts.resharded()
+
     def _redis_is_away(self) -> bool:
         return bool(self._asked) and all(shard.failed for shard in self._shards.values())
 
@@ -183,17 +188,19 @@ class _Round:
 
     def _begin_shard(self, key: str, saved: ShardState, epoch: str, cause: str, found: Lookup) -> None:
         assert found.holdings is not None
+        stream = logical_stream(key)
         in_new_epoch = saved.epoch not in ("", epoch)
         shard = _Shard(
             key=key,
             state=dataclasses.replace(saved, epoch=epoch, witness=found.newest),
             holdings=found.holdings,
-            layout=self._layouts.get(logical_stream(key)),
+            layout=self._layouts.get(stream),
             cause=cause if in_new_epoch else "",
             is_known=bool(saved.kept_from or found.holdings.trim_ms),
         )
         self._shards[key] = shard
-        if rules.needs_search(saved, found.states) or key in self._suspects:
+        is_outdated = in_new_epoch and rules.is_sorted_otherwise(found.holdings, self._resharded.get(stream))
+        if is_outdated or rules.needs_search(saved, found.states) or key in self._suspects:
             self._plan_search(shard, self._suspects.get(key, datetime.max))
         # The search may have given up entries that have expired meanwhile.
         bounded = dataclasses.replace(saved, given_up_until=shard.state.given_up_until)
@@ -210,7 +217,7 @@ class _Round:
 
     def _bring_groups_back(self, shard: _Shard) -> None:
         """A group that is missing would not keep the entries that it needs from being trimmed."""
-        for name in sorted(shard.state.groups - (shard.holdings.groups or frozenset())):
+        for name in sorted(shard.state.groups.difference(shard.holdings.needs or ())):
             if error := self._verifier.create_group(shard.key, name):
                 about = {"stream_key": shard.key, "group": name, "error": error}
                 _log.warning("could not create a consumer group that Redis has lost", extra=about)
@@ -273,22 +280,38 @@ class _Round:
         shards = {key: shard for key, shard in self._shards.items() if shard.search_from and not shard.failed}
         if not shards:
             return
-        since = Cursor(min(shard.search_from or datetime.max for shard in shards.values()))
-        for page in self._check.store.published(since, self._progress.now, _SEARCH_PAGE):
-            rows = [row for row in page if row.stream_key in shards and self._owes(row)]
-            lost = self._absent(shards, rows)
-            for key, missing in lost.items():
-                for start in range(0, len(missing), PAGE):
-                    self._repair.take(key, missing[start : start + PAGE], knows_shard=shards[key].is_known)
-            _bound_losses(shards, page, {row.id for missing in lost.values() for row, _ in missing})
-            if not self._may_continue():
-                for shard in shards.values():
-                    shard.failed = True
-            if all(shard.failed for shard in shards.values()):
+        starts: dict[str, datetime] = {}
+        for shard in shards.values():
+            assert shard.search_from is not None
+            stream = logical_stream(shard.key)
+            starts[stream] = min(shard.search_from, starts.get(stream, datetime.max))
+        for page in self._check.store.published_in(starts, self._progress.now, _SEARCH_PAGE):
+            self._search_page(shards, page)
+            if not self._go_on(shards.values()) or all(shard.failed for shard in shards.values()):
+                break
+        for _ in self._repair.send():
+            if not self._go_on(shards.values()):
                 break
         for shard in shards.values():
             shard.search_from = None
             self._report(shard)
+
+    def _search_page(self, shards: Mapping[str, _Shard], page: Sequence[PublishedEntry]) -> None:
+        rows = [row for row in page if row.stream_key in shards and self._owes(row)]
+        lost = self._absent(shards, rows)
+        for key, missing in lost.items():
+            shard = shards[key]
+            for start in range(0, len(missing), PAGE):
+                self._repair.take(key, missing[start : start + PAGE], shard.state, knows_shard=shard.is_known)
+        _bound_losses(shards, page, {row.id for missing in lost.values() for row, _ in missing})
+
+    def _go_on(self, searched: Iterable[_Shard]) -> bool:
+        """If the search has to stop, a later round must search these shards again."""
+        if self._may_continue():
+            return True
+        for shard in searched:
+            shard.failed = True
+        return False
 
     def _absent(self, shards: Mapping[str, _Shard], rows: Iterable[PublishedEntry]) -> dict[str, _Found]:
         """By shard, those of the rows that it may have lost."""

@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-import collections
 import dataclasses
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime, timedelta
 
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError
-from zzol_relay.core.shard_state import EntryState, PublishedEntry, Witness, later
+from zzol_relay.core.shard_state import EntryState, PublishedEntry, ShardState, Witness, earlier, later
 from zzol_relay.database.app.instances import InstanceStore
 from zzol_relay.database.outbox.losses.repair import MissingEvent, RepairStore
+from zzol_relay.outbox.losses.budget import Budget, LostRows
 from zzol_relay.settings import Settings
 from zzol_relay.streams.keys import logical_stream
 from zzol_relay.streams.outbox.verification import AT_ONCE, Memory, Verifier
 
 __all__ = ["Repair", "ShardLoss"]
-
-_ENVELOPE = 250
-"""About so many bytes of an entry are not its data."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -36,9 +33,18 @@ class ShardLoss:
     left_since: datetime | None = None
     why_left: str = ""
 
+    def leave(self, since: datetime, why: str) -> None:
+        """Leave events to the operator that were published from this time on."""
+        self.left_since = min(since, self.left_since or since)
+        self.why_left = self.why_left or why
+
 
 class Repair:
-    """The repair of one loss. ``on_pending`` is called when rows wait for the poller."""
+    """The repair of one loss: ``take`` all missing rows, ``send`` them, and ``end`` each shard.
+
+    Nothing is sent before all are known, because the newest may need the room. ``on_pending`` is called when rows wait
+    for the poller.
+    """
 
     def __init__(
         self,
@@ -53,15 +59,18 @@ class Repair:
         self._instances = instances
         self._settings = settings
         self._on_pending = on_pending
-        self._bytes: collections.Counter[str] = collections.Counter()
+        self._budgets: dict[str, Budget] = {}
+        self._refusals: dict[str, str] = {}
         self._losses: dict[str, ShardLoss] = {}
 
-    def take(self, key: str, missing: Sequence[tuple[PublishedEntry, EntryState]], *, knows_shard: bool) -> None:
+    def take(
+        self, key: str, missing: Sequence[tuple[PublishedEntry, EntryState]], state: ShardState, *, knows_shard: bool
+    ) -> None:
         """``missing`` are the next rows of a shard, each with what Redis says of its entry.
 
         ``knows_shard``: the database knows what the shard has to hold. Raises ``BrokerUnavailableError``.
         """
-        may_be_trimmed = {row.id for row, state in missing if state is EntryState.TRIMMED_OR_LOST}
+        may_be_trimmed = {row.id for row, found in missing if found is EntryState.TRIMMED_OR_LOST}
         events = self._store.describe([row for row, _ in missing])
         memories = self._verifier.remembered(key, [(event.event_id, event.channel) for event in events])
         remembered = {event.row.id for event, memory in zip(events, memories, strict=True) if _has_had(memory, event)}
@@ -70,36 +79,59 @@ class Repair:
         lost = [event for event in events if event.row.id not in not_lost]
         if not lost:
             return
-        loss, stream = self._losses.setdefault(key, ShardLoss(lost[0].row.entry_id)), logical_stream(key)
-        in_order = sorted((event.row.entry_id for event in lost), key=entry_order)
-        loss.oldest, loss.newest = min(loss.oldest, in_order[0], key=entry_order), later(loss.newest, in_order[-1])
-        self._bytes[stream] += sum(event.size + _ENVELOPE for event in lost)
-        if loss.left_since is not None:
-            return
-        if self._settings.restore == "manual":
-            loss.why_left = 'the setting restore is "manual"'
-        elif self._earlier_release:
-            # It lets new events overtake lost ones, and its readers would get events twice.
-            loss.why_left = f"the process {self._earlier_release} runs an earlier release"
-        elif not knows_shard:
-            loss.why_left = "no worker had seen the stream before, so nobody knows what its consumers still need"
-        elif self._bytes[stream] > self._settings.restore_bytes:
-            loss.why_left = f"the stream {stream} lost more than restore_bytes ({self._settings.restore_bytes:,})"
-        elif remembered - may_be_trimmed:
-            loss.why_left = "entries were deleted by hand, or later events of their channels are in the stream"
-        if loss.why_left:
-            loss.left_since = min(event.row.cursor.at for event in lost)
+        entry_ids = [event.row.entry_id for event in lost]
+        loss = self._losses.setdefault(key, ShardLoss(entry_ids[0]))
+        loss.oldest = earlier(loss.oldest, *entry_ids)
+        loss.newest = later(loss.newest, *entry_ids)
+        was_deleted = bool(remembered - may_be_trimmed)
+        refusal = self._refusals.get(key) or self._refusal(knows_shard=knows_shard, was_deleted=was_deleted)
+        if refusal:
+            self._refusals[key] = refusal
+            loss.leave(min(event.row.cursor.at for event in lost), refusal)
         else:
-            loss.sent_again += self._store.send_again(key, [event.row for event in lost])
+            self._choose(logical_stream(key), lost, state.unhandled_from)
+
+    def send(self) -> Iterator[None]:
+        """Give the chosen rows to the poller. Yields after each transaction."""
+        chosen = [rows for budget in self._budgets.values() for rows in budget.take()]
+        for rows in chosen:
+            self._losses[rows.key].sent_again += self._store.send_again(rows.key, rows.entries())
             self._on_pending()
+            yield
 
     def end(self, key: str) -> ShardLoss | None:
         """What the shard has lost since the last call; None if nothing."""
+        self._refusals.pop(key, None)
         return self._losses.pop(key, None)
 
     def rows_are_kept(self, key: str) -> timedelta:
         """How long the outbox keeps the published rows of a shard at least."""
         return timedelta(seconds=max(self._settings.retention, self._store.keep(logical_stream(key))))
+
+    def _refusal(self, *, knows_shard: bool, was_deleted: bool) -> str:
+        """Why a shard's events are left to the operator; '' if they are not."""
+        if self._settings.restore == "manual":
+            return 'the setting restore is "manual"'
+        if self._earlier_release:
+            # It lets new events overtake lost ones, and its readers would get events twice.
+            return f"the process {self._earlier_release} runs an earlier release"
+        if not knows_shard:
+            return "no worker had seen the stream before, so nobody knows what its consumers still need"
+        if was_deleted:
+            return "entries were deleted by hand, or later events of their channels are in the stream"
+        return ""
+
+    def _choose(self, stream: str, lost: Sequence[MissingEvent], unhandled_from: str) -> None:
+        size = self._settings.restore_bytes
+        budget = self._budgets.setdefault(stream, Budget(size))
+        parts: dict[bool, list[MissingEvent]] = {}
+        for event in lost:
+            is_unhandled = bool(unhandled_from) and entry_order(event.row.entry_id) >= entry_order(unhandled_from)
+            parts.setdefault(is_unhandled, []).append(event)
+        for is_unhandled, events in parts.items():
+            for shortened in budget.add(LostRows.of(events, is_unhandled=is_unhandled)):
+                why = f"the stream {stream} lost more than restore_bytes ({size:,})"
+                self._losses[shortened.key].leave(shortened.since, why)
 
     def _had_before(self, key: str, events: Sequence[MissingEvent]) -> set[int]:
         """The rows whose former entries the shard has, or has trimmed: it is a copy from before their repair."""

@@ -29,6 +29,7 @@ __all__ = [
     "EntryRange",
     "after_round",
     "before_search",
+    "is_sorted_otherwise",
     "may_lack",
     "needs_search",
     "part_with_rows",
@@ -54,6 +55,14 @@ class EntryRange(NamedTuple):
 def needs_search(saved: ShardState, witnesses: Sequence[EntryState]) -> bool:
     """Whether all rows of the shard have to be looked up. ``witnesses`` is what Redis says of the saved ones."""
     return saved.witness.mark == UNVERIFIED.mark or any(each.may_be_lost for each in witnesses)
+
+
+def is_sorted_otherwise(holdings: Holdings, resharded_to: int | None) -> bool:
+    """Whether a shard in a new epoch may be a copy from before the stream got ``resharded_to`` shards.
+
+    Then its witness proves nothing: the copy may have the newest entry, and lacks all that were moved in between.
+    """
+    return resharded_to is not None and holdings.sorted_for != resharded_to
 
 
 def may_lack(saved: ShardState, witnesses: Sequence[EntryState]) -> EntryRange | None:
@@ -124,8 +133,8 @@ def after_round(
 ) -> ShardState:
     """The state to save after a round without a failure. ``caught_up``: no rows wait to be looked up."""
     # In a new epoch, a group may be missing because Redis has lost it.
-    if not in_new_epoch and holdings.groups is not None:
-        state = dataclasses.replace(state, groups=holdings.groups)
+    if not in_new_epoch and holdings.needs is not None:
+        state = dataclasses.replace(state, needs=holdings.needs)
     # A lost row whose marking commits late is found at its second lookup. It has to be owed until then.
     doubt_is_over = state.doubted_at is not None and caught_up and now - state.doubted_at > SLOWEST_MARKING
     if doubt_is_over:

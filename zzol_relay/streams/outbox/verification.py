@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 
 from redis.exceptions import RedisError
 
-from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.shard_state import EntryState, Holdings, PublishedEntry, ShardState, Witness
 from zzol_relay.streams import scripts
@@ -150,7 +149,6 @@ def _lookup(reply: Sequence[Any]) -> Lookup:
     newest = Witness(reply[1], reply[2])
     if len(reply) == 3:
         return Lookup(states, newest, None)
-    now, first, last_id, trim_ms, groups = reply[3:]
-    names = None if groups is None else frozenset(groups[::2])
-    needed = min((groups or ())[1::2], key=entry_order, default="")
-    return Lookup(states, newest, Holdings(int(now), first, last_id, names, needed, int(trim_ms)))
+    now, first, last_id, trim_ms, groups, sorted_for = reply[3:]
+    needs = None if groups is None else dict(zip(groups[::2], groups[1::2], strict=True))
+    return Lookup(states, newest, Holdings(int(now), first, last_id, needs, int(trim_ms), int(sorted_for)))

@@ -1,7 +1,7 @@
 -- Find out which entries a shard has, and what else it holds at the same moment. No data is sent.
 --
 -- KEYS  1 the stream
---       2 hash of the shard (epoch, lost_to, retention_ms, trimmed_from, trimmed_to)
+--       2 hash of the shard (epoch, lost_to, retention_ms, shards, trimmed_from, trimmed_to)
 -- ARGV  1 the epoch that the caller expects, or ''
 --       2 'describe' to describe the shard too, 'by-age' (see below), or ''
 --       3 and more: pairs of an entry id and the end of its event's id
@@ -11,7 +11,8 @@
 --   T  trimmed: it was added in this epoch, so nothing was lost since, and the stream now begins behind it
 --   O  older than the stream's first entry, but of an earlier epoch: trimmed or lost
 --   A  absent, and trimming does not explain it
--- The description follows: the time, first id, last id, retention_ms, and {group, oldest id it needs, ...} or nil.
+-- The description follows: the time, first id, last id, retention_ms, {group, oldest id it needs, ...} or nil, and
+-- the number of shards that the last change of shards has sorted the entries for, or 0.
 --
 -- Operators ask 'by-age', to learn whether a missing entry should be there. It is T if it has expired, and else A.
 
@@ -25,7 +26,7 @@ local function by_name(reply)
   return found
 end
 
-local shard = redis.call('HMGET', KEYS[2], 'epoch', 'lost_to', 'retention_ms')
+local shard = redis.call('HMGET', KEYS[2], 'epoch', 'lost_to', 'retention_ms', 'shards')
 if ARGV[1] ~= '' and shard[1] ~= ARGV[1] then
   return false
 end
@@ -37,10 +38,11 @@ local info = exists and by_name(redis.call('XINFO', 'STREAM', KEYS[1])) or {}
 local first, newest, last = info['first-entry'], info['last-entry'], info['last-generated-id'] or '0-0'
 local was_trimmed = info['entries-added'] ~= info['length']
 
+local is_present = presence(KEYS[1])
 local letters = {}
 for i = 3, #ARGV, 2 do
   local id, letter = ARGV[i], 'A'
-  if first and holds(KEYS[1], id, ARGV[i + 1]) then
+  if first and is_present(id, ARGV[i + 1]) then
     letter = 'P'
   elseif has_expired then
     letter = has_expired(id) and 'T' or 'A'
@@ -77,4 +79,5 @@ local now = redis.call('TIME')
 local allowed, found = pcall(groups)
 reply[4] = string.format('%.0f', now[1] * 1000 + math.floor(now[2] / 1000))
 reply[5], reply[6], reply[7], reply[8] = first and first[1] or '', last, shard[3] or '0', allowed and found
+reply[9] = shard[4] or '0'
 return reply

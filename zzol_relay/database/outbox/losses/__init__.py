@@ -1,6 +1,6 @@
 """The SQL that notices what Redis has lost, and has it sent again.
 
-1. ``verification``: the published rows that are to be looked up in Redis.
+1. ``verification``: the published rows that are to be looked up in Redis. ``stream_rows`` finds those of one stream.
 2. ``gap_query``: the rows before an event whose channel has a gap in Redis.
 3. ``repair``: makes lost rows pending again.
 4. ``reports``: remembers losses for operators.

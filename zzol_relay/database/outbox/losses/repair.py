@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import orjson
@@ -61,8 +61,11 @@ class RepairStore:
         """The stream's ``keep`` in seconds; 0 if it has none."""
         return DurableStore(self._db).keeps().get(stream, 0.0)
 
-    def send_again(self, stream_key: str, rows: Collection[PublishedEntry]) -> int:
-        """Put rows of a shard at the front of the queue, unless they have got another entry. Returns how many."""
+    def send_again(self, stream_key: str, entries: Mapping[int, str]) -> int:
+        """Put rows of a shard at the front of the queue, unless they have got another entry. Returns how many.
+
+        ``entries`` has the lost entry of each row, by the row's id.
+        """
         c, shard = self._t.c, self._db.tables.shard
         # Readers recognise an event by any entry that it has had. If they do not all fit, the oldest go.
         former = c.stream_entry_id + " " + func.coalesce(c.former_entry_ids, "")
@@ -73,9 +76,9 @@ class RepairStore:
             "retry_count": 0,
         }
         change = update_by_id(self._t).where(
-            c.id.in_([row.id for row in rows]),
+            c.id.in_(entries),
             c.status == Status.PUBLISHED.value,
-            (c.stream_entry_id + " ").concat(c.id).in_([f"{row.entry_id} {row.id}" for row in rows]),
+            (c.stream_entry_id + " ").concat(c.id).in_([f"{entry_id} {id_}" for id_, entry_id in entries.items()]),
         )
 
         def work(connection: Connection) -> int:

@@ -15,6 +15,7 @@ from sqlalchemy.exc import IntegrityError
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.shard_state import UNVERIFIED, Cursor, PublishedEntry, ShardState, Witness
 from zzol_relay.database.dialect import utc_now
+from zzol_relay.database.outbox.losses.stream_rows import StreamRows
 from zzol_relay.database.servers.connection import Database
 
 __all__ = ["PAGE", "SLOWEST_MARKING", "Marking", "Progress", "VerificationStore", "mark_of", "read_progress"]
@@ -112,6 +113,9 @@ class VerificationStore:
         tally = func.json_array(t.c.due_at, func.count(), func.sum(t.c.id), func.max(t.c.id))
         by_time = database.tables.by_due(select(tally).where(*between)).group_by(t.c.due_at)
         self._markings = by_time.order_by(None).order_by(t.c.due_at).limit(_MARKINGS)
+        self._stream_rows = StreamRows(database)
+        in_ids = t.c.id.in_(bindparam("ids", expanding=True))
+        self._rows_by_id = database.tables.by_id(select(fields).where(in_ids, *between))
         self._marked_at = select(t.c.due_at).where(
             t.c.id == bindparam("row_id"),
             t.c.status == Status.PUBLISHED.value,
@@ -130,6 +134,24 @@ class VerificationStore:
             if len(page) < size:
                 return
             after = page[-1].cursor
+
+    def published_in(
+        self, starts: Mapping[str, datetime], until: datetime, size: int = PAGE
+    ) -> Iterator[list[PublishedEntry]]:
+        """The rows of these streams that were marked from their start up to ``until``, and maybe others.
+
+        The work does not grow with the rows of other streams. See ``StreamRows``.
+        """
+        for stream in sorted(starts, key=starts.__getitem__):
+            start = Cursor(starts[stream])
+            ids = self._stream_rows.ids_if_fewer(stream, start.at, until)
+            if ids is None:
+                # The remaining streams start later, so this has their rows too.
+                yield from self.published(start, until, size)
+                return
+            for first in range(0, len(ids), PAGE):
+                chosen = self._rows_by_id.params(ids=ids[first : first + PAGE])
+                yield [PublishedEntry(*fields) for fields in self._read_between(chosen, start, until)]
 
     def markings(self, after: Cursor, until: datetime) -> Iterator[list[Marking]]:
         """The same rows as those of ``published``, by marking. This reads only the index."""
@@ -191,10 +213,12 @@ class VerificationStore:
 
 def _state(row: Row[Any]) -> ShardState:
     witness = UNVERIFIED if row.witness is None else Witness(*row.witness.split())
-    groups = frozenset(orjson.loads(row.group_names or b"[]"))
+    groups = orjson.loads(row.group_names or b"[]")
+    # Earlier releases and a change of shards store only the names. Earlier releases read the keys of an object.
+    needs = groups if isinstance(groups, dict) else dict.fromkeys(groups, "")
     left_out = tuple(map(tuple, orjson.loads(row.left_out or b"[]")))
     bounds = row.kept_from or "", row.given_up_until or ""
-    return ShardState(row.epoch, witness, *bounds, groups, row.doubted_at, left_out)
+    return ShardState(row.epoch, witness, *bounds, needs, row.doubted_at, left_out)
 
 
 def _columns(state: ShardState) -> dict[str, Any]:
@@ -204,6 +228,6 @@ def _columns(state: ShardState) -> dict[str, Any]:
         "kept_from": state.kept_from,
         "given_up_until": state.given_up_until,
         "left_out": orjson.dumps(state.left_out),
-        "group_names": orjson.dumps(sorted(state.groups)),
+        "group_names": orjson.dumps(dict(state.needs)),
         "doubted_at": state.doubted_at,
     }

@@ -138,6 +138,15 @@ class ShardMover:
         replies = self.ask(key, *(("EVAL", scripts.FIND_MOVED, 1, key, *part) for part in parts))
         return replies[0][0], [entry_id for reply in replies for entry_id in reply[1:]]
 
+    def forget(self, key: str, events: Sequence[tuple[str, str]]) -> None:
+        """Delete what a shard remembers of events (channel, event id) that were moved to another one.
+
+        If a later change brings their channels back, the shard would refuse a repair of them as a repeat.
+        """
+        keys = ShardKeys(key)
+        names = {name for channel, event_id in events for name in (keys.last_sequence(channel), keys.seen(event_id))}
+        self.ask(key, ("DEL", *names))
+
     def now(self, key: str) -> int:
         """Unix milliseconds by the clock of the shard's server."""
         ((seconds, microseconds),) = self.ask(key, ("TIME",))
