@@ -191,7 +191,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     events wait less."""
 
     retention: Seconds = 24 * 3600.0
-    """The outbox keeps published and discarded events for this long. Then the next daily cleanup deletes them."""
+    """The outbox keeps published and discarded events for this long. Then the next daily cleanup deletes them,
+    unless a consumer group still needs them."""
     audit_retention: Seconds = 90 * 24 * 3600.0
     """Entries of the audit log (what operators did) are deleted after this time."""
     cleanup_at: TimeOfDay = "04:00"
@@ -211,7 +212,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """What happens to recorded events that Redis has lost. ``auto``: the poller sends them again, and later events of
     their channels wait for them. ``manual``: you are alerted, and run ``zzol-relay republish``."""
     restore_bytes: Bytes = 256 * 1024 * 1024
-    """After one loss, the poller sends at most about this much of a stream again. You are alerted for the rest."""
+    """After one loss, the poller sends at most about this much of a stream again: first what consumers still need,
+    and then the newest events. You are alerted for the rest."""
 
     redis_timeout: Seconds = 1.0
     """Redis has to answer within this time."""

@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session
 
 from tests.support.databases import ON_ONE_DATABASE, TABLES
 from tests.support.outbox import KEY, column, execute, record
+from tests.support.rows import rows_read
 from zzol_relay import DeadLetterFilter, Relay, Settings
 from zzol_relay.database.outbox.cleanup import CleanupStore
 from zzol_relay.operations.operator import DashboardTools
@@ -48,10 +49,6 @@ SELECT CONCAT('consumer-', n MOD 3), '{KEY}', CONCAT(n, '-0'), 't', 'room:A', x'
 FROM {NUMBERS} WHERE n <= :rows
 """
 
-# Both servers count what the statements of a connection do. These counters grow when rows are read or sorted.
-COUNTERS = ("Handler_read_key", "Handler_read_next", "Handler_read_prev", "Handler_read_rnd", "Handler_read_rnd_next",
-            "Handler_read_first", "Handler_read_last", "Sort_rows")  # fmt: skip
-
 
 @pytest.fixture
 def digits(engine: Engine) -> None:
@@ -66,24 +63,6 @@ def worker(engine: Engine, make_relay: Any) -> Relay:
     return relay
 
 
-def rows_read(relay: Any, action: Callable[[], object]) -> int:
-    """Rows that the only connection of a relay, or of its dashboard, reads during ``action``."""
-
-    database = relay._process.database if isinstance(relay, Relay) else relay._database
-
-    def read() -> int:
-        with database.engine.connect() as connection:
-            status: dict[str, Any] = dict(connection.execute(text("SHOW SESSION STATUS")).all())
-        return sum(int(status.get(name, 0)) for name in COUNTERS)
-
-    read()
-    overhead_from = read()
-    before = read()
-    overhead = before - overhead_from
-    action()
-    return read() - before - overhead
-
-
 def test_each_query_reads_only_the_rows_that_it_needs(engine, producer, worker, redis_client, digits):
     """Among many rows that wait for a retry in an hour, and many published ones."""
     execute(engine, FILL, status="PENDING", due=3600, rows=ROWS)
@@ -96,7 +75,7 @@ def test_each_query_reads_only_the_rows_that_it_needs(engine, producer, worker, 
     assert rows_read(worker, worker.run_once) <= 2 * ROWS + 100
     assert rows_read(worker, worker.run_once) <= 30
     assert rows_read(worker, worker.recover) <= 10
-    assert rows_read(worker, worker._process.outbox.cleanup._store.delete_settled) <= 10
+    assert rows_read(worker, worker.cleanup) <= 100
     # It reads the 1,000 newest entry ids first.
     assert rows_read(worker, lambda: worker.republish(datetime.now(UTC) - timedelta(seconds=10))) <= 3_000
     for room in range(10):
@@ -154,7 +133,7 @@ def test_an_empty_poll_stays_cheap_during_a_long_transaction(way, writes, engine
 
 
 def test_cleanup_stays_cheap_during_a_long_transaction(engine, database, digits):
-    delete = CleanupStore(database, Settings()).delete_settled
+    delete = partial(next, CleanupStore(database, Settings()).sweep_outbox(lambda stream, shards: []))
     execute(engine, FILL, status="PUBLISHED", due=-3 * 86400, rows=20_000)
     with long_transaction(engine, writes=True):
         assert delete() == 200

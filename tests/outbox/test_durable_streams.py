@@ -40,9 +40,8 @@ def test_the_cleanup_steps_over_kept_rows(producer, worker, engine, database, re
     declare(database, keep="7d")
     execute(engine, "UPDATE zzol_outbox_event SET channel = REPLACE(channel, 'room', 'news') WHERE channel = 'room:B'")
     execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP() - INTERVAL 6 DAY")
-    store = CleanupStore(database, Settings(cleanup_batch=2))
-    assert [store.delete_settled() for _ in range(7)] == [0, 0, 0, 1, 2, 2, 0]
-    assert not store.more_settled()
+    batches = CleanupStore(database, Settings(cleanup_batch=2)).sweep_outbox(lambda stream, shards: [])
+    assert list(batches) == [0, 0, 0, 1, 2, 2, 0, 0]
     assert worker.cleanup() == 0
     assert statuses(engine) == {"PUBLISHED": 7}
     execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 2 DAY")
@@ -71,7 +70,8 @@ def test_the_cleanup_shows_life_and_can_stop_while_it_only_reads_kept_rows(produ
     declare(database, keep="7d")
     execute(engine, "UPDATE zzol_outbox_event SET status = 'PUBLISHED', due_at = UTC_TIMESTAMP() - INTERVAL 6 DAY")
     assert worker.cleanup() == 0
-    assert [each.table for each in worker.facts.of(CleanedUp)].count("outbox_event") == 5
+    assert [each.table for each in worker.facts.of(CleanedUp)].count("outbox_event") == 6
+    execute(engine, "UPDATE zzol_relay_duty SET progress = NULL")
     before = len(worker.facts.of(CleanedUp))
     when(worker, CleanedUp, worker._process.outbox.cleanup.stop)
     worker.cleanup()

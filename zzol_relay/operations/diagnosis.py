@@ -13,6 +13,7 @@ from typing import Literal
 from zzol_relay.core.lifecycle import Status
 from zzol_relay.database.app.instances import Failing, Instance
 from zzol_relay.database.operations.statistics import MAX_RETRIES
+from zzol_relay.database.outbox.cleanup import longest_hold
 from zzol_relay.operations.deployment_state import Sample
 from zzol_relay.operations.formatting import format_count, format_duration
 from zzol_relay.settings import Settings
@@ -70,6 +71,7 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
         *_losses(sample, settings),
         *_retries(sample),
         *_consumers(sample, settings),
+        *_unhandled(sample, settings),
         *_projections(sample, settings),
     ]
     return sorted(found, key=lambda finding: _LEVELS.index(finding.level))
@@ -395,6 +397,25 @@ def _events(sample: Sample) -> Iterator[Finding]:
             f"The last cleanup finished {format_duration(overview.cleanup_age)} ago. The tables grow.",
             "Check that a worker is running, and search its log for 'cleanup'. To clean up now, run 'zzol-relay"
             " cleanup'.",
+        )  # fmt: skip
+
+
+def _unhandled(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    """The cleanup waits for a consumer group only so long, also for a paused one."""
+    left: dict[str, float] = {}
+    for shard in sample.redis.streams if sample.redis is not None else ():
+        hold = longest_hold(settings, sample.keeps.get(logical_stream(shard.key), 0.0))
+        for group in shard.groups:
+            if group.behind > hold / 2:
+                left[group.name] = min(hold - group.behind, left.get(group.name, hold))
+    for name, seconds in sorted(left.items()):
+        when = f"In {format_duration(seconds)}" if seconds > 0 else "Now"
+        yield Finding(
+            f"unhandled:{name}", "warning" if seconds > 0 else "critical",
+            f"{when} the cleanup may delete events that the consumer {name} has not handled. Then only Redis has them.",
+            "Let the consumer catch up, or give its stream a longer keep. If nobody uses the group any more, delete it"
+            " with XGROUP DESTROY on each shard.",
+            "#streams",
         )  # fmt: skip
 
 

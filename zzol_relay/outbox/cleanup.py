@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import threading
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.retry_policy import rest_after
@@ -15,6 +16,7 @@ from zzol_relay.database.leases import LeaseStore
 from zzol_relay.database.outbox.cleanup import CleanupStore
 from zzol_relay.database.outbox.poller.claims import ClaimStore
 from zzol_relay.settings import Settings
+from zzol_relay.streams.keys import stream_keys
 
 __all__ = ["Cleanup", "recover_claims", "rewind"]
 
@@ -87,16 +89,17 @@ class Cleanup:
             return None
         total = 0
         self._renewed = time.monotonic()
-        for table, delete in (
-            ("outbox_event", self._store.delete_settled),
-            ("outbox_scheduled", self._store.delete_scheduled),
-            ("inbox_event", self._store.delete_inbox),
-            ("inbox_checkpoint", self._store.delete_checkpoints),
-            ("inbox_dead_letter", self._dead.delete_settled),
-            ("relay_failure", self._store.delete_failures),
-            ("relay_audit", self._store.delete_audited),
+        for table, batches in (
+            ("outbox_event", self._store.sweep_outbox(functools.partial(stream_keys, self._settings.key_prefix))),
+            ("outbox_scheduled", self._batches(self._store.delete_scheduled)),
+            ("outbox_undone", self._batches(self._store.delete_undone)),
+            ("inbox_event", self._store.sweep_inbox()),
+            ("inbox_checkpoint", self._batches(self._store.delete_checkpoints)),
+            ("inbox_dead_letter", self._batches(self._dead.delete_settled)),
+            ("relay_failure", self._batches(self._store.delete_failures)),
+            ("relay_audit", self._batches(self._store.delete_audited)),
         ):
-            deleted, complete = self._delete_all(table, delete)
+            deleted, complete = self._delete_all(table, batches)
             total += deleted
             if not complete:
                 break
@@ -105,17 +108,25 @@ class Cleanup:
         _log.info("cleanup done", extra={"rows": total})
         return total
 
-    def _delete_all(self, table: str, delete: Callable[[], int]) -> tuple[int, bool]:
+    def _batches(self, delete: Callable[[], int]) -> Iterator[int]:
+        """Call ``delete`` until a batch is not full."""
+        while True:
+            deleted = delete()
+            yield deleted
+            if deleted < self._settings.cleanup_batch:
+                return
+
+    def _delete_all(self, table: str, batches: Iterator[int]) -> tuple[int, bool]:
         """Delete batch by batch. Returns how many rows were deleted, and whether that were all."""
         total = 0
         while not self._stopping.is_set():
             started = time.monotonic()
-            deleted = delete()
+            deleted = next(batches, None)
+            if deleted is None:
+                return total, True
             total += deleted
             # Report each batch, so that a cleanup of hours does not look as if it hung.
             self._observe(CleanedUp(table, deleted))
-            if deleted < self._settings.cleanup_batch and not self._store.more_settled():
-                return total, True
             ended = time.monotonic()
             if ended - self._renewed > _CLEANUP_LEASE / 3:
                 if not self._leases.renew("cleanup", self._holder, _CLEANUP_LEASE):

@@ -2,23 +2,40 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+from collections.abc import Callable, Iterator, Sequence
+from datetime import datetime, timedelta
 from typing import Any
 
-from sqlalchemy import BindParameter, Connection, Table, bindparam, delete, or_, select
+from sqlalchemy import ColumnElement, Connection, Table, and_, delete, select, true
 
+from zzol_relay.core.entry_ids import added_at, entry_order
 from zzol_relay.core.lifecycle import SETTLED
+from zzol_relay.core.shard_state import BEGINNING
 from zzol_relay.database.app.durable_streams import DurableStore
-from zzol_relay.database.dialect import from_now, utc_now
+from zzol_relay.database.app.layouts import LayoutStore
+from zzol_relay.database.dialect import from_now
+from zzol_relay.database.outbox.losses.verification import read_progress
+from zzol_relay.database.outbox.sweep import OTHER_STREAMS, Limits, Sweep
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.servers.one_trip import change_in_one_trip
 from zzol_relay.settings import Settings
 
-__all__ = ["CleanupStore"]
+__all__ = ["CleanupStore", "longest_hold"]
 
 _SETTLED = sorted((status.value for status in SETTLED), reverse=True)
 """PUBLISHED first, because nearly all rows are published."""
-_BEGINNING = datetime(2000, 1, 1)
+_CLOCKS_DIFFER = timedelta(minutes=10)
+"""The clock of Redis, which gives entries their ids, may be so far ahead of the database's."""
+
+_KeysOf = Callable[[str, int], Sequence[str]]
+
+
+def longest_hold(settings: Settings, keep: float = 0.0) -> float:
+    """For how many seconds the outbox keeps an event that a consumer group has not handled.
+
+    The inbox remembers events just as long. If it did not, a repair would make the other groups apply them again.
+    """
+    return max(settings.inbox_retention, settings.retention, keep)
 
 
 class CleanupStore:
@@ -27,71 +44,81 @@ class CleanupStore:
     def __init__(self, database: Database, settings: Settings) -> None:
         self._db = database
         self._settings = settings
-        t = database.tables.outbox
-        old = t.c.status == bindparam("status"), t.c.due_at <= from_now(-settings.retention)
-        behind = t.c.due_at >= bindparam("from"), or_(t.c.due_at > bindparam("from"), t.c.id > bindparam("from_id"))
-        chosen: Any = select(t.c.id, t.c.due_at, t.c.channel, utc_now().label("now")).where(*old, *behind)
-        self._old_settled = database.tables.by_due(chosen.limit(bindparam("room")))
-        ids: BindParameter[int] = bindparam("ids", expanding=True, literal_execute=True)
-        self._delete_settled = delete(t).where(t.c.id.in_(ids), *old)
         self._durable = DurableStore(database)
-        self._read_until: dict[str, tuple[datetime, int]] = {}
 
-    def delete_settled(self) -> int:
-        """Delete up to ``cleanup_batch`` published or discarded rows older than ``retention`` and than their stream's
-        ``keep``; returns the count. It may find only kept rows: then ``more_settled`` says whether to go on.
+    def sweep_outbox(self, keys_of: _KeysOf) -> Iterator[int]:
+        """Delete published and discarded rows that are older than ``retention`` and than their stream's ``keep``.
 
-        Each batch starts where the last one ended. A search from the beginning would read the kept rows again, and also
-        the index entries of deleted rows, which the server keeps during a long transaction such as a nightly dump.
+        Rows that a consumer group still needs stay for up to ``longest_hold``. ``keys_of`` gives the keys of a stream
+        with so many shards. Yields the count of each batch.
         """
-        keeps, batch = self._durable.keeps(), self._settings.cleanup_batch
-        deleted = 0
-        for status in _SETTLED:
-            count, more = self._delete_page(status, batch - deleted, keeps)
-            deleted += count
-            if more:
-                return deleted
-        self._read_until = {}
-        return deleted
+        c = self._db.tables.outbox.c
+        return Sweep(
+            database=self._db,
+            name="outbox_event",
+            at=c.due_at,
+            index="due",
+            parts=[c.status == status for status in _SETTLED],
+            read_limits=lambda: self._outbox_limits(keys_of),
+            batch=self._settings.cleanup_batch,
+        ).batches()
 
-    def more_settled(self) -> bool:
-        """Whether ``delete_settled`` has stopped before the last old row."""
-        return bool(self._read_until)
+    def sweep_inbox(self) -> Iterator[int]:
+        """Delete the inbox rows of events that the outbox cannot have any more. Yields the count of each batch."""
+        return Sweep(
+            database=self._db,
+            name="inbox_event",
+            at=self._db.tables.inbox.c.processed_at,
+            index="processed",
+            parts=[true()],
+            read_limits=self._inbox_limits,
+            batch=self._settings.cleanup_batch,
+        ).batches()
 
-    def _delete_page(self, status: str, room: int, keeps: dict[str, float]) -> tuple[int, bool]:
-        """Read the next ``cleanup_batch`` old rows, and delete up to ``room``. Returns how many, and if more follow."""
-        batch = self._settings.cleanup_batch
-        due_at, row_id = self._read_until.get(status, (_BEGINNING, 0))
-        page = {"status": status, "room": batch, "from": due_at, "from_id": row_id}
+    def _outbox_limits(self, keys_of: _KeysOf) -> Limits:
+        now = self._db.now()
+        keeps = {OTHER_STREAMS: 0.0, **self._durable.keeps()}
+        limits = {stream: _before(now, max(self._settings.retention, keep)) for stream, keep in keeps.items()}
+        for stream, since in self._unhandled_since(keys_of).items():
+            usual = limits.get(stream, limits[OTHER_STREAMS])
+            at_most = _before(now, longest_hold(self._settings, keeps.get(stream, 0.0)))
+            limits[stream] = min(usual, max(since - _CLOCKS_DIFFER, at_most))
+        return limits
 
-        def expired(row: Any) -> bool:
-            return bool((row.now - row.due_at).total_seconds() >= keeps.get(row.channel.partition(":")[0], 0))
+    def _inbox_limits(self) -> Limits:
+        now = self._db.now()
+        keeps = {OTHER_STREAMS: 0.0, **self._durable.keeps()}
+        return {stream: _before(now, longest_hold(self._settings, keep)) for stream, keep in keeps.items()}
 
-        def work(connection: Connection) -> tuple[int, Any, bool]:
-            rows = connection.execute(self._old_settled, page).all()
-            chosen = [row for row in rows if expired(row)][:room]
-            ids = {"status": status, "ids": [row.id for row in chosen]}
-            count = connection.execute(self._delete_settled, ids).rowcount if chosen else 0
-            if len(chosen) == room:
-                return count, chosen[-1], True
-            return count, rows[-1] if rows else None, len(rows) == batch
-
-        count, last, more = self._db.run("cleanup", work)
-        if last is not None:
-            self._read_until[status] = last.due_at, last.id
-        return count, more
+    def _unhandled_since(self, keys_of: _KeysOf) -> dict[str, datetime]:
+        """By stream, when the oldest event was published that a consumer group had not handled at the last check."""
+        c = self._db.tables.shard.c
+        states = self._db.run("cleanup", lambda connection: read_progress(connection, self._db)).shards
+        lost_since = dict(self._db.read("cleanup", select(c.stream_key, c.lost_since).where(c.lost_at.is_not(None))))
+        shards = LayoutStore(self._db).shards()
+        # Nobody reads the shards that a change of shards has left behind.
+        in_use = {key: name for name, count in shards.items() for key in keys_of(name, count)}
+        times: dict[str, list[datetime]] = {}
+        for key in in_use.keys() & states.keys():
+            state = states[key]
+            needed = state.unhandled_from
+            if needed and entry_order(needed) <= entry_order(state.witness.entry_id):
+                times.setdefault(in_use[key], []).append(_time_of(needed))
+            # A group has gone past these events, but will get them when the operator sends them again.
+            if state.groups and key in lost_since:
+                times.setdefault(in_use[key], []).append(lost_since[key])
+        return {stream: min(each) for stream, each in times.items()}
 
     def delete_audited(self) -> int:
         """Delete up to ``cleanup_batch`` audit entries older than ``audit_retention``; returns the count."""
         t = self._db.tables.audit
         return self._delete_old(t, t.c.at, self._settings.audit_retention)
 
-    def delete_inbox(self) -> int:
-        """Delete up to ``cleanup_batch`` inbox rows older than ``inbox_retention``; returns the count."""
-        t = self._db.tables.inbox
-        # A republish may send any event that the outbox still holds. Only the inbox knows who has applied it.
-        kept = max(self._settings.inbox_retention, self._settings.retention, *self._durable.keeps().values())
-        return self._delete_old(t, t.c.processed_at, kept)
+    def delete_undone(self) -> int:
+        """Delete up to ``cleanup_batch`` undone events dealt with ``inbox_retention`` ago. Returns how many."""
+        t = self._db.tables.undone
+        dealt_with = t.c.status.in_(("DISCARDED", "REPLACED"))
+        return self._delete_old(t, t.c.updated_at, self._settings.inbox_retention, dealt_with)
 
     def delete_scheduled(self) -> int:
         """Delete up to ``cleanup_batch`` scheduled events that ended ``retention`` ago; returns the count."""
@@ -111,9 +138,9 @@ class CleanupStore:
         t = self._db.tables.checkpoint
         return self._delete_old(t, t.c.updated_at, self._settings.checkpoint_retention)
 
-    def _delete_old(self, table: Table, time: Any, retention: float) -> int:
+    def _delete_old(self, table: Table, time: Any, retention: float, *conditions: ColumnElement[bool]) -> int:
         key = tuple(table.primary_key)
-        old = time <= from_now(-retention)
+        old = and_(time <= from_now(-retention), *conditions)
         batch = select(*key).where(old).order_by(time).limit(self._settings.cleanup_batch)
 
         def work(connection: Connection) -> int:
@@ -125,3 +152,15 @@ class CleanupStore:
             return deleted
 
         return self._db.run("cleanup", work)
+
+
+def _before(now: datetime, seconds: float) -> datetime:
+    return now - timedelta(seconds=min(seconds, (now - BEGINNING).total_seconds()))
+
+
+def _time_of(entry_id: str) -> datetime:
+    try:
+        return added_at(entry_id)
+    except (ValueError, OverflowError):
+        # Other programs may choose ids that are no times.
+        return BEGINNING
