@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
 import os
@@ -16,12 +17,22 @@ from zzol_relay.cli.check import check_servers
 from zzol_relay.cli.context import make_relay, options_of
 from zzol_relay.cli.failures import Exit, explain
 from zzol_relay.cli.output import print_table
-from zzol_relay.consumers.webhook import Webhook
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.server_requirements import Check
+from zzol_relay.hub.tokens import audience_warning
 from zzol_relay.operations.formatting import format_duration
 from zzol_relay.server import schema
-from zzol_relay.server.config import Config, api_keys, backend_of, client_tokens, has_dashboard, load_config
+from zzol_relay.server.backend_checks import check_backends
+from zzol_relay.server.config import (
+    Config,
+    api_keys,
+    backend_of,
+    client_tokens,
+    has_dashboard,
+    load_config,
+    tokens_of,
+    webhooks_of,
+)
 from zzol_relay.settings import Settings, server_variables
 from zzol_relay.settings_file import OF_THE_SERVER, load_settings, read_file, require_variables
 
@@ -77,7 +88,7 @@ def serve(
         elif not check:
             schema.require(settings, config)
         if check:
-            _report(settings, config)
+            _report(settings, config, dev=dev)
         else:
             run(settings, config, dev=dev)
 
@@ -97,14 +108,9 @@ def _validate(settings: Settings, config: Config, dev: bool) -> None:
         finally:
             made.stop()
 
-    def webhooks() -> None:
-        for name, each in config.webhooks.items():
-            own = settings.webhook_secret, settings.second_webhook_secret
-            Webhook.checked(name, each.url, own if each.secret is None else each.secret, each.timeout)
-
     parts: list[Callable[[], object]] = [
         relay,
-        webhooks,
+        lambda: webhooks_of(settings, config),
         lambda: client_tokens(settings, config, dev=dev),
         lambda: backend_of(settings, config),
         lambda: api_keys(settings, dev=dev),
@@ -119,14 +125,18 @@ def _validate(settings: Settings, config: Config, dev: bool) -> None:
         raise ConfigurationError(". Also, ".join(wrong))
 
 
-def _report(settings: Settings, config: Config) -> None:
+def _report(settings: Settings, config: Config, *, dev: bool) -> None:
     checks = []
     for name, stream in config.streams.items():
         rules = f"subscribe: {stream.subscribe}, publish: {stream.publish}"
         if stream.durable:
             rules += f", durable for {format_duration(max(stream.keep or 0, settings.retention))}"
         checks.append(Check(f"stream {name}", "ok", rules))
-    checks += [Check(f"webhook {name}", "ok", f"sends {each.stream}") for name, each in config.webhooks.items()]
+    checks += asyncio.run(check_backends(settings, config))
+    if settings.token_jwks_url:
+        warning = audience_warning(tokens_of(settings, dev=dev))
+        if warning is not None:
+            checks.append(Check("audience", "warn", warning, "set ZZOL_TOKEN_AUDIENCE"))
     for name, on, without, fix in (
         ("origins", config.origins, "no web page may connect", 'set origins = ["https://your.site"]'),
         ("HTTP API", settings.api_key, "refuses every call", "set ZZOL_API_KEY"),

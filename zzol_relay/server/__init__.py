@@ -4,6 +4,7 @@ It is a program, not a library: nothing here is public API.
 
 1. ``run``: makes the parts, starts them, and stops them in order.
 2. ``config``: its streams, limits and keys. ``webhooks``: that part of its file. ``schema``: its tables.
+   ``backend_checks``: what ``--check`` asks the servers that the file names.
 3. ``listener``: one port for WebSockets and HTTP. ``handshakes``: lets a crowd in step by step.
 4. ``api``: checks a request of the HTTP API. ``calls``, ``client_calls`` and ``batch``: carry it out.
 5. ``garbage``: when it stops for a full garbage collection. ``dev``: what ``--dev`` adds.

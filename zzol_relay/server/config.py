@@ -9,6 +9,7 @@ from typing import Annotated, Any, get_type_hints
 import msgspec
 from msgspec import Meta
 
+from zzol_relay.consumers.webhook import Webhook
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.key_forms import key_forms, unwrapped
 from zzol_relay.core.placeholders import refuse_placeholder
@@ -30,6 +31,7 @@ __all__ = [
     "has_dashboard",
     "load_config",
     "tokens_of",
+    "webhooks_of",
 ]
 
 Port = Annotated[int, Meta(ge=0, le=65535)]
@@ -147,6 +149,14 @@ def backend_of(settings: Settings, config: Config) -> Backend | None:
         raise ConfigurationError(f"[backend]: {error}") from None
     check_backend(backend, config.rules, config.limits)
     return backend
+
+
+def webhooks_of(settings: Settings, config: Config) -> dict[str, Webhook]:
+    common = (settings.webhook_secret, settings.second_webhook_secret)
+    return {
+        name: Webhook.checked(name, each.url, common if each.secret is None else each.secret, each.timeout)
+        for name, each in config.webhooks.items()
+    }
 
 
 def client_tokens(settings: Settings, config: Config, *, dev: bool = False) -> Tokens | None:

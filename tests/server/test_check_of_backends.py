@@ -1,0 +1,99 @@
+"""``serve --check`` asks the servers that the file names, and causes nothing there."""
+
+import json
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import jwt
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from tests.support.backend import SECRET, Backend
+from tests.support.cli import run_cli
+from tests.support.ports import NOBODY
+
+KEY = "k" * 64
+ROOM = "\n[streams.room]\n"
+
+
+@pytest.fixture
+def check(tmp_path, sqlite_url, redis_server):
+    """``check(text)`` gives the exit code, and the verdict and the text of each line."""
+    env = {"ZZOL_DATABASE_URL": sqlite_url, "ZZOL_REDIS_URL": redis_server.url, "ZZOL_WEBHOOK_SECRET": SECRET}
+    env |= {"ZZOL_TOKEN_KEY": KEY, "ZZOL_BACKEND_SECRET": KEY}
+    assert run_cli("migrate", **env).code == 0
+
+    def run(text):
+        (tmp_path / "relay.toml").write_text(text)
+        answer = run_cli("serve", "--check", "--config", str(tmp_path / "relay.toml"), **env)
+        assert "hunter2" not in answer.out + answer.err
+        return answer.code, {name: (verdict, " ".join(rest)) for name, verdict, *rest in answer.rows}
+
+    return run
+
+
+@pytest.fixture
+def site():
+    """A server that answers ``/STATUS`` with this status and a key set. ``seen`` has the headers of each request."""
+    key = jwt.algorithms.ECAlgorithm.to_jwk(ec.generate_private_key(ec.SECP256R1()).public_key(), as_dict=True)
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            server.seen.append(self.headers)
+            self.send_response(int(self.path[1:4]))
+            self.end_headers()
+            self.wfile.write(json.dumps({"keys": [key]}).encode())
+
+        def log_message(self, *arguments):
+            pass
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.seen = []
+        server.url = f"http://127.0.0.1:{server.server_port}"
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+def webhook(url):
+    return f'{ROOM}[webhooks.shop]\nstream = "room"\nurl = "{url}?key=hunter2"\n'
+
+
+def test_servers_that_are_down_fail(check):
+    down = f"http://app:hunter2@{NOBODY}/"
+    code, lines = check(f'token_jwks_url = "{down}"{webhook(down)}[backend]\nconnect = "{down}"\nrpc = "{down}"')
+    for name in ("webhook shop", "backend connect", "backend rpc", "JWKS"):
+        assert (lines[name][0], f"cannot connect to {NOBODY}" in lines[name][1]) == ("fail", True)
+    assert code == 1
+
+
+@pytest.mark.parametrize(
+    ("status", "verdict", "said"),
+    [(204, "ok", "sends room"), (401, "fail", "secret"), (308, "fail", "redirect"), (500, "fail", "HTTP 500"),
+     (429, "warn", "HTTP 429")],
+)  # fmt: skip
+def test_a_webhook_gets_a_signed_empty_list(check, status, verdict, said):
+    backend = Backend(lambda events: status).start()
+    try:
+        code, lines = check(webhook(backend.url))
+    finally:
+        backend.close()
+    assert (code, lines["webhook shop"][0]) == (int(verdict == "fail"), verdict)
+    assert said in lines["webhook shop"][1]
+    assert {len(events) for _, events in backend.requests} == {0}
+
+
+@pytest.mark.parametrize(("status", "verdict"), [(405, "ok"), (404, "ok"), (302, "warn"), (500, "warn"), (502, "fail")])
+def test_the_backend_gets_no_call_and_no_secret(check, site, status, verdict):
+    """Express answers GET with 404 where it has a route for POST."""
+    _, lines = check(f'{ROOM}[backend]\nrpc = "{site.url}/{status}"')
+    assert lines["backend rpc"][0] == verdict
+    assert [headers.get("X-Zzol-Secret") for headers in site.seen] == [None]
+
+
+def test_keys_are_counted_and_an_unchecked_audience_is_named(check, site):
+    code, lines = check(f'token_jwks_url = "{site.url}/200"{ROOM}')
+    assert (code, lines["JWKS"][0], "1 usable key" in lines["JWKS"][1]) == (0, "ok", True)
+    assert (lines["audience"][0], "token_audience" in lines["audience"][1]) == ("warn", True)
+    code, lines = check(f'token_jwks_url = "{site.url}/404"\ntoken_audience = "game"{ROOM}')
+    assert (code, lines["JWKS"][0], "audience" in lines) == (1, "fail", False)

@@ -1,0 +1,91 @@
+"""The lines of ``serve --check`` for the HTTP servers that the configuration names. No check has an effect there."""
+
+from __future__ import annotations
+
+import asyncio
+from http import HTTPStatus
+
+from zzol_relay.consumers.webhook import Webhook, WebhookClient
+from zzol_relay.core.server_requirements import Check
+from zzol_relay.http_client import Endpoint, NoAnswerError
+from zzol_relay.hub.backend import CALLS
+from zzol_relay.hub.jwks import KeySet, KeysUnavailableError
+from zzol_relay.server.config import Config, backend_of, webhooks_of
+from zzol_relay.settings import Settings
+
+__all__ = ["check_backends"]
+
+_START_IT = "start it, or correct its URL"
+_NO_REDIRECTS = "write the final URL, because redirects are not followed"
+_OF_A_PROXY = (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
+
+
+async def check_backends(settings: Settings, config: Config) -> list[Check]:
+    """Ask all of them at once, each within its own timeout."""
+    checks = [
+        _check_webhook(name, webhook, config.webhooks[name].stream)
+        for name, webhook in webhooks_of(settings, config).items()
+    ]
+    backend = backend_of(settings, config)
+    if backend is not None:
+        urls = {call: getattr(backend, call) for call in CALLS}
+        checks += [_check_call(call, url, backend.timeout) for call, url in urls.items() if url]
+    if settings.token_jwks_url:
+        checks.append(_check_keys(settings.token_jwks_url))
+    return await asyncio.gather(*checks)
+
+
+async def _check_webhook(name: str, webhook: Webhook, stream: str) -> Check:
+    """Every receiver accepts an empty list of events. It is signed, so this tries the secret too."""
+    line = f"webhook {name}"
+    client = WebhookClient(name, webhook, connections=1)
+    try:
+        error = await client.send([])
+    finally:
+        await client.close()
+    if error is None:
+        return Check(line, "ok", f"sends {stream}; the backend accepts an empty list")
+    if error.status is None:
+        return Check(line, "fail", str(error), _START_IT)
+    if error.status == HTTPStatus.TOO_MANY_REQUESTS:
+        return Check(line, "warn", str(error), "check again later")
+    if _is_redirect(error.status):
+        return Check(line, "fail", str(error), _NO_REDIRECTS)
+    return Check(line, "fail", str(error), "check the URL and the secret; it must answer an empty list with 2xx")
+
+
+async def _check_call(call: str, url: str, timeout: float) -> Check:
+    """A real call could place an order, so this is a GET without the secret.
+
+    A backend that works refuses it, with 403, 404 or 405. So this shows only that a server is there.
+    """
+    line = f"backend {call}"
+    endpoint = Endpoint(line, url, timeout=timeout, connections=1)
+    try:
+        status = (await endpoint.get()).status
+    except NoAnswerError as error:
+        return Check(line, "fail", str(error), _START_IT)
+    finally:
+        await endpoint.close()
+    found = f"{endpoint.host} answers GET with HTTP {status}"
+    if status in _OF_A_PROXY:
+        return Check(line, "fail", found, "start the backend behind this address")
+    if _is_redirect(status):
+        return Check(line, "warn", found, f"if it does so for POST too, {_NO_REDIRECTS}")
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        return Check(line, "warn", found, "see its log; that does no harm if it fails only for GET")
+    return Check(line, "ok", f"{endpoint.host} answers; no call was made, so path and secret are untried")
+
+
+async def _check_keys(url: str) -> Check:
+    key_set = KeySet(url)
+    try:
+        await key_set.keep_fresh()
+    except KeysUnavailableError as error:
+        return Check("JWKS", "fail", str(error), "correct token_jwks_url, or start the login service")
+    count = len(key_set.keys)
+    return Check("JWKS", "ok", "1 usable key" if count == 1 else f"{count} usable keys")
+
+
+def _is_redirect(status: int) -> bool:
+    return HTTPStatus.MULTIPLE_CHOICES <= status < HTTPStatus.BAD_REQUEST
