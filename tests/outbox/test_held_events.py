@@ -83,7 +83,7 @@ def test_held_events_cost_the_others_nothing(cause, engine, app, backlog, make_r
     redis_client.delete(KEY)
     for letter in app.dead_letters.list():
         app.dead_letters.replay([letter.event_id])
-    make_relay(engine, [], on_dead_letter="block", poller_lease=0.5)
+    make_relay(engine, [], on_dead_letter="block")
     wait_until(lambda: statuses(engine) == {"PUBLISHED": HELD + 2}, 30)
     assert [entry.sequence for entry in entries_in_order(redis_client)] == list(range(1, HELD + 1))
     assert column(engine, "SELECT MAX(retry_count) FROM zzol_outbox_event") == [0]
