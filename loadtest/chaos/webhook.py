@@ -1,8 +1,12 @@
-"""The backend of a chaos run's webhook. It writes down each event that it gets, and fails now and then."""
+"""The backend of a chaos run's webhook. It writes down each event that it gets, and fails now and then.
+
+It acts as two replicas behind a load balancer that takes turns. One of them is often sick, and answers all with 500.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import random
 import time
@@ -19,6 +23,8 @@ __all__ = ["POSTED", "backend", "declare_webhook"]
 
 POSTED = "posted"
 """The file with what the backend got."""
+_PHASE = 5.0
+"""The second replica is sick for so many seconds, and then well for as long."""
 
 
 def declare_webhook(relay: Relay) -> None:
@@ -28,11 +34,19 @@ def declare_webhook(relay: Relay) -> None:
 
 @contextlib.asynccontextmanager
 async def backend(directory: Path, seed: str) -> AsyncIterator[None]:
-    posted, rng, down_until = ActionLog(directory / POSTED), random.Random(seed), 0.0
+    posted = ActionLog(directory / POSTED)
+    rng = random.Random(seed)
+    replicas = itertools.cycle(("first", "second"))
+    began = time.monotonic()
+    down_until = 0.0
 
     async def answer(request: web.BaseRequest) -> web.Response:
         nonlocal down_until
-        events, chance = (await request.json())["events"], rng.random()
+        events = (await request.json())["events"]
+        is_sick_phase = (time.monotonic() - began) % (2 * _PHASE) < _PHASE
+        if next(replicas) == "second" and is_sick_phase:
+            return web.Response(status=500)
+        chance = rng.random()
         if chance < 0.001:
             down_until = time.monotonic() + 0.5
         if time.monotonic() < down_until:
