@@ -17,7 +17,7 @@ def test_in_any_order_of_steps(seed):
     """The channel ``stuck`` never goes on. The answers of Redis arrive late."""
     chance = random.Random(seed)
     capacity = chance.choice([4, 10, 30])
-    lanes = Lanes(capacity=capacity, depth=max(1, capacity // 3), batch=3)
+    lanes = Lanes(capacity=capacity, depth=max(1, capacity // 3), batch=3, workers=2)
     names = ["stuck"] * 6 + ["busy"] * 3 + list("abcde")
     stream = {f"{number // 3 + 1}-{number % 3}": chance.choice(names) for number in range(900)}
     unread, pending, handled, running, answers = list(stream)[::-1], {}, [], [], []
@@ -39,7 +39,8 @@ def test_in_any_order_of_steps(seed):
             done = [] if batch.lane == "stuck" else list(batch.entries[: chance.randint(0, 3)])
             for one in done:
                 handled.append(pending.pop(one.id).id)
-            lanes.give_back(BatchResult(batch, handled=done, retry_in=0 if done else 600))
+            limit = chance.choice([None, None, 1, 2])
+            lanes.give_back(BatchResult(batch, handled=done, retry_in=0 if done else 600, limit=limit))
 
     def refill():
         if answers:
@@ -65,3 +66,41 @@ def test_in_any_order_of_steps(seed):
         if len(handled) == len(expected):
             break
     assert sorted(handled, key=stream.get) == sorted(expected, key=stream.get)
+
+
+def failing_lanes(names, monkeypatch, *, slow):
+    """Lanes of four workers, in which each of these lanes has failed once."""
+    monkeypatch.setattr("zzol_relay.consumers.lanes._SLOW_FAILURE", 0 if slow else 600)
+    lanes = Lanes(capacity=100, depth=10, batch=10, workers=4)
+    for number, name in enumerate(names):
+        lanes.add(name, Received("k", f"1-{number}", Entry(f"1-{number}", ())))
+    for batch in [lanes.take() for _ in names]:
+        lanes.give_back(BatchResult(batch, alone=True, failed=True))
+    return lanes
+
+
+@pytest.mark.parametrize(("slow", "places"), [(False, 3), (True, 2)])
+def test_retries_take_turns_in_their_places(slow, places, monkeypatch):
+    lanes = failing_lanes("abcde", monkeypatch, slow=slow)
+    running = list(iter(lanes.take, None))
+    assert (len(running), lanes.next_in()) == (places, None)
+    lanes.add("new", Received("k", "2-0", Entry("2-0", ())))
+    assert lanes.take().lane == "new"
+    turns = [batch.lane for batch in running]
+    while len(turns) < 10:
+        lanes.give_back(BatchResult(running.pop(0), alone=True, failed=True))
+        (batch,) = iter(lanes.take, None)
+        running.append(batch)
+        turns.append(batch.lane)
+    assert "".join(turns) == "abcdeabcde"
+
+
+def test_a_dropped_shard_frees_the_places_of_its_retries(monkeypatch):
+    lanes = failing_lanes("abcde", monkeypatch, slow=True)
+    running = list(iter(lanes.take, None))
+    lanes.drop_shard("k")
+    for batch in running:
+        lanes.give_back(BatchResult(batch, alone=True, failed=True))
+    for number, name in enumerate("cx"):
+        lanes.add(name, Received("k", f"2-{number}", Entry(f"2-{number}", ()), 3))
+    assert [batch.lane for batch in iter(lanes.take, None)] == ["c", "x"]

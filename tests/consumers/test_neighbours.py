@@ -92,6 +92,30 @@ def test_a_slow_channel_takes_turns_with_the_others(start_consumer, redis_client
     assert effects.all().index(("healthy", 1)) == 1
 
 
+def test_retries_that_hang_leave_room_for_other_channels(start_consumer, redis_client, effects):
+    go_on = threading.Event()
+    hanging = []
+
+    def handler(session, event):
+        if event.key != "healthy":
+            if event.deliveries == 1:
+                raise ValueError("not now")
+            hanging.append(event.key)
+            go_on.wait(60)
+        write(session, event)
+
+    relay = start_consumer(handler)
+    try:
+        add_many(redis_client, "ABCD", [1])
+        wait_until(lambda: len(relay.facts.of(ConsumerFailed)) == 4 and len(hanging) >= 3)
+        for number in range(1, 11):
+            add_numbers(redis_client, "healthy", [number])
+            effects.wait_for(number)
+    finally:
+        go_on.set()
+    effects.wait_for(14)
+
+
 def test_a_channel_whose_table_is_missing_stops_no_worker(start_consumer, redis_client, effects):
     def handler(session, event):
         session.execute(text("SELECT 1" if event.key == "healthy" else "SELECT 1 FROM not_migrated"))

@@ -14,6 +14,7 @@ from tests.support.losses import wait_until_seen
 from tests.support.outbox import column
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, DeadLetterFilter, Event, Stream
+from zzol_relay.consumers.webhook import retry_after
 from zzol_relay.core.client_info import ClientInfo
 from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed, LoopFailed
 
@@ -101,8 +102,7 @@ def test_a_backend_that_is_down_costs_no_attempts(relay_tables, start, backend, 
     for status in (500, 502, 404, 429, (307, {"Location": "/elsewhere"}), None):
         backend.answer, backend.secret = lambda events, status=status: status, SECRET
         fails_with("failed" if status is None else f"HTTP {status[0] if isinstance(status, tuple) else status}")
-    # An empty batch must not be the first that it accepts: that would blame the event before it.
-    backend.answer, backend.secret = lambda events: 200 if events else 500, "A" * 32
+    backend.answer, backend.secret = lambda events: 200, "A" * 32
     wait_until(lambda: group_is_done(redis_client))
     assert backend.of("orders:A") == [1, 2, 3]
     assert not relay.facts.of(ConsumerFailed) + relay.facts.of(ConsumerDeadLettered)
@@ -210,6 +210,28 @@ def test_retry_after_is_respected(relay_tables, start, backend, redis_client):
 
 
 WAIT = {"Retry-After": "1"}
+
+
+@pytest.mark.parametrize(
+    ("headers", "seconds"),
+    [
+        ({"Retry-After": " 7 "}, 7),
+        ({"Retry-After": "0.5"}, 0.5),
+        ({"Retry-After": "9" * 5000}, 60),
+        ({"Retry-After": "Sun, 09 Sep 2001 01:46:50 GMT"}, 10),
+        ({"Retry-After": "Sunday, 09-Sep-01 01:46:50 GMT"}, 10),
+        ({"Retry-After": "Sun Sep  9 01:46:50 2001"}, 10),
+        ({"Retry-After": "Sun, 09 Sep 2001 03:00:05 GMT", "Date": "Sun, 09 Sep 2001 03:00:00 GMT"}, 5),
+        ({"Retry-After": "Sun, 09 Sep 2001 01:00:00 GMT"}, 0),
+        ({"Retry-After": "Fri, 31 Dec 9999 23:59:59 GMT", "Date": "today"}, 60),
+        ({"Retry-After": "Sun, 09 Sep 99999999999999999999 01:00:00 GMT"}, 0),
+        ({"Retry-After": "-1"}, 0),
+        ({"Retry-After": "soon"}, 0),
+        ({}, 0),
+    ],
+)
+def test_the_forms_of_retry_after(headers, seconds):
+    assert retry_after(headers, now=1_000_000_000) == seconds
 
 
 @ON_ONE_DATABASE

@@ -47,6 +47,27 @@ def test_the_backend_hears_everything(serve, engine, tmp_path):
     assert (tap["data"], leave["data"], leave["causation_id"]) == ({"tap": 1}, join["data"], join["id"])
 
 
+@ON_ONE_DATABASE
+def test_a_key_that_is_used_again_after_the_window_reaches_clients_but_not_the_backend(serve, tmp_path):
+    (tmp_path / "secret").write_text(SECRET)
+    short = {"DEDUP_WINDOW": "1", "POLLER_DELAY": "0.3", "CLAIM_LEASE": "0.6", "COMMIT_WAIT": "0.1"}
+    with closing(Backend().start()) as backend:
+        server = serve(CONFIG.format(url=backend.url), **{f"ZZOL_{name}": value for name, value in short.items()})
+
+        def publish(data, key):
+            body = {"channel": "room:A", "data": data, "idempotency_key": key}
+            return server.post("publish", body).json()["result"]["offset"]
+
+        with server.client(token("ann"), "room:A") as ann:
+            first = publish("first", "key")
+            wait_until(lambda: "first" in backend.of("room:A"))
+            wait_until(lambda: publish("again", "key") != first)
+            publish("last", "other key")
+            wait_until(lambda: "again" in ann.publication())
+            wait_until(lambda: "last" in backend.of("room:A"))
+    assert [event["data"] for event in backend.accepted if event["type"] == "message"] == ["first", "last"]
+
+
 @pytest.mark.parametrize(
     ("text", "message"),
     [

@@ -187,6 +187,7 @@ class Consumers:
             batch=settings.consumer_batch,
             patience=settings.consumer_gap_wait,
             suspect=min(3, settings.max_attempts + 1),
+            workers=settings.consumer_concurrency,
         )
         inbox = Inbox(self._database.tables, consumer.name, blocks=consumer.on_dead_letter == "block")
         dead = DeadLetterQueue(self._database, settings)

@@ -295,7 +295,9 @@ class Execution:
         del self._deadlocks[name]
         return False
 
-    async def _after_failure(self, batch: Batch, error: Exception, *, for_good: bool = False) -> BatchResult:
+    async def _after_failure(
+        self, batch: Batch, error: Exception, *, for_good: bool = False, least_pause: float = 0.0
+    ) -> BatchResult:
         """Decide what happens to the only entry of this batch, which has failed. ``for_good``: it gets no retry."""
         (received,) = batch.entries
         if isinstance(error, PausedError):
@@ -334,7 +336,7 @@ class Execution:
             await self._note(received, error, None)
             return await self._record(batch, lambda transaction: transaction.dead_letter(batch, text))
         base, cap = self._settings.retry_delay, self._settings.retry_delay_max
-        pause = backoff(received.deliveries, self._random.random(), base=base, cap=cap)
+        pause = max(least_pause, backoff(received.deliveries, self._random.random(), base=base, cap=cap))
         if not await self._note(received, error, pause):
             # It was discarded meanwhile. This finds that in the inbox, and only finishes the entry.
             return await self._record(batch, lambda transaction: transaction.dead_letter(batch, text))

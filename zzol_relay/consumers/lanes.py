@@ -10,6 +10,9 @@ side by side. The backlog of a lane cannot use up the room of the others, becaus
 
 A lane that has to wait gives up the first two as soon as half of their room is in use.
 
+A retry may hang as its failure did, so retries never get all workers. With four workers, three may run retries, and two
+of those may run retries of failures that were slow. A retry that finds no place waits like a lane with a delay.
+
 ``take``, ``next_in`` and ``holds`` may be called on any thread, the other methods on the event loop only.
 """
 
@@ -24,6 +27,7 @@ import time
 import zlib
 from collections import Counter, deque
 from collections.abc import Collection, Iterable
+from enum import Enum, auto
 
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.events import MAX_CHANNEL
@@ -39,6 +43,8 @@ _IDS_PER_ENTRY = 20
 """How many ids are kept for each entry that may be in memory."""
 _RETRIES_AT_ONCE = 16
 """At most so many lanes whose delay has ended stand in the queue before a lane that has not failed."""
+_SLOW_FAILURE = 1.0
+"""Seconds from which on a failure is slow, such as a timeout."""
 
 _Key = tuple[str, str]
 """The key of a shard, and the id of an entry."""
@@ -71,13 +77,15 @@ class Batch:
     """The next entries of one lane, in order.
 
     ``alone``: no other lane may share their transaction. ``waited``: ids of entries that have waited long enough for
-    earlier ones.
+    earlier ones. ``limit`` is that of the lane's last result. ``backlog``: how many entries the lane has.
     """
 
     lane: str
     entries: tuple[Received, ...]
     alone: bool
     waited: frozenset[str] = frozenset()
+    limit: int | None = None
+    backlog: int = 0
 
 
 @dataclasses.dataclass(slots=True)
@@ -93,6 +101,12 @@ class BatchResult:
     retry_in: float = 0.0
     alone: bool = False
     """Try each of the other entries in its own transaction."""
+    limit: int | None = None
+    """The lane's next batch has at most so many entries, and joins no other lane."""
+    asked_pause: float = 0.0
+    """The receiver has asked for a pause. The lane waits at least so many seconds, whatever ``retry_in`` is."""
+    keeps_lane: bool = False
+    """This is about a part of the batch that was taken, and another result follows. Only ``handled`` counts."""
     seconds: float = 0.0
     """How long each entry took."""
     counts: Counter[str] = dataclasses.field(default_factory=Counter)
@@ -110,6 +124,13 @@ class BatchResult:
     def finish(self, received: Received, outcome: str) -> None:
         self.handled.append(received)
         self.counts[outcome] += 1
+
+
+class _Retry(Enum):
+    """How a lane has failed before its next batch."""
+
+    QUICK = auto()
+    SLOW = auto()
 
 
 @dataclasses.dataclass(slots=True)
@@ -131,10 +152,16 @@ class _Lane:
     """By shard, the first and the last id between which the lane has more entries behind ``slots``."""
     taken: int = 0
     """How many of its entries a transaction is handling."""
+    taken_at: float = 0.0
     queued: bool = False
     delayed: bool = False
+    """It waits for its time, or for a place among the retries."""
+    parked_as: int = 0
+    """Of the lanes that wait for a place, that with the lowest number has waited longest."""
     alone: int = 0
     """How many of the next entries need their own transaction."""
+    limit: int | None = None
+    failed_slowly: bool = False
     seconds: float = 0.0
 
     def stop_waiting(self) -> None:
@@ -152,10 +179,12 @@ class Lanes:
 
     They hold up to ``capacity`` entries, and ``depth`` for each lane. ``batch`` is how many entries of a lane are taken
     at once. An entry waits ``patience`` seconds for earlier ones. An entry that was delivered ``suspect`` times may
-    have crashed its process, so it is taken alone.
+    have crashed its process, so it is taken alone. ``workers`` is how many batches are handled at the same time.
     """
 
-    def __init__(self, *, capacity: int, depth: int, batch: int, patience: float = 10.0, suspect: int = 3) -> None:
+    def __init__(
+        self, *, capacity: int, depth: int, batch: int, patience: float = 10.0, suspect: int = 3, workers: int = 4
+    ) -> None:
         self.ready = asyncio.Event()
         """Set when a lane can be taken, or ``next_in`` has changed."""
         self._capacity = capacity
@@ -170,6 +199,11 @@ class Lanes:
         self._delayed: list[tuple[float, int, _Lane]] = []
         # Lanes whose delay has ended, until they are taken.
         self._retrying: set[str] = set()
+        self._most_retries = max(1, workers - 1)
+        self._most_slow_retries = max(1, workers // 2)
+        # Lanes that have a place among the retries, until they are given back; and those that wait for one.
+        self._places: dict[str, _Retry] = {}
+        self._parked: dict[_Retry, deque[_Lane]] = {retry: deque() for retry in _Retry}
         # By shard, the names of lanes that may need entries from it, the oldest request first.
         self._to_load: dict[str, dict[str, None]] = {}
         self._to_find: dict[str, dict[str, None]] = {}
@@ -228,6 +262,7 @@ class Lanes:
             if self._closed:
                 return None
             if not joining:
+                self._unpark()
                 self._end_delays()
             passed: list[_Lane] = []
             try:
@@ -238,12 +273,17 @@ class Lanes:
                         continue
                     batch = self._next_batch(lane)
                     redelivered = any(one.deliveries > 1 for one in batch.entries)
-                    if joining and (batch.alone or lane.seconds > _SLOW or lane.waiting or redelivered):
+                    retry = _retry_of(lane, batch)
+                    if joining and (retry or lane.seconds > _SLOW or lane.waiting or redelivered):
                         passed.append(lane)
                         continue
                     lane.queued = False
-                    lane.taken = len(batch.entries)
                     self._retrying.discard(lane.name)
+                    if retry and not self._get_place(lane, retry):
+                        self._park(lane, retry)
+                        continue
+                    lane.taken = len(batch.entries)
+                    lane.taken_at = time.monotonic()
                     return batch
                 return None
             finally:
@@ -258,6 +298,9 @@ class Lanes:
         now = time.monotonic()
         with self._lock:
             lane = self._lanes[batch.lane]
+            if result.keeps_lane:
+                self._remove_taken(lane, handled)
+                return
             # Look at the lane's own entries: some of the batch may have been dropped meanwhile.
             remaining: list[_Slot] = []
             keep = 1
@@ -282,9 +325,15 @@ class Lanes:
                 lane.stop_waiting()
             taken = len(batch.entries)
             lane.alone = max(lane.alone, taken) if result.alone else max(0, lane.alone - taken)
+            lane.limit = result.limit
             lane.seconds = result.seconds
-            if result.retry_in > 0:
-                heapq.heappush(self._delayed, (now + result.retry_in, next(self._order), lane))
+            was_retry = self._places.pop(lane.name, None) is not None
+            # If a first try has failed together with other lanes, any of them may have been the slow one.
+            has_failed = result.failed or result.dead or (was_retry and not handled)
+            lane.failed_slowly = has_failed and now - lane.taken_at >= _SLOW_FAILURE
+            delay = max(result.retry_in, result.asked_pause)
+            if delay > 0:
+                heapq.heappush(self._delayed, (now + delay, next(self._order), lane))
                 lane.delayed = True
             self._make_room(lane, keep)
             self._settle(lane)
@@ -406,9 +455,58 @@ class Lanes:
             return slot.loaded and slot.received.deliveries < self._suspect
 
         alone = lane.alone > 0 or not fits(lane.slots[0])
-        slots = [lane.slots[0]] if alone else list(itertools.takewhile(fits, itertools.islice(lane.slots, self._batch)))
+        most = min(self._batch, lane.limit or self._batch)
+        slots = [lane.slots[0]] if alone else list(itertools.takewhile(fits, itertools.islice(lane.slots, most)))
         waited = frozenset(slot.received.id for slot in slots if self._has_waited(slot))
-        return Batch(lane.name, tuple(slot.received for slot in slots), alone, waited)
+        return Batch(
+            lane=lane.name,
+            entries=tuple(slot.received for slot in slots),
+            alone=alone,
+            waited=waited,
+            limit=lane.limit,
+            backlog=len(lane.slots),
+        )
+
+    def _remove_taken(self, lane: _Lane, handled: Collection[tuple[_Key, str]]) -> None:
+        for slot in list(itertools.islice(lane.slots, lane.taken)):
+            if (_key(slot.received), slot.received.life) in handled:
+                lane.slots.remove(slot)
+                self._forget(slot)
+                lane.taken -= 1
+
+    def _has_place(self, retry: _Retry) -> bool:
+        slow = sum(each is _Retry.SLOW for each in self._places.values())
+        if retry is _Retry.SLOW and slow >= self._most_slow_retries:
+            return False
+        return len(self._places) < self._most_retries
+
+    def _get_place(self, lane: _Lane, retry: _Retry) -> bool:
+        if lane.name not in self._places and self._has_place(retry):
+            self._places[lane.name] = retry
+        return lane.name in self._places
+
+    def _park(self, lane: _Lane, retry: _Retry) -> None:
+        """Let a lane wait for a place among the retries."""
+        lane.delayed = True
+        lane.parked_as = next(self._order)
+        self._parked[retry].append(lane)
+        self._make_room(lane, self._depth)
+
+    def _unpark(self) -> None:
+        """Give the free places to lanes that wait for one. They have had their turn in the queue, so they go first."""
+        while True:
+            kinds = [retry for retry, parked in self._parked.items() if parked and self._has_place(retry)]
+            if not kinds:
+                return
+            retry = min(kinds, key=lambda kind: self._parked[kind][0].parked_as)
+            lane = self._parked[retry].popleft()
+            lane.delayed = False
+            # Its shard may have been dropped meanwhile.
+            if self._lanes.get(lane.name) is lane:
+                self._places[lane.name] = retry
+                lane.queued = True
+                self._queue.appendleft(lane)
+                self._settle(lane)
 
     def _has_waited(self, slot: _Slot) -> bool:
         return slot.waiting_since is not None and time.monotonic() - slot.waiting_since >= self._patience
@@ -427,6 +525,9 @@ class Lanes:
         """After any change of a lane: queue it, ask for the entries that it needs, or remove it."""
         if not lane.slots and lane.name in self._retrying:
             self._retrying.remove(lane.name)
+            self.ready.set()
+        if not lane.slots and not lane.taken and lane.name in self._places:
+            del self._places[lane.name]
             self.ready.set()
         if not (lane.slots or lane.waiting or lane.skipped or lane.taken):
             del self._lanes[lane.name]
@@ -489,6 +590,14 @@ class Lanes:
     def _forget(self, slot: _Slot) -> None:
         self._loaded -= slot.loaded
         self._held.discard(_key(slot.received))
+
+
+def _retry_of(lane: _Lane, batch: Batch) -> _Retry | None:
+    if lane.failed_slowly:
+        return _Retry.SLOW
+    if batch.alone or batch.limit:
+        return _Retry.QUICK
+    return None
 
 
 def _key(received: Received) -> _Key:

@@ -1,15 +1,17 @@
-"""The requests of a webhook: their body, their signature (Standard Webhooks), and what an answer means."""
+"""The requests of a webhook: their body and their signature (Standard Webhooks), and what one answer says."""
 
 from __future__ import annotations
 
 import base64
 import dataclasses
+import email.utils
 import hashlib
 import hmac
+import re
 import secrets
 import time
-from collections.abc import Sequence
-from enum import Enum, auto
+from collections.abc import Mapping, Sequence
+from datetime import UTC
 from typing import Annotated, Any
 
 import msgspec
@@ -21,11 +23,14 @@ from zzol_relay.core.key_forms import unwrapped
 from zzol_relay.core.values import read
 from zzol_relay.http_client import Endpoint, NoAnswerError, checked_url
 
-__all__ = ["Blame", "Timeout", "Webhook", "WebhookClient", "WebhookError"]
+__all__ = ["Request", "Timeout", "Webhook", "WebhookClient", "WebhookError", "retry_after"]
 
 Timeout = Annotated[float, Meta(gt=0, le=600, extra={"unit": "s"})]
 _SHORTEST_KEY = 24
-_LONGEST_RETRY_AFTER = 60
+_LONGEST_RETRY_AFTER = 60.0
+_NOT_NOW = (408, 425, 429)
+"""The statuses below 500 that say nothing about the request's content."""
+_OVERLOADED = (502, 503, 504)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -48,29 +53,51 @@ class Webhook:
         return cls(checked_url(f"{where}: url", url), keys, read(f"{where}: timeout", timeout, Timeout))
 
 
-class Blame(Enum):
-    """Why a request has failed."""
+@dataclasses.dataclass(frozen=True, slots=True)
+class Request:
+    id: str
+    body: bytes
 
-    UNREACHED = auto()
-    """The backend has not looked at the events."""
-    DOWN = auto()
-    """It accepts no request at all. One of the events may have made it so."""
-    LATER = auto()
-    """It works, and wants these events later."""
-    EVENTS = auto()
-    """It works, and fails on one of these events."""
+    @classmethod
+    def of(cls, events: Sequence[InboundEvent]) -> Request:
+        """The same events get the same id in each attempt. Each empty list gets a new one."""
+        ids = " ".join(str(event.event_id) for event in events) or secrets.token_hex(16)
+        digest = hashlib.sha256(ids.encode()).hexdigest()
+        return cls(f"msg_{digest[:32]}", msgspec.json.encode({"events": [_as_json(event) for event in events]}))
 
 
 class WebhookError(Exception):
-    """The backend has not accepted a request. ``status`` is None without an answer. The text has none of its body."""
+    """The backend has not accepted a request. The text has nothing of the answer's body.
 
-    def __init__(self, text: str, blame: Blame, status: int | None = None) -> None:
+    ``status`` is None without an answer. ``reached`` is false if the backend has not looked at the events.
+    ``retry_after`` is the pause that it has asked for, in seconds.
+    """
+
+    def __init__(self, text: str, *, reached: bool, status: int | None = None, retry_after: float = 0.0) -> None:
         super().__init__(text)
-        self.blame = blame
+        self.reached = reached
         self.status = status
+        self.retry_after = retry_after
+
+    @property
+    def refuses_content(self) -> bool:
+        """Frameworks and firewalls answer so if they do not like a body: with 400, 403, or a redirect to a notice."""
+        return self.status is not None and self.status < 500 and self.status not in _NOT_NOW
+
+    @property
+    def is_overload(self) -> bool:
+        return self.status in _OVERLOADED
+
+    @property
+    def allows_more(self) -> bool:
+        """Whether another request may follow at once. Without an answer, that could take the whole timeout again."""
+        asks_for_pause = self.retry_after > 0 and not self.refuses_content
+        return self.reached and self.status is not None and not asks_for_pause
 
 
 class WebhookClient:
+    """Sends single requests."""
+
     def __init__(self, name: str, webhook: Webhook, connections: int) -> None:
         self._keys = webhook.keys
         self._endpoint = Endpoint(
@@ -78,41 +105,58 @@ class WebhookClient:
         )
         self._quiet_until = 0.0
 
-    async def send(self, events: Sequence[InboundEvent]) -> WebhookError | None:
-        """Send the events in one request. Returns why the backend has not accepted them."""
+    async def post(self, request: Request) -> WebhookError | None:
+        """Returns why the backend has not accepted the request."""
+        host = self._endpoint.host
         if time.monotonic() < self._quiet_until:
-            return WebhookError(f"{self._endpoint.host} has asked for a pause with Retry-After", Blame.UNREACHED)
-        body = msgspec.json.encode({"events": [_as_json(event) for event in events]})
-        # The same events get the same id in each attempt.
-        ids = hashlib.sha256(" ".join(str(event.event_id) for event in events).encode())
-        error = await self._post(ids.hexdigest()[:32], body)
-        if error is None or error.blame is Blame.UNREACHED:
-            return error
-        # A status cannot tell a bad event from a wrong secret or a broken backend. An empty batch can.
-        if await self._post(secrets.token_hex(16), b'{"events":[]}', is_test=True) is None:
-            error.blame = Blame.LATER if error.status == 503 else Blame.EVENTS
-        return error
+            return WebhookError(f"{host} has asked for a pause with Retry-After", reached=False)
+        try:
+            answer = await self._endpoint.notify(request.body, self._signed_headers(request))
+        except NoAnswerError as error:
+            return WebhookError(str(error), reached=error.sent)
+        if 200 <= answer.status < 300:
+            return None
+        pause = retry_after(answer.headers, time.time())
+        is_limited = answer.status == 429
+        if is_limited:
+            self.keep_quiet(pause)
+        text = f"{host} answered with HTTP {answer.status}"
+        return WebhookError(text, reached=not is_limited, status=answer.status, retry_after=pause)
+
+    def keep_quiet(self, seconds: float) -> None:
+        """Send nothing for so long."""
+        self._quiet_until = max(self._quiet_until, time.monotonic() + seconds)
 
     async def close(self) -> None:
         await self._endpoint.close()
 
-    async def _post(self, id_: str, body: bytes, *, is_test: bool = False) -> WebhookError | None:
-        id_, now = f"msg_{id_}", str(int(time.time()))
-        signed = f"{id_}.{now}.".encode() + body
+    def _signed_headers(self, request: Request) -> dict[str, str]:
+        now = str(int(time.time()))
+        signed = f"{request.id}.{now}.".encode() + request.body
         signatures = (f"v1,{base64.b64encode(hmac.digest(key, signed, 'sha256')).decode()}" for key in self._keys)
-        headers = {"webhook-id": id_, "webhook-timestamp": now, "webhook-signature": " ".join(signatures)}
-        try:
-            answer = await self._endpoint.post(body, headers)
-        except NoAnswerError as error:
-            return WebhookError(str(error), Blame.DOWN if error.sent else Blame.UNREACHED)
-        if 200 <= answer.status < 300:
-            return None
-        is_limited = answer.status == 429
-        wait = answer.headers.get("Retry-After", "")[:9]
-        if (is_limited or is_test) and wait.isascii() and wait.isdigit():
-            self._quiet_until = time.monotonic() + min(int(wait), _LONGEST_RETRY_AFTER)
-        text = f"{self._endpoint.host} answered with HTTP {answer.status}"
-        return WebhookError(text, Blame.UNREACHED if is_limited else Blame.DOWN, answer.status)
+        return {"webhook-id": request.id, "webhook-timestamp": now, "webhook-signature": " ".join(signatures)}
+
+
+def retry_after(headers: Mapping[str, str], now: float) -> float:
+    """The seconds that ``Retry-After`` asks for, up to a minute. 0 if it is missing or invalid."""
+    text = headers.get("Retry-After", "").strip()
+    if re.fullmatch(r"[0-9]+(\.[0-9]+)?", text):
+        return min(float(text), _LONGEST_RETRY_AFTER)
+    until = _time_of(text)
+    if until is None:
+        return 0.0
+    # The backend's clock may differ from ours.
+    its_now = _time_of(headers.get("Date", "")) or now
+    return max(0.0, min(until - its_now, _LONGEST_RETRY_AFTER))
+
+
+def _time_of(text: str) -> float | None:
+    """HTTP has three forms of a date. All are in UTC, but one does not say so."""
+    try:
+        date = email.utils.parsedate_to_datetime(text)
+        return date.replace(tzinfo=date.tzinfo or UTC).timestamp()
+    except (ValueError, OverflowError):
+        return None
 
 
 def _key(where: str, secret: object) -> bytes:

@@ -2,15 +2,20 @@
 
 A request has three steps: read in the inbox which events are new, send them, and note them in the inbox. No connection
 and no thread is held between the first and the last. So a crash repeats a request, and never loses one.
+
+If a request fails, each of its lanes goes on alone with half of its entries, until the bad event is alone. After each
+request that is accepted, the number doubles again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import functools
+import time
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, TypeVar
@@ -21,9 +26,13 @@ from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.execution import Execution, OutageError
 from zzol_relay.consumers.lanes import Batch, BatchResult
 from zzol_relay.consumers.transaction import Transaction, decode_or_none, received_again
-from zzol_relay.consumers.webhook import Blame, WebhookClient, WebhookError
+from zzol_relay.consumers.webhook import WebhookClient, WebhookError
+from zzol_relay.consumers.webhook_inputs import RefusedInputs, player_of
+from zzol_relay.consumers.webhook_sender import Blame, Failure, Stake, WebhookSender
 from zzol_relay.core.errors import InvalidEventError
 from zzol_relay.core.inbound_event import InboundEvent
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.retry_policy import is_last_attempt
 from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter
 from zzol_relay.database.consumers.inbox import Progress
 from zzol_relay.database.servers.connection import Database
@@ -34,13 +43,13 @@ __all__ = ["WebhookExecution"]
 
 T = TypeVar("T")
 
+_log = get_logger("zzol_relay.consumer")
+
 _MAX_BYTES = 64 * 1024
 """Of a request with more than one event. Express refuses more than 100 KB by default."""
 _THREADS = 2
 """Each uses one connection of the relay's pool at a time."""
 _RETRY_BLOCKED = 2.0
-_BAD_CONTENT = (400, 413, 422)
-"""Web frameworks answer so if they do not accept a body, for example because it is nested too deeply."""
 
 
 class _Part(NamedTuple):
@@ -63,7 +72,7 @@ class _UnsentError(Exception):
 class _Steps(Transaction):
     """The steps of any consumer, without a handler: it only lists the ``events`` that a handler would get.
 
-    With ``peeked``, it works on that in place of the inbox, and so writes nothing.
+    With ``peeked``, it works on that in place of the inbox, and so writes nothing there.
     """
 
     def __init__(self, connection: Connection, *parts: Any) -> None:
@@ -94,6 +103,8 @@ class WebhookExecution(Execution):
         self._database = database
         # One more connection for replays.
         self._client = WebhookClient(consumer.name, consumer.webhook, self.concurrency + 1)
+        self._sender = WebhookSender(self._client, consumer.webhook.timeout)
+        self._refused = RefusedInputs()
 
     @property
     def concurrency(self) -> int:
@@ -107,27 +118,27 @@ class WebhookExecution(Execution):
         await self._client.close()
 
     async def run(self, first: Batch) -> list[BatchResult]:
-        batches, left_out = self._gather(first)
+        batches = self._gather(first)
         try:
-            results = await self._deliver(batches)
+            return await self._deliver(batches)
         except Exception as error:
             # The runner knows only the first lane, so it could not give the others back.
-            outage = outage_text(error) or repr(error)
-            results = [BatchResult(batch, alone=batch.alone, outage=outage, stops_all=True) for batch in batches]
-        return [*results, *map(BatchResult, left_out)]
+            return [_unsent(batch, outage_text(error) or repr(error)) for batch in batches]
 
     async def replay_next(self) -> bool:
         try:
             return await self._in_transaction(self._begin_replay)
         except _UnsentError as unsent:
-            dead, error = unsent.dead, await self._client.send([unsent.event])
-        if error is None:
+            dead = unsent.dead
+            failure = await self._sender.send([unsent.event], Stake.LAST_ATTEMPT)
+        if failure is None:
             await self._in_transaction(lambda steps: steps.replay(dead))
-        elif error.blame in (Blame.UNREACHED, Blame.DOWN):
-            raise OutageError(str(error))
+        elif failure.blame in (Blame.UNREACHED, Blame.DOWN):
+            raise OutageError(str(failure.error))
         else:
-            await self._note(received_again(dead), error, None)
-            await asyncio.to_thread(self._dead_letters.fail, dead.id, self._text(received_again(dead), error))
+            received = received_again(dead)
+            await self._note(received, failure.error, None)
+            await asyncio.to_thread(self._dead_letters.fail, dead.id, self._text(received, failure.error))
         return True
 
     async def _in_transaction(self, work: Callable[[_Steps], T]) -> T:
@@ -136,8 +147,9 @@ class WebhookExecution(Execution):
 
         return await asyncio.get_running_loop().run_in_executor(self._threads, self._database.run, "webhook", run)
 
-    def _gather(self, first: Batch) -> tuple[list[Batch], list[Batch]]:
-        """Take lanes until the request is full. Returns their batches, and one of which nothing fits."""
+    def _gather(self, first: Batch) -> list[Batch]:
+        """Take lanes until the request is full. A lane that may fail shares no request."""
+        is_shared = not (first.alone or first.limit or self._refused.has(first.lane))
         batches: list[Batch] = []
         count = size = 0
         batch: Batch | None = first
@@ -147,29 +159,71 @@ class WebhookExecution(Execution):
                 size += _size(received)
                 if count and (count == self._settings.consumer_batch or size > _MAX_BYTES):
                     if not fitting:
-                        return batches, [batch]
-                    return [*batches, Batch(batch.lane, tuple(fitting), batch.alone)], []
+                        self._lanes.give_back(BatchResult(batch))
+                        return batches
+                    return [*batches, dataclasses.replace(batch, entries=tuple(fitting))]
                 fitting.append(received)
                 count += 1
             batches.append(batch)
-            batch = None if first.alone else self._lanes.take(joining=True)
-        return batches, []
+            batch = self._take_joining() if is_shared else None
+        return batches
+
+    def _take_joining(self) -> Batch | None:
+        while True:
+            batch = self._lanes.take(joining=True)
+            if batch is None or not self._refused.has(batch.lane):
+                return batch
+            self._lanes.give_back(BatchResult(batch, limit=self._settings.consumer_batch))
 
     async def _deliver(self, batches: list[Batch]) -> list[BatchResult]:
+        began = time.monotonic()
         parts = await self._in_transaction(functools.partial(self._select, batches))
         results = [await self._after_invalid(part.result.batch, part.invalid) for part in parts if part.invalid]
         parts = [part for part in parts if not part.invalid]
         sent = [part for part in parts if part.events]
-        if sent and (error := await self._client.send([event for part in sent for event in part.events])):
-            results += await self._after_refusal([part.result.batch for part in sent], error)
-            parts = [part for part in parts if not part.events]
+        if sent:
+            events = [event for part in sent for event in part.events]
+            failure = await self._sender.send(events, self._stake(sent))
+            if failure is not None:
+                results += await self._after_refusal(sent, failure, began)
+                parts = [part for part in parts if not part.events]
         if done := [part.progress for part in parts if part.result.handled]:
             await self._in_transaction(lambda steps: self._inbox.write(steps.connection, done))
+        for part in parts:
+            part.result.limit = self._wider_limit(part.result.batch)
         return results + [part.result for part in parts]
 
+    def _stake(self, sent: list[_Part]) -> Stake:
+        entry = _only_entry(sent)
+        if entry is None:
+            return Stake.INPUT if self._flood_in(sent) else Stake.NOTHING
+        if is_last_attempt(entry.deliveries, self._settings.max_attempts):
+            return Stake.LAST_ATTEMPT
+        return Stake.ATTEMPT if player_of(entry) is None else Stake.INPUT
+
+    def _flood_in(self, sent: list[_Part]) -> list[Received]:
+        """The inputs in this request of players who flood its lane."""
+        # With "block", the first dead letter stops the lane, and the inputs behind it wait.
+        if len(sent) > 1 or self._consumer.on_dead_letter == "block":
+            return []
+        batch = sent[0].result.batch
+        players = self._refused.flooding(batch)
+        sent_ids = {event.entry_id for event in sent[0].events}
+        return [one for one in batch.entries if players and one.id in sent_ids and player_of(one) in players]
+
+    def _wider_limit(self, batch: Batch) -> int | None:
+        """The limit of a lane after this batch is done."""
+        if batch.limit is None or self._refused.flooding(batch):
+            return None
+        doubled = 2 * batch.limit
+        return doubled if doubled < min(batch.backlog, self._settings.consumer_batch) else None
+
+    def _event_ids(self, entries: Iterable[Received]) -> list[uuid.UUID]:
+        events = (decode_or_none(self._consumer, received) for received in entries)
+        return [event.event_id for event in events if event is not None and event.event_id is not None]
+
     def _select(self, batches: list[Batch], steps: _Steps) -> list[_Part]:
-        events = (decode_or_none(self._consumer, received) for batch in batches for received in batch.entries)
-        ids = [event.event_id for event in events if event is not None and event.event_id is not None]
+        ids = self._event_ids(received for batch in batches for received in batch.entries)
         steps.peeked = self._inbox.peek(steps.connection, [batch.lane for batch in batches], ids)
         parts = []
         for batch in batches:
@@ -182,23 +236,60 @@ class WebhookExecution(Execution):
     async def _after_invalid(self, batch: Batch, error: Exception) -> BatchResult:
         return await self._after_failure(batch, error) if len(batch.entries) == 1 else BatchResult(batch, alone=True)
 
-    async def _after_refusal(self, batches: list[Batch], error: WebhookError) -> list[BatchResult]:
+    async def _after_refusal(self, sent: list[_Part], failure: Failure, began: float) -> list[BatchResult]:
         """Only an event that fails in a request of its own, while the backend works, loses an attempt."""
-        first = batches[0]
-        is_single = len(batches) == len(first.entries) == 1
-        if error.blame is Blame.UNREACHED:
-            return [BatchResult(batch, alone=batch.alone, outage=str(error), stops_all=True) for batch in batches]
-        if is_single and error.blame is Blame.EVENTS:
-            # With retries, one player could stop a room's events for minutes with each input that the backend refuses.
-            entry = first.entries[0].entry
-            is_bad_input = error.status in _BAD_CONTENT and entry is not None and entry.sender is not None
-            return [await self._after_failure(first, error, for_good=is_bad_input)]
-        if is_single and (error.blame is Blame.LATER or error.status in (None, 502)):
-            # It may fail for ever, for example if it crashes the backend. Operators can discard it in their list.
-            await self._note(first.entries[0], error, self._settings.reconnect_delay_max)
-        if error.blame is Blame.DOWN:
-            return [BatchResult(batch, alone=True, outage=str(error), stops_all=True) for batch in batches]
-        return [BatchResult(batch, alone=True, outage=str(error) if is_single else "") for batch in batches]
+        batches = [part.result.batch for part in sent]
+        error = failure.error
+        entry = _only_entry(sent)
+        if failure.blame is Blame.UNREACHED:
+            return [_unsent(batch, str(error)) for batch in batches]
+        if failure.blame is Blame.DOWN:
+            if entry is not None and error.status in (None, 502):
+                # It may crash the backend each time. Operators can discard it in their list.
+                await self._note(entry, error, self._settings.reconnect_delay_max)
+            return [BatchResult(batch, limit=_half(batch), outage=str(error), stops_all=True) for batch in batches]
+        pause = 0.0 if error.refuses_content else error.retry_after
+        if entry is not None and failure.blame is Blame.LATER:
+            # This may go on for ever too.
+            await self._note(entry, error, max(pause, self._settings.reconnect_delay_max))
+            return [BatchResult(batches[0], limit=1, outage=str(error), asked_pause=pause)]
+        if entry is not None:
+            return [await self._after_blame(batches[0], error, began)]
+        flood = self._flood_in(sent)
+        if flood and failure.blame is Blame.EVENTS and error.refuses_content:
+            return await self._end_flood(batches[0], flood, error)
+        throttle = self._settings.reconnect_delay if error.is_overload else 0.0
+        return [BatchResult(batch, limit=_half(batch), retry_in=throttle, asked_pause=pause) for batch in batches]
+
+    async def _after_blame(self, batch: Batch, error: WebhookError, began: float) -> BatchResult:
+        """The only entry of the batch is to blame."""
+        player = player_of(batch.entries[0])
+        if player is None or not error.refuses_content:
+            return await self._after_failure(batch, error, least_pause=error.retry_after)
+        # With retries, one player could stop a room's events for minutes with each input that the backend refuses.
+        result = await self._after_failure(batch, error, for_good=True)
+        self._refused.add(batch.lane, player, time.monotonic() - began)
+        # The next input is probably bad too.
+        result.limit = None if self._refused.flooding(batch) else 1
+        return result
+
+    async def _end_flood(self, batch: Batch, inputs: list[Received], error: WebhookError) -> list[BatchResult]:
+        """Make dead letters of these inputs. The other entries of the batch are sent next, without later ones."""
+        text = f"{error} to a request with this input and others, after it had refused several inputs of this sender"
+
+        def record(steps: _Steps) -> list[BatchResult]:
+            # Lock the lane and write the inbox once for all of them.
+            with self._inbox.enter(steps.connection, batch.lane, self._event_ids(inputs)) as progress:
+                steps.peeked = {batch.lane: progress}
+                return [steps.dead_letter(Batch(batch.lane, (one,), alone=True), text) for one in inputs]
+
+        results = await self._in_transaction(record)
+        about = {"consumer": self._consumer.name, "channel": batch.lane, "inputs": len(inputs), "error": str(error)}
+        _log.error("a client floods its channel with inputs that are refused; they are dead letters", extra=about)
+        for result in results:
+            result.keeps_lane = True
+        others = len(batch.entries) - len(inputs)
+        return [*results, BatchResult(batch, limit=others or None)]
 
     def _begin_replay(self, steps: _Steps) -> bool:
         """Finish a replay that needs no request, or raise ``_UnsentError``."""
@@ -212,6 +303,19 @@ class WebhookExecution(Execution):
         if steps.events:
             raise _UnsentError(dead, steps.events[0])
         return True
+
+
+def _only_entry(sent: list[_Part]) -> Received | None:
+    entries = [entry for part in sent for entry in part.result.batch.entries]
+    return entries[0] if len(entries) == 1 else None
+
+
+def _half(batch: Batch) -> int:
+    return (len(batch.entries) + 1) // 2
+
+
+def _unsent(batch: Batch, outage: str) -> BatchResult:
+    return BatchResult(batch, alone=batch.alone, limit=batch.limit, outage=outage, stops_all=True)
 
 
 def _size(received: Received) -> int:

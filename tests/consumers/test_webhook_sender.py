@@ -1,0 +1,60 @@
+"""Whatever server the load balancer chooses, good events are not blamed, and bad ones are."""
+
+import itertools
+import random
+import uuid
+
+import pytest
+
+from zzol_relay.consumers.webhook import WebhookError
+from zzol_relay.consumers.webhook_sender import Blame, Stake, WebhookSender
+from zzol_relay.core.inbound_event import decode_event
+
+
+class Replicas:
+    """In place of a ``WebhookClient``. ``statuses`` are the answers of the servers, in the order of their turns."""
+
+    def __init__(self, statuses):
+        self._statuses = statuses
+
+    async def post(self, request):
+        status = next(self._statuses)
+        if status == 200 and b"poison" in request.body:
+            status = 422
+        return None if status == 200 else WebhookError("failed", reached=True, status=status)
+
+    def keep_quiet(self, seconds):
+        pass
+
+
+async def outcome(sender, number, data, *, is_input):
+    id_ = str(uuid.UUID(int=number)).encode()
+    fields = {"specversion": b"1.0", "id": id_, "type": b"a", "source": b"a", "time": b"2030-01-01T00:00:00Z"}
+    event = decode_event("orders", "1-0", fields | {"data": data}, 1)
+    stakes = [Stake.INPUT if is_input else Stake.ATTEMPT] * 9 + [Stake.LAST_ATTEMPT]
+    for _ in range(1000):
+        failure = await sender.send([event], stakes[0])
+        if failure is None:
+            return "accepted"
+        if failure.blame is Blame.EVENTS and stakes.pop(0).is_dead_letter(failure.error):
+            return "dead"
+    return "stuck"
+
+
+@pytest.mark.parametrize("status", [403, 500, 502])
+@pytest.mark.parametrize(("servers", "sick"), [(2, 1), (3, 1), (4, 1), (4, 2), (7, 1), (12, 1)])
+async def test_in_turns(servers, sick, status):
+    sender = WebhookSender(Replicas(itertools.cycle([status] * sick + [200] * (servers - sick))), timeout=60)
+    for number in range(100):
+        is_input = number % 2 == 0
+        assert await outcome(sender, number, b"1", is_input=is_input) == "accepted"
+        assert await outcome(sender, 1000 + number, b'"poison"', is_input=is_input) == "dead"
+
+
+@pytest.mark.parametrize("status", [403, 500, 502])
+@pytest.mark.parametrize("share", [0.1, 0.5, 0.9])
+async def test_at_random(share, status):
+    chance = random.Random(1)
+    sender = WebhookSender(Replicas(iter(lambda: status if chance.random() < share else 200, None)), timeout=60)
+    outcomes = {await outcome(sender, number, b"1", is_input=number % 2 == 0) for number in range(300)}
+    assert outcomes == {"accepted"}

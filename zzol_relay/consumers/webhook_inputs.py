@@ -1,0 +1,76 @@
+"""Remembers whose inputs a webhook's backend has refused, so that one player cannot hold up a room.
+
+It takes several requests to find one bad input, and a player can send them faster than that. So a player *floods* a
+lane if the backend has refused three of their inputs there, and the lane is more than a second behind at that pace. For
+example, a refusal took 0.2 s, and six events wait. Then all inputs of that player in a refused request become dead
+letters together.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+
+from zzol_relay.consumers.lanes import Batch
+from zzol_relay.streams.consumers.group import Received
+
+__all__ = ["RefusedInputs", "player_of"]
+
+_REFUSALS = 3
+_PATIENCE = 1.0
+_MEMORY = 60.0
+"""Seconds after the last refusal at which a player is forgotten."""
+_LANES = 1000
+_PLAYERS_PER_LANE = 50
+
+
+def player_of(received: Received) -> str | None:
+    """Who has published the entry: a user, or the connection of an anonymous client. None for the backend's events."""
+    sender = None if received.entry is None else received.entry.sender
+    if sender is None:
+        return None
+    return f"user {sender.user}" if sender.user else f"client {sender.client}"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Refusals:
+    count: int
+    seconds: float
+    """How long the last one took."""
+    forgotten_at: float
+
+
+class RefusedInputs:
+    """If it has too many lanes or players, it forgets those whose last refusal is oldest."""
+
+    def __init__(self) -> None:
+        self._lanes: dict[str, dict[str, _Refusals]] = {}
+
+    def add(self, lane: str, player: str, seconds: float) -> None:
+        """Note that the backend has refused a single input, and that it took ``seconds`` to find that out."""
+        players = self._players(lane)
+        before = players.pop(player, None)
+        count = 1 if before is None else before.count + 1
+        players[player] = _Refusals(count, seconds, time.monotonic() + _MEMORY)
+        if len(players) > _PLAYERS_PER_LANE:
+            del players[next(iter(players))]
+        self._lanes.pop(lane, None)
+        self._lanes[lane] = players
+        if len(self._lanes) > _LANES:
+            del self._lanes[next(iter(self._lanes))]
+
+    def has(self, lane: str) -> bool:
+        """Whether an input of this lane was refused lately."""
+        return bool(self._players(lane))
+
+    def flooding(self, batch: Batch) -> set[str]:
+        """The players who flood the lane of this batch."""
+        return {
+            player
+            for player, refusals in self._players(batch.lane).items()
+            if refusals.count >= _REFUSALS and batch.backlog * refusals.seconds > _PATIENCE
+        }
+
+    def _players(self, lane: str) -> dict[str, _Refusals]:
+        now = time.monotonic()
+        return {player: each for player, each in self._lanes.get(lane, {}).items() if each.forgotten_at > now}

@@ -1,0 +1,186 @@
+"""Sends the events of a webhook, and finds out whether a failure is theirs or the backend's.
+
+A status does not tell a bad event from a wrong secret or a broken server. An empty list cannot be bad, so it shows how
+the backend is. But one URL is several servers, and one request proves nothing about another: if a load balancer takes
+turns between a good and a sick server, the events may always get the sick one, and the empty list the good one.
+
+So the sender compares series of requests. Events are blamed in two cases:
+
+1. The backend is steady: it accepts several empty lists in a row, and has not failed a good request lately.
+2. It is unsteady, but the events fail several times in a row while it accepts at least half of the empty lists.
+
+Both series are longer if the failure would make a dead letter. With one sick server of two, chosen at random, a good
+event fails 12 times in a row once in 4,096 cases.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import time
+from collections.abc import Sequence
+from enum import Enum, auto
+
+from zzol_relay.consumers.webhook import Request, WebhookClient, WebhookError
+from zzol_relay.core.inbound_event import InboundEvent
+
+__all__ = ["Blame", "Failure", "Stake", "WebhookSender"]
+
+_UNSTEADY_FOR = 30.0
+"""Seconds for which a backend is unsteady after it has failed a good request and accepted another."""
+_TRIES = 4
+_TRIES_BEFORE_DEAD_LETTER = 12
+"""How often in a row events are sent to an unsteady backend."""
+_EMPTY_LISTS = (2, 3)
+"""How many follow a failure, in turn. With one number, each retry could meet the same server."""
+_EMPTY_LISTS_BEFORE_DEAD_LETTER = 8
+_PROOF_LASTS = 10.0
+"""For so many seconds after the long series was accepted, a short one is enough."""
+_REMEMBERED_REQUESTS = 1000
+
+
+class Stake(Enum):
+    """What it costs the events if they are blamed."""
+
+    NOTHING = auto()
+    """They are sent again in smaller requests."""
+    ATTEMPT = auto()
+    INPUT = auto()
+    """A client's input is a dead letter if the backend refuses its content."""
+    LAST_ATTEMPT = auto()
+
+    def is_dead_letter(self, error: WebhookError) -> bool:
+        return self is Stake.LAST_ATTEMPT or (self is Stake.INPUT and error.refuses_content)
+
+
+class Blame(Enum):
+    """Why a request has failed."""
+
+    UNREACHED = auto()
+    """The backend has not looked at the events."""
+    DOWN = auto()
+    """It accepts no request at all. One of the events may have made it so."""
+    LATER = auto()
+    """It accepts some requests. It wants these events later, or it is not clear why it has failed."""
+    EVENTS = auto()
+    """It works, and fails on one of these events."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Failure:
+    error: WebhookError
+    blame: Blame
+
+
+class WebhookSender:
+    """Remembers how the backend has answered lately. It begins no repeat later than ``timeout`` after the first try."""
+
+    def __init__(self, client: WebhookClient, timeout: float) -> None:
+        self._client = client
+        self._timeout = timeout
+        self._is_down = False
+        self._unsteady_until = 0.0
+        self._proven_until = 0.0
+        self._short_series = itertools.cycle(_EMPTY_LISTS)
+        # The ids of requests that have failed, the oldest first.
+        self._failed: dict[str, None] = {}
+
+    async def send(self, events: Sequence[InboundEvent], stake: Stake) -> Failure | None:
+        """Send the events together. Returns why the backend has not accepted them."""
+        was_down = self._is_down
+        errors = await self._try(Request.of(events), stake)
+        if not errors:
+            return None
+        error = errors[-1]
+        if not error.reached:
+            return Failure(error, Blame.UNREACHED)
+        fails_always = len(errors) >= _tries_if_unsteady(errors, stake)
+        if fails_always:
+            # Some of the answers may be those of a sick server.
+            error = max(errors, key=lambda each: (each.refuses_content, not each.is_overload))
+        asked = self._series_for(error, stake)
+        accepted = await self._send_empty_lists(asked)
+        if not accepted:
+            return Failure(error, Blame.DOWN)
+        # After an outage, the backend may have come back between the events and the empty lists.
+        if was_down or error.status == 503:
+            return Failure(error, Blame.LATER)
+        is_proven = accepted == asked or (fails_always and 2 * accepted >= asked)
+        return Failure(error, Blame.EVENTS if is_proven else Blame.LATER)
+
+    async def _try(self, request: Request, stake: Stake) -> list[WebhookError]:
+        """Send the request, and repeat it if another server may accept it. Returns no errors if one has."""
+        errors: list[WebhookError] = []
+        deadline = time.monotonic() + self._timeout
+        while True:
+            error = await self._client.post(request)
+            if error is None:
+                self._note_accepted(request)
+                return []
+            errors.append(error)
+            if not error.allows_more or all(each.is_overload for each in errors):
+                return errors
+            self._note_failed(request)
+            if len(errors) >= self._tries(errors, stake) or time.monotonic() >= deadline:
+                return errors
+
+    def _is_unsteady(self) -> bool:
+        return time.monotonic() < self._unsteady_until and not self._is_down
+
+    def _tries(self, errors: Sequence[WebhookError], stake: Stake) -> int:
+        if self._is_unsteady():
+            return _tries_if_unsteady(errors, stake)
+        # A refused input has no further attempt. One server alone must not decide that.
+        return 2 if stake is Stake.INPUT and errors[0].refuses_content else 1
+
+    def _series_for(self, error: WebhookError, stake: Stake) -> int:
+        """How many empty lists must follow this failure."""
+        if stake is Stake.NOTHING or error.status == 503:
+            return 1
+        if stake.is_dead_letter(error) and time.monotonic() >= self._proven_until:
+            return _EMPTY_LISTS_BEFORE_DEAD_LETTER
+        return next(self._short_series)
+
+    async def _send_empty_lists(self, count: int) -> int:
+        """Returns how many the backend has accepted. It goes on until it has one, or the backend is down."""
+        # One failure may be a sick server. If we know of one, there may be more.
+        failures_of_outage = _TRIES if self._is_unsteady() else 2
+        accepted = 0
+        errors: list[WebhookError] = []
+        while accepted + len(errors) < count or not accepted:
+            error = await self._client.post(Request.of([]))
+            if error is None:
+                accepted += 1
+                continue
+            errors.append(error)
+            if not error.allows_more or (not accepted and len(errors) == failures_of_outage):
+                break
+        self._is_down = not accepted
+        if not accepted:
+            self._proven_until = 0.0
+            self._client.keep_quiet(errors[-1].retry_after)
+        elif errors:
+            self._note_unsteady()
+        elif count == _EMPTY_LISTS_BEFORE_DEAD_LETTER:
+            self._proven_until = time.monotonic() + _PROOF_LASTS
+        return accepted
+
+    def _note_accepted(self, request: Request) -> None:
+        self._is_down = False
+        # This also finds a sick server that accepts the empty list.
+        if request.id in self._failed:
+            del self._failed[request.id]
+            self._note_unsteady()
+
+    def _note_failed(self, request: Request) -> None:
+        self._failed[request.id] = None
+        if len(self._failed) > _REMEMBERED_REQUESTS:
+            del self._failed[next(iter(self._failed))]
+
+    def _note_unsteady(self) -> None:
+        self._unsteady_until = time.monotonic() + _UNSTEADY_FOR
+        self._proven_until = 0.0
+
+
+def _tries_if_unsteady(errors: Sequence[WebhookError], stake: Stake) -> int:
+    return _TRIES_BEFORE_DEAD_LETTER if any(map(stake.is_dead_letter, errors)) else _TRIES
