@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from http import HTTPStatus
 
-from zzol_relay.consumers.webhook import Webhook, WebhookClient
+from zzol_relay.consumers.webhook import Request, Webhook, WebhookClient
 from zzol_relay.core.server_requirements import Check
 from zzol_relay.http_client import Endpoint, NoAnswerError
 from zzol_relay.hub.backend import CALLS
@@ -40,7 +40,7 @@ async def _check_webhook(name: str, webhook: Webhook, stream: str) -> Check:
     line = f"webhook {name}"
     client = WebhookClient(name, webhook, connections=1)
     try:
-        error = await client.send([])
+        error = await client.post(Request.of([]))
     finally:
         await client.close()
     if error is None:
