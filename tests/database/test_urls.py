@@ -5,7 +5,7 @@ import secrets
 import ssl
 
 import pytest
-from sqlalchemy import create_engine, text
+from sqlalchemy import Boolean, Integer, create_engine, literal_column, select, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import create_async_engine
 
@@ -170,6 +170,20 @@ def test_the_scheme_mariadb_works_with_both_servers(database_url, scheme):
     url = f"{scheme}://{database_url.partition('://')[2]}"
     assert run_cli("migrate", ZZOL_DATABASE_URL=url, ZZOL_REDIS_URL=f"redis://{NOBODY}").code == 0
     assert run_cli("migrate", "--check", ZZOL_DATABASE_URL=url, ZZOL_REDIS_URL=f"redis://{NOBODY}").code == 0
+
+
+def test_handlers_keep_their_variants_for_mariadb(database_url, relay_tables, make_relay):
+    url = f"mariadb://{database_url.partition('://')[2]}"
+    relay = make_relay(url, [Stream(name="room", groups=True)], start=False, redis_timeout=20)
+    found = queue.Queue()
+
+    @relay.consumer("look", stream="room")
+    def look(session, event):
+        found.put(session.scalar(select(literal_column("1", Integer().with_variant(Boolean(), "mariadb")))))
+
+    with relay:
+        relay.publish_sync("room:a", "tap", 1)
+        assert found.get(timeout=60) is True
 
 
 def test_options_that_would_be_misread_do_not_reach_the_driver(caplog):

@@ -28,6 +28,7 @@ from zzol_relay.database.consumers.groups import GroupStore
 from zzol_relay.database.consumers.inbox import Inbox
 from zzol_relay.database.operations.failures.failed_attempts import FailedAttempts
 from zzol_relay.database.servers.connection import Database, connector
+from zzol_relay.database.servers.url import backend_of
 from zzol_relay.operations.process_health import LivenessTracker
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams.consumers.group import Group
@@ -102,12 +103,16 @@ class Consumers:
         engine = self._engine
         if isinstance(engine, str) and self.declared:
             url = self._database.url
+            is_written_for_mariadb = backend_of(engine) == "mariadb"
             engine = self._own_engine = create_engine(
                 url,
                 creator=connector(create_engine(url), self._settings.database_timeout),
                 pool_size=len(self.declared) * self._settings.consumer_concurrency,
                 pool_pre_ping=True,
             )
+            if is_written_for_mariadb:
+                # The dialect "mysql" serves both servers. The handlers' models choose their variants by this name.
+                engine.dialect.name = "mariadb"
         for consumer in self.declared.values():
             assert not isinstance(engine, str)
             self._start_runner(consumer, engine)
