@@ -71,8 +71,8 @@ def test_each_query_reads_only_the_rows_that_it_needs(engine, producer, worker, 
     # MariaDB reads the statistics of a table when it first uses it, and counts those rows too.
     for table in TABLES.metadata.tables:
         column(engine, f"SELECT * FROM {table} LIMIT 1")
-    # The first check for losses reads the rows of the last minutes. From then on it reads new ones and its own state.
-    assert rows_read(worker, worker.run_once) <= 2 * ROWS + 100
+    # The first check for losses counts and reads the rows of the last minutes. From then on it reads only new ones.
+    assert rows_read(worker, worker.run_once) <= 4 * ROWS
     assert rows_read(worker, worker.run_once) <= 30
     assert rows_read(worker, worker.recover) <= 10
     assert rows_read(worker, worker.cleanup) <= 100

@@ -6,8 +6,9 @@ import pytest
 from sqlalchemy.orm import Session
 
 from tests.outbox.test_repair import deploy  # noqa: F401
+from tests.support.consumers import write
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_until
 from zzol_relay import Event, Stream
 from zzol_relay.streams.keys import shard_of, stream_keys
 
@@ -78,6 +79,32 @@ def test_moved_entries_come_back_although_the_copy_has_the_newest_entry(deploy):
     here.older.come_back()
     here.settle()
     assert sequences(here, 1) == before
+
+
+@pytest.mark.parametrize(("old", "new"), [(1, 4), (4, 2)])
+def test_a_consumer_that_began_at_the_end_gets_no_earlier_events(deploy, effects, old, new):  # noqa: F811
+    here = deploy(Stream(name="room", shards=old, groups=True))
+    for room in sorted(ROOMS, key=lambda room: shard_of(room, old)):
+        here.record(room.removeprefix("room:"))
+        here.worker.run_once()
+    consumer = here.make(worker=False, start=False)
+    consumer.consumer("late", stream="room", start="end")(write)
+    consumer.start()
+    keys = stream_keys("zzol", "room", old)
+    wait_until(lambda: all(here.redis.xinfo_groups(key) for key in keys))
+    here.app.reshard("room", new)
+    here.settle()
+    here.redis.flushall()
+    here.settle()
+    publish(here, 1)
+
+    def has_handled_all():
+        groups = [group for key in stream_keys("zzol", "room", new) for group in here.redis.xinfo_groups(key)]
+        return [(group["lag"], group["pending"]) for group in groups] == [(0, 0)] * new
+
+    wait_until(has_handled_all)
+    consumer.stop()
+    assert effects.count() == len(ROOMS)
 
 
 @pytest.mark.parametrize(("old", "new"), [(4, 2), (2, 4)])

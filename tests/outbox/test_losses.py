@@ -152,7 +152,7 @@ def test_a_loss_starts_at_the_first_missing_entry(engine, make_relay):
         relay: Relay = make_relay(engine, STREAMS, redis_url=older.server.url, restore="manual")
         record(relay, engine, "A", 5)
         wait_until(lambda: relay.status().backlog.by_status["PUBLISHED"] == 5)
-        execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 1 DAY")
+        execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 23 HOUR")
         older.save()
         record(relay, engine, "A", 5)
         wait_until(lambda: relay.status().backlog.by_status["PUBLISHED"] == 10)

@@ -198,7 +198,9 @@ class Consumers:
         dead = DeadLetterQueue(self._database, settings)
         failures = FailedAttempts(self._database)
         store = GroupStore(self._database, consumer.stream.name)
-        repaired = RepairedEntries(consumer, store, max(settings.inbox_retention, settings.retention))
+        # After a change of shards, ``consumer`` no longer says that it has begun at the end.
+        as_declared = self.declared.get(consumer.name, consumer)
+        repaired = RepairedEntries(as_declared, store, max(settings.inbox_retention, settings.retention))
         parts = lanes, inbox, dead, failures, repaired, settings
         execution = (
             WebhookExecution(consumer, self._database, *parts)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import zlib
 
-from sqlalchemy import Connection, delete, select
+from sqlalchemy import Connection, delete, func, select
 
 from zzol_relay.core.entry_ids import entry_order
 from zzol_relay.core.shard_state import ShardState
@@ -46,8 +46,17 @@ class GroupStore:
 
     def start(self, connection: Connection, consumer: str, key: str) -> tuple[int, int]:
         """The ``entry_order`` of the entry behind which the consumer has begun; (0, 0) if it wants all."""
-        chosen = select(self._t.c.last_sequence).filter_by(consumer=consumer, channel=self._lane(key))
-        return divmod(int(connection.execute(chosen).scalar() or 0), _PER_MILLISECOND)
+        c = self._t.c
+        layout = self._db.tables.layout.c
+        was_resharded = select(layout.name).where(layout.name == self._stream, layout.resharded != 0)
+        if connection.execute(was_resharded).first() is None:
+            chosen = select(c.last_sequence).filter_by(consumer=consumer, channel=self._lane(key))
+            return divmod(int(connection.execute(chosen).scalar() or 0), _PER_MILLISECOND)
+        # The event may have been in any shard then, and under a lower number of its millisecond. The consumer has begun
+        # in all shards at one moment, so the latest start stands for all.
+        in_any_shard = c.channel.startswith(f"{self._stream}/start-", autoescape=True)
+        latest = select(func.max(c.last_sequence)).where(c.consumer == consumer, in_any_shard)
+        return int(connection.execute(latest).scalar() or 0) // _PER_MILLISECOND, _PER_MILLISECOND
 
     def _lane(self, key: str) -> str:
         return f"{self._stream}/start-{zlib.crc32(key.encode()):08x}"
