@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -91,7 +92,8 @@ async def test_a_process_that_slept_takes_over_the_entries_of_others_before_it_r
     async def room() -> None:
         await asyncio.sleep(0.01)
 
-    shard = ShardReader(consumer, ours, 0, "us", lanes, room, lambda: False, settings, facts, store=None)
+    bookmark = mock.AsyncMock(is_suspect=False)
+    shard = ShardReader(consumer, ours, 0, "us", lanes, room, lambda: False, settings, facts, None, bookmark)
     keep_name, wait = ours.keep_name, ours.wait
 
     async def sleepy_keep_name(token: str) -> bool:

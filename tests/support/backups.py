@@ -1,5 +1,6 @@
 """A backup of the relay's tables, which can be restored while processes run."""
 
+import json
 from collections.abc import Callable
 
 from sqlalchemy import Connection, Engine, select
@@ -27,3 +28,11 @@ def back_up(engine: Engine) -> Callable[[], None]:
         database.dispose()
 
     return restore
+
+
+def undone(engine: Engine, status: str = "UNDONE") -> list[tuple[str, int | None, object]]:
+    """Channel, sequence and data of the entries that are listed with this status."""
+    c = TABLES.undone.c
+    with engine.connect() as connection:
+        rows = connection.execute(select(c.channel, c.sequence, c.payload).where(c.status == status).order_by(c.id))
+        return [(channel, sequence, json.loads(payload)) for channel, sequence, payload in rows]

@@ -6,23 +6,27 @@ import asyncio
 import dataclasses
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 
 from sqlalchemy import Engine, create_engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
+from zzol_relay.consumers.bookmark import Bookmark
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.execution import Execution
 from zzol_relay.consumers.lanes import Lanes
 from zzol_relay.consumers.repaired import RepairedEntries
 from zzol_relay.consumers.runner import ConsumerRunner
+from zzol_relay.consumers.undone import UndoneCheck
 from zzol_relay.consumers.webhook_execution import WebhookExecution
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.telemetry import ConsumerBehind, Observer
+from zzol_relay.core.timeline import Identity
 from zzol_relay.database.app.instances import Failing
+from zzol_relay.database.consumers.bookmarks import BookmarkStore
 from zzol_relay.database.consumers.dead_letters import DeadLetterQueue
 from zzol_relay.database.consumers.groups import GroupStore
 from zzol_relay.database.consumers.inbox import Inbox
@@ -47,6 +51,7 @@ class Consumers:
     """The consumers of one relay. They run on the application's event loop, or on their own if it has none.
 
     ``streams`` has the present number of each stream's shards. When it changes, the stream's consumers start again.
+    ``used`` has the databases that this process has reached.
     """
 
     def __init__(
@@ -58,6 +63,7 @@ class Consumers:
         liveness: LivenessTracker,
         pauses: KnownPauses,
         streams: Mapping[str, Stream],
+        used: Callable[[], Collection[Identity]],
     ) -> None:
         self._engine = engine
         self._database = database
@@ -66,6 +72,7 @@ class Consumers:
         self._liveness = liveness
         self._pauses = pauses
         self._streams = streams
+        self._used = used
         self._following: list[asyncio.Task[None]] = []
         self._stopping = asyncio.Event()
         self._deadline = 0.0
@@ -200,15 +207,19 @@ class Consumers:
         store = GroupStore(self._database, consumer.stream.name)
         # After a change of shards, ``consumer`` no longer says that it has begun at the end.
         as_declared = self.declared.get(consumer.name, consumer)
-        repaired = RepairedEntries(as_declared, store, max(settings.inbox_retention, settings.retention))
-        parts = lanes, inbox, dead, failures, repaired, settings
+        memory = max(settings.inbox_retention, settings.retention)
+        repaired = RepairedEntries(as_declared, store, memory)
+        keys = stream_keys(settings.key_prefix, consumer.stream.name, self._shards(consumer))
+        groups = [Group(settings, key, consumer.name) for key in keys]
+        saved = BookmarkStore(self._database, consumer.name)
+        bookmarks = {group.key: Bookmark(as_declared, group, saved, settings) for group in groups}
+        undone = UndoneCheck(saved, bookmarks, self._used, memory)
+        parts = lanes, inbox, dead, failures, repaired, undone, settings
         execution = (
             WebhookExecution(consumer, self._database, *parts)
             if consumer.webhook
             else Execution(consumer, engine, *parts)
         )
-        keys = stream_keys(settings.key_prefix, consumer.stream.name, self._shards(consumer))
-        groups = [Group(settings, key, consumer.name) for key in keys]
         return ConsumerRunner(
-            consumer, groups, lanes, execution, failures, store, self._pauses, settings, self._observe
+            consumer, groups, bookmarks, lanes, execution, failures, store, self._pauses, settings, self._observe
         )

@@ -1,4 +1,4 @@
-"""Keeps a process in step with its deployment: the pauses, and the number of each stream's shards.
+"""Keeps a process in step with its deployment: the pauses, the number of each stream's shards, and its servers.
 
 A change of shards pauses the stream and then begins new epochs in Redis. A process uses an epoch only after it has read
 the pauses and the numbers, later than that epoch. So Redis refuses the recorded events of a process that has missed the
@@ -21,12 +21,16 @@ from zzol_relay.core.errors import BrokerError, SchemaError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.pauses import KnownPauses, Pause
 from zzol_relay.core.telemetry import Observer
+from zzol_relay.core.timeline import Identity
 from zzol_relay.database.app.durable_streams import DurableStore
 from zzol_relay.database.app.instances import Instance, InstanceStore
 from zzol_relay.database.app.layouts import LayoutStore
 from zzol_relay.database.app.pauses import PauseStore
+from zzol_relay.database.outbox.timeline.store import DatabaseState, TimelineStore
+from zzol_relay.database.schema.identity import read_identity
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.servers.errors import log_failure
+from zzol_relay.outbox.timeline.current_redis import CurrentRedis, Standing
 from zzol_relay.settings import Settings
 from zzol_relay.streams.app.layout_notes import LayoutNotes, Note, Reading
 from zzol_relay.streams.keys import stream_key, stream_keys
@@ -39,11 +43,14 @@ __all__ = ["Following"]
 
 _log = get_logger("zzol_relay")
 
+_USED = 8
+
 
 class Following:
     """Refreshes ``layouts`` and ``pauses``, and tells ``publisher`` which epochs it may use.
 
     ``on_change`` is called when a stream's number of shards is new, and after each reading while one changes.
+    ``on_standing`` is called when this process's Redis has become the current one, or is not any more.
     """
 
     def __init__(
@@ -56,6 +63,7 @@ class Following:
         *,
         on_resume: Callable[[], None],
         on_change: Callable[[], None],
+        on_standing: Callable[[Standing], None],
     ) -> None:
         self._database = database
         self._redis = redis
@@ -73,6 +81,12 @@ class Following:
         self._changing = threading.Lock()
         self._has_declared = False
         self._has_read = False
+        self._timelines = TimelineStore(database, settings)
+        self._is_member = False
+        self._last_setback: int | None = None
+        self.used: tuple[Identity, ...] = ()
+        """The last databases that this process's connections have led to, the latest first."""
+        self.current_redis = CurrentRedis(database, redis, settings, on_standing)
         layouts.direct.expire(self._trust, lambda: self._notes.guess(self._declared_shards()))
         self.pauses = KnownPauses(self._read, on_resume)
         self.publisher = OutboxPublisher(settings, layouts.values(), observe, self._catch_up)
@@ -84,6 +98,16 @@ class Following:
         self.publisher.use(epochs)
         if self.changing():
             self._on_change()
+
+    def join(self) -> None:
+        """From now on this process delivers events. An operator's tool does not, and must name no Redis as current."""
+        self._is_member = True
+
+    def settle_redis(self, *, always: bool = False) -> None:
+        """Find out whether this Redis is the current one, unless that is known. Raises the database's errors."""
+        current = self.current_redis
+        if always or not current.id or current.standing is Standing.NEXT:
+            current.settle(self._read_state())
 
     def changing(self) -> list[str]:
         """The streams whose number of shards is being changed."""
@@ -147,6 +171,7 @@ class Following:
     def _read(self) -> Sequence[Pause]:
         started = time.monotonic()
         pauses = self._pause_store.all()
+        self._read_state()
         # The heartbeat tries again, and reports the error.
         with suppress(SQLAlchemyError, SchemaError):
             self.declare()
@@ -161,6 +186,25 @@ class Following:
         if before != self._layouts.shards():
             self._on_change()
         return pauses
+
+    def _read_state(self) -> DatabaseState:
+        state = self._timelines.read()
+        if self._is_member and not state.identity.deployment:
+            read_identity(self._database, create=True)
+            state = self._timelines.read()
+        identity = state.identity
+        if identity.deployment and identity not in self.used[:1]:
+            self.used = (identity, *self.used)[:_USED]
+            self.publisher.origin = identity.origin
+        self.current_redis.follow(state.redis.value)
+
+        timeline = state.timeline.value
+        setback = 0 if timeline is None else max(timeline.setbacks.values(), default=0)
+        if self._last_setback is not None and setback > self._last_setback:
+            # The database may have forgotten what this process has declared.
+            self._has_declared = False
+        self._last_setback = setback
+        return state
 
     # What this process declares
 

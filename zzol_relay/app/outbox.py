@@ -10,6 +10,7 @@ from zzol_relay.app.following import Following
 from zzol_relay.background.jobs import DailyJob, Job
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.events import Event
+from zzol_relay.core.log import get_logger
 from zzol_relay.core.shard_state import PublishedEntry
 from zzol_relay.core.telemetry import LoopSucceeded, Observer
 from zzol_relay.database.app.instances import InstanceStore
@@ -20,12 +21,12 @@ from zzol_relay.database.operations.failures.failed_attempts import FailedAttemp
 from zzol_relay.database.outbox.cleanup import CleanupStore
 from zzol_relay.database.outbox.losses.repair import RepairStore
 from zzol_relay.database.outbox.losses.reports import LossStore
-from zzol_relay.database.outbox.losses.restores import RestoreStore
 from zzol_relay.database.outbox.losses.verification import VerificationStore
 from zzol_relay.database.outbox.poller.claims import ClaimStore
 from zzol_relay.database.outbox.poller.parking import ParkingStore
 from zzol_relay.database.outbox.writer import OutboxWriter
 from zzol_relay.database.servers.connection import Database
+from zzol_relay.database.servers.errors import log_failure
 from zzol_relay.operations.process_health import LivenessTracker
 from zzol_relay.outbox.after_commit import AfterCommit
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
@@ -35,19 +36,21 @@ from zzol_relay.outbox.holds import Holds
 from zzol_relay.outbox.losses.gaps import Gaps
 from zzol_relay.outbox.losses.loss_check import LossCheck
 from zzol_relay.outbox.losses.repair import Repair
-from zzol_relay.outbox.losses.restore_check import RestoreCheck
 from zzol_relay.outbox.poller import Poller
 from zzol_relay.outbox.poller_lease import PollerLease
 from zzol_relay.outbox.recorder import Recorder
 from zzol_relay.outbox.scheduled_events import ScheduledEvents
+from zzol_relay.outbox.timeline.refusals import Refusals
+from zzol_relay.outbox.timeline.watch import Watch
 from zzol_relay.outbox.waker import Waker
 from zzol_relay.settings import Settings
 from zzol_relay.streams.layouts import KnownLayouts
-from zzol_relay.streams.outbox.database_marks import DatabaseMarks
 from zzol_relay.streams.outbox.verification import Verifier
 from zzol_relay.streams.servers.cluster import Servers
 
 __all__ = ["Outbox"]
+
+_log = get_logger("zzol_relay")
 
 
 class Outbox:
@@ -93,7 +96,9 @@ class Outbox:
             observe=observe,
             on_close=self.wake,
         )
-        delivery = Delivery(publisher, circuit, claims, Gaps(database, verifier, settings, self._suspect), observe)
+        gaps = Gaps(database, verifier, settings, self._suspect)
+        refusals = Refusals(on_new=lambda: wake_job("loss-check"))
+        delivery = Delivery(publisher, circuit, claims, gaps, refusals, observe)
 
         # The way of a commit.
         self.after_commit = AfterCommit(
@@ -123,6 +128,17 @@ class Outbox:
             self._follow_epochs,
         )
 
+        # Notices that the database has gone back.
+        self.watch = Watch(
+            database,
+            redis,
+            settings,
+            refusals,
+            process=process_id.hex(),
+            used=lambda: following.used,
+            on_setback=self._after_setback,
+        )
+
         # The way of all other events.
         self.holds = Holds(ParkingStore(database), claims, publisher, pauses, settings, observe)
         self.poller = Poller(
@@ -135,7 +151,6 @@ class Outbox:
         self.scheduled = ScheduledEvents(database, streams, settings, observe, self.poller_lease, circuit, wake_job)
 
         # What happens to events after they were published.
-        self.restore_check = RestoreCheck(RestoreStore(database, settings), DatabaseMarks(redis, settings.key_prefix))
         self.cleanup = Cleanup(
             CleanupStore(database, settings), leases, DeadLetterQueue(database, settings), settings, process_id, observe
         )
@@ -170,19 +185,29 @@ class Outbox:
     def problems(self) -> list[str]:
         """Why this process cannot deliver some events or all."""
         return [
-            *([f"Redis is unavailable: {self.circuit.reason}"] if self.circuit.is_open else ()),
+            *([f"Redis is unavailable: {self.circuit.reason}"] if self.circuit.is_broken else ()),
             *(f"Redis refuses writes to {key}: {error}" for key, error in list(self.holds.broken.items())[:5]),
             *self.poller_lease.problems,
         ]
+
+    def report(self) -> dict[str, str]:
+        """For the heartbeat. Other releases read this too, so only add to it."""
+        current = self._following.current_redis
+        return {"redis": current.id, "redis_standing": current.standing.value, "setback_waits": self.watch.problem}
 
     # Starting and stopping, in this order. Deadlines are times of ``time.monotonic()``.
 
     def connect(self) -> None:
         """Read what publishing has to know. It may wait for the servers, but does not raise if they are away."""
+        self._following.join()
         try:
             self._following.learn()
+            if self._following.used:
+                self._following.settle_redis()
         except BrokerUnavailableError as error:
             self.circuit.open(str(error))
+        except Exception as error:
+            log_failure(_log, "could not find out which Redis the deployment uses", error)
 
     def start(self) -> None:
         if self._hybrid:
@@ -209,10 +234,12 @@ class Outbox:
 
     def run_once(self) -> int:
         """See ``Relay.run_once``."""
+        self._following.join()
         self._following.refresh()
         self._following.declare()
-        if self.circuit.check():
-            self.restore_check.run_once()
+        if not self.circuit.is_broken:
+            self._following.settle_redis(always=True)
+        if self.circuit.check() and self.watch.run_once(look=True):
             self.loss_check.run_once(at_once=True)
         self.scheduled.run_once(always=True)
         self.claims.search_from_start()
@@ -253,9 +280,11 @@ class Outbox:
             self._observe(LoopSucceeded("loss-check", 0.0))
             return self._is_running() and self.poller_lease.held and not self.circuit.is_open
 
-        if self.poller_lease.held:
-            with self.poller_lease.attempt("loss-check"):
-                self.restore_check.run_once()
+        if not self.poller_lease.held:
+            self.watch.stand_by()
+            return
+        with self.poller_lease.attempt("loss-check"):
+            if self.watch.run_once(may_continue):
                 self.loss_check.run_once(may_continue)
 
     def _park(self) -> None:
@@ -277,7 +306,7 @@ class Outbox:
     def _clean_up(self, not_within: float) -> None:
         with self._liveness.watching("cleanup", self._settings.liveness_grace):
             # After a long time without a worker, rows may be old and not yet looked up in Redis.
-            if not self.circuit.is_open:
+            if not self.circuit.is_open and self.watch.run_once(self._is_running):
                 self.loss_check.run_once(self._is_running)
             self.cleanup.run_once(not_within=not_within)
 
@@ -290,6 +319,11 @@ class Outbox:
     def _suspect(self, row: PublishedEntry) -> None:
         self.loss_check.suspect(row)
         self._wake_job("loss-check")
+
+    def _after_setback(self) -> None:
+        self._following.refresh()
+        self._follow_epochs()
+        self.resume()
 
     def _follow_epochs(self) -> None:
         with suppress(BrokerUnavailableError):

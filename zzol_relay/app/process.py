@@ -36,6 +36,7 @@ from zzol_relay.database.servers.errors import log_failure, outage_text
 from zzol_relay.operations.neighbours import Neighbours
 from zzol_relay.operations.operator import DashboardTools, Operator, OperatorTools
 from zzol_relay.operations.process_health import Health, HealthMonitor, State
+from zzol_relay.outbox.timeline.current_redis import Standing
 from zzol_relay.settings import Settings, Stream, by_name
 from zzol_relay.streams.app.trim_when_full import trim_when_full
 from zzol_relay.streams.layouts import KnownLayouts
@@ -107,6 +108,7 @@ class Process:
             observe,
             on_resume=lambda: self.outbox.resume(),
             on_change=lambda: self._wake_job("heartbeat"),
+            on_standing=self._follow_standing,
         )
         self.outbox: Outbox = Outbox(
             database,
@@ -125,7 +127,14 @@ class Process:
         self._build_jobs()
         self.tools = OperatorTools(database, following.publisher, settings, self._wake_poller, observe, self._own_names)
         self.consumers = Consumers(
-            self.engine, database, settings, observe, self.monitor.liveness, following.pauses, self.streams
+            self.engine,
+            database,
+            settings,
+            observe,
+            self.monitor.liveness,
+            following.pauses,
+            self.streams,
+            used=lambda: following.used,
         )
         self.realtime = RealTime(
             settings, self.streams, complete_event, following.pauses, observe, database, following.declare
@@ -278,7 +287,7 @@ class Process:
 
     @property
     def circuit(self) -> str:
-        return "open" if self.outbox.circuit.is_open else "closed"
+        return "open" if self.outbox.circuit.is_broken else "closed"
 
     def _own_names(self, kind: str) -> tuple[str, ...]:
         return tuple(
@@ -297,6 +306,7 @@ class Process:
             self._settings,
             self.following.changing(),
         )
+        counters |= self.outbox.report()
         self.instances.beat(self.id, self.name, __version__, self._role, self.circuit, counters)
 
     # The jobs that every process runs
@@ -304,6 +314,10 @@ class Process:
     def _wake_job(self, job: str) -> None:
         if self._state == "started":
             self.scheduler.wake(job)
+
+    def _follow_standing(self, standing: Standing) -> None:
+        self.outbox.circuit.set_aside(standing is not Standing.CURRENT)
+        self._wake_job("heartbeat")
 
     def _wake_poller(self) -> None:
         self.outbox.wake()
@@ -313,7 +327,8 @@ class Process:
         if self.monitor.schema_fits():
             self.beat()
             self.following.declare()
-            if not self.outbox.circuit.is_open:
+            if not self.outbox.circuit.is_broken:
+                self.following.settle_redis(always=True)
                 consumed = (each.stream.name for each in self.consumers.declared.values())
                 self._neighbours.announce(self.id, {*self.streams, *consumed})
 
@@ -321,8 +336,10 @@ class Process:
         try:
             if self.monitor.schema_fits():
                 self.following.refresh()
+                if not self.outbox.circuit.is_broken:
+                    self.following.settle_redis()
         finally:
-            if not self.outbox.circuit.is_open:
+            if not self.outbox.circuit.is_broken:
                 self.following.follow_notes()
                 self.following.write_notes()
 

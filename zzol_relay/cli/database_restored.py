@@ -6,7 +6,7 @@ import typer
 
 from zzol_relay.cli.context import make_relay, options_of
 from zzol_relay.cli.pause import Actor
-from zzol_relay.database.outbox.losses.restores import RestoreStore
+from zzol_relay.database.outbox.timeline.store import TimelineStore
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.operations.dead_letters import process_user
 
@@ -16,8 +16,8 @@ __all__ = ["database_restored"]
 def database_restored(context: typer.Context, by: Actor = None) -> None:
     """Say that the database was restored, or has lost commits in a failover.
 
-    Each durable stream gets a new epoch, so its clients load their state again. No event is changed. It needs no Redis,
-    and you can run it twice.
+    A worker notices that by itself, unless Redis has lost its data too, or the database has another address now. Each
+    durable stream gets a new epoch, so its clients load their state again. It needs no Redis, and you can run it twice.
     """
     options = options_of(context)
     # Checks the URLs.
@@ -25,7 +25,7 @@ def database_restored(context: typer.Context, by: Actor = None) -> None:
     options.start_logging("warning")
     database = Database(options.settings.database_url, options.settings)
     try:
-        streams = RestoreStore(database, options.settings).end_all(by or process_user())
+        streams = TimelineStore(database, options.settings).report_restore(by or process_user())
     finally:
         database.dispose()
     print("\n".join(f"the stream {name} has a new epoch" for name in streams) or "no stream is durable")

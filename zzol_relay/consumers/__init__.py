@@ -15,5 +15,6 @@ An entry's way from Redis to the commit of your handler, file by file:
 A webhook is a consumer without a handler. ``webhook_execution`` takes the place of steps 5 and 8 for it.
 ``webhook`` makes its requests.
 
-``repaired`` handles entries that were sent again after a loss. ``state_machine`` is a help for your handlers.
+``repaired`` handles entries that were sent again after a loss in Redis. ``bookmark`` and ``undone`` are for a database
+that goes back. ``state_machine`` is a help for your handlers.
 """

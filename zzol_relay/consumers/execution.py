@@ -32,6 +32,7 @@ from zzol_relay.consumers.transaction import (
     keep_thread_alive,
     received_again,
 )
+from zzol_relay.consumers.undone import UndoneCheck
 from zzol_relay.core.error_report import report_error, without_data
 from zzol_relay.core.errors import (
     BrokerUnavailableError,
@@ -87,6 +88,7 @@ class Execution:
         dead_letters: DeadLetterQueue,
         failures: FailedAttempts,
         repaired: RepairedEntries,
+        undone: UndoneCheck,
         settings: Settings,
     ) -> None:
         if consumer.is_async != isinstance(engine, AsyncEngine):
@@ -101,6 +103,7 @@ class Execution:
         self._dead_letters = dead_letters
         self._failures = failures
         self._repaired = repaired
+        self._undone = undone
         self._settings = settings
         self._random = random.Random()
         self._deadlocks: dict[str, int] = {}
@@ -221,7 +224,8 @@ class Execution:
 
     def _work_in(self, scope: Scope, work: Callable[[Transaction], T]) -> T:
         try:
-            return work(Transaction(self._consumer, self._inbox, self._dead_letters, self._repaired, scope))
+            parts = (self._consumer, self._inbox, self._dead_letters, self._repaired, self._undone)
+            return work(Transaction(*parts, scope))
         except StatementError as error:
             # The error will be logged, and its parameters may come from the payload.
             error.hide_parameters = True

@@ -12,10 +12,11 @@ import functools
 import secrets
 import time
 import uuid
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from zzol_relay.background.loops import LoopHealth, restart
 from zzol_relay.background.tasks import end_tasks
+from zzol_relay.consumers.bookmark import Bookmark
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.execution import Execution
 from zzol_relay.consumers.lanes import Batch, BatchResult, Lanes
@@ -47,6 +48,7 @@ class ConsumerRunner:
         self,
         consumer: Consumer,
         groups: Sequence[Group],
+        bookmarks: Mapping[str, Bookmark],
         lanes: Lanes,
         execution: Execution,
         failures: FailedAttempts,
@@ -57,6 +59,7 @@ class ConsumerRunner:
     ) -> None:
         self.name = consumer.name
         self._groups = {group.key: group for group in groups}
+        self._bookmarks = bookmarks
         self._lanes = lanes
         self._execution = execution
         self._failures = failures
@@ -67,7 +70,17 @@ class ConsumerRunner:
         token = f"{time.time_ns():020}-{secrets.token_hex(8)}"
         self._shards = tuple(
             ShardReader(
-                consumer, group, number, token, lanes, self._wait_until_free, self._is_paused, settings, observe, store
+                consumer=consumer,
+                group=group,
+                number=number,
+                token=token,
+                lanes=lanes,
+                wait_until_free=self._wait_until_free,
+                is_paused=self._is_paused,
+                settings=settings,
+                observe=observe,
+                store=store,
+                bookmark=bookmarks[group.key],
             )
             for number, group in enumerate(groups)
         )
@@ -114,6 +127,7 @@ class ConsumerRunner:
             self._spawn(f"{name} retries", self._retry_on_request),
             *(self._spawn(f"{name} upkeep {shard.group.key}", shard.maintain) for shard in self._shards),
             *(self._spawn(f"{name} upkeep {shard.group.key}", shard.trim) for shard in self._shards),
+            *(self._spawn(f"{name} upkeep {shard.group.key}", shard.keep_bookmark) for shard in self._shards),
             *(self._spawn(f"{name} worker {number}", self._work) for number in range(self._execution.concurrency)),
         ]
 
@@ -131,7 +145,7 @@ class ConsumerRunner:
         for shard in self._shards:
             try:
                 async with asyncio.timeout(max(0.1, deadline - time.monotonic())):
-                    await shard.group.ack(self._acks[shard.group.key])
+                    await shard.group.ack(self._acks[shard.group.key], shard.bookmark.kept_proof)
                     await shard.leave()
             except Exception as error:
                 _log.warning(
@@ -200,6 +214,8 @@ class ConsumerRunner:
 
     def _finish(self, result: BatchResult) -> None:
         """Acknowledge and report what was handled, and give the lane back."""
+        for key in {received.key for received in result.handled}:
+            self._bookmarks[key].committed(received for received in result.handled if received.key == key)
         for received in result.handled:
             self._acks[received.key].append(received)
             self._to_ack[received.key].set()
@@ -247,7 +263,7 @@ class ConsumerRunner:
         handled = self._acks[key]
         while True:
             while count := len(handled):
-                await self._groups[key].ack(handled[:count])
+                await self._groups[key].ack(handled[:count], self._bookmarks[key].kept_proof)
                 del handled[:count]
             self._to_ack[key].clear()
             await self._to_ack[key].wait()

@@ -6,6 +6,7 @@ read but not acknowledged, and then reads new ones. The previous process may sti
 channel's checkpoint and the inbox make sure that no event is handled twice.
 
 When Redis may have lost data, the lease ends. The process forgets what it has read, and begins like any other process.
+The same happens when the database may have lost the consumer's work: see ``bookmark``.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import socket
 import time
 from collections.abc import Awaitable, Callable
 
+from zzol_relay.consumers.bookmark import Bookmark
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.lanes import Lanes, lane_of
 from zzol_relay.core.entry_ids import entry_order
@@ -56,8 +58,10 @@ class ShardReader:
         settings: Settings,
         observe: Observer,
         store: GroupStore,
+        bookmark: Bookmark,
     ) -> None:
         self.group = group
+        self.bookmark = bookmark
         self.loop = f"consumer {consumer.name} {group.key}"
         self._consumer = consumer
         self._number = number
@@ -73,6 +77,8 @@ class ShardReader:
         self._lease_number = 0
         """The number of leases that this process has asked for."""
         self._has_lease = False
+        self._resumed_lease = 0
+        """The last lease in which the bookmark was compared with the database."""
         self._should_read = False
         """False if another member should take over the shard, to share the work evenly."""
         self._last_takeover = 0.0
@@ -119,19 +125,28 @@ class ShardReader:
             self._deliveries = {}
             self._beat()
             await asyncio.sleep(self._pause)
-        if self._life == self.group.life:
-            self._deliveries = {}
-        else:
-            self._deliveries |= self._lanes.drop_shard(self.group.key)
-            self._life = self.group.life
         # The next call creates the group again.
         with contextlib.suppress(GroupGone):
+            await self._resume()
             await self._take_over(0.0)
             self._deliveries = {}
             await self._read_new_entries()
         self._has_lease = False
         self._deliveries |= self._lanes.drop_shard(self.group.key)
         await self.group.release_lease(self._token, self._lease_number)
+
+    async def _resume(self) -> None:
+        """Keep only those entries in the lanes whose ids still mean the same."""
+        if self._life == self.group.life:
+            self._deliveries = {}
+        else:
+            self._deliveries |= self._lanes.drop_shard(self.group.key)
+        self._life = self.group.life
+        await self.bookmark.resume()
+        self._resumed_lease = self._lease_number
+        if self._life != self.group.life:
+            self._deliveries |= self._lanes.drop_shard(self.group.key)
+            self._life = self.group.life
 
     async def _read_new_entries(self) -> None:
         last, is_announced = await self.group.last_read(), False
@@ -209,6 +224,13 @@ class ShardReader:
                 if self._consumer.stream.retention:
                     self._trimmed_after = await self._trim(self._consumer.stream.retention)
                 await asyncio.sleep(_TRIM_INTERVAL)
+
+    async def keep_bookmark(self) -> None:
+        while True:
+            await asyncio.sleep(self._settings.heartbeat_interval)
+            if self._has_lease and self._resumed_lease == self._lease_number:
+                with contextlib.suppress(GroupGone):
+                    await self.bookmark.keep()
 
     async def leave(self) -> None:
         """Release the shard, its entries and the member name, so that other processes can take over at once."""
@@ -289,13 +311,16 @@ class ShardReader:
             self._observe(EntriesTakenOver(self._consumer.name, taken))
 
     async def _wait_for_lanes(self) -> bool:
-        """Returns False if the lease has ended."""
+        """Returns False if the lease has ended, or has to."""
         # An entry that was read counts as delivered, so a paused consumer reads none.
-        while self._has_lease and (self._lanes.free <= 0 or self._is_paused()):
+        while self._may_go_on() and (self._lanes.free <= 0 or self._is_paused()):
             # The handlers may wait for the database. This loop is not stuck.
             self._beat()
             await self._wait_until_free()
-        return self._has_lease
+        return self._may_go_on()
+
+    def _may_go_on(self) -> bool:
+        return self._has_lease and not self.bookmark.is_suspect
 
     def _add(self, received: list[Received]) -> int:
         return sum(self._lanes.add(lane_of(self._consumer.stream.name, one), one) for one in received)

@@ -31,6 +31,7 @@ from zzol_relay.consumers.sequence_check import (
     next_checkpoint,
 )
 from zzol_relay.consumers.sessions import Scope
+from zzol_relay.consumers.undone import UndoneCheck
 from zzol_relay.core.errors import ForbiddenTransitionError, InvalidEventError, RelayError
 from zzol_relay.core.inbound_event import InboundEvent, decode_event
 from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter, DeadLetterQueue
@@ -49,6 +50,8 @@ __all__ = [
 
 _TURN = 0.5
 """Seconds after which a lane begins no further event in this transaction, if other lanes wait for a worker."""
+_RETRY_UNSURE = 0.25
+"""Seconds until a lane is tried again if the database may have gone back."""
 
 
 class HandlerExitError(Exception):
@@ -98,12 +101,14 @@ class Transaction:
         inbox: Inbox,
         dead_letters: DeadLetterQueue,
         repaired: RepairedEntries,
+        undone: UndoneCheck,
         scope: Scope,
     ) -> None:
         self._consumer = consumer
         self._inbox = inbox
         self._dead_letters = dead_letters
         self._repaired = repaired
+        self._undone = undone
         self._scope = scope
         self.applied = 0
         self.failure: tuple[Received, Exception] | None = None
@@ -136,6 +141,8 @@ class Transaction:
                     self._ignore(result, received, sent, progress, retry_in)
                     continue
                 outcome = progress.outcomes.get(_id(sent))
+                if outcome is None:
+                    self._follow_setback(received, sent, progress)
                 event = self._repaired.mark(received, sent, outcome, progress.last)
                 decision = decide(
                     event.sequence,
@@ -148,6 +155,7 @@ class Transaction:
                 )
                 if decision is Decision.DUPLICATE:
                     self._skip(event, progress)
+                    self._undone.note(received, _id(event), is_new=False)
                     result.finish(received, "duplicates")
                 elif progress.blocks(event.sequence):
                     # An earlier event is a dead letter, and the consumer declared on_dead_letter="block".
@@ -163,10 +171,10 @@ class Transaction:
                     if gap:
                         result.counts["gaps"] += 1
                     _advance(progress, event)
-                    progress.note(event, "applied")
+                    self._note(progress, received, event, "applied")
                     result.finish(received, "applied")
                 else:
-                    progress.note(event, decision.value)
+                    self._note(progress, received, event, decision.value)
                     result.finish(received, decision.value)
         if not result.retry_in:
             self.failure = invalid
@@ -174,23 +182,27 @@ class Transaction:
 
     def reject(self, batch: Batch, reason: str) -> BatchResult:
         """Record that the handler rejected the only entry for good."""
+        if self._is_unsure(batch):
+            return BatchResult(batch, alone=True, retry_in=_RETRY_UNSURE)
         event = self._decode(batch.entries[0])
         with self._enter(batch.lane, [_id(event)]) as progress:
             if self._skip(event, progress):
                 return _finished(batch, "duplicates")
-            progress.note(event, "rejected", reason)
+            self._note(progress, batch.entries[0], event, "rejected", reason)
             _advance(progress, event)
         return _finished(batch, "rejected")
 
     def dead_letter(self, batch: Batch, error: str) -> BatchResult:
         """Make the only entry a dead letter. The inbox notes it, so that another delivery does not add a second one."""
+        if self._is_unsure(batch):
+            return BatchResult(batch, alone=True, retry_in=_RETRY_UNSURE)
         consumer, received = self._consumer, batch.entries[0]
         event = decode_or_none(consumer, received)
         if event is not None:
             with self._enter(batch.lane, [_id(event)]) as progress:
                 if self._skip(event, progress):
                     return _finished(batch, "duplicates")
-                progress.note(event, "dead")
+                self._note(progress, received, event, "dead")
                 if consumer.on_gap == "wait" and consumer.on_dead_letter == "skip":
                     # Later events need not wait for this one any more.
                     _advance(progress, event)
@@ -232,6 +244,21 @@ class Transaction:
     def _enter(self, lane: str, event_ids: Sequence[uuid.UUID]) -> contextlib.AbstractContextManager[Progress]:
         return self._inbox.enter(self.connection, lane, event_ids)
 
+    def _is_unsure(self, batch: Batch) -> bool:
+        """Whether the database may have gone back since the entry's handler ran."""
+        return not self._undone.screen(self.connection, batch.entries).ready
+
+    def _follow_setback(self, received: Received, event: InboundEvent, progress: Progress) -> None:
+        """If undone events have moved the checkpoint past this new one, it goes back."""
+        if event.sequence is not None and event.sequence <= progress.last and self._undone.reuses_sequence(received):
+            progress.last = event.sequence - 1
+
+    def _note(
+        self, progress: Progress, received: Received, event: InboundEvent, outcome: str, reason: str | None = None
+    ) -> None:
+        progress.note(event, outcome, reason)
+        self._undone.note(received, _id(event))
+
     def _skip(self, event: InboundEvent, progress: Progress) -> bool:
         """Skip the event and return True if the inbox has it. Later events need not wait for a discarded one."""
         outcome = progress.outcomes.get(_id(event))
@@ -261,7 +288,14 @@ class Transaction:
         Of those that the consumer ignores, only those with a sequence are among them.
         """
         events: list[tuple[Received, InboundEvent]] = []
-        for received in result.batch.entries:
+        screened = self._undone.screen(self.connection, result.batch.entries)
+        for index, received in enumerate(result.batch.entries):
+            if index == screened.ready:
+                result.retry_in = _RETRY_UNSURE
+                break
+            if (received.key, received.id) in screened.undone:
+                result.finish(received, "stale")
+                continue
             if received.entry is None:
                 # It was trimmed from the stream before it was handled.
                 result.finish(received, "lost")

@@ -143,7 +143,8 @@ class WebhookExecution(Execution):
 
     async def _in_transaction(self, work: Callable[[_Steps], T]) -> T:
         def run(connection: Connection) -> T:
-            return work(_Steps(connection, self._consumer, self._inbox, self._dead_letters, self._repaired))
+            parts = (self._consumer, self._inbox, self._dead_letters, self._repaired, self._undone)
+            return work(_Steps(connection, *parts))
 
         return await asyncio.get_running_loop().run_in_executor(self._threads, self._database.run, "webhook", run)
 

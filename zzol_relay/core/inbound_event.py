@@ -52,7 +52,7 @@ def decode_event(stream: str, entry_id: str, fields: Mapping[str, bytes], delive
             traceparent=get("traceparent", b"").decode() or None,
             entry_id=entry_id,
             deliveries=deliveries,
-            replayed="replay" in fields or "restored" in fields,
+            replayed=("replay" in fields and "reusedsequence" not in fields) or "restored" in fields,
             raw_data=data,
             data_bytes=bytes_of(data, get),
             sender=sender_of(get),

@@ -50,6 +50,8 @@ class OutgoingEvent:
     ``mode`` says how Redis checks the order, and ``epoch`` is the state of Redis in which that was decided. In the
     mode HEAD, Redis must have the channel up to the sequence ``follows``. ``former_entry_ids`` are the entries of this
     event that Redis has lost, the newest first, with spaces between them.
+
+    ``refused_in`` is set if Redis has had its sequence already: to the time of the shard's last setback, or 0.
     """
 
     id: int
@@ -65,6 +67,7 @@ class OutgoingEvent:
     epoch: str = ""
     follows: int = 0
     former_entry_ids: str = ""
+    refused_in: int | None = None
 
     @property
     def event_id(self) -> uuid.UUID:

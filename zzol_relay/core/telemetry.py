@@ -76,7 +76,9 @@ class Deferred(TelemetryEvent):
 
     path: PublishPath
     event_ids: tuple[uuid.UUID, ...]
-    reason: Literal["circuit", "outage", "order", "overflow", "shard", "stopping", "epoch", "error", "paused", "gap"]
+    reason: Literal[
+        "circuit", "outage", "order", "overflow", "shard", "stopping", "epoch", "error", "paused", "gap", "setback"
+    ]
 
 
 class Settled(TelemetryEvent):

@@ -17,6 +17,6 @@ When the poller runs, and what it takes:
 4. ``scheduled_events``: turns scheduled events into rows when they are due.
 5. ``cleanup``: takes back the claims of dead pollers, and deletes old rows.
 
-``losses`` brings back the events that Redis has lost. The SQL of all these is in ``database/outbox``, and the commands
-for Redis are in ``streams/outbox``.
+``losses`` brings back the events that Redis has lost. ``timeline`` is for a database that has gone back.
+The SQL of all these is in ``database/outbox``, and the commands for Redis are in ``streams/outbox``.
 """

@@ -41,30 +41,44 @@ class CircuitBreaker:
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
         self._random = random.Random()
-        self.is_open = False
+        self._is_set_aside = False
+        self.is_broken = False
+        """Whether Redis is unavailable."""
         self.reason = ""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether this process sends no recorded events."""
+        return self.is_broken or self._is_set_aside
+
+    def set_aside(self, is_set_aside: bool) -> None:
+        """Keep it open although Redis is available, because the deployment publishes to another one. Or end that."""
+        self._is_set_aside = is_set_aside
+        if not is_set_aside:
+            self._on_close()
 
     def open(self, reason: str) -> None:
         """Open the circuit breaker and begin the test writes. Raises ``RuntimeError`` if no thread can be started."""
         with self._lock:
-            if self.is_open or self._stopping.is_set():
+            if self.is_broken or self._stopping.is_set():
                 return
-            self.is_open = True
+            self.is_broken = True
             self.reason = reason
             thread = threading.Thread(target=self._test_until_up, name="zzol-relay-circuit", daemon=True)
             try:
                 thread.start()
             except RuntimeError:
                 # Without the thread, nothing would ever close it again.
-                self.is_open = False
+                self.is_broken = False
                 raise
             self._thread = thread
             _log.warning("Redis is unavailable; events wait in the outbox", extra={"reason": reason})
             self._observe(CircuitChanged(True, reason))
 
     def check(self) -> bool:
-        """Whether Redis is available. If the circuit breaker is open, this tries at once, on the caller's thread."""
-        return not self.is_open or self._try()
+        """Whether events can be sent. If Redis was unavailable, this tries at once, on the caller's thread."""
+        is_available = not self.is_broken or self._try()
+        return is_available and not self._is_set_aside
 
     def stop(self, timeout: float = 5.0) -> None:
         """Stop the test writes. Waits up to ``timeout`` seconds for one in progress."""
@@ -75,7 +89,7 @@ class CircuitBreaker:
 
     def _test_until_up(self) -> None:
         failures = 0
-        while not self._stopping.is_set() and self.is_open:
+        while not self._stopping.is_set() and self.is_broken:
             failures += 1
             self._stopping.wait(backoff(failures, self._random.random(), base=self._base, cap=self._cap))
             if self._stopping.is_set() or self._try():
@@ -91,9 +105,9 @@ class CircuitBreaker:
             _log.exception("the test write to Redis failed unexpectedly")
             return False
         with self._lock:
-            if not self.is_open:
+            if not self.is_broken:
                 return True
-            self.is_open = False
+            self.is_broken = False
             _log.warning("Redis is available again")
             self._observe(CircuitChanged(False, ""))
         self._on_close()

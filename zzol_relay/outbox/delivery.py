@@ -28,6 +28,7 @@ from zzol_relay.database.outbox.losses.gap_query import Gap
 from zzol_relay.database.outbox.poller.claims import ClaimStore
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.losses.gaps import Gaps
+from zzol_relay.outbox.timeline.refusals import Refusals
 from zzol_relay.streams.outbox.outcome import Outcome, OutcomeKind
 from zzol_relay.streams.outbox.publisher import OutboxPublisher
 
@@ -41,6 +42,8 @@ _DEFER_REASONS = {
     OutcomeKind.UNAVAILABLE: "outage",
     OutcomeKind.DEFERRED: "order",
     OutcomeKind.GAP: "gap",
+    OutcomeKind.PAST: "setback",
+    OutcomeKind.HELD: "setback",
     OutcomeKind.EPOCH: "epoch",
     OutcomeKind.SHARD: "shard",
     OutcomeKind.LATER: "later",
@@ -69,8 +72,15 @@ class Delivery:
     """Publishes events. If Redis is unavailable, it opens the circuit breaker."""
 
     def __init__(
-        self, publisher: OutboxPublisher, circuit: CircuitBreaker, claims: ClaimStore, gaps: Gaps, observe: Observer
+        self,
+        publisher: OutboxPublisher,
+        circuit: CircuitBreaker,
+        claims: ClaimStore,
+        gaps: Gaps,
+        refusals: Refusals,
+        observe: Observer,
     ) -> None:
+        self._refusals = refusals
         self._publisher = publisher
         self._circuit = circuit
         self._claims = claims
@@ -97,7 +107,7 @@ class Delivery:
                 result.published.append((row.id, outcome.detail, row.event_id, row.stream_key))
                 if not outcome.is_covered:
                     result.proof.append(result.published[-1])
-            elif kind is OutcomeKind.PAST:
+            elif kind is OutcomeKind.PAST and path == "poller" and self._refusals.is_final(row):
                 result.hopeless.append((row, _past(row, outcome)))
             elif kind is OutcomeKind.EVENT:
                 result.failed.append((row, outcome.detail))
@@ -105,6 +115,8 @@ class Delivery:
                 result.deferred.setdefault(_DEFER_REASONS[kind], []).append(row)
                 if kind is OutcomeKind.UNAVAILABLE:
                     self._circuit.open(outcome.detail)
+                elif kind is OutcomeKind.PAST:
+                    row.refused_in = int(outcome.detail.partition(" ")[2] or 0)
                 elif kind is OutcomeKind.SHARD:
                     result.unusable[row.stream_key] = outcome.detail
         if restored := tuple(row.event_id for row in new if row.former_entry_ids):
@@ -141,6 +153,10 @@ class Delivery:
                 outcomes[index] = Outcome(OutcomeKind.GAP) if is_gap else outcome
         return outcomes
 
+    def suspect_setback(self, rows: Iterable[OutgoingEvent]) -> None:
+        """These rows were deferred with the reason ``setback``, and have been given back."""
+        self._refusals.add(rows)
+
     def unusable(self, stream_keys: Iterable[str]) -> dict[str, str]:
         """Those of these shards that refuse writes, with their errors."""
         problems = {} if self._circuit.is_open else {key: self._publisher.shard_problem(key) for key in stream_keys}
@@ -173,8 +189,9 @@ class Delivery:
 
 
 def _past(row: OutgoingEvent, outcome: Outcome) -> str:
+    last = outcome.detail.partition(" ")[0]
     return (
-        f"its sequence is {row.event.sequence}, but Redis already has {outcome.detail} of this channel, and nothing"
-        " shows that this event was ever sent. Usually the database was restored, or a row of outbox_channel was"
-        " deleted. Replay the event to send it now, behind the later ones, or discard it"
+        f"its sequence is {row.event.sequence}, but Redis already has {last} of this channel, and another deployment"
+        " uses this stream. Give one of them another key_prefix or other channels. Then replay the event to send it"
+        " behind the later ones, or discard it"
     )

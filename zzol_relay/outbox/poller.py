@@ -213,13 +213,18 @@ class Poller:
     def _give_back(self, token: bytes, rows: Sequence[OutgoingEvent], reason: str, error: str = "") -> None:
         if not rows:
             return
-        delay = self._settings.predecessor_wait if reason in ("order", "gap") else 0.0
+        delay = self._settings.predecessor_wait if reason in ("order", "gap", "setback") else 0.0
         # Nothing is wrong with these, so they can go next. After an outage they go to the end of the queue instead: a
         # shard that still does not answer must not delay all others.
         in_front = reason in ("epoch", "stopping", "shard")
         kept = self._claims.give_back(token, sorted(row.id for row in rows), delay, in_front=in_front, error=error)
-        if given := tuple(row.event_id for row in self._still_ours(rows, kept)):
-            self._observe(Deferred("poller", given, reason))  # type: ignore[arg-type]
+        given = self._still_ours(rows, kept)
+        if not given:
+            return
+        self._observe(Deferred("poller", tuple(row.event_id for row in given), reason))  # type: ignore[arg-type]
+        if reason == "setback":
+            # Only now: a row that another poller has sent meanwhile is refused too, and that proves nothing.
+            self._delivery.suspect_setback(given)
 
     def _retry_in(self, attempts: int) -> float | None:
         if is_last_attempt(attempts, self._settings.max_attempts):

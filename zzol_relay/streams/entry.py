@@ -15,7 +15,16 @@ from zzol_relay.core.errors import InvalidEventError
 from zzol_relay.core.events import Event
 from zzol_relay.streams.formats import check_format
 
-__all__ = ["Entry", "former_ids", "has_tags_or_bytes", "is_repeat", "previous_sequence"]
+__all__ = [
+    "Entry",
+    "former_ids",
+    "has_reused_sequence",
+    "has_tags_or_bytes",
+    "is_first_sending",
+    "is_repeat",
+    "origin_of",
+    "previous_sequence",
+]
 
 _ENTRY_ID = re.compile(r"\b[0-9]{1,20}-[0-9]{1,20}\b")
 
@@ -104,7 +113,8 @@ class Entry:
     @property
     def replayed(self) -> bool:
         """Whether an operator sent the event again: a dead letter, or an event that Redis had lost."""
-        return b"replay" in self._by_name or b"restored" in self._by_name
+        fields = self._by_name
+        return (b"replay" in fields and b"reusedsequence" not in fields) or b"restored" in fields
 
     @property
     def mark(self) -> object:
@@ -170,6 +180,21 @@ def has_tags_or_bytes(entry: Entry) -> bool:
 def previous_sequence(entry: Entry) -> int | None:
     """The sequence before this recorded event in its channel, 0 for the first. None for direct events."""
     return entry._number(b"prevsequence")
+
+
+def origin_of(entry: Entry) -> str:
+    """Which database the event was recorded in. '' for direct events."""
+    return entry._text(b"zzolorigin")
+
+
+def has_reused_sequence(entry: Entry) -> bool:
+    """Whether an event that the database has lost may have had this sequence."""
+    return b"reusedsequence" in entry._by_name
+
+
+def is_first_sending(entry: Entry) -> bool:
+    """Whether the outbox has sent this event in the order of its channel, and neither for a repair nor an operator."""
+    return b"prevsequence" in entry._by_name and b"formerids" not in entry._by_name and not entry.replayed
 
 
 def is_repeat(entry: Entry) -> bool:

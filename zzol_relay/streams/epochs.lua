@@ -2,7 +2,7 @@
 -- Read the epoch of a shard, and begin a new one if Redis has lost entries or may have.
 --
 -- KEYS  1 the stream
---       2 hash of the shard (format, epoch, cause, birth, earlier, server, lost_to, moved, retention_ms)
+--       2 hash of the shard (format, epoch, cause, birth, earlier, server, lost_to, moved, retention_ms, undone_in)
 -- ARGV  1 name for a new epoch
 --       2 an entry that Redis is known to have had, or ''
 --       3 epoch in which that entry was seen, or ''
@@ -15,6 +15,7 @@
 --            replica that was behind
 --   hole     the known entry is missing, and trimming does not explain it. Others have added entries since.
 --   restart  another process of Redis holds the shard now. It may lack entries that nobody has read.
+--   undone   Redis has lost nothing, but the database has lost the commits of some entries
 --   other    a process of an earlier release began it
 -- If the known entry is gone, the cause is "behind" or "hole" even if the epoch began as "restart".
 -- It replies with the error FORMAT, and changes nothing, if this release does not know the shard's format.
@@ -56,7 +57,7 @@ end
 local about = redis.pcall('INFO', 'server')
 local server = type(about) == 'string' and string.match(about, 'run_id:(%x+)')
 
-local shard = redis.call('HMGET', KEYS[2], 'epoch', 'cause', 'server', 'lost_to', 'retention_ms')
+local shard = redis.call('HMGET', KEYS[2], 'epoch', 'cause', 'server', 'lost_to', 'retention_ms', 'undone_in')
 local epoch, lost_to = shard[1], shard[4] or '0-0'
 local begins = nil
 if not epoch then
@@ -84,6 +85,9 @@ if begins then
 else
   local of, noted = string.match(shard[2] or '', '^(%S+) (%S+)$')
   cause = of == epoch and noted or 'other'
+  if shard[6] == epoch then
+    cause = 'undone'
+  end
 end
 -- An emptied Redis looks new. A caller that knows an earlier epoch shows that it is not.
 if ARGV[3] ~= '' and ARGV[3] ~= epoch then

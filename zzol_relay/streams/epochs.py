@@ -14,6 +14,7 @@ LOSS_REASONS = {
     "hole": "an acknowledged entry is gone, while older ones are there",
     "new": "Redis came back empty",
     "restart": "Redis was restarted or replaced, and may lack its newest entries",
+    "undone": "the database went back, and may have undone events that were sent",
     "other": "another process noticed it",
 }
 """What the causes in ``epochs.lua`` mean."""

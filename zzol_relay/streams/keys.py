@@ -105,3 +105,7 @@ class ShardKeys:
     def last_sequence(self, channel: str) -> str:
         """Remembers the last sequence of a channel."""
         return f"{self.stream}:last:" + channel
+
+    def back(self, channel: str) -> str:
+        """What is known of a channel when the database has gone back. See ``channel_state.lua``."""
+        return f"{self.stream}:back:" + channel

@@ -1,10 +1,18 @@
 -- Read what Redis remembers of events. MGET would need another privilege.
 --
--- KEYS  memories of event ids and last sequences of channels, all of one shard
+-- KEYS  1 hash of the shard (setback)
+--       and for each event: the memory of its id, the last sequence of its channel, and the channel's key "back"
+-- ARGV  1 milliseconds for which a last sequence is remembered
 --
--- Replies their values, with '' for each that is missing.
-local values = {}
-for i, key in ipairs(KEYS) do
-  values[i] = redis.call('GET', key) or ''
+-- Replies the time of a recent setback, and then the entry id and the last sequence of each event. What is missing is ''.
+
+-- include channel_state.lua
+
+local setback = recent_setback(redis.call('HGET', KEYS[1], 'setback'), ARGV[1])
+local values = {setback or ''}
+for k = 2, #KEYS, 3 do
+  local is_forgotten = setback and read_back(KEYS[k + 2]).valid_since ~= setback
+  values[#values + 1] = redis.call('GET', KEYS[k]) or ''
+  values[#values + 1] = not is_forgotten and redis.call('GET', KEYS[k + 1]) or ''
 end
 return values

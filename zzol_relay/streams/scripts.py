@@ -13,6 +13,7 @@ __all__ = [
     "GUARD",
     "HUB_REGISTRY",
     "LAYOUT_NOTES",
+    "MARKS",
     "MEMBER_LEASE",
     "PROJECTION_LEASE",
     "PROJECTION_SAVE",
@@ -22,6 +23,7 @@ __all__ = [
     "REMEMBERED",
     "RESHARD",
     "SEARCH_ENTRIES",
+    "SETBACK",
     "SHARD_LEASE",
     "STREAM_STATE",
     "TRIM",
@@ -47,6 +49,7 @@ FORGET = _read("outbox/forget.lua")
 GUARD = _read("direct/guard.lua")
 HUB_REGISTRY = _read("hub/registry.lua")
 LAYOUT_NOTES = _read("app/layout_notes.lua")
+MARKS = _read("outbox/timeline/marks.lua")
 MEMBER_LEASE = _read("consumers/member_lease.lua")
 PROJECTION_LEASE = _read("projections/lease.lua")
 PROJECTION_SAVE = _read("projections/save.lua")
@@ -55,6 +58,7 @@ QUIET_CHANNELS = _read("hub/quiet_channels.lua")
 REMEMBERED = _read("remembered.lua")
 RESHARD = _read("operations/resharding/reshard.lua")
 SEARCH_ENTRIES = _read("operations/search_entries.lua")
+SETBACK = _read("outbox/timeline/setback.lua")
 SHARD_LEASE = _read("consumers/shard_lease.lua")
 STREAM_STATE = _read("operations/stream_state.lua")
 TRIM = _read("trim.lua")

@@ -10,9 +10,9 @@ from sqlalchemy.exc import IntegrityError
 
 from zzol_relay.database.servers.connection import Database
 
-__all__ = ["read_identity", "read_processes"]
+__all__ = ["DEPLOYMENT", "read_identity", "read_processes"]
 
-_NAME = "deployment"
+DEPLOYMENT = "deployment"
 
 
 def read_identity(database: Database, *, create: bool) -> tuple[str, str]:
@@ -21,13 +21,13 @@ def read_identity(database: Database, *, create: bool) -> tuple[str, str]:
     The id is a row of ``relay_duty``, because applications and workers may insert there, and all roles may read it.
     """
     t = database.tables.lease
-    chosen = select(t.c.holder).where(t.c.name == _NAME)
+    chosen = select(t.c.holder).where(t.c.name == DEPLOYMENT)
 
     def work(connection: Connection) -> tuple[str, str]:
         found = connection.execute(chosen).scalar()
         if found is None and create:
             with suppress(IntegrityError), connection.begin_nested():
-                connection.execute(t.insert().values(name=_NAME, holder=secrets.token_bytes(16)))
+                connection.execute(t.insert().values(name=DEPLOYMENT, holder=secrets.token_bytes(16)))
             found = connection.execute(chosen).scalar()
         place = database.url.database
         if not database.is_sqlite:

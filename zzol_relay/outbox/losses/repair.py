@@ -72,7 +72,8 @@ class Repair:
         """
         may_be_trimmed = {row.id for row, found in missing if found is EntryState.TRIMMED_OR_LOST}
         events = self._store.describe([row for row, _ in missing])
-        memories = self._verifier.remembered(key, [(event.event_id, event.channel) for event in events])
+        places = [(event.event_id, event.channel) for event in events]
+        memories = self._verifier.remembered(key, places, self._settings.sequence_ttl)
         remembered = {event.row.id for event, memory in zip(events, memories, strict=True) if _has_had(memory, event)}
         may_be_trimmed |= self._had_before(key, [event for event in events if event.row.id in remembered])
         not_lost = remembered & may_be_trimmed
@@ -152,6 +153,9 @@ class Repair:
 
 def _has_had(memory: Memory, event: MissingEvent) -> bool:
     """Whether Redis has had this entry or has gone past it. Then it would not take the event in order."""
+    if entry_order(event.row.entry_id)[0] <= memory.setback:
+        # It was trimmed because the consumers had handled it. The database has lost their work since.
+        return False
     if memory.entry_id:
         # With another entry id, it was sent once more before its row was marked. The row has to learn that id.
         return memory.entry_id == event.row.entry_id

@@ -22,10 +22,11 @@ from zzol_relay.streams.keys import ShardKeys
 from zzol_relay.streams.operations.diagnostics import GroupLag, group_lag
 from zzol_relay.streams.servers.async_client import AsyncClient, Command
 
-__all__ = ["Group", "GroupGone", "Received", "ShardLease", "Trimmed"]
+__all__ = ["Group", "GroupGone", "KeptProof", "Received", "ShardLease", "Trimmed"]
 
 _BLOCK = 1.0
 _ACKS_AT_ONCE = 1000
+_AGAIN_AT_ONCE = 200
 
 
 class GroupGone(Exception):  # noqa: N818 - a state, not a mistake
@@ -44,6 +45,14 @@ class Received:
     entry: Entry | None
     deliveries: int = 1
     life: str = ""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class KeptProof:
+    """What Redis keeps of a consumer's last commits, and for how many ``seconds``."""
+
+    value: bytes = b""
+    seconds: float = 0.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -67,7 +76,7 @@ class Group:
     """The group ``name`` on the shard ``key``. ``member`` is the name under which this process reads.
 
     ``life`` is that of the shard when the last lease was asked for. It changes when Redis is emptied, restarted or
-    replaced. From then until the next lease, nothing is read or acknowledged.
+    replaced. From then until the next lease, nothing is read or acknowledged. It also changes with ``deliver_again``.
 
     Raises ``BrokerUnavailableError`` if Redis does not answer or refuses every command, and ``GroupGone``.
     """
@@ -76,11 +85,16 @@ class Group:
         self.key = key
         self.name = name
         self.member = ""
-        self.life = ""
+        self._shard_life = ""
+        self._returns = 0
         self._lease_ms = round(settings.consumer_lease * 1000)
         # Waiting for entries has a connection of its own, because nothing else can use it meanwhile.
         self._waiting = AsyncClient(settings.redis_url, timeout=settings.redis_timeout, key=key)
         self._client = AsyncClient(settings.redis_url, timeout=settings.redis_timeout, key=key)
+
+    @property
+    def life(self) -> str:
+        return f"{self._shard_life} {self._returns}"
 
     async def ensure(self, start: str = "0") -> str | None:
         """Create the group behind ``start`` (an id, or $ for the last). Returns that id; None if the group exists."""
@@ -111,12 +125,12 @@ class Group:
         ``lease`` numbers the leases of this member, and ``number`` is the shard's. It also renews the membership.
         """
         ours, due, life = await self._lease_script("take", token, lease, self._lease_ms, number)
-        self.life = life.decode()
+        self._shard_life = life.decode()
         return ShardLease(bool(ours), bool(due))
 
     async def keep_lease(self, token: str, lease: int, number: int) -> ShardLease:
         """Extend a lease that has not ended."""
-        ours, due, _ = await self._lease_script("keep", token, lease, self._lease_ms, number, self.life)
+        ours, due, _ = await self._lease_script("keep", token, lease, self._lease_ms, number, self._shard_life)
         return ShardLease(bool(ours), bool(due))
 
     async def release_lease(self, token: str, lease: int) -> None:
@@ -129,7 +143,7 @@ class Group:
 
     async def read(self, token: str, lease: int, count: int) -> list[Received] | None:
         """Up to ``count`` entries that no member has read, or None if the lease has ended."""
-        reply = await self._lease_script("read", token, lease, self.name, self.member, count, self.life)
+        reply = await self._lease_script("read", token, lease, self.name, self.member, count, self._shard_life)
         return [self._received(id_, fields) for id_, fields in reply[1]] if reply[0] else None
 
     async def wait(self, after: str) -> bool:
@@ -155,17 +169,44 @@ class Group:
         (reply,) = await self._in_this_life(
             ("XAUTOCLAIM", self.key, self.name, self.member, round(idle * 1000), cursor, "COUNT", count, "JUSTID")
         )
-        found = await self.fetch([id_ for id_ in map(bytes.decode, reply[1]) if not is_ours(id_)])
-        again = [dataclasses.replace(one, deliveries=one.deliveries + 1) for one in found]
+        again = await self.fetch([id_ for id_ in map(bytes.decode, reply[1]) if not is_ours(id_)], more_deliveries=1)
         # Redis removes ids whose entries are gone, and names them only this once.
         return reply[0].decode(), [self._received(id_, None) for id_ in reply[2]] + again
 
-    async def ack(self, received: Sequence[Received]) -> None:
+    async def ack(self, received: Sequence[Received], proof: KeptProof | None = None) -> None:
         """Acknowledge entries. Those that are not pending, or are of another life, are ignored."""
-        life = self.life
-        ids = [one.id for one in received if one.life == life]
-        for start in range(0, len(ids), _ACKS_AT_ONCE):
-            await self._lease_script("ack", "", 0, self.name, life, *ids[start : start + _ACKS_AT_ONCE])
+        for start in range(0, len(received), _ACKS_AT_ONCE):
+            ids = [one.id for one in received[start : start + _ACKS_AT_ONCE] if one.life == self.life]
+            if ids:
+                await self._ack(ids, proof or KeptProof())
+
+    async def keep_proof(self, proof: KeptProof) -> None:
+        await self._ack((), proof)
+
+    async def proof(self) -> bytes | None:
+        """The value of the last proof that any member has stored."""
+        value: bytes | None = await self._execute("GET", self._proof_key)
+        return value
+
+    async def oldest_needed(self) -> tuple[str, int]:
+        """The id below which all entries are acknowledged, and Redis's time in milliseconds."""
+        ((entry_id, now),) = await self._in_this_life(self._lease_command("oldest", "", 0, self.name))
+        return entry_id.decode(), now
+
+    async def deliver_again(self, first: str) -> int:
+        """Make the entries from this id on pending again, for ``claim``. Returns how many.
+
+        What this member has read before cannot be acknowledged any more.
+        """
+        self._returns += 1
+        count = 0
+        while True:
+            command = self._lease_command("again", "", 0, self.name, self.member, first, _AGAIN_AT_ONCE)
+            (ids,) = await self._in_this_life(command)
+            count += len(ids)
+            if len(ids) < _AGAIN_AT_ONCE:
+                return count
+            first = f"({ids[-1].decode()}"
 
     async def note(self, received: Collection[Received]) -> None:
         """Store in Redis how often these entries were delivered, for a member that takes them over."""
@@ -175,7 +216,7 @@ class Group:
                 for one in received
             ))  # fmt: skip
 
-    async def fetch(self, ids: Sequence[str]) -> list[Received]:
+    async def fetch(self, ids: Sequence[str], *, more_deliveries: int = 0) -> list[Received]:
         """Read pending entries by id."""
         if not ids:
             return []
@@ -184,10 +225,11 @@ class Group:
             *(("XPENDING", self.key, self.name, id_, id_, 1) for id_ in ids),
         )
         entries, pending = replies[: len(ids)], replies[len(ids) :]
-        return [
-            self._received(id_, found[0][1] if found else None, max(1, int(held[0][3])) if held else 1)
-            for id_, found, held in zip(ids, entries, pending, strict=True)
-        ]
+        received = []
+        for id_, found, held in zip(ids, entries, pending, strict=True):
+            deliveries = int(held[0][3]) if held else 1
+            received.append(self._received(id_, found[0][1] if found else None, max(1, deliveries + more_deliveries)))
+        return received
 
     async def pending(self, first: str, last: str, count: int) -> list[Received]:
         """Up to ``count`` pending entries from the id ``first`` to ``last``, in order."""
@@ -246,6 +288,14 @@ class Group:
         self._waiting.close()
         self._client.close()
 
+    @property
+    def _proof_key(self) -> str:
+        return f"{self.key}:group:{self.name}:proof"
+
+    async def _ack(self, ids: Sequence[str], proof: KeptProof) -> None:
+        kept_ms = max(1, round(proof.seconds * 1000))
+        await self._lease_script("ack", "", 0, self.name, self._shard_life, proof.value, kept_ms, *ids)
+
     def _received(self, id_: bytes | str, fields: Any, deliveries: int = 1) -> Received:
         text = id_ if isinstance(id_, str) else id_.decode()
         return Received(self.key, text, None if fields is None else Entry(text, fields), deliveries, self.life)
@@ -258,16 +308,16 @@ class Group:
     async def _in_this_life(self, *commands: Command, life: str | None = None) -> list[Any]:
         expected = self.life if life is None else life
         *replies, found = await self._ask(*commands, self._lease_command("life", "", 0))
-        if not expected == found.decode() == self.life:
+        if expected != self.life or found.decode() != self._shard_life:
             raise GroupGone("Redis was emptied, restarted or replaced")
         return replies
 
-    async def _lease_script(self, action: str, token: str, lease: int, *arguments: str | int) -> Any:
+    async def _lease_script(self, action: str, token: str, lease: int, *arguments: str | bytes | int) -> Any:
         return (await self._ask(self._lease_command(action, token, lease, *arguments)))[0]
 
-    def _lease_command(self, *arguments: str | int) -> Command:
+    def _lease_command(self, *arguments: str | bytes | int) -> Command:
         group = f"{self.key}:group:{self.name}"
-        keys = (self.key, f"{group}:turn", f"{group}:members", ShardKeys(self.key).shard)
+        keys = (self.key, f"{group}:turn", f"{group}:members", ShardKeys(self.key).shard, self._proof_key)
         return ("EVAL", scripts.SHARD_LEASE, len(keys), *keys, *arguments)
 
     async def _names(self, name: str, *arguments: str | int) -> Any:

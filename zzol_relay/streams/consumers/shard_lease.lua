@@ -8,12 +8,16 @@
 --       2 the member that reads now (a lease)
 --       3 all living members (sorted set: token, end of its lease in milliseconds)
 --       4 hash of the shard (birth, format)
+--       5 the proof of the group's last commits (see consumers/bookmark.py)
 -- ARGV  1 action  2 token of the member  3 number of this lease, counted by the member  4 and more: arguments
 --         create group, id of the entry to begin after        create the group; replies that id, or nil if it exists
 --         take   lease in milliseconds, number of the shard   start a new lease; replies {ours, due, life}
 --         keep   the same, and the life                       extend this lease; replies {ours, due, life}
 --         read   group, member name, count, life              replies {1, entries}, or {0} if the lease has ended
---         ack    group, life, ids                             acknowledge entries of this life
+--         ack    group, life, proof, its milliseconds, ids    acknowledge entries of this life, and store the proof
+--         oldest group                                        replies {the oldest entry that it needs, the time}
+--         again  group, member name, id, count                make entries that it has read pending again, from that
+--                                                             id on; replies their ids
 --         life                                                replies the life
 --         give                                                end this lease; replies {0}
 --         leave                                               end this lease and the membership; replies {0}
@@ -60,7 +64,44 @@ if action == 'life' then
 end
 
 if action == 'ack' then
-  return ARGV[5] == life and redis.call('XACK', KEYS[1], ARGV[4], unpack(ARGV, 6))
+  if ARGV[5] ~= life then
+    return false
+  end
+  if ARGV[6] ~= '' then
+    redis.call('SET', KEYS[5], ARGV[6], 'PX', ARGV[7])
+  end
+  return #ARGV > 7 and redis.call('XACK', KEYS[1], ARGV[4], unpack(ARGV, 8))
+end
+
+local function last_read(name)
+  for _, group in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
+    local info = {}
+    for i = 1, #group, 2 do
+      info[group[i]] = group[i + 1]
+    end
+    if info['name'] == name then
+      return info['last-delivered-id']
+    end
+  end
+end
+
+if action == 'oldest' or action == 'again' then
+  local pending = redis.pcall('XPENDING', KEYS[1], ARGV[4])
+  if pending.err then
+    return pending
+  end
+  if action == 'oldest' then
+    local ms, number = string.match(last_read(ARGV[4]), '^(%d+)-(%d+)$')
+    local now = redis.call('TIME')
+    return {pending[2] or string.format('%s-%.0f', ms, number + 1), now[1] * 1000 + math.floor(now[2] / 1000)}
+  end
+  local ids = {}
+  for i, entry in ipairs(redis.call('XRANGE', KEYS[1], ARGV[6], last_read(ARGV[4]), 'COUNT', ARGV[7])) do
+    ids[i] = entry[1]
+    -- XGROUP SETID would need another privilege, and would put them behind the entries that are pending.
+    redis.call('XCLAIM', KEYS[1], ARGV[4], ARGV[5], 0, entry[1], 'RETRYCOUNT', 0, 'FORCE', 'JUSTID')
+  end
+  return ids
 end
 
 if action == 'read' then

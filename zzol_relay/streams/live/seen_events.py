@@ -68,8 +68,10 @@ class SeenEvents(msgspec.Struct, array_like=True):
             return False
         if self.lost_to and entry_order(entry.id) > entry_order(self.lost_to):
             self._close()
-        # Each replay of an event is news.
-        name = fields.get(b"id", b"") + fields.get(b"replay", b"")
+        name = fields.get(b"id", b"")
+        if b"reusedsequence" not in fields:
+            # Each replay by an operator is news.
+            name += fields.get(b"replay", b"")
         mark = int.from_bytes(hashlib.blake2b(name, digest_size=7).digest())
         repeat = False
         # Direct events have neither field. Those that come again do so on purpose, like those of ``republish``.

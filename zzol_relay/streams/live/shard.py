@@ -417,7 +417,7 @@ class LiveShard:
         self._epoch, self._birth = shard.epoch, shard.birth
         self.counted = None if shard.added is None else shard.trimmed
         loss = DataLossDetected(self.key, LOSS_REASONS[shard.verdict])
-        if shard.verdict == "restart":
+        if shard.verdict in ("restart", "undone"):
             self._lost(loss)
         else:
             _log.warning("Redis lost entries; reading the shard again", extra={"key": self.key, "reason": loss.reason})

@@ -2,5 +2,5 @@
 
 1. ``publisher``: publishes recorded events. ``outcome`` is the answer for each.
 2. ``verification``: asks later whether they are still there.
-3. ``database_marks``: notes how far the database has come, to notice if it is restored.
+3. ``timeline``: notices that the database has gone back, and keeps the order of its channels then.
 """

@@ -16,7 +16,11 @@ class OutcomeKind(StrEnum):
     DUPLICATE = "DUPLICATE"
     """The event was in the stream already. ``detail`` is its entry id."""
     PAST = "PAST"
-    """The sequence is not above the channel's last one, and nothing proves that this event was ever sent."""
+    """The sequence is not above the channel's last one, and nothing proves that this event was ever sent.
+
+    ``detail`` is that last sequence, and then the time of the shard's last setback if it has had one."""
+    HELD = "HELD"
+    """The database has gone back, and the worker has not finished with this shard."""
     DEFERRED = "DEFERRED"
     """The event before it in the channel is not in the stream yet."""
     GAP = "GAP"

@@ -21,6 +21,7 @@ from zzol_relay.core.events import Event, entry_fields
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.ordering import Mode, OutgoingEvent
 from zzol_relay.core.telemetry import DataLossDetected, Observer
+from zzol_relay.core.undone import ORIGIN
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams import scripts
 from zzol_relay.streams.epochs import LOSS_REASONS, epoch_command
@@ -75,6 +76,8 @@ class OutboxPublisher:
         self._epochs: dict[str, str | None] = {}
         self._usable: Mapping[str, str] = {}
         self._reported: dict[str, str] = {}
+        self.origin = ""
+        """What the entries say about their database; '' while that is unknown."""
 
     def epoch(self, stream_key: str) -> str | None:
         """The epoch in which to send events to a shard; None before the first ``learn``."""
@@ -113,7 +116,7 @@ class OutboxPublisher:
         """Tell the observers that this epoch began with a loss, unless they know."""
         with self._lock:
             before, self._reported[stream_key] = self._reported.get(stream_key), epoch
-        if before != epoch:
+        if before != epoch and cause != "undone":
             _log.warning("Redis lost data", extra={"stream_key": stream_key, "reason": LOSS_REASONS[cause]})
             self._observe(DataLossDetected(stream_key, LOSS_REASONS[cause]))
 
@@ -248,14 +251,16 @@ class OutboxPublisher:
                 fields[-2:-2] = ("formerids", row.former_entry_ids)
             if row.replays and self._settings.on_dead_letter == "skip":
                 fields[-2:-2] = ("replay", str(row.replays))
+            if self.origin:
+                fields[-2:-2] = (ORIGIN, self.origin)
             # The row of a restored event is marked as published already.
             remember = self._dedup_ms if mode is Mode.RESTORE else self._sequence_ms
             # Formatting the id once more would take longer than finding it.
             event_id = str(fields[fields.index("id") + 1])
             seen = shard.seen(event_id)
-            replay_seen = shard.seen(event_id, row.replays) if mode is Mode.REPLAY else seen
+            third = shard.seen(event_id, row.replays) if mode is Mode.REPLAY else shard.back(event.channel)
             before = row.follows if mode is Mode.HEAD else row.prev_sequence or 0
-            keys += (seen, shard.last_sequence(event.channel), replay_seen)
+            keys += (seen, shard.last_sequence(event.channel), third)
             order = (mode.value, row.epoch, str(event.sequence or 0), str(before))
             events.append([*order, remember, self._sequence_ms, *fields])
         script = ("EVAL", scripts.PUBLISH) if with_script else ("EVALSHA", scripts.PUBLISH_SHA)

@@ -34,10 +34,14 @@ class Lookup(NamedTuple):
 
 
 class Memory(NamedTuple):
-    """The entry id that Redis remembers for an event ('' if none), and the last sequence of its channel (0 if none)."""
+    """The entry id that Redis remembers for an event ('' if none), and the last sequence of its channel (0 if none).
+
+    ``setback`` is when the database last went back, in Redis's milliseconds; 0 unless that was lately.
+    """
 
     entry_id: str
     last_sequence: int
+    setback: int = 0
 
 
 class Verifier:
@@ -99,7 +103,7 @@ class Verifier:
         """Whether the shard has an entry from one id to another. False if Redis does not answer."""
         return bool(self._ask({stream_key: ("EVAL", _HAS_ANY, "1", stream_key, first, last)}).get(stream_key))
 
-    def remembered(self, stream_key: str, events: Sequence[tuple[str, str]]) -> list[Memory]:
+    def remembered(self, stream_key: str, events: Sequence[tuple[str, str]], sequence_ttl: float) -> list[Memory]:
         """What Redis remembers of events, given as (event id, channel). Raises ``BrokerUnavailableError``."""
         keys = ShardKeys(stream_key)
         found: list[Memory] = []
@@ -107,12 +111,15 @@ class Verifier:
             names = [
                 name
                 for event_id, channel in events[start : start + AT_ONCE]
-                for name in (keys.seen(event_id), keys.last_sequence(channel))
+                for name in (keys.seen(event_id), keys.last_sequence(channel), keys.back(channel))
             ]
-            values = self._ask({stream_key: ("EVAL", scripts.REMEMBERED, str(len(names)), *names)}).get(stream_key)
+            script = ("EVAL", scripts.REMEMBERED, str(1 + len(names)), keys.shard, *names)
+            values = self._ask({stream_key: (*script, str(round(sequence_ttl * 1000)))}).get(stream_key)
             if values is None:
                 raise BrokerUnavailableError(f"Redis does not say what it remembers of {stream_key}")
-            found += (Memory(seen, int(last or 0)) for seen, last in zip(values[::2], values[1::2], strict=True))
+            setback = int(values[0] or 0)
+            for seen, last in zip(values[1::2], values[2::2], strict=True):
+                found.append(Memory(entry_id=seen, last_sequence=int(last or 0), setback=setback))
         return found
 
     def create_group(self, stream_key: str, name: str) -> str:

@@ -5,5 +5,4 @@
 3. ``repair``: makes lost rows pending again.
 4. ``reports``: remembers losses for operators.
 5. ``epochs``: the epoch in which a shard was last seen.
-6. ``restores``: the opposite case, a database that is older than Redis.
 """

@@ -1,0 +1,192 @@
+"""The database goes back: a consumer applies again what it has lost, skips what is undone, and takes reused numbers."""
+
+from contextlib import closing
+
+import pytest
+from sqlalchemy import create_engine
+
+from tests.support.backend import SECRET, Backend
+from tests.support.backups import back_up, undone
+from tests.support.consumers import FAST, KEY, ORDERS, Effects, add_numbers, group_is_done, order, record, write
+from tests.support.databases import ON_ONE_DATABASE, TABLES
+from tests.support.outbox import execute
+from tests.support.streams import statuses
+from tests.support.waiting import wait_until
+
+pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables")]
+
+
+@pytest.fixture
+def shop(engine, make_relay):
+    """Records, and is the worker."""
+    return make_relay(engine, [ORDERS])
+
+
+def sell(shop, engine, *numbers):
+    for number in numbers:
+        record(shop, engine, [order("A", number)])
+    wait_until(lambda: statuses(engine).keys() == {"PUBLISHED"})
+
+
+def back_up_all(engine, effects):
+    """Also the handler's table. The consumer must be idle when it is restored."""
+    restore_relay, count = back_up(engine), effects.count()
+
+    def restore():
+        execute(engine, f"DELETE FROM effect ORDER BY id DESC LIMIT {effects.count() - count}")
+        restore_relay()
+
+    return restore
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_events_of_the_backup_that_were_handled_after_it(
+    is_running, engine, shop, effects, start_consumer, redis_client
+):
+    consumer = start_consumer()
+    sell(shop, engine, 1)
+    effects.wait_for(1)
+    consumer.stop()
+    sell(shop, engine, 2, 3)
+    restore = back_up_all(engine, effects)
+    consumer = start_consumer()
+    sell(shop, engine, -4, -5)
+    effects.wait_for(5)
+    wait_until(lambda: group_is_done(redis_client))
+    if not is_running:
+        consumer.stop()
+
+    restore()
+    if not is_running:
+        start_consumer(declare={"on_replay": "decline"})
+    effects.wait_for(3)
+    sell(shop, engine, 4, 5, 6)
+    effects.wait_for(6)
+    assert effects.of("A") == [1, 2, 3, 4, 5, 6]
+    assert [data for _, _, data in undone(engine)] == [-4, -5]
+
+
+def test_a_backup_from_before_the_first_start(engine, shop, effects, start_consumer, redis_client):
+    sell(shop, engine, 1, 2)
+    restore = back_up_all(engine, effects)
+    consumer = start_consumer()
+    effects.wait_for(2)
+    consumer.stop()
+    restore()
+    deliveries = []
+    start_consumer(lambda session, event: (write(session, event), deliveries.append(event.deliveries)))
+    effects.wait_for(2)
+    assert (effects.of("A"), deliveries) == ([1, 2], [1, 1])
+
+
+def test_lost_work_comes_before_the_next_event(engine, effects, start_consumer, redis_client):
+    """No worker runs, and the bookmark is not looked at again. Only the transaction can notice."""
+    start_consumer(heartbeat_interval=60.0)
+    add_numbers(redis_client, "A", [1])
+    effects.wait_for(1)
+    restore = back_up_all(engine, effects)
+    add_numbers(redis_client, "A", [2, 3])
+    effects.wait_for(3)
+    wait_until(lambda: group_is_done(redis_client))
+    restore()
+    add_numbers(redis_client, "A", [4])
+    effects.wait_for(4)
+    assert effects.of("A") == [1, 2, 3, 4]
+
+
+def test_an_undone_entry_waits_for_the_worker(engine, make_relay, effects, start_consumer, redis_client):
+    shop = make_relay(engine, [ORDERS], worker=False)
+    shop.run_once()
+    restore = back_up_all(engine, effects)
+    sell(shop, engine, -1)
+    restore()
+    start_consumer()
+    add_numbers(redis_client, "B", [1])
+    effects.wait_for(1)
+    shop.run_once()
+    wait_until(lambda: group_is_done(redis_client))
+    assert effects.all() == [("B", 1)]
+
+
+def test_trimmed_entries_come_from_the_outbox(engine, make_relay, effects, start_consumer, redis_client):
+    shop = make_relay(engine, [ORDERS], worker=False)
+    first = start_consumer()
+    sell(shop, engine, 1)
+    effects.wait_for(1)
+    first.stop()
+    sell(shop, engine, 2, 3)
+    shop.run_once()
+    restore = back_up_all(engine, effects)
+    start_consumer()
+    effects.wait_for(3)
+    wait_until(lambda: group_is_done(redis_client))
+    shop.run_once()
+    redis_client.xtrim(KEY, maxlen=0, approximate=False)
+
+    restore()
+    make_relay(engine, [ORDERS])
+    wait_until(lambda: redis_client.hget(f"{KEY}:shard", "setback"))
+    sell(shop, engine, 4)
+    effects.wait_for(4)
+    assert effects.of("A") == [1, 2, 3, 4]
+
+
+def test_tables_that_are_made_anew_get_no_old_events(engine, shop, effects, start_consumer, redis_client):
+    consumer = start_consumer()
+    sell(shop, engine, -1, -2)
+    effects.wait_for(2)
+    consumer.stop()
+    TABLES.metadata.drop_all(engine)
+    TABLES.metadata.create_all(engine)
+    start_consumer()
+    sell(shop, engine, 1, 2, 3)
+    effects.wait_for(5)
+    assert effects.of("A") == [-1, -2, 1, 2, 3]
+
+
+@pytest.mark.parametrize("redis_forgets", [False, True])
+def test_another_database_takes_reused_numbers(
+    redis_forgets, engine, shop, database_server, make_relay, start_consumer, redis_client
+):
+    url = database_server.create_database("billing")
+    theirs = create_engine(url)
+    try:
+        TABLES.metadata.create_all(theirs)
+        effects = Effects(theirs)
+        consumer = start_consumer(on=theirs, declare={"on_replay": "decline", "on_gap": "wait"})
+        sell(shop, engine, 1)
+        restore = back_up(engine)
+        sell(shop, engine, -2, -3)
+        effects.wait_for(3)
+        restore()
+        if redis_forgets:
+            shop.stop()
+            restore()
+            redis_client.delete(
+                *redis_client.keys("zzol:origins"), *redis_client.keys("*:back:*"), f"{KEY}:last:orders:A"
+            )
+            redis_client.xtrim(KEY, maxlen=0, approximate=False)
+            shop = make_relay(engine, [ORDERS])
+        sell(shop, engine, 2, 3, 4)
+        effects.wait_for(6)
+        assert effects.of("A") == [1, -2, -3, 2, 3, 4]
+        consumer.stop()
+    finally:
+        theirs.dispose()
+        database_server.drop_database("billing")
+
+
+def test_a_webhook_gets_its_lost_events_again_with_their_ids(engine, shop, make_relay, redis_client):
+    with closing(Backend().start()) as backend:
+        sell(shop, engine, 1)
+        restore = back_up(engine)
+        relay = make_relay(engine, [ORDERS], start=False, webhook_secret=SECRET, **FAST | {"consumer_lease": 10.0})
+        relay.webhook("billing", stream="orders", url=backend.url)
+        relay.start()
+        sell(shop, engine, -2)
+        wait_until(lambda: len(backend.accepted) == 2 and group_is_done(redis_client))
+        restore()
+        sell(shop, engine, 2)
+        wait_until(lambda: len(backend.accepted) == 4)
+    assert backend.of("orders:A") == [1, -2, 1, 2]
+    assert backend.accepted[0]["id"] == backend.accepted[2]["id"]

@@ -1,0 +1,77 @@
+"""A rolling deploy changes ``redis_url`` to another, empty Redis."""
+
+import pytest
+
+from tests.support.consumers import ORDERS, order, record
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.losses import wait_until_seen
+from tests.support.streams import entries, statuses
+from tests.support.waiting import wait_until
+
+pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables")]
+
+
+def sell(relay, engine, *numbers):
+    for number in numbers:
+        record(relay, engine, [order("A", number)])
+
+
+def sent(client):
+    return [entry.data for entry in entries(client, "orders")]
+
+
+def standing(relay):
+    return relay._process.outbox.report()["redis_standing"]
+
+
+def test_the_new_redis_takes_over_when_the_old_one_has_no_process(
+    engine, make_relay, effects, start_consumer, redis_client, own_redis, own_client
+):
+    old = make_relay(engine, [ORDERS])
+    consumer = start_consumer()
+    sell(old, engine, 1)
+    effects.wait_for(1)
+    consumer.stop()
+    sell(old, engine, 2)
+    wait_until_seen(engine, "orders", groups=["billing"])
+
+    new = make_relay(engine, [ORDERS], redis_url=own_redis.url)
+    start_consumer(redis_url=own_redis.url)
+    for number in range(3, 9):
+        sell(new if number % 2 else old, engine, number)
+    wait_until(lambda: statuses(engine) == {"PUBLISHED": 8})
+    assert (sent(redis_client), sent(own_client)) == (list(range(1, 9)), [])
+    assert (standing(new), new.health().ready, new.circuit) == ("next", True, "closed")
+
+    old.stop()
+    sell(new, engine, 9, 10)
+    effects.wait_for(10)
+    assert effects.of("A") == sent(own_client) == list(range(1, 11))
+    wait_until(lambda: statuses(engine) == {"PUBLISHED": 10})
+
+
+def test_the_retired_redis_does_not_come_back_by_itself(engine, make_relay, redis_client, own_redis, own_client):
+    make_relay(engine, [ORDERS]).stop()
+    new = make_relay(engine, [ORDERS], redis_url=own_redis.url)
+    wait_until(lambda: standing(new) == "current")
+    straggler = make_relay(engine, [ORDERS])
+    new.stop()
+    redis_client.flushall()
+    sell(straggler, engine, 1)
+    wait_until(lambda: redis_client.keys("zzol:redis:*"))
+    straggler.run_once()
+    assert (standing(straggler), sent(redis_client)) == ("retired", [])
+
+    own_client.flushall()
+    make_relay(engine, [ORDERS], redis_url=own_redis.url)
+    wait_until(lambda: sent(own_client) == [1])
+
+
+def test_two_addresses_of_one_redis_are_no_move(engine, make_relay, redis_client, proxied_url):
+    make_relay(engine, [ORDERS], worker=False)
+    proxied = make_relay(engine, [ORDERS], redis_url=proxied_url, worker=False)
+    sell(proxied, engine, 1)
+    assert sent(redis_client) == [1]
+    redis_client.flushall()
+    wait_until(lambda: redis_client.keys("zzol:redis:*"))
+    assert standing(proxied) == "current"

@@ -1,0 +1,184 @@
+"""Notices that the database has lost a consumer's work on a shard, and has the shard read again.
+
+The *bookmark* is the oldest entry that the group has not acknowledged. It is in the consumer's database, so it goes
+back with the work. The *proof* is what this process knows the database to have: the time of the last saved bookmark,
+and an event of each later commit. Redis gets the proof with each acknowledgement, for the next process.
+
+For example, the bookmark is saved at entry 100, and the entries up to 120 are handled. A failover loses the last five.
+The next transaction misses the event of entry 120, and handles nothing. The entries from 100 on are delivered again,
+and the inbox knows all but the five.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+import uuid
+from collections.abc import Collection, Iterable
+from datetime import datetime
+
+import msgspec
+
+from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.log import get_logger
+from zzol_relay.database.consumers.bookmarks import BookmarkStore, SavedBookmark
+from zzol_relay.settings import Settings
+from zzol_relay.streams.consumers.group import Group, KeptProof, Received
+
+__all__ = ["Bookmark", "Proof"]
+
+_log = get_logger("zzol_relay.consumer")
+
+_MOST_FOUND = 64
+
+
+class Proof(msgspec.Struct, frozen=True):
+    """``deployment`` is the id of the tables that had all this. Other releases read it too, so only add to it.
+
+    ``committed`` are events of this process's last commits. ``found`` are events that the inbox had already: a process
+    may have died between its commit and its acknowledgement.
+    """
+
+    deployment: str = ""
+    saved_at: datetime | None = None
+    committed: tuple[uuid.UUID, ...] = ()
+    found: tuple[uuid.UUID, ...] = ()
+
+    @property
+    def events(self) -> tuple[uuid.UUID, ...]:
+        return self.committed + self.found
+
+    def holds(self, saved_at: datetime | None, handled: Collection[uuid.UUID]) -> bool:
+        """Whether a database with this time of the bookmark and these events in its inbox has lost nothing."""
+        has_bookmark = self.saved_at is None or (saved_at is not None and saved_at >= self.saved_at)
+        return has_bookmark and all(each in handled for each in self.events)
+
+    def is_outdated_by(self, saved: SavedBookmark) -> bool:
+        """Another process has saved the bookmark since, and the cleanup may have deleted these events."""
+        return saved.saved_at is not None and (self.saved_at is None or saved.saved_at > self.saved_at)
+
+
+class Bookmark:
+    """Of one shard. ``proof``, ``position``, ``is_suspect`` and ``note`` are for any thread."""
+
+    def __init__(self, consumer: Consumer, group: Group, store: BookmarkStore, settings: Settings) -> None:
+        self.proof = Proof()
+        self.position = ""
+        """Every entry before this one has been handled."""
+        self.is_suspect = False
+        """The proof has failed. Nothing of the shard is handled until ``resume``."""
+        self._consumer = consumer
+        self._group = group
+        self._store = store
+        # Commits end in any order. The last one of the database is among those that ran beside our last one.
+        self._most_events = 2 * (settings.consumer_concurrency + 1)
+        # Redis must forget the proof before the cleanup deletes its rows.
+        self._lifetime = min(settings.inbox_retention, settings.checkpoint_retention) / 2
+        self._noted: dict[str, tuple[uuid.UUID, bool]] = {}
+        self._noting = threading.Lock()
+        self._saving = asyncio.Lock()
+        self._save_at = 0.0
+
+    @property
+    def kept_proof(self) -> KeptProof:
+        return KeptProof(msgspec.json.encode(self.proof), self._lifetime)
+
+    def note(self, received: Received, event_id: uuid.UUID, *, is_new: bool) -> None:
+        """A transaction has added this entry's event to the inbox, or found it there. It may still be rolled back."""
+        with self._noting:
+            self._noted[received.id] = (event_id, is_new)
+
+    def committed(self, handled: Iterable[Received]) -> None:
+        """These entries were finished by one transaction. Call it before they are acknowledged."""
+        with self._noting:
+            noted = [self._noted.pop(one.id) for one in handled if one.id in self._noted]
+        new = [event_id for event_id, is_new in noted if is_new]
+        found = [event_id for event_id, is_new in noted if not is_new]
+        self.proof = msgspec.structs.replace(
+            self.proof,
+            committed=(*self.proof.committed, *new[-1:])[-self._most_events :],
+            found=(*self.proof.found, *found[-1:])[-_MOST_FOUND:],
+        )
+
+    async def resume(self) -> None:
+        """Call it with each new lease, before anything is read. Raises the errors of both servers."""
+        async with self._saving:
+            own = self.proof
+            proofs = [own, await self._proof_in_redis()]
+            events = {each for proof in proofs for each in proof.events}
+            saved = await asyncio.to_thread(self._store.read, self._group.key, events)
+            current = [proof for proof in proofs if not proof.is_outdated_by(saved)]
+            failed = [proof for proof in current if not proof.holds(saved.saved_at, saved.handled)]
+            if failed:
+                await self._go_back(saved, failed[0])
+            self.position = saved.position
+            self._take(saved, without=own.events)
+            # What was found must still be there when the new bookmark is saved.
+            self.is_suspect = not await self._save(also=saved.handled)
+
+    async def keep(self) -> None:
+        """Move the bookmark on. If nothing was handled, only make sure that the database still has it."""
+        async with self._saving:
+            if self.is_suspect:
+                return
+            proof = self.proof
+            oldest, _ = await self._group.oldest_needed()
+            has_moved = entry_order(oldest) > entry_order(self.position)
+            if has_moved or proof.events or time.monotonic() > self._save_at:
+                holds = await self._save()
+            else:
+                saved = await asyncio.to_thread(self._store.read, self._group.key, ())
+                holds = proof.holds(saved.saved_at, saved.handled)
+            self.is_suspect = self.is_suspect or not holds
+
+    async def _proof_in_redis(self) -> Proof:
+        try:
+            return msgspec.json.decode(await self._group.proof() or b"{}", type=Proof)
+        except msgspec.DecodeError:
+            return Proof()
+
+    async def _go_back(self, saved: SavedBookmark, failed: Proof) -> None:
+        start = saved.position
+        if not start:
+            # The database is from before the consumer's first start. Tables that were made anew want no old events.
+            is_same_tables = failed.deployment == saved.deployment
+            if not is_same_tables or self._consumer.start == "end":
+                return
+            start = "0-0"
+        with self._noting:
+            self._noted.clear()
+        count = await self._group.deliver_again(start)
+        about = {"consumer": self._consumer.name, "stream_key": self._group.key, "entries": count}
+        _log.warning("the database has lost work of this consumer; it reads these entries again", extra=about)
+
+    async def _save(self, also: Collection[uuid.UUID] = ()) -> bool:
+        """Returns False if the proof has failed."""
+        oldest, now_ms = await self._group.oldest_needed()
+        # After Redis: whatever it has acknowledged is in the proof by now.
+        proof = msgspec.structs.replace(self.proof, found=(*self.proof.found, *also))
+        # A group that Redis has lost begins again at 0. But a bookmark from the future means that its clock went back.
+        stays = entry_order(oldest) < entry_order(self.position) and entry_order(self.position)[0] <= now_ms
+        position = self.position if stays else oldest
+
+        def holds(saved: SavedBookmark) -> bool:
+            return proof.holds(saved.saved_at, saved.handled)
+
+        saved = await asyncio.to_thread(self._store.save, self._group.key, position, holds, proof.events)
+        if saved is None:
+            return False
+        self.position = position
+        self._take(saved, without=proof.events)
+        self._save_at = time.monotonic() + self._lifetime / 2
+        await self._group.keep_proof(self.kept_proof)
+        return True
+
+    def _take(self, saved: SavedBookmark, *, without: Collection[uuid.UUID]) -> None:
+        """The bookmark stands for these events now. Others may have been committed meanwhile."""
+        self.proof = Proof(
+            deployment=saved.deployment,
+            saved_at=saved.saved_at,
+            committed=tuple(each for each in self.proof.committed if each not in without),
+            found=tuple(each for each in self.proof.found if each not in without),
+        )

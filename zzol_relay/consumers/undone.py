@@ -1,0 +1,122 @@
+"""Keeps a consumer's transaction from building on what the database has lost. See ``zzol_relay.outbox.timeline``."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+import uuid
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+
+from sqlalchemy import Connection
+
+from zzol_relay.consumers.bookmark import Bookmark
+from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.timeline import Identity
+from zzol_relay.database.consumers.bookmarks import BookmarkStore, Traces
+from zzol_relay.streams.consumers.group import Received
+from zzol_relay.streams.entry import has_reused_sequence, is_first_sending, origin_of
+
+__all__ = ["Screened", "UndoneCheck"]
+
+_PATIENCE = 60.0
+"""Seconds for which entries without a row wait for a timeline that does not move. Then no worker will judge them."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Screened:
+    """The first ``ready`` entries may be handled now, and the others wait. ``undone`` has shard and id."""
+
+    ready: int
+    undone: frozenset[tuple[str, str]] = frozenset()
+
+
+class UndoneCheck:
+    """Of one consumer, with the ``bookmarks`` of its shards. Any thread may use it.
+
+    ``used`` has the databases that this process has reached. The inbox remembers an event for ``memory`` seconds.
+    """
+
+    def __init__(
+        self,
+        store: BookmarkStore,
+        bookmarks: Mapping[str, Bookmark],
+        used: Callable[[], Collection[Identity]],
+        memory: float,
+    ) -> None:
+        self._store = store
+        self._bookmarks = bookmarks
+        self._used = used
+        self._memory = memory
+        self._stuck_since = (0, 0.0)
+        """The count of the timeline that entries wait for, and since when."""
+
+    def screen(self, connection: Connection, entries: Sequence[Received]) -> Screened:
+        """Call it in the transaction, before the entries of a lane are handled."""
+        ready = len(entries)
+        undone: set[tuple[str, str]] = set()
+        for key in {one.key for one in entries}:
+            bookmark = self._bookmarks[key]
+            proof = bookmark.proof
+            recorded = _recorded([one for one in entries if one.key == key])
+            traces = self._store.traces(connection, key, proof.events, list(recorded.values()))
+            if bookmark.is_suspect or not proof.holds(traces.saved_at, traces.handled):
+                bookmark.is_suspect = True
+                return Screened(ready=0)
+
+            without_row = [one for one, id_ in recorded.items() if not _is_explained(one, id_, traces)]
+            if without_row:
+                unjudged = self._unjudged(connection, without_row)
+                ready = min([ready, *map(entries.index, unjudged)])
+                # The worker lists an entry before it moves the timeline. So read them in the other order.
+                traces = self._store.traces(connection, key, (), list(recorded.values()))
+            undone.update((key, one.id) for one, id_ in recorded.items() if (id_, one.id) in traces.listed)
+        return Screened(ready, frozenset(undone))
+
+    def note(self, received: Received, event_id: uuid.UUID, *, is_new: bool = True) -> None:
+        """The transaction adds this event to the inbox, or has found it there."""
+        self._bookmarks[received.key].note(received, event_id, is_new=is_new)
+
+    def reuses_sequence(self, received: Received) -> bool:
+        """For an event that the inbox does not have, at or below its channel's checkpoint: whether it is news.
+
+        The outbox sends a channel in order. So if such an event comes behind all that was handled, an undone event has
+        had its sequence. Redis says so too, unless it has forgotten the channel.
+        """
+        assert received.entry is not None
+        if has_reused_sequence(received.entry):
+            return True
+        is_beyond_bookmark = entry_order(received.id) >= entry_order(self._bookmarks[received.key].position)
+        inbox_would_know = time.time() - received.entry.milliseconds / 1000 < self._memory
+        return is_first_sending(received.entry) and is_beyond_bookmark and inbox_would_know
+
+    def _unjudged(self, connection: Connection, without_row: Sequence[Received]) -> list[Received]:
+        """Those that come from this database, and that no look has passed yet."""
+        timeline = self._store.timeline(connection)
+        if timeline is None:
+            return []
+        ours = {timeline.origin, *(each.origin for each in self._used())}
+        unjudged = [
+            one
+            for one in without_row
+            if one.entry is not None and origin_of(one.entry) in ours and one.entry.milliseconds >= timeline.checked_to
+        ]
+        if unjudged and self._stuck_since[0] != timeline.count:
+            self._stuck_since = (timeline.count, time.monotonic())
+        return unjudged if time.monotonic() - self._stuck_since[1] < _PATIENCE else []
+
+
+def _recorded(entries: Sequence[Received]) -> dict[Received, uuid.UUID]:
+    """The event ids of the entries that name an origin."""
+    found = {}
+    for one in entries:
+        if one.entry is not None and origin_of(one.entry):
+            with suppress(ValueError):
+                found[one] = uuid.UUID(one.entry.event_id)
+    return found
+
+
+def _is_explained(received: Received, event_id: uuid.UUID, traces: Traces) -> bool:
+    assert received.entry is not None
+    has_row = event_id in traces.rows and traces.rows[event_id] == received.entry.sequence
+    return has_row or (event_id, received.id) in traces.listed

@@ -1,0 +1,197 @@
+"""Which database this is, its timeline, and its current Redis. The last two are rows of ``relay_duty``."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+import secrets
+from collections.abc import Callable, Collection
+from typing import Any, Generic, TypeVar
+
+import msgspec
+from sqlalchemy import Connection, literal, literal_column, select, text, update
+from sqlalchemy.exc import IntegrityError
+
+from zzol_relay.core.timeline import Identity, Timeline, short_hash
+from zzol_relay.database.app.durable_streams import durable_epochs, new_epoch
+from zzol_relay.database.dialect import from_now, utc_now
+from zzol_relay.database.operations.audit import write_audit
+from zzol_relay.database.schema.identity import DEPLOYMENT
+from zzol_relay.database.servers.connection import Database
+from zzol_relay.settings import Settings
+
+__all__ = ["TIMELINE", "DatabaseState", "NamedRedis", "Saved", "TimelineStore"]
+
+T = TypeVar("T")
+
+TIMELINE = "timeline"
+_REDIS = "redis"
+_RESTORED = "database-restored"
+_STARTED = "UUID_SHORT() >> 24"
+"""These bits are the server's start time. MySQL and MariaDB have no variable for it."""
+_SERVER_ID = "COALESCE(/*!80000 @@server_uuid, */ @@server_id)"
+"""As in a GTID. MariaDB skips the comment."""
+
+
+class NamedRedis(msgspec.Struct, frozen=True):
+    """The Redis that is current, and the ids of those before it. Other releases read this too, so only add to it."""
+
+    id: str
+    address: str
+    retired: tuple[str, ...] = ()
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Saved(Generic[T]):
+    """``value`` is None if there is none yet. A write succeeds only while the row has this ``version``."""
+
+    value: T | None
+    version: bytes | None
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class DatabaseState:
+    """The ``deployment`` of ``identity`` is '' until a process has given the tables their id."""
+
+    identity: Identity
+    timeline: Saved[Timeline]
+    redis: Saved[NamedRedis]
+
+
+class TimelineStore:
+    """Each method is one short transaction."""
+
+    def __init__(self, database: Database, settings: Settings) -> None:
+        self._db = database
+        self._settings = settings
+        t = self._t = database.tables.lease
+        url = database.url
+        self._address = short_hash(url.host or "", str(url.port or 3306), str(url.query.get("unix_socket", "")))
+
+        def cell(name: str, column: Any) -> Any:
+            return select(column).where(t.c.name == name).scalar_subquery().label(f"{name}_{column.name}")
+
+        server: dict[str, Any]
+        if database.is_sqlite:
+            server = {"server": literal(""), "started": literal(0), "id": literal(""), "name": literal(url.database)}
+        else:
+            server = {
+                "server": literal_column("CONCAT(@@hostname, ':', @@port)"),
+                "started": literal_column(_STARTED),
+                "id": literal_column(_SERVER_ID),
+                "name": literal_column("DATABASE()"),
+            }
+        # Each process asks every second, so it is one statement.
+        self._state = select(
+            *(value.label(name) for name, value in server.items()),
+            cell(DEPLOYMENT, t.c.holder),
+            *(cell(name, column) for name in (TIMELINE, _REDIS) for column in (t.c.holder, t.c.progress)),
+        )
+
+    def read(self) -> DatabaseState:
+        (row,) = self._db.read("timeline", self._state)
+        identity = Identity(
+            deployment=bytes(row.deployment_holder or b"").hex(),
+            server=row.server,
+            started=int(row.started),
+            server_id=str(row.id),
+            tables=f"{self._t.schema or row.name}.{self._db.tables.prefix}",
+            address=self._address,
+        )
+        return DatabaseState(
+            identity=identity,
+            timeline=_saved(Timeline, row.timeline_progress, row.timeline_holder),
+            redis=_saved(NamedRedis, row.redis_progress, row.redis_holder),
+        )
+
+    def prove_primary(self) -> None:
+        """Write something. Raises on a server that refuses writes, such as a replica that lags."""
+        t = self._t
+        touch = update(t).where(t.c.name == DEPLOYMENT).values(last_run_at=utc_now())
+        self._db.run("timeline", lambda connection: connection.execute(touch))
+
+    def replicated_servers(self) -> set[str]:
+        """The ids of the servers from which this one has replicated, as far as GTIDs show it."""
+        if self._db.is_sqlite:
+            return set()
+
+        def read(connection: Connection) -> set[str]:
+            if getattr(connection.dialect, "is_mariadb", False):
+                position = connection.execute(text("SELECT @@global.gtid_slave_pos")).scalar()
+                return set(re.findall(r"\d+-(\d+)-\d+", position or ""))
+            # A dump brings the GTIDs of its source along, but as purged ones.
+            applied = text("SELECT GTID_SUBTRACT(@@global.gtid_executed, @@global.gtid_purged)")
+            return set(re.findall(r"[0-9a-f-]{36}", connection.execute(applied).scalar() or ""))
+
+        return self._db.run("timeline", read)
+
+    def operator_says_restored(self) -> bool:
+        """Whether ``database-restored`` has run since the timeline was last saved."""
+        audit = self._db.tables.audit
+        saved_at = select(self._t.c.last_run_at).where(self._t.c.name == TIMELINE).scalar_subquery()
+        entries = select(audit.c.id).where(audit.c.at >= saved_at, audit.c.action == _RESTORED)
+        return bool(self._db.read("timeline", entries.limit(1)))
+
+    def save_timeline(self, old: DatabaseState, new: Timeline, *, renew: Collection[str] = ()) -> bool:
+        """Returns False if another process has saved since ``old`` was read, or another server answers now.
+
+        The durable ones of the streams in ``renew`` get a new epoch.
+        """
+
+        def also(connection: Connection) -> None:
+            for stream in sorted(renew):
+                connection.execute(self._renewal(stream))
+
+        return self._save(TIMELINE, old.identity, old.timeline.version, new, also)
+
+    def save_redis(self, old: DatabaseState, new: NamedRedis) -> bool:
+        """Returns False as ``save_timeline`` does."""
+        return self._save(_REDIS, old.identity, old.redis.version, new, lambda connection: None)
+
+    def report_restore(self, actor: str) -> list[str]:
+        """Begin a new epoch in each durable stream, and note that in the audit log. Returns their names."""
+
+        def work(connection: Connection) -> list[str]:
+            durable = sorted(durable_epochs(connection, self._db.tables))
+            names = [name for name in durable if connection.execute(self._renewal(name)).rowcount]
+            detail = {"streams": names}
+            write_audit(connection, self._db.tables, actor=actor, action=_RESTORED, affected=len(names), detail=detail)
+            return names
+
+        return self._db.run("restores", work)
+
+    def _save(
+        self, name: str, identity: Identity, version: bytes | None, value: object, also: Callable[[Connection], None]
+    ) -> bool:
+        t = self._t
+        values = {"holder": secrets.token_bytes(16), "progress": msgspec.json.encode(value), "last_run_at": utc_now()}
+
+        def work(connection: Connection) -> bool:
+            # A failover between the read and this write may have left the row as it was.
+            row = connection.execute(self._state).one()
+            if (row.server, int(row.started)) != (identity.server, identity.started):
+                return False
+            if version is None:
+                connection.execute(t.insert().values(name=name, **values))
+            else:
+                unchanged = update(t).where(t.c.name == name, t.c.holder == version)
+                if not connection.execute(unchanged.values(values)).rowcount:
+                    return False
+            also(connection)
+            return True
+
+        try:
+            return self._db.run("timeline", work)
+        except IntegrityError:
+            return False
+
+    def _renewal(self, stream: str) -> Any:
+        t = self._db.tables.layout
+        # Workers of earlier releases would otherwise take each reused sequence for another restore.
+        values = {"durable_epoch": new_epoch(), "reuse_counts_from": from_now(self._settings.sequence_ttl)}
+        return update(t).where(t.c.name == stream, t.c.durable_epoch.is_not(None)).values(values)
+
+
+def _saved(kind: type[T], stored: bytes | None, version: bytes | None) -> Saved[T]:
+    value = None if stored is None else msgspec.json.decode(bytes(stored), type=kind)
+    return Saved(value, None if version is None else bytes(version))

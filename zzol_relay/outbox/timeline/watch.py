@@ -1,0 +1,344 @@
+"""Moves the timeline on, and takes the deployment through a setback. The process that polls runs this."""
+
+from __future__ import annotations
+
+import dataclasses
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+
+from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.errors import BrokerUnavailableError
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.ordering import OutgoingEvent
+from zzol_relay.core.timeline import ABSENCE_MS, Identity, Kin, Mark, Step, Timeline, kin_of, next_step
+from zzol_relay.database.app.layouts import LayoutStore
+from zzol_relay.database.consumers.bookmarks import oldest_bookmarks
+from zzol_relay.database.outbox.losses.verification import VerificationStore
+from zzol_relay.database.outbox.timeline.store import DatabaseState, TimelineStore
+from zzol_relay.database.outbox.timeline.undone import UndoneStore
+from zzol_relay.database.servers.connection import Database
+from zzol_relay.outbox.timeline.look import Look, LookInterruptedError, ShardLook
+from zzol_relay.outbox.timeline.refusals import Refusals
+from zzol_relay.settings import Settings
+from zzol_relay.streams.keys import logical_stream, stream_keys
+from zzol_relay.streams.operations.deployments import read_deployments
+from zzol_relay.streams.outbox.timeline.marks import Marks
+from zzol_relay.streams.outbox.timeline.shards import SetbackShards
+from zzol_relay.streams.servers.cluster import Servers
+
+__all__ = ["Watch"]
+
+_log = get_logger("zzol_relay.loss_check")
+
+_LATE_SENDS = 60.0
+"""Seconds for which each round looks after a change of the server. A slow process may still send what it committed on
+the old one."""
+_BEFORE_REFUSAL_MS = 180_000
+"""A refused sequence may be the first sign of a setback. Then the timeline has passed its entries already."""
+_BEFORE_MARKING_MS = 5000
+"""A row is marked as published a moment after its entry was added. A setback may lose only the marking."""
+_WAITS = {
+    Step.WAIT_FOR_ANCESTOR: (
+        "this database lacks commits of {server}, where a worker still runs. Events with a sequence that was used there"
+        " wait. Stop all writes to the server that is not the primary"
+    ),
+    Step.WAIT_FOR_SOURCE: (
+        "this database is an older copy of {tables} on {server}, and uses the same Redis. Events with a sequence that"
+        " was used there wait. If it replaces that database, run 'zzol-relay database-restored', or wait 30 minutes."
+        " If not, give it another key_prefix"
+    ),
+}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Round:
+    """What Redis said at ``now``, and the database after that. ``shards`` has the number of each stream's shards."""
+
+    now: int
+    marks: Sequence[Mark]
+    state: DatabaseState
+    shards: Mapping[str, int]
+    refused: Sequence[OutgoingEvent]
+
+    @property
+    def timeline(self) -> Timeline:
+        """Tables without one begin now."""
+        return self.state.timeline.value or Timeline(origin=self.state.identity.origin, count=0, checked_to=self.now)
+
+
+@dataclasses.dataclass(slots=True)
+class _Evidence:
+    """``streams`` have had a setback. The readers of the ``affected`` shards may have got undone events."""
+
+    streams: set[str] = dataclasses.field(default_factory=set)
+    affected: set[str] = dataclasses.field(default_factory=set)
+
+
+class Watch:
+    """``used`` has the databases that this process has reached. ``on_setback`` is called when the events may go on.
+
+    Two watches at the same time are safe: only one saves the timeline, and an entry is listed once.
+    """
+
+    def __init__(
+        self,
+        database: Database,
+        redis: Servers,
+        settings: Settings,
+        refusals: Refusals,
+        *,
+        process: str,
+        used: Callable[[], Collection[Identity]],
+        on_setback: Callable[[], None],
+    ) -> None:
+        self._database = database
+        self._redis = redis
+        self._settings = settings
+        self._refusals = refusals
+        self._process = process
+        self._used = used
+        self._on_setback = on_setback
+        self._store = TimelineStore(database, settings)
+        self._marks = Marks(redis, settings.key_prefix)
+        self._shards = SetbackShards(redis, settings.sequence_ttl)
+        self._turn = threading.Lock()
+        self._saved_count: int | None = None
+        self._looks_until = 0.0
+        self._step: Step | None = None
+        """What this process waits for with its evidence, since ``_waiting_since``."""
+        self._waiting_since = 0
+        self.problem = ""
+        """Why a setback cannot be handled, for operators."""
+
+    def run_once(self, may_continue: Callable[[], bool] = lambda: True, *, look: bool = False) -> bool:
+        """One round. With ``look``, it needs no suspicion. Raises if the database fails.
+
+        Returns False if a setback is about to be handled. Until then, the loss check must leave what it knows as it is.
+        """
+        with self._turn:
+            try:
+                self._run(may_continue, look)
+            except (BrokerUnavailableError, LookInterruptedError):
+                # The poller reports an outage. The next round begins with a look.
+                self._saved_count = None
+            return self._step is not Step.WAIT_FOR_ANCESTOR
+
+    def stand_by(self) -> None:
+        """Another process polls."""
+        self._step = None
+        self.problem = ""
+
+    def _run(self, may_continue: Callable[[], bool], look: bool) -> None:
+        refused = self._refusals.take()
+        now, marks = self._marks.read()
+        state = self._store.read()
+        if not state.identity.deployment:
+            return
+        round_ = _Round(now=now, marks=marks, state=state, shards=LayoutStore(self._database).shards(), refused=refused)
+        timeline = round_.timeline
+        kin = kin_of(state.identity, state.timeline.value, marks, used=self._used())
+        if timeline.origin != state.identity.origin:
+            self._looks_until = time.monotonic() + _LATE_SENDS
+        is_steady = (
+            timeline.count == self._saved_count
+            and kin.highest_count <= timeline.count
+            and time.monotonic() >= self._looks_until
+            and not refused
+            and self._step is None
+        )
+        if is_steady and not look:
+            self._move_on(round_, kin)
+        else:
+            self._investigate(round_, may_continue)
+
+    def _investigate(self, round_: _Round, may_continue: Callable[[], bool]) -> None:
+        identity = round_.state.identity
+        kin = self._kin(round_)
+        if self._step is not None and self._must_wait(round_, kin):
+            return
+        self._store.prove_primary()
+        ours = (identity, *self._used(), *(mark.identity for mark in kin.history))
+        origins = {each.origin for each in ours if each.deployment == identity.deployment}
+        look = Look(self._shards, UndoneStore(self._database, self._settings), origins, round_.now, may_continue)
+        shards = self._shards_to_look_at(round_, kin)
+        evidence = self._evidence(round_, kin, look, shards)
+        if not evidence.streams:
+            self.stand_by()
+            self._move_on(round_, kin)
+        elif self._must_wait(round_, kin):
+            return
+        elif self._step is Step.SPLIT_OFF:
+            _log.warning(
+                "this database is a copy of one that runs, and uses the same Redis; give it another key_prefix"
+            )
+            self.stand_by()
+            self._move_on(round_, kin)
+        else:
+            self._take_over(round_, kin, look, shards, evidence)
+            self.stand_by()
+
+    def _kin(self, round_: _Round) -> Kin:
+        """With all that can show that this database has replaced another one."""
+        state = round_.state
+        has_moved = round_.timeline.origin != state.identity.origin
+        return kin_of(
+            state.identity,
+            state.timeline.value,
+            round_.marks,
+            used=self._used(),
+            replicated=self._store.replicated_servers() if has_moved else (),
+            was_restored=has_moved and self._store.operator_says_restored(),
+        )
+
+    def _must_wait(self, round_: _Round, kin: Kin) -> bool:
+        if self._step is None:
+            self._waiting_since = round_.now
+        lease_ms = round(self._settings.poller_lease * 1000)
+        self._step = next_step(
+            round_.state.identity,
+            kin,
+            process=self._process,
+            now=round_.now,
+            lease_ms=lease_ms,
+            waiting_since=self._waiting_since,
+        )
+        if self._step not in _WAITS:
+            return False
+        # After each failover, the old primary has to be silent for one lease.
+        is_usual = self._step is Step.WAIT_FOR_ANCESTOR and round_.now - self._waiting_since <= 2 * lease_ms
+        if not is_usual and not self.problem:
+            other = kin.source or max((*kin.ancestors, *kin.predecessors), key=lambda mark: mark.at)
+            self.problem = _WAITS[self._step].format(server=other.identity.server, tables=f"{other.identity.tables}*")
+            _log.error("the database may have gone back", extra={"reason": self.problem})
+        return True
+
+    def _shards_to_look_at(self, round_: _Round, kin: Kin) -> list[ShardLook]:
+        """Also those of streams that the database has forgotten."""
+        refused = {row.stream_key for row in round_.refused}
+        keys = refused | VerificationStore(self._database).read().shards.keys()
+        for shards in (round_.shards, *(mark.shards for mark in (*kin.history, *kin.predecessors))):
+            keys.update(self._keys(shards))
+        refused_streams = {logical_stream(key) for key in refused}
+        found = []
+        for key in sorted(keys):
+            contents = self._shards.describe(key)
+            if contents is None:
+                continue
+            since = round_.timeline.checked_to
+            if round_.state.timeline.value is None and kin.history:
+                # The database is older than its first round.
+                since = 0
+            elif logical_stream(key) in refused_streams:
+                since = max(0, since - _BEFORE_REFUSAL_MS)
+            elif kin.highest_count > round_.timeline.count:
+                since = max(0, since - _BEFORE_MARKING_MS)
+            found.append(ShardLook(key, contents, since))
+        return found
+
+    def _evidence(self, round_: _Round, kin: Kin, look: Look, shards: Sequence[ShardLook]) -> _Evidence:
+        keys = {shard.key for shard in shards}
+        streams = {logical_stream(key) for key in keys}
+        if round_.state.timeline.value is None and kin.predecessors:
+            # The tables were made anew.
+            return _Evidence(streams, keys)
+
+        # A closed shard is from a setback that was interrupted.
+        affected = {shard.key for shard in shards if shard.contents.closed in look.origins or look.finds_undone(shard)}
+        refused = self._refused_since_last_setback(round_)
+        if affected or kin.highest_count > round_.timeline.count:
+            affected |= {row.stream_key for row in refused}
+            affected |= self._incomplete(round_, shards)
+            return _Evidence(streams, affected)
+
+        # Only the sequences show it, for example because a channel's counter was deleted.
+        contested = self._streams_of_strangers(round_, kin) if refused else set()
+        self._refusals.make_final(row for row in refused if row.event.stream in contested)
+        reused = {row.event.stream for row in refused} - contested
+        return _Evidence(reused, {key for key in keys if logical_stream(key) in reused})
+
+    def _refused_since_last_setback(self, round_: _Round) -> list[OutgoingEvent]:
+        """Leaves out what was only held back, and what Redis refused before it knew of the stream's last setback."""
+        setbacks = round_.timeline.setbacks
+        return [
+            row
+            for row in round_.refused
+            if row.refused_in is not None and row.refused_in >= setbacks.get(row.event.stream, 0)
+        ]
+
+    def _incomplete(self, round_: _Round, shards: Sequence[ShardLook]) -> set[str]:
+        """The shards that have trimmed entries which the look or a consumer needs.
+
+        In their new epoch, the loss check sends again what the consumers have not handled according to the database.
+        """
+        bookmarks = oldest_bookmarks(self._database, [shard.key for shard in shards])
+        unchecked = "0-0" if round_.state.timeline.value is None else f"{round_.timeline.checked_to}-0"
+        incomplete = set()
+        for shard in shards:
+            needed = min(unchecked, bookmarks.get(shard.key, unchecked), key=entry_order)
+            if shard.lacks_entries_from(needed):
+                incomplete.add(shard.key)
+        return incomplete
+
+    def _streams_of_strangers(self, round_: _Round, kin: Kin) -> set[str]:
+        """The streams that another deployment has used lately."""
+        streams = {name for mark in kin.strangers if round_.now - mark.at < ABSENCE_MS for name in mark.shards}
+        # Deployments of earlier releases have no marks.
+        marked = {round_.state.identity.deployment, *(mark.identity.deployment for mark in round_.marks)}
+        now, deployments = read_deployments(self._redis, self._settings.key_prefix)
+        for each in deployments:
+            if each.id not in marked and (now - each.at) * 1000 < ABSENCE_MS:
+                streams |= each.streams
+        return streams
+
+    def _take_over(
+        self, round_: _Round, kin: Kin, look: Look, shards: Sequence[ShardLook], evidence: _Evidence
+    ) -> None:
+        origin = round_.state.identity.origin
+        for key in sorted(evidence.affected):
+            self._shards.close(key, origin)
+        undone = 0
+        for shard in shards:
+            if shard.key in evidence.affected:
+                undone += look.list_undone(shard)
+            else:
+                look.keep_survivors(shard)
+        at = max(round_.now, max(round_.timeline.setbacks.values(), default=0) + 1)
+        if not self._save(round_, kin, dict.fromkeys(evidence.streams, at)):
+            return
+        opened = {shard.key: at for shard in shards if logical_stream(shard.key) in evidence.streams}
+        self._shards.open(opened, origin)
+        told = ",".join(sorted({logical_stream(key) for key in evidence.affected}))
+        _log.warning("the database went back; events go on", extra={"undone_events": undone, "streams_told": told})
+        self._on_setback()
+
+    def _move_on(self, round_: _Round, kin: Kin) -> None:
+        if self._save(round_, kin, {}):
+            # Redis may have lost them, and may have the last sequences from before them again.
+            setbacks = self._recent_setbacks(round_)
+            shards = {name: count for name, count in round_.shards.items() if name in setbacks}
+            self._shards.open({key: setbacks[logical_stream(key)] for key in self._keys(shards)})
+
+    def _save(self, round_: _Round, kin: Kin, new_setbacks: Mapping[str, int]) -> bool:
+        """Move the timeline on, and then the mark. Returns False if another process was quicker."""
+        identity = round_.state.identity
+        timeline = Timeline(
+            origin=identity.origin,
+            count=max(round_.timeline.count, kin.highest_count) + 1,
+            checked_to=round_.now,
+            setbacks={**self._recent_setbacks(round_), **new_setbacks},
+        )
+        self._saved_count = None
+        if not self._store.save_timeline(round_.state, timeline, renew=new_setbacks):
+            return False
+        self._marks.write(Mark(identity=identity, count=timeline.count, process=self._process, shards=round_.shards))
+        self._saved_count = timeline.count
+        return True
+
+    def _recent_setbacks(self, round_: _Round) -> dict[str, int]:
+        oldest = round_.now - self._settings.sequence_ttl * 1000
+        return {stream: at for stream, at in round_.timeline.setbacks.items() if at > oldest}
+
+    def _keys(self, shards: Mapping[str, int]) -> Iterable[str]:
+        for name, count in shards.items():
+            yield from stream_keys(self._settings.key_prefix, name, count)

@@ -1,0 +1,32 @@
+-- Functions for other scripts: what Redis knows of a channel when the database has gone back, or may have.
+--
+-- The field "setback" of the shard's hash is the time of the last setback. Last sequences from before it mean nothing.
+-- The channel's key "back" has three words:
+--   1 the setback since which the channel's last sequence is valid, or 0
+--   2 the highest sequence that an undone event may have had, or 0
+--   3 the origin whose events need the database's proof of their order, because one of them was refused; or "-"
+
+-- Readers that skip old sequences remember them for long. So does this key.
+local REUSED_MS = 30 * 24 * 3600 * 1000
+-- A shard learns of a setback a moment after its time.
+local MARGIN_MS = 60000
+
+local function read_back(key)
+  local valid_since, reused, doubted = string.match(redis.call('GET', key) or '0 0 -', '^(%d+) (%d+) (%S+)$')
+  return {valid_since = valid_since, reused = tonumber(reused), doubted = doubted}
+end
+
+local function write_back(key, back, ms)
+  local kept = math.max(back.reused > 0 and REUSED_MS or 0, ms + MARGIN_MS)
+  local words = string.format('%s %.0f %s', back.valid_since, back.reused, back.doubted)
+  redis.call('SET', key, words, 'PX', string.format('%.0f', kept))
+end
+
+-- The shard's setback, unless all last sequences from before it have expired. They last for sequence_ms.
+local function recent_setback(setback, sequence_ms)
+  if not setback then
+    return nil
+  end
+  local now = redis.call('TIME')
+  return now[1] * 1000 - tonumber(setback) < sequence_ms + MARGIN_MS and setback or nil
+end

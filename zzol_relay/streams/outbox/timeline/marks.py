@@ -1,0 +1,82 @@
+"""The marks of all origins that use a key prefix, and the id by which a deployment knows this Redis."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+from redis.exceptions import RedisError
+
+from zzol_relay.core.errors import BrokerUnavailableError
+from zzol_relay.core.timeline import Mark
+from zzol_relay.streams import scripts
+from zzol_relay.streams.servers.cluster import Servers
+from zzol_relay.streams.servers.errors import describe
+from zzol_relay.streams.servers.sync_client import exchange
+
+__all__ = ["Marks", "RedisId", "ask"]
+
+_MOST = 32
+_KEPT_MS = 30 * 24 * 3600 * 1000
+
+
+def ask(servers: Servers, key: str, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
+    """Send commands to the server of a key. Raises ``BrokerUnavailableError`` if one of them fails."""
+    try:
+        replies = exchange(servers.of(key), commands)
+    except RedisError as error:
+        replies = [error]
+    for reply in replies:
+        if isinstance(reply, Exception):
+            servers.refresh()
+            raise BrokerUnavailableError(f"{key}: {describe(reply)}") from reply
+    return replies
+
+
+class Marks:
+    """All methods raise ``BrokerUnavailableError``."""
+
+    def __init__(self, servers: Servers, key_prefix: str) -> None:
+        self._servers = servers
+        self._key = f"{key_prefix}:origins"
+
+    def read(self) -> tuple[int, list[Mark]]:
+        """The time in milliseconds, and the marks. No entry that Redis adds from now on is older than this time."""
+        stored, time = ask(self._servers, self._key, [("GET", self._key), ("TIME",)])
+        times = [time]
+        if self._servers.single is None:
+            try:
+                times = [client.time() for client in self._servers.all()]
+            except RedisError as error:
+                raise BrokerUnavailableError(describe(error)) from error
+        now = min(int(seconds) * 1000 + int(microseconds) // 1000 for seconds, microseconds in times)
+        marks = []
+        with suppress(msgspec.DecodeError):
+            for at, mark in msgspec.json.decode(stored or "{}", type=dict[str, tuple[str, str]]).values():
+                marks.append(msgspec.structs.replace(msgspec.json.decode(mark, type=Mark), at=int(at)))
+        return now, marks
+
+    def write(self, mark: Mark) -> None:
+        arguments = (mark.identity.origin, msgspec.json.encode(mark), str(_MOST), str(_KEPT_MS))
+        ask(self._servers, self._key, [("EVAL", scripts.MARKS, "1", self._key, *arguments)])
+
+
+class RedisId:
+    """Shows that two addresses lead to the same Redis. All methods raise ``BrokerUnavailableError``."""
+
+    def __init__(self, servers: Servers, key_prefix: str, deployment: str) -> None:
+        self._servers = servers
+        self._key = f"{key_prefix}:redis:{deployment}"
+
+    def read(self) -> str:
+        """'' if it has none."""
+        return str(ask(self._servers, self._key, [("GET", self._key)])[0] or "")
+
+    def write(self, id_: str) -> None:
+        ask(self._servers, self._key, [("SET", self._key, id_)])
+
+    def offer(self, id_: str) -> str:
+        """Write the id unless Redis has one. Returns the one that it has now."""
+        return str(ask(self._servers, self._key, [("SET", self._key, id_, "NX"), ("GET", self._key)])[1])

@@ -1,0 +1,117 @@
+#!lua flags=allow-oom
+-- The steps of a setback in one shard. See channel_state.lua.
+--
+-- KEYS  1 the stream
+--       2 hash of the shard (closed, setback, epoch, cause, undone_in, lost_to, moved)
+--       3 and more: see the actions
+-- ARGV  1 action  2 and more: arguments
+--   describe                          replies {closed, moved, first entry id, last id, 1 if entries were trimmed}
+--   read     from, to, count, '1' for the data too, origins
+--                                     replies {id of the last entry read or '', {entry id, fields} of these origins, ...}
+--   close    origin, new epoch        holds the origin's events back, and tells the readers
+--   undo     entry id, sequence or 0, ...
+--                                     with the memory of each one's event and its channel's key "back"
+--   remember milliseconds, entry ids  with the memory of each one's event
+--   open     time of the setback or 0, origin or ''
+--                                     notes the setback, and lets the events of this origin in again
+
+-- include entry_ids.lua
+-- include formats.lua
+-- include channel_state.lua
+
+local refusal = unknown_format(KEYS[2], redis.call('HGET', KEYS[2], 'format'))
+if refusal then
+  return refusal
+end
+
+local function stream_info()
+  local info = {}
+  local reply = redis.call('TYPE', KEYS[1]).ok == 'stream' and redis.call('XINFO', 'STREAM', KEYS[1]) or {}
+  for i = 1, #reply, 2 do
+    info[reply[i]] = reply[i + 1]
+  end
+  return info
+end
+
+local actions = {}
+
+function actions.describe()
+  local info, shard = stream_info(), redis.call('HMGET', KEYS[2], 'closed', 'moved')
+  local first = info['first-entry'] and info['first-entry'][1] or ''
+  local was_trimmed = info['entries-added'] ~= info['length']
+  return {shard[1] or '', shard[2] or '', first, info['last-generated-id'] or '0-0', was_trimmed and 1 or 0}
+end
+
+function actions.read()
+  local is_wanted = {}
+  for i = 6, #ARGV do
+    is_wanted[ARGV[i]] = true
+  end
+  local entries = redis.call('XRANGE', KEYS[1], ARGV[2], ARGV[3], 'COUNT', ARGV[4])
+  local reply = {#entries == tonumber(ARGV[4]) and entries[#entries][1] or ''}
+  for _, entry in ipairs(entries) do
+    local fields, origin = entry[2], nil
+    for i = 1, #fields, 2 do
+      if fields[i] == 'zzolorigin' then
+        origin = fields[i + 1]
+      elseif fields[i] == 'data' and ARGV[5] ~= '1' then
+        fields[i + 1] = 'null'
+      end
+    end
+    if origin and is_wanted[origin] then
+      reply[#reply + 1] = entry
+    end
+  end
+  return reply
+end
+
+function actions.close()
+  local now, epoch = redis.call('TIME'), ARGV[3]
+  local lost_to = string.format('%.0f-18446744073709551615', now[1] * 1000 + math.floor(now[2] / 1000))
+  for _, id in ipairs({stream_info()['last-generated-id'] or '0-0', redis.call('HGET', KEYS[2], 'lost_to') or '0-0'}) do
+    lost_to = below(lost_to, id) and id or lost_to
+  end
+  redis.call('HSETNX', KEYS[2], 'birth', epoch)
+  -- Earlier releases know only some causes. epochs.lua replies "undone" for this epoch.
+  return redis.call(
+    'HSET', KEYS[2], 'closed', ARGV[2], 'epoch', epoch, 'cause', epoch .. ' other', 'undone_in', epoch,
+    'lost_to', lost_to
+  )
+end
+
+function actions.undo()
+  for i = 2, #ARGV, 2 do
+    local memory, key, sequence = KEYS[i + 1], KEYS[i + 2], tonumber(ARGV[i + 1])
+    -- An event that is recorded again with the same id is no duplicate. DEL would need another privilege.
+    if redis.call('GET', memory) == ARGV[i] then
+      redis.call('PEXPIRE', memory, 0)
+    end
+    if sequence > 0 then
+      local back = read_back(key)
+      back.reused = math.max(back.reused, sequence)
+      write_back(key, back, REUSED_MS)
+    end
+  end
+  return 1
+end
+
+function actions.remember()
+  for i = 3, #ARGV do
+    redis.call('SET', KEYS[i], ARGV[i], 'PX', ARGV[2])
+  end
+  return 1
+end
+
+function actions.open()
+  local shard = redis.call('HMGET', KEYS[2], 'setback', 'closed')
+  -- Services that share the stream may have had a later one.
+  if tonumber(ARGV[2]) > tonumber(shard[1] or '0') then
+    redis.call('HSET', KEYS[2], 'setback', ARGV[2])
+  end
+  if shard[2] == ARGV[3] then
+    redis.call('HSET', KEYS[2], 'closed', '')
+  end
+  return 1
+end
+
+return actions[ARGV[1]]()
