@@ -9,7 +9,18 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
-from tests.support.consumers import KEY, add_entry, add_numbers, group_is_done, inbox, order, pending, record, write
+from tests.support.consumers import (
+    KEY,
+    add_entry,
+    add_numbers,
+    group_is_done,
+    inbox,
+    order,
+    pending,
+    record,
+    wait_until_reading,
+    write,
+)
 from tests.support.databases import ON_MARIADB_11_TOO, ON_MYSQLDB_TOO, ON_ONE_DATABASE, change_user, create_user
 from tests.support.facts import failure_of
 from tests.support.outbox import column, execute
@@ -225,6 +236,7 @@ def test_a_deadlock_is_not_a_failure(engine, start_consumer, redis_client, effec
 def test_while_the_database_is_away_entries_wait(start_consumer, redis_client, effects, database_server):
     """An outage counts no attempt and makes no dead letter."""
     relay = start_consumer(max_attempts=1)
+    wait_until_reading(redis_client)
     database_server.kill()
     try:
         add_numbers(redis_client, "A", range(1, 31))
@@ -247,7 +259,7 @@ def test_a_refused_login_is_an_outage(change, undo, engine, start_consumer, redi
     """A password that was changed too early must not turn the whole stream into dead letters."""
     url = create_user(engine)
     relay = start_consumer(on=create_engine(url, poolclass=NullPool), max_attempts=1)
-    relay.facts.wait_for(ConsumerBehind)
+    wait_until_reading(redis_client)
     change_user(engine, url, change)
     add_numbers(redis_client, "A", [1])
     relay.facts.wait_for(failure_of("consumer billing"), count=3)

@@ -80,7 +80,7 @@ def test_a_replay_handles_events_again_unless_they_were_applied(engine, start_co
     send(2, 3, replay="1")
     wait_until(lambda: inbox(engine) == {"applied": 5} and group_is_done(redis_client))
     assert (effects.of("A"), replayed) == ([1, 4, 5, 2, 3], [2, 3])
-    assert column(engine, "SELECT last_sequence FROM zzol_inbox_checkpoint") == [5]
+    assert column(engine, "SELECT last_sequence FROM zzol_inbox_checkpoint WHERE channel = 'orders:A'") == [5]
 
 
 @ON_ONE_DATABASE

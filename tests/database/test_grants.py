@@ -16,6 +16,7 @@ import redis
 from sqlalchemy import Engine, create_engine, event
 from sqlalchemy.pool import NullPool
 
+from tests.support.backups import undone
 from tests.support.cli import run_cli
 from tests.support.consumers import KEY as ORDERS_KEY
 from tests.support.consumers import ORDERS, add_entry
@@ -47,10 +48,14 @@ OLD_ROWS = """
         VALUES ('c', '0123456789abcdef', 's', 'applied', '2020-01-01');
     INSERT INTO zzol_inbox_checkpoint (consumer, channel, last_sequence, updated_at)
         VALUES ('c', 's:A', 1, '2020-01-01');
+    INSERT INTO zzol_outbox_undone (event_id, stream_key, entry_id, channel, event_type, schema_version, payload,
+            occurred_at, status, found_at, updated_at)
+        VALUES ('fedcba9876543210', 'k', '1-0', 's', 't', 1, '1', NOW(), 'DISCARDED', '2020-01-01', '2020-01-01');
     UPDATE zzol_outbox_event SET status = 'PUBLISHED', due_at = '2020-01-01' WHERE sequence = 1;
     UPDATE zzol_outbox_event SET status = 'IN_PROGRESS', due_at = '2020-01-01' WHERE sequence = 2
 """
 """For the cleanup: old rows. For the recovery: an event whose worker has died."""
+IS_REPAIRED = "channel = 'room:lost' AND status = 'PUBLISHED' AND former_entry_ids IS NOT NULL"
 GROUPS = "SELECT group_names FROM zzol_relay_shard"
 FAILURE = """
     INSERT INTO zzol_relay_failure (event_id, consumer, stream_key, channel, event_type, status, attempts,
@@ -195,7 +200,7 @@ def lose_data(engine: Engine, producer: Relay, client: redis.Redis, facts: Facts
 
 
 def repair_and_restore(engine: Engine, producer: Relay, client: redis.Redis, facts: Facts) -> None:
-    """Redis loses an event and a group that is reading. Then it has seen a later state of the database."""
+    """Redis loses an event and a group that is reading. Then the database loses an event."""
     client.xgroup_create(KEY, "elsewhere", "0")
     client.xreadgroup("elsewhere", "one", {KEY: ">"}, count=1)
     wait_until(lambda: any(b"elsewhere" in (each or b"") for each in column(engine, GROUPS)))
@@ -210,8 +215,11 @@ def repair_and_restore(engine: Engine, producer: Relay, client: redis.Redis, fac
     )
     client.delete(*client.keys(f"{KEY}*"))
     facts.wait_for(Restored)
-    execute(engine, "UPDATE zzol_relay_stream SET durable_epoch = 'db-1', reuse_counts_from = UTC_TIMESTAMP()")
-    client.hset(f"{KEY}:shard", "db-1", 10**9)
+    wait_until(lambda: column(engine, f"SELECT id FROM zzol_outbox_event WHERE {IS_REPAIRED}"))
+    for table in ("event", "channel"):
+        execute(engine, f"DELETE FROM zzol_outbox_{table} WHERE channel = 'room:lost'")
+    record(producer, engine, "lost")
+    wait_until(lambda: undone(engine))
 
 
 @SERVERS

@@ -1,4 +1,4 @@
-"""Events that Redis refuses, that crash their poller, or that come from a restored database."""
+"""Events that Redis refuses, or that crash their poller."""
 
 from typing import Any
 
@@ -7,7 +7,7 @@ import redis
 from sqlalchemy import Engine
 
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.outbox import KEY, before_sending, execute, let_time_pass, record
+from tests.support.outbox import KEY, before_sending, execute, record
 from tests.support.streams import check_order, entries, entries_in_order, outbox_rows, statuses
 from zzol_relay import Event, Relay
 from zzol_relay.core.telemetry import Claimed, DeadLettered, Deferred, PublishFailed
@@ -99,24 +99,3 @@ def test_a_replayed_row_keeps_its_number_until_it_is_published(producer, engine,
     again = claims.claim()
     assert (first_mode, again.rows[0].mode.value) == ("replay", "replay")
     assert again.rows[0].replays == 1
-
-
-@pytest.mark.parametrize("minutes", [0, 11])
-def test_after_a_restored_database_an_event_is_sent_or_a_dead_letter(
-    producer, worker, engine, redis_client, facts, minutes
-):
-    """Its sequence was used before, for an event that is missing in the backup."""
-    record(producer, engine, count=3)
-    assert worker.run_once() == 3
-    execute(engine, "DELETE FROM zzol_outbox_event WHERE sequence > 1")
-    execute(engine, "UPDATE zzol_outbox_channel SET last_sequence = 1")
-
-    (event,) = record(producer, engine)
-    let_time_pass(engine, redis_client, 60 * minutes)
-    worker.run_once()
-    assert statuses(engine) == {"PUBLISHED": 1, "DEAD_LETTER": 1}
-    assert "restored" in facts.of(DeadLettered)[0].error
-    assert event.event_id is not None
-    assert worker.dead_letters.replay([event.event_id]) == 1
-    assert worker.run_once() == 1
-    assert [entry.sequence for entry in entries(redis_client)] == [1, 2, 3, 2]

@@ -144,6 +144,11 @@ def group_is_done(client: redis.Redis, group: str = "billing", key: str = KEY) -
     return not last or info["last-delivered-id"] == last[0][0]
 
 
+def wait_until_reading(client: redis.Redis, group: str = "billing", key: str = KEY) -> None:
+    """A consumer reads nothing before it has compared its bookmark with the database."""
+    wait_until(lambda: client.exists(f"{key}:group:{group}:proof"))
+
+
 def pending(client: redis.Redis, group: str = "billing", key: str = KEY) -> list[dict[str, Any]]:
     found: Any = client.xpending_range(key, group, "-", "+", 10_000)
     return list(found)

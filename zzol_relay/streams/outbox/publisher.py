@@ -366,5 +366,7 @@ def _outcome(reply: Any) -> Outcome:
     if isinstance(reply, str):
         word, _, detail = reply.partition(" ")
         return Outcome(_KINDS[word], detail)
+    if error_code(reply) == REFUSED:
+        return Outcome(OutcomeKind.SHARD, describe(reply))
     unavailable = not error_code(reply) or is_outage(reply)
     return Outcome(OutcomeKind.UNAVAILABLE if unavailable else OutcomeKind.EVENT, describe(reply))
