@@ -8,6 +8,9 @@ read it, and ``docs/architecture.md`` lists them all.
 from zzol_relay import old_names
 from zzol_relay.app import Relay
 from zzol_relay.consumers.state_machine import StateMachine
+from zzol_relay.core.delivery.lifecycle import Status
+from zzol_relay.core.delivery.pauses import Pause
+from zzol_relay.core.entries.inbound_event import InboundEvent
 from zzol_relay.core.errors import (
     BrokerError,
     BrokerUnavailableError,
@@ -33,9 +36,6 @@ from zzol_relay.core.errors import (
     UnknownStreamError,
 )
 from zzol_relay.core.events import Event
-from zzol_relay.core.inbound_event import InboundEvent
-from zzol_relay.core.lifecycle import Status
-from zzol_relay.core.pauses import Pause
 from zzol_relay.core.telemetry import Observer, TelemetryEvent
 from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter
 from zzol_relay.database.operations.audit import AuditEntry

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
 
 from zzol_relay.core.errors import ConfigurationError
-from zzol_relay.core.key_forms import unwrapped
+from zzol_relay.core.spellings.key_forms import unwrapped
 from zzol_relay.version import __version__
 
 if TYPE_CHECKING:

@@ -5,10 +5,17 @@ You need not read this file to understand the others. It imports nothing of ``co
 
 from zzol_relay.app import Relay
 from zzol_relay.core import telemetry
+from zzol_relay.core.early.lazy_adapters import (
+    add_arguments,
+    add_factory,
+    add_fields,
+    add_members,
+    add_module,
+    add_names,
+)
+from zzol_relay.core.entries.inbound_event import InboundEvent
 from zzol_relay.core.errors import SequenceError
 from zzol_relay.core.events import Event
-from zzol_relay.core.inbound_event import InboundEvent
-from zzol_relay.core.lazy_adapters import add_arguments, add_factory, add_fields, add_members, add_module, add_names
 from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter
 from zzol_relay.database.operations.failures.failure_list import DeadLetterFilter, FailureList
 from zzol_relay.database.outbox.writer import OutboxRecord

@@ -19,13 +19,13 @@ from typing import Annotated, Any, Literal, get_type_hints
 import msgspec
 from msgspec import Meta
 
+from zzol_relay.core.early.lazy_adapters import add_members, load
+from zzol_relay.core.early.old_settings import OLD_METRICS, OLD_ROOMS, OLD_SETTINGS
 from zzol_relay.core.errors import ConfigurationError
-from zzol_relay.core.key_forms import unwrapped
-from zzol_relay.core.lazy_adapters import add_members, load
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.masking import mask_value
-from zzol_relay.core.old_settings import OLD_METRICS, OLD_ROOMS, OLD_SETTINGS
-from zzol_relay.core.values import read, suggestion, text_of
+from zzol_relay.core.reporting.masking import mask_value
+from zzol_relay.core.spellings.key_forms import unwrapped
+from zzol_relay.core.spellings.values import read, suggestion, text_of
 
 __all__ = ["ENV_PREFIX", "SECRETS", "Settings", "Stream", "by_name", "origins", "server_variables"]
 

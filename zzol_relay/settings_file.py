@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from zzol_relay.core.errors import ConfigurationError
-from zzol_relay.core.foreign_files import describe_foreign_file
-from zzol_relay.core.placeholders import fill
-from zzol_relay.core.values import suggestion, text_of
+from zzol_relay.core.spellings.foreign_files import describe_foreign_file
+from zzol_relay.core.spellings.placeholders import fill
+from zzol_relay.core.spellings.values import suggestion, text_of
 from zzol_relay.settings import SECRETS, Settings, origins
 
 __all__ = ["OF_THE_SERVER", "check_names", "load_settings", "read_file", "require_variables"]

@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from zzol_relay.core.errors import ConfigurationError, SchemaError
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.server_requirements import Check
+from zzol_relay.core.servers.server_requirements import Check
 from zzol_relay.database.app.layouts import LayoutStore
 from zzol_relay.database.migrate import schema_lock
 from zzol_relay.database.schema.procedures import Fault, Procedures, StreamRow

@@ -25,7 +25,7 @@ from loadtest.harness.measuring import interleave, median_ratio, percentile
 from loadtest.harness.program import RunningProgram
 from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, Stream
-from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.database.tables import Tables
 
 __all__ = ["BENCHMARK"]

@@ -16,7 +16,7 @@ from loadtest.bench.outbox_rows import Rows, replace_rows
 from loadtest.harness.measuring import interleave, median_ratio, rates_of
 from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, Settings, Stream
-from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.streams.keys import stream_keys
 
 __all__ = ["BENCHMARK"]

@@ -13,7 +13,7 @@ from loadtest.bench.outbox_rows import Rows, add_rows
 from loadtest.harness.measuring import interleave, median_ratio, percentile
 from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Settings
-from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.database.outbox.poller.claims import ClaimStore
 from zzol_relay.database.servers.connection import Database
 

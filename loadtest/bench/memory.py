@@ -16,7 +16,7 @@ from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.outbox_rows import Rows, replace_rows
 from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, TelemetryEvent
-from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.core.telemetry import Settled
 from zzol_relay.loadtest.processes import Processes
 from zzol_relay.streams.keys import stream_keys

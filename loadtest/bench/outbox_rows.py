@@ -7,7 +7,7 @@ import secrets
 
 from sqlalchemy import Engine, text
 
-from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.database.tables import Tables
 from zzol_relay.streams.keys import stream_keys
 

@@ -20,7 +20,7 @@ from loadtest.harness.hub_processes import JSON, clients, hub_server, receive_al
 from loadtest.harness.measuring import median_ratio, rates_of
 from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, Stream
-from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.database.tables import Tables
 from zzol_relay.embedded import RedisServer
 from zzol_relay.loadtest.processes import Processes

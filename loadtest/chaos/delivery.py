@@ -8,7 +8,7 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 
 from loadtest.chaos.facts import Direct, Evidence, Finding, Period, during, time_of
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import entry_order
 
 __all__ = ["direct_in_order", "missed_direct", "once_in_order"]
 

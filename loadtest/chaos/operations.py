@@ -13,7 +13,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from loadtest.chaos.shared import DURABLE, MAX_SHARDS, ActionLog
 from zzol_relay import Relay, RelayError, Settings, Stream
-from zzol_relay.core.pauses import PauseKind
+from zzol_relay.core.delivery.pauses import PauseKind
 from zzol_relay.database.operations.statistics import MAX_RETRIES
 
 __all__ = ["Operator"]

@@ -6,7 +6,7 @@ import pytest
 from tests.support.cli import run_cli
 from tests.support.ports import NOBODY
 from zzol_relay import ConfigurationError, Settings
-from zzol_relay.core import placeholders
+from zzol_relay.core.spellings import placeholders
 from zzol_relay.hub import Tokens
 from zzol_relay.server.config import api_keys, load_config, tokens_of
 from zzol_relay.settings_file import load_settings, read_file

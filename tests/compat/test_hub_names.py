@@ -13,7 +13,7 @@ import zzol_relay.hub as names
 from tests.compat.test_attach import Collector
 from zzol_relay import ConfigurationError, Event, Stream
 from zzol_relay.hub import Frames, Grant, Hub, Limits, Snapshot, TokenExpiredError, Tokens
-from zzol_relay.hub.tokens import ClientAuthenticator
+from zzol_relay.hub.auth.tokens import ClientAuthenticator
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated. :DeprecationWarning")
 

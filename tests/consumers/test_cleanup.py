@@ -20,7 +20,7 @@ from tests.support.outbox import add_consumer_dead_letter, column, execute
 from tests.support.redis_kinds import ON_EACH
 from tests.support.waiting import wait_until
 from zzol_relay import Event, InboundEvent, Relay, Republished, Settings, Stream
-from zzol_relay.core.shard_state import EntryState, Witness
+from zzol_relay.core.delivery.shard_state import EntryState, Witness
 from zzol_relay.core.telemetry import CleanedUp, ConsumerBehind, ConsumerHandled, LoopSucceeded
 from zzol_relay.embedded import RedisServer
 from zzol_relay.streams.consumers.group import Group, Trimmed

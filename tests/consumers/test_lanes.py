@@ -5,7 +5,7 @@ import random
 import pytest
 
 from zzol_relay.consumers.lanes import BatchResult, Lanes
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.streams.consumers.group import Received
 from zzol_relay.streams.entry import Entry
 

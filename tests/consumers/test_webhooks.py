@@ -15,7 +15,7 @@ from tests.support.outbox import column
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, DeadLetterFilter, Event, Stream
 from zzol_relay.consumers.webhook import retry_after
-from zzol_relay.core.client_info import ClientInfo
+from zzol_relay.core.entries.client_info import ClientInfo
 from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed, LoopFailed
 
 

@@ -1,6 +1,6 @@
 """For which locked channel the scheduled events queue, and for how long."""
 
-from zzol_relay.core.busy_channels import BusyChannels
+from zzol_relay.core.delivery.busy_channels import BusyChannels
 
 
 def test_channels_that_stand_still_get_one_brief_turn_in_a_round():

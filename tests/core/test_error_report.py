@@ -5,7 +5,7 @@ import json
 import pytest
 import redis
 
-from zzol_relay.core.error_report import MAX_ERROR, MAX_TRACEBACK, report_error
+from zzol_relay.core.reporting.error_report import MAX_ERROR, MAX_TRACEBACK, report_error
 
 DATA = {
     "mail": "ann@example.org",

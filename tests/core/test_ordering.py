@@ -5,10 +5,10 @@ import functools
 from hypothesis import given
 from hypothesis import strategies as st
 
+from zzol_relay.core.delivery.lifecycle import Status
+from zzol_relay.core.delivery.ordering import Mode, OutgoingEvent, Plan, plan_batch, predecessor_done
+from zzol_relay.core.delivery.retry_policy import batch_limit
 from zzol_relay.core.events import Event
-from zzol_relay.core.lifecycle import Status
-from zzol_relay.core.ordering import Mode, OutgoingEvent, Plan, plan_batch, predecessor_done
-from zzol_relay.core.retry_policy import batch_limit
 
 
 def row(

@@ -16,9 +16,9 @@ from sqlalchemy.orm import Session, registry
 from tests.support.hub import TOKENS, serving
 from tests.support.outbox import column
 from zzol_relay import Event, InvalidEventError, PayloadTooLargeError, stream_keys
-from zzol_relay.core.client_info import ClientInfo
-from zzol_relay.core.data import encode_data
-from zzol_relay.hub.protocol import as_json
+from zzol_relay.core.entries.client_info import ClientInfo
+from zzol_relay.core.entries.data import encode_data
+from zzol_relay.hub.wire.protocol import as_json
 from zzol_relay.projections.timers import Timer, Timers
 from zzol_relay.testing import recorded_events
 
@@ -168,7 +168,7 @@ async def test_each_way_to_send_takes_a_model(sqlite_engine, make_relay, redis_c
 def test_other_data_does_not_import_pydantic(run_child):
     script = """
         import contextlib, datetime, sys, zzol_relay, zzol_relay.hub
-        from zzol_relay.core.data import encode_data
+        from zzol_relay.core.entries.data import encode_data
         with contextlib.suppress(zzol_relay.InvalidEventError):
             encode_data([2**70, datetime.datetime.now(datetime.UTC), object()], 1000)
         print([name for name in sys.modules if name.startswith(("pydantic", "sqlmodel"))])

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zzol_relay.core.retry_policy import backoff, batch_limit, rest_after
+from zzol_relay.core.delivery.retry_policy import backoff, batch_limit, rest_after
 
 
 @given(st.integers(1, 5000), st.floats(0, 1, exclude_max=True))

@@ -3,7 +3,7 @@
 import pytest
 
 from zzol_relay.core.errors import ConfigurationError
-from zzol_relay.core.masking import mask_url
+from zzol_relay.core.reporting.masking import mask_url
 from zzol_relay.settings import Settings, Stream, origins
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from tests.support.cli import run_cli
 from zzol_relay import ConfigurationError, Settings, Stream
-from zzol_relay.core.masking import mask_value
+from zzol_relay.core.reporting.masking import mask_value
 from zzol_relay.dashboard import Access
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.operations.formatting import parse_time

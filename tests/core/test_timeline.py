@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from zzol_relay import InboundEvent, Status
-from zzol_relay.core.timeline import ABSENCE_MS, Identity, Mark, Step, Timeline, kin_of, next_step
-from zzol_relay.core.undone import ChannelFacts, Fate, RecordedRow, SentEntry, fate_of, is_lost
+from zzol_relay.core.delivery.timeline import ABSENCE_MS, Identity, Mark, Step, Timeline, kin_of, next_step
+from zzol_relay.core.delivery.undone import ChannelFacts, Fate, RecordedRow, SentEntry, fate_of, is_lost
 
 OLD = Identity(deployment="d", server="a:3306", started=1, server_id="1", tables="app.zzol_", address="db")
 REPLICA = replace(OLD, server="b:3306", server_id="2")

@@ -9,7 +9,7 @@ import pytest
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import add_consumer_dead_letter, execute, make_dead, record
 from tests.support.waiting import wait_until
-from zzol_relay.core.observers import AGE_BOUNDS
+from zzol_relay.core.reporting.observers import AGE_BOUNDS
 from zzol_relay.database.app.instances import InstanceStore
 from zzol_relay.database.dialect import from_now
 

@@ -27,7 +27,7 @@ from tests.support.hub import serving
 from tests.support.outbox import KEY, STREAMS, add_consumer_dead_letter, column, execute, record
 from tests.support.waiting import until, wait_until
 from zzol_relay import DeadLetterFilter, Event, Relay, migrate
-from zzol_relay.core.privileges import NEEDS, Role
+from zzol_relay.core.servers.privileges import NEEDS, Role
 from zzol_relay.core.telemetry import ConsumerDeadLettered, DataLossDetected, DeadLettered, Restored
 from zzol_relay.database.app.layouts import LayoutStore
 from zzol_relay.database.migrate import head_revision

@@ -11,7 +11,7 @@ from tests.support.databases import ON_MARIADB_11_TOO
 from tests.support.json_texts import CARRIED, HUGE, REFUSED, damaged, random_json, spelling
 from tests.support.procedures import call, connect, run
 from zzol_relay import InvalidEventError, Stream, sql_api
-from zzol_relay.core.data import JsonText, read_data
+from zzol_relay.core.entries.data import JsonText, read_data
 from zzol_relay.core.events import validate_channel
 
 pytestmark = ON_MARIADB_11_TOO

@@ -6,7 +6,7 @@ from typing import Any
 
 import anyio
 
-from zzol_relay.hub.asgi import AsgiConnection
+from zzol_relay.hub.wire.asgi import AsgiConnection
 
 
 class Socket:

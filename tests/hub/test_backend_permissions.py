@@ -9,7 +9,8 @@ import pytest
 from tests.support.hub import TOKENS
 from tests.support.site import Site
 from tests.support.waiting import until
-from zzol_relay.hub import Backend, Forward, Rules, orders
+from zzol_relay.hub import Backend, Forward, Rules
+from zzol_relay.hub.control import orders
 
 
 @pytest.fixture

@@ -110,7 +110,7 @@ def test_a_token_can_allow_as_many_channels_as_a_client_may_have():
 
 async def test_a_token_that_is_not_valid_yet_is_refused_for_now(serve, monkeypatch):
     peer, now = await (await serve()).open(), time.time()
-    monkeypatch.setattr("zzol_relay.hub.tokens.time", clock := type("Clock", (), {"time": lambda: now}))
+    monkeypatch.setattr("zzol_relay.hub.auth.tokens.time", clock := type("Clock", (), {"time": lambda: now}))
     early, of_channel = signed(nbf=now + 10), signed(nbf=now + 20, channel="room:A")
     assert (await peer.ask("connect", token=early)).get("temporary")
     clock.time = lambda: now + 10

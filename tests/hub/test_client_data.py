@@ -7,7 +7,7 @@ import pytest
 from tests.support.hub import TOKENS
 from tests.support.waiting import until
 from tests.support.wire import Wire
-from zzol_relay.hub.codes import CloseCode
+from zzol_relay.hub.wire.codes import CloseCode
 
 BOTH = pytest.mark.parametrize("binary", [False, True], ids=["json", "protobuf"])
 UNREADABLE = [

@@ -16,8 +16,8 @@ from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError, Event, InvalidEventError, PublishUncertainError
 from zzol_relay.core.telemetry import HubRenderFailed
 from zzol_relay.hub import CloseCode, RefusedError, keepalive
-from zzol_relay.hub.protobuf import PROTOBUF
-from zzol_relay.hub.protocol import JSON
+from zzol_relay.hub.wire.protobuf import PROTOBUF
+from zzol_relay.hub.wire.protocol import JSON
 
 
 async def test_a_channel_needs_a_token_that_allows_it(serve):

@@ -9,7 +9,10 @@ import pytest
 
 from tests.support.hub import NEIGHBOUR, TOKENS, add
 from tests.support.waiting import until
-from zzol_relay.hub import Member, Snapshot, orders, presence, recovery
+from zzol_relay.hub import Member, Snapshot
+from zzol_relay.hub.control import orders
+from zzol_relay.hub.presence import presence
+from zzol_relay.hub.rooms import recovery
 from zzol_relay.streams.hub.history import HistoryReader
 from zzol_relay.streams.hub.registry import ClientInfo
 

@@ -10,7 +10,8 @@ from tests.hub.test_server_subscriptions import Sdk
 from tests.support.hub import TOKENS
 from tests.support.orders import Backend, player
 from tests.support.waiting import until
-from zzol_relay.hub import RefusedError, orders
+from zzol_relay.hub import RefusedError
+from zzol_relay.hub.control import orders
 
 UNCONFIRMED = "zzol:{hubs}:unconfirmed"
 

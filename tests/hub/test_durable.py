@@ -20,7 +20,8 @@ from tests.support.waiting import until
 from tests.support.wire import Wire
 from zzol_relay import BrokerUnavailableError, Event, Stream
 from zzol_relay.database.hub.channel_log import ChannelLog
-from zzol_relay.hub import Forward, NotRecoverableError, RefusedError, Rules, Snapshot, durable_streams, hub
+from zzol_relay.hub import Forward, NotRecoverableError, RefusedError, Rules, Snapshot, hub
+from zzol_relay.hub.durable import streams as durable_streams
 
 STREAMS = [Stream(name="room", shards=2, durable=True, retention=0), Stream(name="chat")]
 START = {"recover": True}
@@ -36,7 +37,7 @@ def _quick_checks(monkeypatch):
 def _patient_hubs(monkeypatch):
     """They do not go on without a server that is only slow."""
     monkeypatch.setattr(durable_streams, "_FIRST_ANSWER", 10)
-    monkeypatch.setattr("zzol_relay.hub.rooms._OPENING", 8)
+    monkeypatch.setattr("zzol_relay.hub.rooms.rooms._OPENING", 8)
 
 
 @pytest.fixture
@@ -298,7 +299,7 @@ async def test_a_loss_in_redis_is_invisible(backend, redis_client):
 
 
 async def test_clients_join_and_get_recorded_events_while_redis_is_down(backend, redis_server, monkeypatch):
-    monkeypatch.setattr("zzol_relay.hub.rooms._OPENING", 0.2)
+    monkeypatch.setattr("zzol_relay.hub.rooms.rooms._OPENING", 0.2)
     redis_server.kill()
     ann = await (await backend.serve(settings={"reconnect_delay_max": 0.1})).peer("A")
     backend.record("a", send=False)

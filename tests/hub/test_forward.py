@@ -18,8 +18,8 @@ from tests.support.hub import add, key
 from tests.support.waiting import until, wait_until
 from zzol_relay import ConfigurationError
 from zzol_relay.background.tasks import end_tasks
-from zzol_relay.core.inbound_event import decode_event
-from zzol_relay.core.pauses import Pause
+from zzol_relay.core.delivery.pauses import Pause
+from zzol_relay.core.entries.inbound_event import decode_event
 from zzol_relay.core.telemetry import DirectCircuitChanged, DirectFailed, DirectPublished
 from zzol_relay.hub import Forward, RefusedError
 from zzol_relay.streams.servers.async_client import Connection
@@ -153,7 +153,7 @@ async def test_a_forwarded_input_needs_no_task_timer_or_future(serve, players, m
     """One after the other, so that they can share nothing."""
     monkeypatch.setattr("zzol_relay.streams.direct.pipeline._GATHER", 0)
     # The timers and loops that the whole hub shares would count more the longer this takes.
-    monkeypatch.setattr("zzol_relay.hub.overload._PERIOD", 600)
+    monkeypatch.setattr("zzol_relay.hub.overload.gate._PERIOD", 600)
     monkeypatch.setattr("zzol_relay.hub.turns._SHORTLY", 600)
     server = await serve(publish=Forward(), messages_per_second=1000)
     (wire,) = await players(server, 1, "A")
@@ -375,7 +375,7 @@ def test_a_callback_that_blocks_the_loop_is_no_outage_of_redis(sqlite_engine, ma
 
 def test_a_forked_child_does_not_repeat_the_ids_of_its_parent():
     program = (
-        "import os; from zzol_relay.core.event_defaults import id_and_time\n"
+        "import os; from zzol_relay.core.entries.event_defaults import id_and_time\n"
         "id_and_time(); child = os.fork()\n"
         "child and os.wait(); print(*(id_and_time()[0][14:] for _ in range(300)))"
     )

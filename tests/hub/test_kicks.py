@@ -10,7 +10,8 @@ from tests.support.hub import TOKENS
 from tests.support.orders import Backend, player
 from tests.support.waiting import until
 from zzol_relay.database.hub.channel_log import ChannelLog
-from zzol_relay.hub import Forward, RefusedError, Rules, orders
+from zzol_relay.hub import Forward, RefusedError, Rules
+from zzol_relay.hub.control import orders
 from zzol_relay.streams.hub import user_table
 
 BLOCKS = "zzol:{hubs}:blocks"

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.support.waiting import until
-from zzol_relay.hub import presence
+from zzol_relay.hub.presence import presence
 
 
 async def story(peer, last):

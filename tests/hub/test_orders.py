@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.orders import Backend, player
 from tests.support.waiting import until
-from zzol_relay.hub import orders
+from zzol_relay.hub.control import orders
 from zzol_relay.streams.hub.announcements import Order
 
 NEWS = "zzol:{hubs}:news"

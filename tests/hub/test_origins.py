@@ -7,7 +7,7 @@ from websockets.exceptions import InvalidStatus
 
 from zzol_relay import ConfigurationError
 from zzol_relay.dashboard.origins import check_sender
-from zzol_relay.hub.origins import checked_origins, origin_allowed
+from zzol_relay.hub.wire.origins import checked_origins, origin_allowed
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from zzol_relay.hub.overload import Gate
+from zzol_relay.hub.overload.gate import Gate
 
 
 @dataclasses.dataclass

@@ -10,9 +10,9 @@ from tests.support.hub import ELSEWHERE, NEIGHBOUR, add, key
 from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError
 from zzol_relay.hub import Limits, NotRecoverableError
-from zzol_relay.hub.positions import entry_id_of, offset_of
-from zzol_relay.hub.publication import Publication
-from zzol_relay.hub.replay_buffer import ReplayBuffer, Total
+from zzol_relay.hub.rooms.positions import entry_id_of, offset_of
+from zzol_relay.hub.rooms.publication import Publication
+from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer, Total
 
 
 async def has_read(server, entry_id):

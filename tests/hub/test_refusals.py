@@ -13,7 +13,7 @@ from tests.support.site import Site
 from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError
 from zzol_relay.hub import Backend, CloseCode, Forward, Grant, Hub, RefusedError, Rules, TokenError, Tokens, keepalive
-from zzol_relay.hub.codes import try_again
+from zzol_relay.hub.wire.codes import try_again
 
 KEY = b"k" * 32
 

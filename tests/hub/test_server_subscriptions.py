@@ -13,7 +13,8 @@ from tests.support.hub import TOKENS
 from tests.support.orders import Backend, player
 from tests.support.waiting import until
 from zzol_relay import ConfigurationError
-from zzol_relay.hub import RefusedError, Rules, Snapshot, orders
+from zzol_relay.hub import RefusedError, Rules, Snapshot
+from zzol_relay.hub.control import orders
 
 BOTH = ["room:A", "log:A"]
 

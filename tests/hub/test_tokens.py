@@ -15,10 +15,10 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from zzol_relay import ConfigurationError
 from zzol_relay.hub import Grant, Limits, TokenError, TokenExpiredError, Tokens
-from zzol_relay.hub.asgi import header
-from zzol_relay.hub.codes import CloseCode, ErrorCode, UnsubscribeCode
 from zzol_relay.hub.limits import CommandLimiter, TokenBucket
-from zzol_relay.hub.origins import checked_origins, origin_allowed
+from zzol_relay.hub.wire.asgi import header
+from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, UnsubscribeCode
+from zzol_relay.hub.wire.origins import checked_origins, origin_allowed
 
 OLD, NEW, OTHER = b"o" * 32, "n" * 32, b"x" * 32
 

@@ -10,7 +10,7 @@ from loadtest.chaos.operations import Operator
 from loadtest.chaos.shared import ActionLog
 from loadtest.cli import app
 from zzol_relay import Settings
-from zzol_relay.core.error_report import ErrorReport
+from zzol_relay.core.reporting.error_report import ErrorReport
 from zzol_relay.database.operations.failures.failed_attempts import FailedAttempt, note_attempts
 
 

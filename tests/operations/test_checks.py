@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from zzol_relay.core.server_requirements import Check, DatabaseFacts, RedisFacts, judge_database, judge_redis
+from zzol_relay.core.servers.server_requirements import Check, DatabaseFacts, RedisFacts, judge_database, judge_redis
 
 DATABASE = DatabaseFacts(
     version="8.0.36", isolation="READ-COMMITTED", log_bin=True, binlog_format="ROW", flush_at_commit="1",

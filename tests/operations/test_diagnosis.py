@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from zzol_relay import Settings
-from zzol_relay.core.observers import AGE_BOUNDS, Counters
+from zzol_relay.core.reporting.observers import AGE_BOUNDS, Counters
 from zzol_relay.core.telemetry import Published
 from zzol_relay.database.app.instances import Instance
 from zzol_relay.database.operations.statistics import Backlog, Overview

@@ -10,7 +10,7 @@ from tests.support.waiting import until
 from tests.support.web import request
 from zzol_relay.app.consumers import Consumers
 from zzol_relay.embedded import free_port
-from zzol_relay.hub.visits import Visits
+from zzol_relay.hub.presence.visits import Visits
 from zzol_relay.probes import serve_probes
 
 STOPPING = (503, {"ready": False, "reasons": ["the server is stopping"]})

@@ -6,7 +6,8 @@ import pytest
 from sqlalchemy import text
 
 from tests.support.outbox import add_consumer_dead_letter, execute, make_dead, record
-from zzol_relay.core import observers, telemetry
+from zzol_relay.core import telemetry
+from zzol_relay.core.reporting import observers
 from zzol_relay.database.dialect import from_now
 from zzol_relay.database.operations import last_hour as reading
 from zzol_relay.database.operations.last_hour import HourRows, Passage, read_last_hour

@@ -16,7 +16,7 @@ from tests.support.processes import ROOT
 from tests.support.streams import statuses
 from tests.support.waiting import until
 from zzol_relay import ConfigurationError, Event, PausedError, ReshardError, Stream
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.database.app.instances import InstanceStore
 from zzol_relay.database.operations.resharding import ReshardStore
 from zzol_relay.operations.reshard.resharding import Resharding

@@ -14,7 +14,7 @@ from tests.support.outbox import KEY, column, execute, record
 from tests.support.pages import Page
 from tests.support.rows import add_published, rows_read
 from zzol_relay import Stream
-from zzol_relay.core.shard_state import BEGINNING
+from zzol_relay.core.delivery.shard_state import BEGINNING
 from zzol_relay.database.outbox.sweep import spans
 
 TODAY = datetime(2026, 1, 1)

@@ -21,8 +21,8 @@ from sqlalchemy.orm import Session
 from tests.support.outbox import KEY, STREAMS, execute
 from tests.support.streams import entries_in_order, outbox_rows
 from zzol_relay import Event, Status
-from zzol_relay.core.lifecycle import UNPUBLISHED
-from zzol_relay.core.ordering import OutgoingEvent
+from zzol_relay.core.delivery.lifecycle import UNPUBLISHED
+from zzol_relay.core.delivery.ordering import OutgoingEvent
 from zzol_relay.outbox.after_commit import _Commit, _Waiting
 from zzol_relay.outbox.delivery import Delivery, DeliveryResult
 

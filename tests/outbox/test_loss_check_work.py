@@ -8,7 +8,7 @@ from tests.outbox.test_repair import deploy, without_info  # noqa: F401
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import KEY, column, execute
 from tests.support.streams import entries
-from zzol_relay.core.shard_state import BEGINNING, Cursor, PublishedEntry
+from zzol_relay.core.delivery.shard_state import BEGINNING, Cursor, PublishedEntry
 from zzol_relay.database.outbox.losses.repair import RepairStore
 from zzol_relay.database.outbox.losses.verification import Marking, VerificationStore
 from zzol_relay.outbox.losses import known_markings, loss_check

@@ -4,7 +4,7 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from zzol_relay.core.shard_state import (
+from zzol_relay.core.delivery.shard_state import (
     BEGINNING,
     UNVERIFIED,
     Cursor,

@@ -14,7 +14,7 @@ from tests.support.outbox import KEY
 from tests.support.redis_kinds import ON_EACH
 from tests.support.streams import entries, values
 from zzol_relay import Event, Settings, Stream, stream_keys
-from zzol_relay.core.ordering import Mode, OutgoingEvent
+from zzol_relay.core.delivery.ordering import Mode, OutgoingEvent
 from zzol_relay.core.telemetry import DataLossDetected
 from zzol_relay.streams.epochs import epoch_command
 from zzol_relay.streams.outbox.outcome import Outcome, OutcomeKind

@@ -8,7 +8,7 @@ import redis
 
 from loadtest.harness.sentinel import SentinelServer
 from zzol_relay import BrokerUnavailableError, ConfigurationError, Relay
-from zzol_relay.core.urls import warn
+from zzol_relay.core.spellings.urls import warn
 from zzol_relay.embedded import RedisServer, free_port
 from zzol_relay.streams.servers.async_client import AsyncClient
 from zzol_relay.streams.servers.sync_client import connect

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.facts import Facts
 from zzol_relay import Event, Settings, Stream
-from zzol_relay.core.event_defaults import complete
+from zzol_relay.core.entries.event_defaults import complete
 from zzol_relay.core.telemetry import DirectCircuitChanged
 from zzol_relay.embedded import RedisServer
 from zzol_relay.streams.direct.publisher import DirectPublisher, SyncDirectPublisher

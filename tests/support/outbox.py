@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 
 from tests.support.databases import TABLES
 from zzol_relay import Event, Relay, Stream
-from zzol_relay.core.ordering import OutgoingEvent
+from zzol_relay.core.delivery.ordering import OutgoingEvent
 from zzol_relay.database.dialect import utc_now
 from zzol_relay.outbox.delivery import Delivery
 

@@ -238,7 +238,7 @@ def _procedures() -> Iterator[str]:
 
 def _messages() -> Iterator[str]:
     from game_server import messages
-    from zzol_relay.hub.protocol import Command
+    from zzol_relay.hub.wire.protocol import Command
 
     yield from (f"message hub {name}" for name in _fields(Command) if name != "id")
     yield f"message game version {messages.VERSION}"

@@ -20,11 +20,11 @@ from zzol_relay.consumers.repaired import RepairedEntries
 from zzol_relay.consumers.runner import ConsumerRunner
 from zzol_relay.consumers.undone import UndoneCheck
 from zzol_relay.consumers.webhook_execution import WebhookExecution
+from zzol_relay.core.delivery.pauses import KnownPauses
+from zzol_relay.core.delivery.timeline import Identity
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.telemetry import ConsumerBehind, Observer
-from zzol_relay.core.timeline import Identity
 from zzol_relay.database.app.instances import Failing
 from zzol_relay.database.consumers.bookmarks import BookmarkStore
 from zzol_relay.database.consumers.dead_letters import DeadLetterQueue

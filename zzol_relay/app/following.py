@@ -17,11 +17,11 @@ from contextlib import suppress
 
 from sqlalchemy.exc import SQLAlchemyError
 
+from zzol_relay.core.delivery.pauses import KnownPauses, Pause
+from zzol_relay.core.delivery.timeline import Identity
 from zzol_relay.core.errors import BrokerError, SchemaError
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.pauses import KnownPauses, Pause
 from zzol_relay.core.telemetry import Observer
-from zzol_relay.core.timeline import Identity
 from zzol_relay.database.app.durable_streams import DurableStore
 from zzol_relay.database.app.instances import Instance, InstanceStore
 from zzol_relay.database.app.layouts import LayoutStore

@@ -7,7 +7,7 @@ from typing import Any
 
 from zzol_relay.app.consumers import Consumers
 from zzol_relay.app.realtime import RealTime
-from zzol_relay.core.observers import Counters
+from zzol_relay.core.reporting.observers import Counters
 from zzol_relay.operations.process_health import Health
 from zzol_relay.settings import Settings
 from zzol_relay.streams.keys import logical_stream

@@ -8,10 +8,10 @@ from contextlib import suppress
 
 from zzol_relay.app.following import Following
 from zzol_relay.background.jobs import DailyJob, Job
+from zzol_relay.core.delivery.shard_state import PublishedEntry
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.events import Event
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.shard_state import PublishedEntry
 from zzol_relay.core.telemetry import LoopSucceeded, Observer
 from zzol_relay.database.app.instances import InstanceStore
 from zzol_relay.database.app.layouts import LayoutStore

@@ -23,10 +23,10 @@ from zzol_relay.app.heartbeat import heartbeat
 from zzol_relay.app.outbox import Outbox
 from zzol_relay.app.realtime import RealTime
 from zzol_relay.background.jobs import DailyJob, Job, Scheduler
+from zzol_relay.core.entries.event_defaults import complete
 from zzol_relay.core.errors import ConfigurationError, SchemaError
-from zzol_relay.core.event_defaults import complete
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.observers import Counters, Observers
+from zzol_relay.core.reporting.observers import Counters, Observers
 from zzol_relay.core.telemetry import Observer
 from zzol_relay.database.app.instances import InstanceStore
 from zzol_relay.database.leases import LeaseStore

@@ -8,18 +8,18 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from zzol_relay.core.delivery.pauses import KnownPauses
 from zzol_relay.core.errors import PausedError, UnknownStreamError
 from zzol_relay.core.events import Event
-from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.telemetry import Observer
 from zzol_relay.database.hub.channel_log import ChannelLog
 from zzol_relay.database.hub.visits import VisitStore
 from zzol_relay.database.outbox.losses.epochs import noted_epoch
 from zzol_relay.database.servers.connection import Database
+from zzol_relay.hub.auth.tokens import ClientAuthenticator
 from zzol_relay.hub.callbacks import Callbacks
 from zzol_relay.hub.hub import Hub
-from zzol_relay.hub.tokens import ClientAuthenticator
-from zzol_relay.hub.visits import Visits
+from zzol_relay.hub.presence.visits import Visits
 from zzol_relay.projections import Projection
 from zzol_relay.projections.state_type import Misfits
 from zzol_relay.settings import Settings

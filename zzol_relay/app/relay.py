@@ -19,25 +19,25 @@ from zzol_relay.consumers.consumer import Consumer, Handler, UnknownPolicy, know
 from zzol_relay.consumers.sequence_check import GapPolicy, ReplayPolicy
 from zzol_relay.consumers.sessions import SessionClass
 from zzol_relay.consumers.webhook import Webhook
-from zzol_relay.core.client_info import ClientInfo, Sends
+from zzol_relay.core.delivery.pauses import Pause
+from zzol_relay.core.entries.client_info import ClientInfo, Sends
+from zzol_relay.core.entries.inbound_event import InboundEvent
 from zzol_relay.core.errors import ConfigurationError, UnknownStreamError
 from zzol_relay.core.events import Event, event_of
-from zzol_relay.core.inbound_event import InboundEvent
-from zzol_relay.core.pauses import Pause
+from zzol_relay.core.spellings.values import read
 from zzol_relay.core.telemetry import Observer
-from zzol_relay.core.values import read
 from zzol_relay.database.app.instances import Failing
 from zzol_relay.database.operations.statistics import Backlog, StatisticsStore
 from zzol_relay.database.outbox.positions import Position, read_position
-from zzol_relay.hub.backend import Backend
+from zzol_relay.hub.auth.tokens import ClientAuthenticator, Tokens
+from zzol_relay.hub.backend.backend import Backend
 from zzol_relay.hub.callbacks import Callbacks, OnPublish, OnRpc, OnSend, OnSnapshot, OnSubscribe, OnUnsubscribe
 from zzol_relay.hub.forwarding import Forward
 from zzol_relay.hub.hub import Hub
 from zzol_relay.hub.limits import Limits
-from zzol_relay.hub.publication import Render
-from zzol_relay.hub.recovery import Snapshot
+from zzol_relay.hub.rooms.publication import Render
+from zzol_relay.hub.rooms.recovery import Snapshot
 from zzol_relay.hub.rules import Rulebook, Rules
-from zzol_relay.hub.tokens import ClientAuthenticator, Tokens
 from zzol_relay.operations.dead_letters import process_user
 from zzol_relay.operations.deployment_state import Sampler
 from zzol_relay.operations.diagnosis import Finding, diagnose

@@ -10,11 +10,11 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.database.hub.snapshots import Reading, read_at_one_moment
 from zzol_relay.database.servers.pools import protect_pool
 from zzol_relay.database.tables import Tables
-from zzol_relay.hub.recovery import Snapshot
+from zzol_relay.hub.rooms.recovery import Snapshot
 from zzol_relay.settings import Settings
 from zzol_relay.streams.hub.history import handled_until
 from zzol_relay.streams.keys import key_among

@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator
 from zzol_relay.app.relay import Relay
 from zzol_relay.background.loops import LoopHealth
 from zzol_relay.background.tasks import end_tasks
+from zzol_relay.core.delivery.shard_state import ShardState
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.shard_state import ShardState
 from zzol_relay.core.telemetry import Observer
 from zzol_relay.database.consumers.groups import GroupStore
 from zzol_relay.database.servers.connection import Database

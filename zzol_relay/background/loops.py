@@ -12,8 +12,8 @@ import random
 import time
 from collections.abc import Awaitable, Callable
 
+from zzol_relay.core.delivery.retry_policy import backoff
 from zzol_relay.core.errors import BrokerError
-from zzol_relay.core.retry_policy import backoff
 from zzol_relay.core.telemetry import LoopFailed, LoopSucceeded, Observer
 
 __all__ = ["Explain", "LoopHealth", "repeat", "restart"]

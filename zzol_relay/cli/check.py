@@ -12,8 +12,8 @@ from zzol_relay import sql_api
 from zzol_relay.cli.context import Json, make_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_json, print_table
-from zzol_relay.core.privileges import Role
-from zzol_relay.core.server_requirements import Check, judge_database, judge_redis
+from zzol_relay.core.servers.privileges import Role
+from zzol_relay.core.servers.server_requirements import Check, judge_database, judge_redis
 from zzol_relay.database.schema.server_facts import read_database
 from zzol_relay.operations.checks import check_delivery
 from zzol_relay.settings import Settings, Stream

@@ -61,7 +61,7 @@ def _serve(app: Any, host: str, port: int, prefix: str) -> None:
             "the dashboard needs uvicorn: run pip install '.[dashboard]' in a clone of zzol-relay"
         ) from None
     # Other commands start faster without the hub.
-    from zzol_relay.hub.request_limits import MAX_HEAD
+    from zzol_relay.hub.wire.request_limits import MAX_HEAD
 
     config = uvicorn.Config(
         app,

@@ -13,7 +13,7 @@ from typing import Any
 import orjson
 
 from zzol_relay.core.log import Message, get_logger
-from zzol_relay.core.masking import mask_url
+from zzol_relay.core.reporting.masking import mask_url
 
 __all__ = ["JsonFormatter", "TextFormatter", "configure", "logging_what_python_prints", "tell"]
 

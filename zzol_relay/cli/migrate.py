@@ -11,7 +11,7 @@ import typer
 
 from zzol_relay.cli.context import Options, make_relay, options_of
 from zzol_relay.cli.failures import Exit
-from zzol_relay.core.lazy_adapters import load
+from zzol_relay.core.early.lazy_adapters import load
 from zzol_relay.database.migrate import pending_revisions, upgrade
 from zzol_relay.migrations import migration_sql
 from zzol_relay.operations.checks import check_old_shards

@@ -13,8 +13,8 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 from rich.text import Text
 
-from zzol_relay.core.data import format_data
-from zzol_relay.core.lazy_adapters import load
+from zzol_relay.core.early.lazy_adapters import load
+from zzol_relay.core.entries.data import format_data
 from zzol_relay.database.operations.failures.error_groups import ErrorGroup
 from zzol_relay.database.outbox.writer import OutboxRecord
 from zzol_relay.operations.event_history import DirectEvent

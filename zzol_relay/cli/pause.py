@@ -8,7 +8,7 @@ import typer
 
 from zzol_relay.cli.context import open_relay, options_of
 from zzol_relay.cli.failures import Exit
-from zzol_relay.core.pauses import PauseKind
+from zzol_relay.core.delivery.pauses import PauseKind
 
 __all__ = ["pause", "resume"]
 

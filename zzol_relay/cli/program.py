@@ -29,8 +29,8 @@ from zzol_relay.cli.settings import settings
 from zzol_relay.cli.sql_api import app as sql_api
 from zzol_relay.cli.status import status
 from zzol_relay.cli.worker import cleanup, recover, worker
+from zzol_relay.core.early.lazy_adapters import load
 from zzol_relay.core.errors import ConfigurationError
-from zzol_relay.core.lazy_adapters import load
 from zzol_relay.settings_file import load_settings, read_file
 from zzol_relay.version import __version__
 

@@ -18,8 +18,8 @@ from zzol_relay.cli.context import make_relay, options_of
 from zzol_relay.cli.failures import Exit, explain
 from zzol_relay.cli.output import print_table
 from zzol_relay.core.errors import ConfigurationError
-from zzol_relay.core.server_requirements import Check
-from zzol_relay.hub.tokens import audience_warning
+from zzol_relay.core.servers.server_requirements import Check
+from zzol_relay.hub.auth.tokens import audience_warning
 from zzol_relay.operations.formatting import format_duration
 from zzol_relay.server import schema
 from zzol_relay.server.backend_checks import check_backends

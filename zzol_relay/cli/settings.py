@@ -9,7 +9,7 @@ import typer
 
 from zzol_relay.cli.context import Json, options_of
 from zzol_relay.cli.output import print_json, print_table
-from zzol_relay.core.masking import mask_value
+from zzol_relay.core.reporting.masking import mask_value
 from zzol_relay.settings import SECRETS, Settings, origins
 
 __all__ = ["settings"]

@@ -10,8 +10,8 @@ import typer
 from zzol_relay.cli.context import Json, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_json, print_pairs, print_table
-from zzol_relay.core.lazy_adapters import load
-from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.delivery.lifecycle import Status
+from zzol_relay.core.early.lazy_adapters import load
 from zzol_relay.database.migrate import current_revision, head_revision
 from zzol_relay.database.operations.statistics import Backlog
 from zzol_relay.operations.diagnosis import Finding, group_alike, is_well, process_state

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Self
 
 from zzol_relay.compat.deprecation import deprecated
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.embedded import RedisServer
 from zzol_relay.settings import Settings
 from zzol_relay.streams.entry import Entry

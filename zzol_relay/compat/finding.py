@@ -11,7 +11,7 @@ from sqlalchemy import select
 
 from zzol_relay.compat.channels import channel_of
 from zzol_relay.compat.filters import split_aggregate
-from zzol_relay.core.lifecycle import UNPUBLISHED, Status
+from zzol_relay.core.delivery.lifecycle import UNPUBLISHED, Status
 from zzol_relay.database.operations.find_events import EventFinder
 from zzol_relay.database.outbox.writer import OutboxRecord
 from zzol_relay.operations.event_history import EventHistory as Story

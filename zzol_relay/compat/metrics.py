@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from zzol_relay.compat.deprecation import deprecated
 from zzol_relay.compat.telemetry import HubDetached, HubRefusedInStream
 from zzol_relay.core import telemetry
-from zzol_relay.core.values import read
+from zzol_relay.core.spellings.values import read
 from zzol_relay.database.operations.statistics import Backlog
 from zzol_relay.metrics.collector import Metrics, Values, families_of
 from zzol_relay.metrics.families import METRICS, Metric

@@ -7,8 +7,8 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from zzol_relay.compat.deprecation import deprecated
+from zzol_relay.core.early.old_settings import IGNORED, OLD_SETTINGS, RENAMED
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.old_settings import IGNORED, OLD_SETTINGS, RENAMED
 
 __all__ = ["OldSettings", "arguments", "variable"]
 

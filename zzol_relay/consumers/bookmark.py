@@ -21,7 +21,7 @@ from datetime import datetime
 import msgspec
 
 from zzol_relay.consumers.consumer import Consumer
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.log import get_logger
 from zzol_relay.database.consumers.bookmarks import BookmarkStore, SavedBookmark
 from zzol_relay.settings import Settings

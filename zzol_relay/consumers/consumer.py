@@ -14,9 +14,9 @@ from sqlalchemy.orm import Session
 from zzol_relay.consumers.sequence_check import GapPolicy, ReplayPolicy
 from zzol_relay.consumers.sessions import Scope, SessionClass
 from zzol_relay.consumers.webhook import Webhook
+from zzol_relay.core.entries.inbound_event import InboundEvent
 from zzol_relay.core.errors import ConfigurationError, InvalidEventError
 from zzol_relay.core.events import validate_name
-from zzol_relay.core.inbound_event import InboundEvent
 from zzol_relay.settings import Stream
 
 __all__ = ["Consumer", "Handler", "UnknownPolicy", "known_types"]

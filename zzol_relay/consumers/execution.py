@@ -33,7 +33,8 @@ from zzol_relay.consumers.transaction import (
     received_again,
 )
 from zzol_relay.consumers.undone import UndoneCheck
-from zzol_relay.core.error_report import report_error, without_data
+from zzol_relay.core.delivery.retry_policy import backoff, is_last_attempt
+from zzol_relay.core.entries.inbound_event import InboundEvent
 from zzol_relay.core.errors import (
     BrokerUnavailableError,
     ConfigurationError,
@@ -41,9 +42,8 @@ from zzol_relay.core.errors import (
     PausedError,
     RejectedError,
 )
-from zzol_relay.core.inbound_event import InboundEvent
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.retry_policy import backoff, is_last_attempt
+from zzol_relay.core.reporting.error_report import report_error, without_data
 from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter, DeadLetterQueue
 from zzol_relay.database.consumers.inbox import Inbox
 from zzol_relay.database.operations.failures.failed_attempts import FailedAttempt, FailedAttempts

@@ -29,9 +29,9 @@ from collections import Counter, deque
 from collections.abc import Collection, Iterable
 from enum import Enum, auto
 
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.early.lazy_adapters import load
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.events import MAX_CHANNEL
-from zzol_relay.core.lazy_adapters import load
 from zzol_relay.streams.consumers.group import Received
 
 __all__ = ["Batch", "BatchResult", "Lanes", "channel_of", "lane_of"]

@@ -8,8 +8,8 @@ import re
 from sqlalchemy import Connection
 
 from zzol_relay.consumers.consumer import Consumer
-from zzol_relay.core.entry_ids import entry_order
-from zzol_relay.core.inbound_event import InboundEvent
+from zzol_relay.core.entries.entry_ids import entry_order
+from zzol_relay.core.entries.inbound_event import InboundEvent
 from zzol_relay.database.consumers.groups import GroupStore
 from zzol_relay.streams.consumers.group import Received
 

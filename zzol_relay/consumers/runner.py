@@ -21,9 +21,9 @@ from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.execution import Execution
 from zzol_relay.consumers.lanes import Batch, BatchResult, Lanes
 from zzol_relay.consumers.shard_reader import ShardReader
+from zzol_relay.core.delivery.pauses import KnownPauses
 from zzol_relay.core.errors import BrokerError
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled, LoopFailed, Observer
 from zzol_relay.database.app.instances import Failing
 from zzol_relay.database.consumers.groups import GroupStore

@@ -12,8 +12,8 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from zzol_relay.consumers.savepoint import Ending, run_in_savepoint
+from zzol_relay.core.entries.inbound_event import InboundEvent
 from zzol_relay.core.errors import RelayError
-from zzol_relay.core.inbound_event import InboundEvent
 
 __all__ = ["HandlerSession", "Scope", "SessionClass", "SessionScope", "handler_session_class"]
 

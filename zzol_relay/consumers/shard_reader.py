@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable
 from zzol_relay.consumers.bookmark import Bookmark
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.lanes import Lanes, lane_of
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import ConsumerBehind, EntriesTakenOver, GroupRestored, LoopSucceeded, Observer
 from zzol_relay.database.consumers.groups import GroupStore

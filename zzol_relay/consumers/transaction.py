@@ -32,8 +32,8 @@ from zzol_relay.consumers.sequence_check import (
 )
 from zzol_relay.consumers.sessions import Scope
 from zzol_relay.consumers.undone import UndoneCheck
+from zzol_relay.core.entries.inbound_event import InboundEvent, decode_event
 from zzol_relay.core.errors import ForbiddenTransitionError, InvalidEventError, RelayError
-from zzol_relay.core.inbound_event import InboundEvent, decode_event
 from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter, DeadLetterQueue
 from zzol_relay.database.consumers.inbox import Inbox, Progress
 from zzol_relay.streams.consumers.group import Received

@@ -11,8 +11,8 @@ from contextlib import suppress
 from sqlalchemy import Connection
 
 from zzol_relay.consumers.bookmark import Bookmark
-from zzol_relay.core.entry_ids import entry_order
-from zzol_relay.core.timeline import Identity
+from zzol_relay.core.delivery.timeline import Identity
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.database.consumers.bookmarks import BookmarkStore, Traces
 from zzol_relay.streams.consumers.group import Received
 from zzol_relay.streams.entry import has_reused_sequence, is_first_sending, origin_of

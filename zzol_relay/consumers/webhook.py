@@ -17,10 +17,10 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
+from zzol_relay.core.entries.inbound_event import InboundEvent
 from zzol_relay.core.errors import ConfigurationError
-from zzol_relay.core.inbound_event import InboundEvent
-from zzol_relay.core.key_forms import unwrapped
-from zzol_relay.core.values import read
+from zzol_relay.core.spellings.key_forms import unwrapped
+from zzol_relay.core.spellings.values import read
 from zzol_relay.http_client import Endpoint, NoAnswerError, checked_url
 
 __all__ = ["Request", "Timeout", "Webhook", "WebhookClient", "WebhookError", "retry_after"]

@@ -29,10 +29,10 @@ from zzol_relay.consumers.transaction import Transaction, decode_or_none, receiv
 from zzol_relay.consumers.webhook import WebhookClient, WebhookError
 from zzol_relay.consumers.webhook_inputs import RefusedInputs, player_of
 from zzol_relay.consumers.webhook_sender import Blame, Failure, Stake, WebhookSender
+from zzol_relay.core.delivery.retry_policy import is_last_attempt
+from zzol_relay.core.entries.inbound_event import InboundEvent
 from zzol_relay.core.errors import InvalidEventError
-from zzol_relay.core.inbound_event import InboundEvent
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.retry_policy import is_last_attempt
 from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter
 from zzol_relay.database.consumers.inbox import Progress
 from zzol_relay.database.servers.connection import Database

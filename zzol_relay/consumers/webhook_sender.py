@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from enum import Enum, auto
 
 from zzol_relay.consumers.webhook import Request, WebhookClient, WebhookError
-from zzol_relay.core.inbound_event import InboundEvent
+from zzol_relay.core.entries.inbound_event import InboundEvent
 
 __all__ = ["Blame", "Failure", "Stake", "WebhookSender"]
 

@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
 
-from zzol_relay.core.client_info import ClientInfo, Sends
-from zzol_relay.core.data import encode_data
+from zzol_relay.core.entries.client_info import ClientInfo, Sends
+from zzol_relay.core.entries.data import encode_data
 from zzol_relay.core.errors import InvalidEventError
 
 __all__ = [

@@ -17,7 +17,7 @@ from itsdangerous import BadSignature, URLSafeTimedSerializer
 from starlette.requests import Request
 
 from zzol_relay.core.errors import ConfigurationError
-from zzol_relay.core.key_forms import key_forms
+from zzol_relay.core.spellings.key_forms import key_forms
 from zzol_relay.dashboard.rate_limit import LoginLimiter, network_of
 
 __all__ = ["KNOWN_FOR", "SESSION", "Access", "Authenticator", "Role", "Sessions", "Viewer", "client_of"]

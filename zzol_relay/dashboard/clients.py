@@ -10,7 +10,7 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
-from zzol_relay.core.data import JsonText
+from zzol_relay.core.entries.data import JsonText
 from zzol_relay.core.errors import InvalidEventError
 from zzol_relay.core.events import validate_channel
 from zzol_relay.dashboard.auth import Viewer

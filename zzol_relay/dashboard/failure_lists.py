@@ -19,10 +19,10 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
+from zzol_relay.core.delivery.lifecycle import UNPUBLISHED, Status
+from zzol_relay.core.delivery.pauses import Pause
+from zzol_relay.core.early.lazy_adapters import load
 from zzol_relay.core.errors import ConfigurationError, InvalidEventError
-from zzol_relay.core.lazy_adapters import load
-from zzol_relay.core.lifecycle import UNPUBLISHED, Status
-from zzol_relay.core.pauses import Pause
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.jobs import Busy, first_entry

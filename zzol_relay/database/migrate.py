@@ -25,7 +25,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from zzol_relay.core.errors import SchemaError
-from zzol_relay.core.server_requirements import PXC_FIX
+from zzol_relay.core.servers.server_requirements import PXC_FIX
 from zzol_relay.database.early_tables import EARLY, has_early_tables
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.tables import Tables

@@ -19,10 +19,10 @@ from sqlalchemy import (
     text,
 )
 
-from zzol_relay.core.error_report import MAX_ERROR, MAX_LOCATION, MAX_TRACEBACK
+from zzol_relay.core.delivery.lifecycle import Status
+from zzol_relay.core.delivery.pauses import MAX_REASON
 from zzol_relay.core.events import MAX_CHANNEL, MAX_NAME, MAX_TYPE
-from zzol_relay.core.lifecycle import Status
-from zzol_relay.core.pauses import MAX_REASON
+from zzol_relay.core.reporting.error_report import MAX_ERROR, MAX_LOCATION, MAX_TRACEBACK
 from zzol_relay.database.dialect import ascii_name, big_id, blob, fixed_ascii, unicode_name, utc_datetime, uuid_bytes
 
 T = TypeVar("T", bound=tuple[Any, ...])

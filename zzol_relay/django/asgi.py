@@ -20,7 +20,7 @@ from zzol_relay.background.loops import LoopHealth, repeat
 from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.values import read
+from zzol_relay.core.spellings.values import read
 from zzol_relay.database.servers.errors import outage_text
 from zzol_relay.django.config import alias_of
 from zzol_relay.django.data import plain
@@ -28,8 +28,8 @@ from zzol_relay.django.handshakes import Message, Receive, Send, Socket, read_ha
 from zzol_relay.django.hub_users import Login, Users, at_one_moment, with_user
 from zzol_relay.django.relays import get_relay, reset_relays, running_relay
 from zzol_relay.hub import Forward, Hub
-from zzol_relay.hub.asgi import refuse
-from zzol_relay.hub.origins import checked_origins
+from zzol_relay.hub.wire.asgi import refuse
+from zzol_relay.hub.wire.origins import checked_origins
 
 __all__ = ["HubApplication", "with_hub"]
 

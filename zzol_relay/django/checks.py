@@ -13,7 +13,7 @@ from django.core import checks
 from django.utils.module_loading import autodiscover_modules
 
 from zzol_relay.core.errors import ConfigurationError, UnknownStreamError
-from zzol_relay.core.server_requirements import Check
+from zzol_relay.core.servers.server_requirements import Check
 from zzol_relay.django.config import SETTING, configs
 from zzol_relay.django.databases import engine_of
 from zzol_relay.django.relays import get_relay

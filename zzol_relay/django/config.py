@@ -16,8 +16,8 @@ from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from django.utils.module_loading import import_string
 
 from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.spellings.values import read, suggestion
 from zzol_relay.core.telemetry import Observer
-from zzol_relay.core.values import read, suggestion
 from zzol_relay.settings import Settings, Stream, by_name
 
 __all__ = ["SETTING", "Config", "alias_of", "configs", "forget_configs", "in_tests", "note_databases"]

@@ -10,7 +10,7 @@ import orjson
 from django.core.serializers.json import DjangoJSONEncoder
 from django.db.models import Model, QuerySet
 
-from zzol_relay.core.data import JsonText, decode_data, encode_data
+from zzol_relay.core.entries.data import JsonText, decode_data, encode_data
 from zzol_relay.core.errors import InvalidEventError
 
 __all__ = ["plain"]

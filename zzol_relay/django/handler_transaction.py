@@ -15,8 +15,8 @@ from django.db import connections, transaction
 from zzol_relay.consumers.savepoint import Ending
 from zzol_relay.consumers.sessions import Scope
 from zzol_relay.consumers.transaction import keep_thread_alive
+from zzol_relay.core.entries.inbound_event import InboundEvent
 from zzol_relay.core.errors import RelayError
-from zzol_relay.core.inbound_event import InboundEvent
 from zzol_relay.core.log import get_logger
 from zzol_relay.database.servers.errors import RolledBackError, is_outage
 from zzol_relay.django.databases import borrowed

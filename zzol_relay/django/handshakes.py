@@ -13,9 +13,9 @@ from django.core.exceptions import DisallowedHost
 from django.core.handlers.asgi import ASGIRequest
 from django.utils.http import is_same_domain
 
-from zzol_relay.hub.asgi import header
 from zzol_relay.hub.client import Client
-from zzol_relay.hub.codes import CloseCode
+from zzol_relay.hub.wire.asgi import header
+from zzol_relay.hub.wire.codes import CloseCode
 
 __all__ = ["Message", "Receive", "Send", "Socket", "read_handshake"]
 

@@ -23,7 +23,7 @@ from zzol_relay.django.relays import get_relay
 from zzol_relay.django.sessions import SessionStoreError, user_of
 from zzol_relay.django.threads import end_manual_transactions, like_a_request
 from zzol_relay.hub import Client, CloseCode, Grant, Member, Snapshot, TokenError
-from zzol_relay.hub.codes import try_again
+from zzol_relay.hub.wire.codes import try_again
 
 __all__ = ["Login", "Users", "at_one_moment", "with_user"]
 

@@ -17,7 +17,7 @@ from zzol_relay.core.log import get_logger
 from zzol_relay.django.config import configs, in_tests
 from zzol_relay.django.relays import get_relay
 from zzol_relay.django.transactions import after_commit
-from zzol_relay.hub.codes import CloseCode
+from zzol_relay.hub.wire.codes import CloseCode
 from zzol_relay.streams.hub.announcements import Disconnect
 from zzol_relay.streams.operations.hub_directory import HubDirectory
 

@@ -28,18 +28,18 @@ Rooms of durable streams also read the database: ``durable_streams``, ``durable_
 
 from __future__ import annotations
 
-from zzol_relay.hub.backend import Backend
+from zzol_relay.hub.auth.tokens import Grant, TokenError, TokenExpiredError, Tokens
+from zzol_relay.hub.backend.backend import Backend
 from zzol_relay.hub.client import Client, Member
-from zzol_relay.hub.codes import CloseCode, RefusedError
-from zzol_relay.hub.connection import Connection, Frames
 from zzol_relay.hub.drain import DrainSignal
 from zzol_relay.hub.forwarding import Forward
 from zzol_relay.hub.hub import Hub
 from zzol_relay.hub.limits import Limits
-from zzol_relay.hub.publication import NotRecoverableError
-from zzol_relay.hub.recovery import Snapshot
+from zzol_relay.hub.rooms.publication import NotRecoverableError
+from zzol_relay.hub.rooms.recovery import Snapshot
 from zzol_relay.hub.rules import Rules
-from zzol_relay.hub.tokens import Grant, TokenError, TokenExpiredError, Tokens
+from zzol_relay.hub.wire.codes import CloseCode, RefusedError
+from zzol_relay.hub.wire.connection import Connection, Frames
 from zzol_relay.streams.hub.registry import ClientInfo
 
 __all__ = [

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.forwarding import Forward
-from zzol_relay.hub.publication import Render
-from zzol_relay.hub.recovery import Snapshot
+from zzol_relay.hub.rooms.publication import Render
+from zzol_relay.hub.rooms.recovery import Snapshot
 
 __all__ = ["Callbacks", "OnPublish", "OnRpc", "OnSend", "OnSnapshot", "OnSubscribe", "OnUnsubscribe", "result_of"]
 

@@ -9,18 +9,18 @@ import time
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from typing import Any
 
-from zzol_relay.core.client_info import ClientInfo
+from zzol_relay.core.entries.client_info import ClientInfo
 from zzol_relay.core.log import get_logger
-from zzol_relay.hub.codes import CloseCode, UnsubscribeCode, check_close_code, try_again
-from zzol_relay.hub.connection import Connection, Frames
+from zzol_relay.hub.auth.tokens import Grant
 from zzol_relay.hub.limits import Limits
-from zzol_relay.hub.protocol import Codec, Reply
-from zzol_relay.hub.publication import Publication, publication_of, pushes
 from zzol_relay.hub.refusals import SILENT, Closing
-from zzol_relay.hub.repairs import State, news
+from zzol_relay.hub.rooms.publication import Publication, publication_of, pushes
+from zzol_relay.hub.rooms.repairs import State, news
 from zzol_relay.hub.rules import Rules
-from zzol_relay.hub.tokens import Grant
 from zzol_relay.hub.turns import Turns
+from zzol_relay.hub.wire.codes import CloseCode, UnsubscribeCode, check_close_code, try_again
+from zzol_relay.hub.wire.connection import Connection, Frames
+from zzol_relay.hub.wire.protocol import Codec, Reply
 
 __all__ = ["Client", "Identify", "Member"]
 

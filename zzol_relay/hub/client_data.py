@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from zzol_relay.core.data import check_json, read_data
-from zzol_relay.core.direct_fields import Fields, stored_form
+from zzol_relay.core.entries.data import check_json, read_data
+from zzol_relay.core.entries.direct_fields import Fields, stored_form
 from zzol_relay.core.errors import InvalidEventError
-from zzol_relay.hub.codes import ErrorCode, RefusedError
-from zzol_relay.hub.protocol import Request
+from zzol_relay.hub.wire.codes import ErrorCode, RefusedError
+from zzol_relay.hub.wire.protocol import Request
 
 __all__ = ["data_of", "stored_data_of"]
 

@@ -13,23 +13,23 @@ from typing import Any
 import msgspec
 
 from zzol_relay.core.errors import BrokerError
-from zzol_relay.hub.backend_calls import BackendCalls
+from zzol_relay.hub.auth.tokens import ClientAuthenticator, Grant, MissingKeyError
+from zzol_relay.hub.backend.calls import BackendCalls
 from zzol_relay.hub.callbacks import Callbacks, result_of
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.client_data import data_of
-from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, UnsubscribeCode
+from zzol_relay.hub.control.server_subscriptions import Connecting, ServerSubscriptions
 from zzol_relay.hub.forwarding import Forwarded, Forwarder, OnEnd
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
-from zzol_relay.hub.presence import Presence
-from zzol_relay.hub.protocol import Reply, Request
-from zzol_relay.hub.publication import publication_of
+from zzol_relay.hub.presence.presence import Presence
+from zzol_relay.hub.presence.roster import Roster
 from zzol_relay.hub.refusals import check_not_expired
-from zzol_relay.hub.rooms import Rooms
-from zzol_relay.hub.roster import Roster
+from zzol_relay.hub.rooms.publication import publication_of
+from zzol_relay.hub.rooms.rooms import Rooms
 from zzol_relay.hub.rules import is_among
-from zzol_relay.hub.server_subscriptions import Connecting, ServerSubscriptions
-from zzol_relay.hub.tokens import ClientAuthenticator, Grant, MissingKeyError
+from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, UnsubscribeCode
+from zzol_relay.hub.wire.protocol import Reply, Request
 
 __all__ = ["Commands"]
 

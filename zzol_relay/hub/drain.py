@@ -12,7 +12,7 @@ from typing import Any
 
 from zzol_relay.core.log import get_logger
 from zzol_relay.hub.client import Client
-from zzol_relay.hub.codes import CloseCode
+from zzol_relay.hub.wire.codes import CloseCode
 
 __all__ = ["DrainSignal", "close_all"]
 

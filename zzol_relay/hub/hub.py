@@ -20,39 +20,40 @@ from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubClosed, HubConnected, HubDelivered, HubRefused, Observer
 from zzol_relay.database.hub.channel_log import ChannelLog
 from zzol_relay.database.servers.errors import outage_text
-from zzol_relay.hub import asgi, orders
-from zzol_relay.hub.backend import Backend, chosen_headers
-from zzol_relay.hub.backend_calls import BackendCalls
+from zzol_relay.hub.auth.jwks import KeysUnavailableError
+from zzol_relay.hub.auth.tokens import ClientAuthenticator
+from zzol_relay.hub.backend.backend import Backend, chosen_headers
+from zzol_relay.hub.backend.calls import BackendCalls
 from zzol_relay.hub.callbacks import Callbacks
 from zzol_relay.hub.client import Client, Identify, Member
-from zzol_relay.hub.codes import CloseCode, check_close_code, name_of
 from zzol_relay.hub.commands import Commands
-from zzol_relay.hub.connection import PROTOBUF_SUBPROTOCOL, Connection, select_subprotocol
+from zzol_relay.hub.control import orders
+from zzol_relay.hub.control.orders import User
+from zzol_relay.hub.control.server_subscriptions import Options, ServerSubscriptions
+from zzol_relay.hub.control.unconfirmed import Unconfirmed
 from zzol_relay.hub.drain import DrainSignal, close_all
-from zzol_relay.hub.durable_streams import CHECK_INTERVAL
+from zzol_relay.hub.durable.streams import CHECK_INTERVAL
 from zzol_relay.hub.forwarding import Forward, Forwarder, PublishJson
-from zzol_relay.hub.jwks import KeysUnavailableError
 from zzol_relay.hub.keepalive import Maintenance
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
-from zzol_relay.hub.orders import User
-from zzol_relay.hub.origins import checked_origins, origin_allowed
-from zzol_relay.hub.overload import Overload
-from zzol_relay.hub.positions import offset_of
-from zzol_relay.hub.presence import Presence, PresenceListener
-from zzol_relay.hub.protocol import JSON, Codec
-from zzol_relay.hub.publication import Renderer, publication_of
-from zzol_relay.hub.request_limits import allow_long_header_lines
-from zzol_relay.hub.rooms import Rooms
+from zzol_relay.hub.overload.gate import Overload
+from zzol_relay.hub.presence.presence import Presence, PresenceListener
+from zzol_relay.hub.presence.visits import Visits
+from zzol_relay.hub.rooms.positions import offset_of
+from zzol_relay.hub.rooms.publication import Renderer, publication_of
+from zzol_relay.hub.rooms.rooms import Rooms
+from zzol_relay.hub.rooms.shard import NotedEpoch
 from zzol_relay.hub.rules import Rulebook
-from zzol_relay.hub.server_subscriptions import Options, ServerSubscriptions
 from zzol_relay.hub.session import Session
-from zzol_relay.hub.shard import NotedEpoch
 from zzol_relay.hub.statistics import Statistics
-from zzol_relay.hub.tokens import ClientAuthenticator
-from zzol_relay.hub.unconfirmed import Unconfirmed
-from zzol_relay.hub.visits import Visits
-from zzol_relay.hub.websockets import WebSocketConnection, server_options
+from zzol_relay.hub.wire import asgi
+from zzol_relay.hub.wire.codes import CloseCode, check_close_code, name_of
+from zzol_relay.hub.wire.connection import PROTOBUF_SUBPROTOCOL, Connection, select_subprotocol
+from zzol_relay.hub.wire.origins import checked_origins, origin_allowed
+from zzol_relay.hub.wire.protocol import JSON, Codec
+from zzol_relay.hub.wire.request_limits import allow_long_header_lines
+from zzol_relay.hub.wire.websockets import WebSocketConnection, server_options
 from zzol_relay.streams.hub.registry import ClientInfo, HubRegistry
 from zzol_relay.streams.live.subscription import Feed
 
@@ -507,7 +508,7 @@ def _codec(subprotocol: str | None) -> Codec:
     if subprotocol != PROTOBUF_SUBPROTOCOL:
         return JSON
     # Processes without such clients need not load the protobuf package.
-    from zzol_relay.hub.protobuf import PROTOBUF
+    from zzol_relay.hub.wire.protobuf import PROTOBUF
 
     return PROTOBUF
 

@@ -7,10 +7,10 @@ import time
 from collections.abc import Mapping
 
 from zzol_relay.hub.client import Client
-from zzol_relay.hub.codes import CloseCode, UnsubscribeCode
 from zzol_relay.hub.limits import Limits
-from zzol_relay.hub.rooms import Rooms
-from zzol_relay.hub.shard import Shard
+from zzol_relay.hub.rooms.rooms import Rooms
+from zzol_relay.hub.rooms.shard import Shard
+from zzol_relay.hub.wire.codes import CloseCode, UnsubscribeCode
 
 __all__ = ["Maintenance", "close_if_late"]
 

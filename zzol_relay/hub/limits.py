@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 from zzol_relay.core.errors import ConfigurationError
-from zzol_relay.core.values import read_limit
+from zzol_relay.core.spellings.values import read_limit
 
 __all__ = ["CommandLimiter", "Limits", "TokenBucket"]
 

@@ -13,20 +13,20 @@ from collections.abc import Callable
 
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubRefused, HubSubscribed, HubUnsubscribed, Observer
-from zzol_relay.hub.backend_calls import BackendCalls
+from zzol_relay.hub.backend.calls import BackendCalls
 from zzol_relay.hub.callbacks import Callbacks, result_of
 from zzol_relay.hub.client import Client, Member
-from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, try_again
+from zzol_relay.hub.control.unconfirmed import Unconfirmed
 from zzol_relay.hub.limits import Limits
-from zzol_relay.hub.presence import Presence
-from zzol_relay.hub.protocol import Reply, Request
-from zzol_relay.hub.publication import pushes
-from zzol_relay.hub.recovery import Snapshot
-from zzol_relay.hub.rooms import Room, Rooms
+from zzol_relay.hub.presence.presence import Presence
+from zzol_relay.hub.presence.visits import Visits
+from zzol_relay.hub.rooms.publication import pushes
+from zzol_relay.hub.rooms.recovery import Snapshot
+from zzol_relay.hub.rooms.rooms import Room, Rooms
+from zzol_relay.hub.rooms.start import Joining
 from zzol_relay.hub.rules import is_among
-from zzol_relay.hub.start import Joining
-from zzol_relay.hub.unconfirmed import Unconfirmed
-from zzol_relay.hub.visits import Visits
+from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, try_again
+from zzol_relay.hub.wire.protocol import Reply, Request
 from zzol_relay.streams.hub.user_table import UserTable
 
 __all__ = ["Membership"]

@@ -17,8 +17,8 @@ import time
 from typing import NamedTuple
 
 from zzol_relay.core.errors import BrokerError, InvalidEventError, PayloadTooLargeError, PublishUncertainError
-from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, UnavailableError, try_again
-from zzol_relay.hub.tokens import LEEWAY, TokenError, TokenExpiredError
+from zzol_relay.hub.auth.tokens import LEEWAY, TokenError, TokenExpiredError
+from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, UnavailableError, try_again
 
 __all__ = [
     "INPUTS",

@@ -9,7 +9,7 @@ from typing import Annotated, Literal, get_type_hints
 from msgspec import Meta
 
 from zzol_relay.core.errors import ConfigurationError
-from zzol_relay.core.values import choice, read
+from zzol_relay.core.spellings.values import choice, read
 
 __all__ = ["HistorySize", "Joins", "Publishers", "Rulebook", "Rules", "Subscribers", "is_among"]
 

@@ -13,15 +13,15 @@ from zzol_relay.core.errors import BrokerError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubRefused, Observer
 from zzol_relay.hub.client import Client
-from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, name_of, try_again
 from zzol_relay.hub.commands import Commands
+from zzol_relay.hub.control.server_subscriptions import Connecting
 from zzol_relay.hub.forwarding import Forwarded
 from zzol_relay.hub.keepalive import close_if_late
 from zzol_relay.hub.limits import CommandLimiter, Limits
-from zzol_relay.hub.overload import Overload
-from zzol_relay.hub.protocol import Command, Request, UnreadableCommand
+from zzol_relay.hub.overload.gate import Overload
 from zzol_relay.hub.refusals import INPUTS, Closing, answer_to, closing_after, is_unexpected
-from zzol_relay.hub.server_subscriptions import Connecting
+from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, name_of, try_again
+from zzol_relay.hub.wire.protocol import Command, Request, UnreadableCommand
 
 __all__ = ["Session"]
 

@@ -8,7 +8,7 @@ import dataclasses
 import time
 from collections.abc import Sequence
 
-from zzol_relay.hub.codes import CloseCode, ErrorCode
+from zzol_relay.hub.wire.codes import CloseCode, ErrorCode
 from zzol_relay.loadtest.errors import EntryError, PlanError, UnreachableError
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.plan import SOCKET_PATH, Plan, shown

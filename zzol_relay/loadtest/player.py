@@ -14,7 +14,7 @@ import centrifuge
 import orjson
 
 from zzol_relay.http_client import Endpoint, NoAnswerError
-from zzol_relay.hub.codes import ErrorCode
+from zzol_relay.hub.wire.codes import ErrorCode
 from zzol_relay.loadtest.errors import EntryError
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.plan import Plan

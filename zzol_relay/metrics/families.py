@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Literal
 
-from zzol_relay.core.observers import AGE_BOUNDS
+from zzol_relay.core.reporting.observers import AGE_BOUNDS
 
 __all__ = ["BUCKETS", "METRICS", "Metric"]
 

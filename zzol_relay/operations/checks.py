@@ -6,9 +6,9 @@ from contextlib import closing
 
 from sqlalchemy import Engine
 
-from zzol_relay.core.lazy_adapters import load
-from zzol_relay.core.lifecycle import UNPUBLISHED
-from zzol_relay.core.server_requirements import Check
+from zzol_relay.core.delivery.lifecycle import UNPUBLISHED
+from zzol_relay.core.early.lazy_adapters import load
+from zzol_relay.core.servers.server_requirements import Check
 from zzol_relay.operations.deployment_state import Sampler
 from zzol_relay.operations.diagnosis import diagnose
 from zzol_relay.operations.operator import DashboardTools, Operator

@@ -5,11 +5,11 @@ from __future__ import annotations
 from contextlib import closing
 from typing import Any
 
+from zzol_relay.core.entries.event_defaults import complete
 from zzol_relay.core.errors import ConfigurationError, PausedError
-from zzol_relay.core.event_defaults import complete
 from zzol_relay.core.events import Event, validate_text
 from zzol_relay.database.operations.audit import AuditStore
-from zzol_relay.hub.codes import CloseCode
+from zzol_relay.hub.wire.codes import CloseCode
 from zzol_relay.operations.dead_letters import process_user
 from zzol_relay.operations.pauses import Pauses
 from zzol_relay.settings import Settings, Stream

@@ -9,10 +9,10 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
+from zzol_relay.core.delivery.lifecycle import UNPUBLISHED
+from zzol_relay.core.delivery.pauses import Pause
 from zzol_relay.core.errors import SchemaError
-from zzol_relay.core.lifecycle import UNPUBLISHED
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.pauses import Pause
 from zzol_relay.database.app.instances import Instance
 from zzol_relay.database.operations.statistics import Overview
 from zzol_relay.operations.formatting import format_error

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC
 from typing import Literal
 
-from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.database.app.instances import Failing, Instance
 from zzol_relay.database.operations.statistics import MAX_RETRIES
 from zzol_relay.database.outbox.cleanup import longest_hold

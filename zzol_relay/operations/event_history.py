@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from datetime import datetime
 from typing import Literal
 
-from zzol_relay.core.entry_ids import added_at
-from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.delivery.lifecycle import Status
+from zzol_relay.core.entries.entry_ids import added_at
 from zzol_relay.database.operations.audit import AuditEntry
 from zzol_relay.database.operations.failures.failed_attempts import RETRYING
 from zzol_relay.database.operations.failures.retries import Retry

@@ -13,10 +13,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC
 
+from zzol_relay.core.delivery.lifecycle import SETTLED
+from zzol_relay.core.delivery.shard_state import Witness
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.events import validate_channel
-from zzol_relay.core.lifecycle import SETTLED
-from zzol_relay.core.shard_state import Witness
 from zzol_relay.database.operations.audit import AuditStore
 from zzol_relay.database.operations.failures.retries import Retry, RetryStore
 from zzol_relay.database.operations.find_events import PIECE, EventFinder

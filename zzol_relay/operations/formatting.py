@@ -5,9 +5,9 @@ from __future__ import annotations
 import uuid
 from datetime import UTC, datetime
 
-from zzol_relay.core import values
-from zzol_relay.core.data import format_data
+from zzol_relay.core.entries.data import format_data
 from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.spellings import values
 from zzol_relay.database.operations.statistics import CAP
 
 __all__ = [

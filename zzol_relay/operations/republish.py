@@ -12,10 +12,10 @@ from array import array
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 
+from zzol_relay.core.delivery.ordering import Mode, OutgoingEvent
+from zzol_relay.core.delivery.shard_state import EntryState, Witness, later
 from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.ordering import Mode, OutgoingEvent
-from zzol_relay.core.shard_state import EntryState, Witness, later
 from zzol_relay.core.telemetry import Observer, Restored
 from zzol_relay.database.operations.audit import AuditStore
 from zzol_relay.database.operations.republish import PublishedRow, RepublishStore

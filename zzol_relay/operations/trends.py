@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from zzol_relay.core.observers import AGE_BOUNDS
+from zzol_relay.core.reporting.observers import AGE_BOUNDS
 from zzol_relay.database.app.instances import Instance
 
 __all__ = ["COUNTS", "PATHS", "Trends", "quantile"]

@@ -21,11 +21,11 @@ from typing import TypeVar
 from sqlalchemy.util.concurrency import await_, in_greenlet
 
 from zzol_relay.background.loops import LoopHealth
+from zzol_relay.core.delivery.lifecycle import Status
+from zzol_relay.core.delivery.ordering import Mode, OutgoingEvent, channel_order, predecessor_done
+from zzol_relay.core.delivery.pauses import KnownPauses
 from zzol_relay.core.errors import BrokerUnavailableError
-from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.ordering import Mode, OutgoingEvent, channel_order, predecessor_done
-from zzol_relay.core.pauses import KnownPauses
 from zzol_relay.core.telemetry import Deferred, Observer
 from zzol_relay.database.outbox.poller.claims import ClaimStore
 from zzol_relay.database.servers.errors import outage_text

@@ -6,9 +6,9 @@ import random
 import threading
 from collections.abc import Callable
 
+from zzol_relay.core.delivery.retry_policy import backoff
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.retry_policy import backoff
 from zzol_relay.core.telemetry import CircuitChanged, Observer
 
 __all__ = ["CircuitBreaker"]

@@ -8,8 +8,8 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 
+from zzol_relay.core.delivery.retry_policy import rest_after
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.retry_policy import rest_after
 from zzol_relay.core.telemetry import CleanedUp, DeadLettered, LoopSucceeded, Observer, Recovered
 from zzol_relay.database.consumers.dead_letters import DeadLetterQueue
 from zzol_relay.database.leases import LeaseStore

@@ -10,10 +10,10 @@ import time
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
 
+from zzol_relay.core.delivery.lifecycle import Status
+from zzol_relay.core.delivery.ordering import Mode, OutgoingEvent
 from zzol_relay.core.errors import BrokerUnavailableError
-from zzol_relay.core.lifecycle import Status
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.ordering import Mode, OutgoingEvent
 from zzol_relay.core.telemetry import (
     ClaimLost,
     DuplicatesSuppressed,

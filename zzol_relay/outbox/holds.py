@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 
+from zzol_relay.core.delivery.pauses import KnownPauses
+from zzol_relay.core.delivery.retry_policy import rest_after
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.pauses import KnownPauses
-from zzol_relay.core.retry_policy import rest_after
 from zzol_relay.core.telemetry import LoopSucceeded, Observer, ShardUnusable
 from zzol_relay.database.outbox.poller.claims import ClaimStore
 from zzol_relay.database.outbox.poller.parking import Hold, ParkingStore

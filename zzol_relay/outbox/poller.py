@@ -15,10 +15,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 
+from zzol_relay.core.delivery.ordering import Mode, OutgoingEvent
+from zzol_relay.core.delivery.pauses import KnownPauses
+from zzol_relay.core.delivery.retry_policy import backoff, is_last_attempt
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.ordering import Mode, OutgoingEvent
-from zzol_relay.core.pauses import KnownPauses
-from zzol_relay.core.retry_policy import backoff, is_last_attempt
 from zzol_relay.core.telemetry import Claimed, ClaimLost, DeadLettered, Deferred, Observer, PublishFailed
 from zzol_relay.database.outbox.poller.claims import Claim, ClaimStore, Failure
 from zzol_relay.database.servers.errors import is_outage

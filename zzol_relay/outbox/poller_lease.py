@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.masking import mask_url
+from zzol_relay.core.reporting.masking import mask_url
 from zzol_relay.core.telemetry import Observer
 from zzol_relay.database.leases import LeaseStore
 from zzol_relay.database.outbox.poller.claims import ClaimStore

@@ -15,12 +15,12 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError, UnboundExecutionError
 from sqlalchemy.orm import Session, scoped_session
 
+from zzol_relay.core.delivery.ordering import Mode, OutgoingEvent
+from zzol_relay.core.entries.inbound_event import InboundEvent
 from zzol_relay.core.errors import InvalidEventError, RecordingError, UnknownStreamError
 from zzol_relay.core.events import Event, encode_data, validate
-from zzol_relay.core.inbound_event import InboundEvent
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.masking import mask_url
-from zzol_relay.core.ordering import Mode, OutgoingEvent
+from zzol_relay.core.reporting.masking import mask_url
 from zzol_relay.core.telemetry import Observer, Recorded
 from zzol_relay.database.outbox.scheduled import ScheduledStore
 from zzol_relay.database.outbox.waiting_events import WaitingEvents

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 
 from zzol_relay.background.jobs import Job
-from zzol_relay.core.busy_channels import BusyChannels
+from zzol_relay.core.delivery.busy_channels import BusyChannels
 from zzol_relay.core.errors import InvalidEventError
 from zzol_relay.core.events import Event, validate
 from zzol_relay.core.log import get_logger

@@ -12,7 +12,7 @@ from sqlalchemy import Connection, event
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, SessionTransaction
 
-from zzol_relay.core.ordering import OutgoingEvent
+from zzol_relay.core.delivery.ordering import OutgoingEvent
 from zzol_relay.database.outbox.waiting_events import WaitingEvents
 from zzol_relay.database.outbox.writer import OutboxWriter, last_result
 

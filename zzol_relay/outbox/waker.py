@@ -11,9 +11,9 @@ from collections import deque
 from collections.abc import Callable, Iterator
 
 from zzol_relay.background.loops import LoopHealth
+from zzol_relay.core.delivery.pauses import KnownPauses
+from zzol_relay.core.delivery.retry_policy import rest_after
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.pauses import KnownPauses
-from zzol_relay.core.retry_policy import rest_after
 from zzol_relay.core.telemetry import BinlogChanged, Observer
 from zzol_relay.database.outbox.binlog import BinlogReader
 from zzol_relay.database.outbox.wake_query import WakeQuery

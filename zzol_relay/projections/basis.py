@@ -7,7 +7,7 @@ earlier loss still decides.
 
 from __future__ import annotations
 
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import entry_order
 
 __all__ = ["Basis", "after_gap", "after_loss", "from_nothing", "furthest"]
 

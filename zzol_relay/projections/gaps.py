@@ -6,7 +6,7 @@ import asyncio
 import dataclasses
 from collections.abc import AsyncIterator, Iterable
 
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.errors import SchemaError
 from zzol_relay.database.projections.trimmed_rows import TrimmedRows
 from zzol_relay.streams.entry import Entry

@@ -10,9 +10,9 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from typing import Any, Self, TypeVar
 
 from zzol_relay.background.tasks import end_tasks
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import entry_order
+from zzol_relay.core.entries.event_defaults import complete
 from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError, InvalidEventError, PublishUncertainError
-from zzol_relay.core.event_defaults import complete
 from zzol_relay.core.events import Event, event_of
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import ListenerFailed

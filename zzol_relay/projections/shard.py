@@ -23,7 +23,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from zzol_relay.background.loops import LoopHealth
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import EntriesMissed, ListenerFailed, LoopFailed, Observer

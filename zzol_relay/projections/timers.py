@@ -17,10 +17,10 @@ import msgspec
 import orjson
 
 from zzol_relay.background.tasks import end_tasks
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import entry_order
+from zzol_relay.core.entries.pydantic_models import encode_model
 from zzol_relay.core.errors import BrokerUnavailableError, PausedError, PublishUncertainError
 from zzol_relay.core.events import Event
-from zzol_relay.core.pydantic_models import encode_model
 
 __all__ = ["Clock", "Timer", "Timers"]
 

@@ -6,10 +6,10 @@ import asyncio
 from http import HTTPStatus
 
 from zzol_relay.consumers.webhook import Request, Webhook, WebhookClient
-from zzol_relay.core.server_requirements import Check
+from zzol_relay.core.servers.server_requirements import Check
 from zzol_relay.http_client import Endpoint, NoAnswerError
-from zzol_relay.hub.backend import CALLS
-from zzol_relay.hub.jwks import KeySet, KeysUnavailableError
+from zzol_relay.hub.auth.jwks import KeySet, KeysUnavailableError
+from zzol_relay.hub.backend.backend import CALLS
 from zzol_relay.server.config import Config, backend_of, webhooks_of
 from zzol_relay.settings import Settings
 

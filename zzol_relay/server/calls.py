@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from zzol_relay.app import Relay
-from zzol_relay.core.data import JsonText
+from zzol_relay.core.entries.data import JsonText
 from zzol_relay.core.errors import BrokerError, InvalidEventError, UnknownStreamError
 from zzol_relay.core.events import MAX_TYPE, Event, validate_channel, validate_name
 from zzol_relay.core.log import get_logger

@@ -11,8 +11,8 @@ from msgspec import Meta, Struct
 
 from zzol_relay.app import Relay
 from zzol_relay.hub import CloseCode, Hub, RefusedError
-from zzol_relay.hub.codes import ErrorCode
-from zzol_relay.hub.protocol import Reply
+from zzol_relay.hub.wire.codes import ErrorCode
+from zzol_relay.hub.wire.protocol import Reply
 from zzol_relay.server.config import Config
 from zzol_relay.server.patterns import matcher
 

@@ -11,13 +11,13 @@ from msgspec import Meta
 
 from zzol_relay.consumers.webhook import Webhook
 from zzol_relay.core.errors import ConfigurationError
-from zzol_relay.core.key_forms import key_forms, unwrapped
-from zzol_relay.core.placeholders import refuse_placeholder
-from zzol_relay.core.values import read, read_limit
+from zzol_relay.core.spellings.key_forms import key_forms, unwrapped
+from zzol_relay.core.spellings.placeholders import refuse_placeholder
+from zzol_relay.core.spellings.values import read, read_limit
 from zzol_relay.hub import Backend, Limits, Tokens
-from zzol_relay.hub.backend_calls import check_backend
-from zzol_relay.hub.origins import checked_origins
+from zzol_relay.hub.backend.calls import check_backend
 from zzol_relay.hub.rules import HistorySize, Joins, Publishers, Rulebook, Rules, Subscribers
+from zzol_relay.hub.wire.origins import checked_origins
 from zzol_relay.server.webhooks import ServedWebhook, load_webhook
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.settings_file import check_names

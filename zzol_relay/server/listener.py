@@ -30,7 +30,7 @@ from websockets.server import ServerProtocol
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.log import get_logger
 from zzol_relay.hub import Hub
-from zzol_relay.hub.request_limits import HEAD_TOO_LARGE, MAX_HEAD, RefusalLog
+from zzol_relay.hub.wire.request_limits import HEAD_TOO_LARGE, MAX_HEAD, RefusalLog
 from zzol_relay.server.handshakes import PER_TURN, Handshakes
 
 __all__ = ["SOCKET_PATH", "Listener", "listen"]

@@ -10,7 +10,7 @@ import msgspec
 from zzol_relay.app import Relay
 from zzol_relay.consumers.webhook import Timeout
 from zzol_relay.core.errors import ConfigurationError
-from zzol_relay.core.values import read
+from zzol_relay.core.spellings.values import read
 from zzol_relay.settings_file import check_names
 
 __all__ = ["ServedWebhook", "declare_webhooks", "load_webhook"]

@@ -8,9 +8,9 @@ import uuid
 from collections.abc import Sequence
 from typing import Any
 
-from zzol_relay.core.client_info import ClientInfo
-from zzol_relay.core.data import decode_data
-from zzol_relay.core.direct_fields import bytes_of, sender_of, tags_of
+from zzol_relay.core.entries.client_info import ClientInfo
+from zzol_relay.core.entries.data import decode_data
+from zzol_relay.core.entries.direct_fields import bytes_of, sender_of, tags_of
 from zzol_relay.core.errors import InvalidEventError
 from zzol_relay.core.events import Event
 from zzol_relay.streams.formats import check_format

@@ -7,7 +7,7 @@
 --       2 last sequence of the channel (unused in the modes replay, restore, once and unordered)
 --       3 in the mode replay, the memory of this replay; in the modes next and head, the channel's key "back"
 -- ARGV  of a single event:
---       1 mode: next, head, replay, restore, once or unordered (see Mode in core/ordering.py)
+--       1 mode: next, head, replay, restore, once or unordered (see Mode in core/delivery/ordering.py)
 --       2 epoch in which the order was proven and the shard was chosen (unused in the modes restore and once)
 --       3 sequence of the event
 --       4 the channel's last sequence must be this (mode next), or at least this (mode head)

@@ -9,10 +9,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from zzol_relay.app import Relay
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.delivery.lifecycle import UNPUBLISHED
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.errors import UnknownStreamError
 from zzol_relay.core.events import Event
-from zzol_relay.core.lifecycle import UNPUBLISHED
 from zzol_relay.core.telemetry import DeadLettered, Published, PublishFailed, TelemetryEvent
 from zzol_relay.outbox.recorder import RecordingListener
 from zzol_relay.streams.entry import Entry

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from zzol_relay.compat.channels import channel_of
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.streams.keys import stream_key
 
 __all__ = ["IDS_PER_SHARD", "Name", "Shard", "converted_fields", "converted_id", "id_text", "parse_key", "target_of"]

@@ -17,11 +17,11 @@ from sqlalchemy import Connection
 from zzol_relay.compat.conversion.old_entries import as_today
 from zzol_relay.compat.conversion.redis_link import RedisLink, open_redis
 from zzol_relay.compat.conversion.shards import by_name
+from zzol_relay.core.entries.inbound_event import decode_event
 from zzol_relay.core.errors import BrokerError, InvalidEventError
 from zzol_relay.core.events import validate_name
-from zzol_relay.core.inbound_event import decode_event
-from zzol_relay.core.masking import mask_url
-from zzol_relay.core.server_requirements import Check
+from zzol_relay.core.reporting.masking import mask_url
+from zzol_relay.core.servers.server_requirements import Check
 from zzol_relay.database.consumers.dead_letters import DeadLetterQueue
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.settings import Settings

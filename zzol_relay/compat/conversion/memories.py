@@ -21,7 +21,7 @@ from zzol_relay.compat.conversion.formats import (
 )
 from zzol_relay.compat.conversion.redis_link import Command, RedisLink
 from zzol_relay.compat.conversion.shards import ASIDE
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.streams.keys import ShardKeys, shard_of
 
 __all__ = ["move_event_ids", "move_sequences"]

@@ -12,7 +12,7 @@ import redis
 from redis.exceptions import OutOfMemoryError, RedisError
 
 from zzol_relay.core.errors import BrokerError, BrokerUnavailableError
-from zzol_relay.core.masking import mask_url
+from zzol_relay.core.reporting.masking import mask_url
 from zzol_relay.settings import Settings
 from zzol_relay.streams.servers.cluster import Servers
 from zzol_relay.streams.servers.errors import describe, error_code

@@ -18,10 +18,10 @@ from zzol_relay.compat.conversion.rows import Rows
 from zzol_relay.compat.conversion.shards import StreamConversion
 from zzol_relay.compat.conversion.survey import Found, survey
 from zzol_relay.compat.conversion.tables import TableConversion
+from zzol_relay.core.early.old_settings import OLD_ROOMS
 from zzol_relay.core.errors import SchemaError
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.masking import mask_url
-from zzol_relay.core.old_settings import OLD_ROOMS
+from zzol_relay.core.reporting.masking import mask_url
 from zzol_relay.settings import Settings
 
 __all__ = ["convert"]

@@ -17,7 +17,7 @@ from zzol_relay.compat.hub.messages import render_event, text_frame
 from zzol_relay.compat.hub.rooms import MAX_BUFFERED, Rooms
 from zzol_relay.compat.hub.session import Session
 from zzol_relay.hub.hub import Hub
-from zzol_relay.hub.origins import origin_allowed
+from zzol_relay.hub.wire.origins import origin_allowed
 
 __all__ = [
     "MAX_BUFFERED", "AsgiConnection", "Attached", "RoomHub", "Rooms", "Session", "StreamHub", "WebSocketConnection",

@@ -21,7 +21,7 @@ from zzol_relay.compat.hub.room_types import RoomNames
 from zzol_relay.compat.hub.rooms import Rooms
 from zzol_relay.compat.hub.values import timeouts_of
 from zzol_relay.compat.telemetry import HubDetached, HubRefusedInStream
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerError, ConfigurationError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import (
@@ -32,15 +32,15 @@ from zzol_relay.core.telemetry import (
     HubUnsubscribed,
     TelemetryEvent,
 )
+from zzol_relay.hub.auth.tokens import Grant
 from zzol_relay.hub.callbacks import result_of
 from zzol_relay.hub.client import Member
-from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, name_of
-from zzol_relay.hub.connection import Frames
 from zzol_relay.hub.hub import Hub
-from zzol_relay.hub.protocol import Reply, as_json
-from zzol_relay.hub.recovery import Snapshot
-from zzol_relay.hub.stream_room import StreamRoom
-from zzol_relay.hub.tokens import Grant
+from zzol_relay.hub.rooms.recovery import Snapshot
+from zzol_relay.hub.rooms.stream_room import StreamRoom
+from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, name_of
+from zzol_relay.hub.wire.connection import Frames
+from zzol_relay.hub.wire.protocol import Reply, as_json
 
 __all__ = ["Attached", "Attachments", "SnapshotSource"]
 

@@ -11,12 +11,12 @@ from zzol_relay.compat.hub.codes import old_code
 from zzol_relay.compat.hub.connections import OldConnection
 from zzol_relay.compat.hub.messages import AttachCodec
 from zzol_relay.hub.client import Client, Member
-from zzol_relay.hub.codes import CloseCode, ErrorCode, RefusedError, UnsubscribeCode
-from zzol_relay.hub.connection import Frames
 from zzol_relay.hub.limits import Limits
-from zzol_relay.hub.protocol import Reply
 from zzol_relay.hub.rules import Rules
 from zzol_relay.hub.turns import Turns
+from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, UnsubscribeCode
+from zzol_relay.hub.wire.connection import Frames
+from zzol_relay.hub.wire.protocol import Reply
 
 __all__ = ["AttachClient", "AttachMember", "OldClient"]
 

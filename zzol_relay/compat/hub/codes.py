@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from zzol_relay.core.errors import RelayError
-from zzol_relay.hub.codes import CloseCode
+from zzol_relay.hub.wire.codes import CloseCode
 
 __all__ = ["AttachRefusedError", "DisconnectedError", "Family", "family", "old_code"]
 

@@ -9,8 +9,8 @@ from websockets.asyncio.connection import Connection as WebSocket
 from websockets.exceptions import ConnectionClosed
 
 from zzol_relay.compat.hub.codes import CLOSE_INTERNAL, DisconnectedError
-from zzol_relay.hub import asgi, websockets
-from zzol_relay.hub.connection import Frames
+from zzol_relay.hub.wire import asgi, websockets
+from zzol_relay.hub.wire.connection import Frames
 
 __all__ = ["AsgiConnection", "OldConnection", "WebSocketConnection"]
 

@@ -11,10 +11,10 @@ import msgspec
 from msgspec import Meta, Raw
 
 from zzol_relay.compat.channels import aggregate_of
-from zzol_relay.hub.connection import Frames
-from zzol_relay.hub.positions import entry_id_of, offset_of
-from zzol_relay.hub.protocol import Reply, Request, as_json
-from zzol_relay.hub.publication import Render
+from zzol_relay.hub.rooms.positions import entry_id_of, offset_of
+from zzol_relay.hub.rooms.publication import Render
+from zzol_relay.hub.wire.connection import Frames
+from zzol_relay.hub.wire.protocol import Reply, Request, as_json
 from zzol_relay.streams.entry import Entry
 
 __all__ = [

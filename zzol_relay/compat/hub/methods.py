@@ -18,10 +18,10 @@ from zzol_relay.compat.hub.codes import CLOSE_FLOOD
 from zzol_relay.compat.hub.connections import AsgiConnection, OldConnection, WebSocketConnection
 from zzol_relay.compat.hub.rooms import MAX_BUFFERED, OnDrop, Rooms
 from zzol_relay.compat.hub.session import Play
-from zzol_relay.hub.asgi import AsgiSocket, header, refuse
-from zzol_relay.hub.codes import UnsubscribeCode
+from zzol_relay.hub.auth.tokens import Grant
 from zzol_relay.hub.hub import Hub
-from zzol_relay.hub.tokens import Grant
+from zzol_relay.hub.wire.asgi import AsgiSocket, header, refuse
+from zzol_relay.hub.wire.codes import UnsubscribeCode
 
 __all__ = ["OldHub", "asgi", "plain_rooms", "relay_hub", "send", "serve", "websocket_handler"]
 

@@ -10,10 +10,10 @@ import os
 from collections.abc import Callable, Sequence
 
 from zzol_relay.compat.channels import aggregate_of, channel_of
+from zzol_relay.core.early.old_settings import OLD_ROOMS
 from zzol_relay.core.errors import ConfigurationError, InvalidEventError
 from zzol_relay.core.events import validate_name
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.old_settings import OLD_ROOMS
 from zzol_relay.streams.entry import Entry
 
 __all__ = ["RoomNames"]

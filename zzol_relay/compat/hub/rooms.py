@@ -8,7 +8,7 @@ from typing import Literal
 from zzol_relay.compat.hub.codes import CLOSE_SLOW
 from zzol_relay.compat.hub.connections import OldConnection
 from zzol_relay.core.log import get_logger
-from zzol_relay.hub.connection import Frames
+from zzol_relay.hub.wire.connection import Frames
 
 __all__ = ["MAX_BUFFERED", "OnDrop", "Rooms"]
 

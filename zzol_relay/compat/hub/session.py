@@ -17,9 +17,9 @@ from zzol_relay.compat.hub.connections import OldConnection
 from zzol_relay.compat.hub.tokens import room_of
 from zzol_relay.compat.hub.values import timeouts_of
 from zzol_relay.core.log import get_logger
-from zzol_relay.hub.codes import CloseCode, RefusedError
+from zzol_relay.hub.auth.tokens import Grant, TokenError, TokenExpiredError
 from zzol_relay.hub.limits import TokenBucket
-from zzol_relay.hub.tokens import Grant, TokenError, TokenExpiredError
+from zzol_relay.hub.wire.codes import CloseCode, RefusedError
 
 __all__ = ["Play", "Session", "serve"]
 

@@ -13,7 +13,7 @@ import jwt
 from zzol_relay.compat.deprecation import deprecated
 from zzol_relay.compat.hub.room_types import RoomNames
 from zzol_relay.core.errors import ConfigurationError
-from zzol_relay.hub.tokens import ClientAuthenticator, Grant, Tokens, _Claims
+from zzol_relay.hub.auth.tokens import ClientAuthenticator, Grant, Tokens, _Claims
 
 __all__ = ["OldGrant", "grant", "in_stream", "issue", "room_of", "tokens", "with_room"]
 

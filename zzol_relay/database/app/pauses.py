@@ -7,7 +7,7 @@ from typing import Any
 from sqlalchemy import Connection, delete, select
 from sqlalchemy.exc import IntegrityError
 
-from zzol_relay.core.pauses import Pause
+from zzol_relay.core.delivery.pauses import Pause
 from zzol_relay.database.dialect import utc_now
 from zzol_relay.database.operations.audit import write_audit
 from zzol_relay.database.servers.connection import Database

@@ -15,8 +15,8 @@ import msgspec
 from sqlalchemy import Connection, select
 from sqlalchemy.dialects import mysql, sqlite
 
-from zzol_relay.core.entry_ids import entry_order
-from zzol_relay.core.timeline import Timeline
+from zzol_relay.core.delivery.timeline import Timeline
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.database.dialect import utc_now
 from zzol_relay.database.outbox.timeline.store import TIMELINE
 from zzol_relay.database.schema.identity import DEPLOYMENT

@@ -15,8 +15,8 @@ import msgspec
 from sqlalchemy import Connection, Row, delete, select, update
 from sqlalchemy.exc import IntegrityError
 
-from zzol_relay.core.error_report import MAX_ERROR
-from zzol_relay.core.inbound_event import InboundEvent
+from zzol_relay.core.entries.inbound_event import InboundEvent
+from zzol_relay.core.reporting.error_report import MAX_ERROR
 from zzol_relay.database.dialect import from_now, utc_now
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.settings import Settings

@@ -6,8 +6,8 @@ import zlib
 
 from sqlalchemy import Connection, delete, func, select
 
-from zzol_relay.core.entry_ids import entry_order
-from zzol_relay.core.shard_state import ShardState
+from zzol_relay.core.delivery.shard_state import ShardState
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.database.dialect import utc_now
 from zzol_relay.database.outbox.losses.verification import read_progress
 from zzol_relay.database.servers.connection import Database

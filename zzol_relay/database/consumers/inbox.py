@@ -21,8 +21,8 @@ from typing import Any
 from sqlalchemy import BindParameter, Connection, bindparam, case, delete, func, select
 from sqlalchemy.dialects import mysql, sqlite
 
-from zzol_relay.core.error_report import MAX_ERROR
-from zzol_relay.core.inbound_event import InboundEvent
+from zzol_relay.core.entries.inbound_event import InboundEvent
+from zzol_relay.core.reporting.error_report import MAX_ERROR
 from zzol_relay.database.dialect import utc_now
 from zzol_relay.database.tables import Tables
 

@@ -15,10 +15,10 @@ import orjson
 from sqlalchemy import Connection, select
 from sqlalchemy.exc import DBAPIError
 
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.delivery.lifecycle import Status
+from zzol_relay.core.delivery.pauses import Pause
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.events import Event, entry_fields
-from zzol_relay.core.lifecycle import Status
-from zzol_relay.core.pauses import Pause
 from zzol_relay.database.app.durable_streams import durable_epochs
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.settings import Settings

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sqlalchemy import func, select
 
-from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.database.servers.connection import Database
 
 __all__ = ["waiting_events"]

@@ -13,7 +13,7 @@ from typing import Any
 
 from sqlalchemy import Row, func, or_, select
 
-from zzol_relay.core.lifecycle import UNPUBLISHED
+from zzol_relay.core.delivery.lifecycle import UNPUBLISHED
 from zzol_relay.database.operations.statistics import CAP
 from zzol_relay.database.outbox.writer import OutboxRecord, to_record
 from zzol_relay.database.servers.connection import Database

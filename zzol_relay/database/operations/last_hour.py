@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, Select, func, select
 
-from zzol_relay.core.lifecycle import UNPUBLISHED, Status
+from zzol_relay.core.delivery.lifecycle import UNPUBLISHED, Status
 from zzol_relay.database.dialect import from_now, seconds_since
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.tables import Tables

@@ -11,8 +11,8 @@ from typing import Any
 
 from sqlalchemy import bindparam, func, select, update
 
-from zzol_relay.core.lifecycle import Status
-from zzol_relay.core.ordering import OutgoingEvent
+from zzol_relay.core.delivery.lifecycle import Status
+from zzol_relay.core.delivery.ordering import OutgoingEvent
 from zzol_relay.database.app.layouts import LayoutStore
 from zzol_relay.database.dialect import utc_now
 from zzol_relay.database.outbox.poller.claim_query import select_outgoing, to_outgoing

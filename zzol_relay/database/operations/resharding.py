@@ -12,9 +12,9 @@ import orjson
 from sqlalchemy import Connection, Select, case, false, select, update
 from sqlalchemy.exc import OperationalError
 
+from zzol_relay.core.delivery.lifecycle import Status
+from zzol_relay.core.delivery.shard_state import PublishedEntry, behind, later
 from zzol_relay.core.errors import ReshardError
-from zzol_relay.core.lifecycle import Status
-from zzol_relay.core.shard_state import PublishedEntry, behind, later
 from zzol_relay.database.app.instances import Instance, InstanceStore
 from zzol_relay.database.dialect import seconds_since, utc_now
 from zzol_relay.database.operations.audit import write_audit

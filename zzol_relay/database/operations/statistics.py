@@ -14,7 +14,7 @@ from typing import Any
 
 from sqlalchemy import Connection, Select, func, literal_column, select
 
-from zzol_relay.core.lifecycle import SETTLED, UNPUBLISHED, Status
+from zzol_relay.core.delivery.lifecycle import SETTLED, UNPUBLISHED, Status
 from zzol_relay.database.dialect import seconds_since
 from zzol_relay.database.operations.failures.failed_attempts import is_retrying
 from zzol_relay.database.outbox.losses.reports import DataLoss, Repaired, read_loss, read_repaired

@@ -8,9 +8,9 @@ from typing import Any
 
 from sqlalchemy import ColumnElement, Connection, Table, and_, delete, select, true
 
-from zzol_relay.core.entry_ids import added_at, entry_order
-from zzol_relay.core.lifecycle import SETTLED
-from zzol_relay.core.shard_state import BEGINNING
+from zzol_relay.core.delivery.lifecycle import SETTLED
+from zzol_relay.core.delivery.shard_state import BEGINNING
+from zzol_relay.core.entries.entry_ids import added_at, entry_order
 from zzol_relay.database.app.durable_streams import DurableStore
 from zzol_relay.database.app.layouts import LayoutStore
 from zzol_relay.database.dialect import from_now

@@ -12,9 +12,9 @@ from sqlalchemy import Connection, Table, insert, literal, select, update
 from sqlalchemy.dialects import sqlite
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
-from zzol_relay.core.error_report import MAX_ERROR
+from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.core.errors import RelayError
-from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.reporting.error_report import MAX_ERROR
 from zzol_relay.database.dialect import from_now, utc_now
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.servers.errors import error_code

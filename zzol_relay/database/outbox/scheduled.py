@@ -12,8 +12,8 @@ from sqlalchemy import Connection, Row, case, func, literal, select, update
 from sqlalchemy.dialects import mysql, sqlite
 from sqlalchemy.exc import IntegrityError, StatementError
 
+from zzol_relay.core.delivery.ordering import OutgoingEvent
 from zzol_relay.core.errors import InvalidEventError
-from zzol_relay.core.ordering import OutgoingEvent
 from zzol_relay.database.dialect import from_now, seconds_since, utc_now
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.servers.foreign_session import execute_on_latest

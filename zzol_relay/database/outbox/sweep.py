@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import orjson
 from sqlalchemy import Column, ColumnElement, Connection, Row, Select, delete, select, tuple_, update
 
-from zzol_relay.core.shard_state import BEGINNING
+from zzol_relay.core.delivery.shard_state import BEGINNING
 from zzol_relay.database.servers.connection import Database
 
 __all__ = ["OTHER_STREAMS", "Limits", "Span", "Sweep", "spans"]

@@ -17,8 +17,8 @@ from datetime import UTC
 from sqlalchemy import Connection, bindparam, delete, select
 from sqlalchemy.exc import IntegrityError, StatementError
 
+from zzol_relay.core.delivery.ordering import OutgoingEvent
 from zzol_relay.core.errors import InvalidEventError
-from zzol_relay.core.ordering import OutgoingEvent
 from zzol_relay.database.dialect import utc_now
 from zzol_relay.database.tables import Tables
 

@@ -8,7 +8,7 @@ from typing import Any
 from sqlalchemy import func, select
 from sqlalchemy.exc import OperationalError
 
-from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.database.dialect import from_now, utc_now
 from zzol_relay.database.outbox.writer import in_stream
 from zzol_relay.database.servers.connection import Database

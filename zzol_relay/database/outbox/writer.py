@@ -12,10 +12,10 @@ from sqlalchemy import ColumnElement, Connection, CursorResult, Row, bindparam, 
 from sqlalchemy.dialects import mysql, sqlite
 from sqlalchemy.exc import IntegrityError, StatementError
 
+from zzol_relay.core.delivery.lifecycle import Status
+from zzol_relay.core.delivery.ordering import OutgoingEvent
 from zzol_relay.core.errors import InvalidEventError, SequenceError
 from zzol_relay.core.events import Event
-from zzol_relay.core.lifecycle import Status
-from zzol_relay.core.ordering import OutgoingEvent
 from zzol_relay.database.dialect import utc_after, utc_now
 from zzol_relay.database.servers.foreign_session import on_latest
 from zzol_relay.database.tables import Tables

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
 
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.delivery.shard_state import BEGINNING, Cursor
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.events import entry_fields
-from zzol_relay.core.shard_state import BEGINNING, Cursor
 from zzol_relay.database.operations.republish import RepublishStore
 from zzol_relay.database.outbox.losses.verification import SLOWEST_MARKING, VerificationStore
 from zzol_relay.database.servers.connection import Database

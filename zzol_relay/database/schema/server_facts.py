@@ -12,9 +12,9 @@ from sqlalchemy import Connection, Engine, Table, delete, false, func, insert, l
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from zzol_relay.core.errors import RelayError
-from zzol_relay.core.masking import mask_url
-from zzol_relay.core.privileges import EVERYTHING, NEEDS, Role, TableNeeds
-from zzol_relay.core.server_requirements import DatabaseFacts
+from zzol_relay.core.reporting.masking import mask_url
+from zzol_relay.core.servers.privileges import EVERYTHING, NEEDS, Role, TableNeeds
+from zzol_relay.core.servers.server_requirements import DatabaseFacts
 from zzol_relay.database.app.instances import InstanceStore
 from zzol_relay.database.dialect import utc_now
 from zzol_relay.database.migrate import current_revision, head_revision, pending_revisions

@@ -27,7 +27,7 @@ from sqlalchemy.pool import ConnectionPoolEntry, NullPool
 
 from zzol_relay.core.errors import ConfigurationError, SchemaError
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.masking import mask_url
+from zzol_relay.core.reporting.masking import mask_url
 from zzol_relay.core.telemetry import DeadlockRetried, Observer
 from zzol_relay.database.dialect import SQLITE_FUNCTIONS, utc_now
 from zzol_relay.database.early_tables import CONVERT_FIRST, has_early_tables

@@ -8,7 +8,7 @@ from sqlalchemy.exc import DBAPIError, InterfaceError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
 from zzol_relay.core.errors import RelayError, SchemaError
-from zzol_relay.core.masking import mask_url
+from zzol_relay.core.reporting.masking import mask_url
 
 __all__ = [
     "ConnectionLostError",

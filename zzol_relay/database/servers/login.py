@@ -14,8 +14,8 @@ import pymysql
 from pymysql.constants import CLIENT, CR, ER
 
 from zzol_relay.core.errors import ConfigurationError
-from zzol_relay.core.urls import warn
-from zzol_relay.core.values import boolean
+from zzol_relay.core.spellings.urls import warn
+from zzol_relay.core.spellings.values import boolean
 
 __all__ = ["MODES", "tls_context", "with_mysqlclient", "with_pymysql"]
 

@@ -14,9 +14,9 @@ from sqlalchemy import URL, make_url
 from sqlalchemy.exc import ArgumentError
 
 from zzol_relay.core.errors import ConfigurationError
-from zzol_relay.core.key_forms import unwrapped
-from zzol_relay.core.urls import check_file, options_in, plain_name, unescaped, warn
-from zzol_relay.core.values import boolean, choice, duration, integer, suggestion
+from zzol_relay.core.spellings.key_forms import unwrapped
+from zzol_relay.core.spellings.urls import check_file, options_in, plain_name, unescaped, warn
+from zzol_relay.core.spellings.values import boolean, choice, duration, integer, suggestion
 from zzol_relay.database.servers.login import MODES, tls_context
 
 __all__ = ["backend_of", "read_url"]

@@ -11,11 +11,11 @@ import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.delivery.lifecycle import Status
+from zzol_relay.core.delivery.pauses import RESHARD_REASON, Pause
+from zzol_relay.core.delivery.shard_state import later
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.errors import ReshardError
-from zzol_relay.core.lifecycle import Status
-from zzol_relay.core.pauses import RESHARD_REASON, Pause
-from zzol_relay.core.shard_state import later
 from zzol_relay.database.app.instances import Instance
 from zzol_relay.database.app.pauses import PauseStore
 from zzol_relay.database.operations.resharding import ReshardStore, Unsent

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 
-from zzol_relay.core.entry_ids import entry_order
-from zzol_relay.core.shard_state import BEGINNING, behind, later
+from zzol_relay.core.delivery.shard_state import BEGINNING, behind, later
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.database.app.layouts import LayoutStore
 from zzol_relay.database.operations.resharding import ReshardStore
 from zzol_relay.database.outbox.losses.verification import VerificationStore

@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator, Mapping
 
 from sqlalchemy.exc import SQLAlchemyError
 
+from zzol_relay.core.delivery.pauses import Pause, change_of
 from zzol_relay.core.errors import BrokerError, BrokerUnavailableError, ConfigurationError, ReshardError
-from zzol_relay.core.pauses import Pause, change_of
 from zzol_relay.database.app.layouts import LayoutStore
 from zzol_relay.database.app.pauses import PauseStore
 from zzol_relay.database.operations.resharding import ReshardStore

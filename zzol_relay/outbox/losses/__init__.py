@@ -35,7 +35,7 @@ next one misses the same witness, and finds nothing left to do but to save.
 **The files.**
 
 1. ``loss_check``: a round, which asks the database and Redis.
-2. ``rules``: what it concludes, as pure functions. The state and what a shard owes are in ``core/shard_state.py``.
+2. ``rules``: what it concludes, as pure functions. What a shard owes is in ``core/delivery/shard_state.py``.
 3. ``known_markings``: lets it prove a whole batch with a few entries.
 4. ``repair``: gives the missing rows to the poller again, or leaves them to the operator. ``budget`` chooses among
    them if they are too many.

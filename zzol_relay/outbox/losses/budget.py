@@ -8,7 +8,7 @@ from array import array
 from collections.abc import Sequence
 from datetime import datetime
 
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.database.outbox.losses.repair import MissingEvent
 
 __all__ = ["Budget", "LostRows"]

@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 
 from sqlalchemy.exc import SQLAlchemyError
 
+from zzol_relay.core.delivery.shard_state import PublishedEntry, ShardState
 from zzol_relay.core.errors import SchemaError
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.shard_state import PublishedEntry, ShardState
 from zzol_relay.database.outbox.losses.gap_query import Gap, read_gaps
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.servers.errors import log_failure

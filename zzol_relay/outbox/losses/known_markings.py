@@ -9,7 +9,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Sequence
 
-from zzol_relay.core.shard_state import Cursor, PublishedEntry
+from zzol_relay.core.delivery.shard_state import Cursor, PublishedEntry
 from zzol_relay.database.outbox.losses.verification import Marking
 
 __all__ = ["KnownMarkings"]

@@ -20,8 +20,16 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 
+from zzol_relay.core.delivery.shard_state import (
+    BEGINNING,
+    Cursor,
+    EntryState,
+    Holdings,
+    PublishedEntry,
+    ShardState,
+    Witness,
+)
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.shard_state import BEGINNING, Cursor, EntryState, Holdings, PublishedEntry, ShardState, Witness
 from zzol_relay.database.app.layouts import Layout, LayoutStore
 from zzol_relay.database.outbox.losses.reports import LossStore
 from zzol_relay.database.outbox.losses.verification import PAGE, SLOWEST_MARKING, Marking, VerificationStore

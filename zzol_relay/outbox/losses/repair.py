@@ -7,9 +7,9 @@ import functools
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime, timedelta
 
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.delivery.shard_state import EntryState, PublishedEntry, ShardState, Witness, earlier, later
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError
-from zzol_relay.core.shard_state import EntryState, PublishedEntry, ShardState, Witness, earlier, later
 from zzol_relay.database.app.instances import InstanceStore
 from zzol_relay.database.outbox.losses.repair import MissingEvent, RepairStore
 from zzol_relay.outbox.losses.budget import Budget, LostRows

@@ -11,8 +11,7 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
-from zzol_relay.core.entry_ids import entry_order
-from zzol_relay.core.shard_state import (
+from zzol_relay.core.delivery.shard_state import (
     BEGINNING,
     UNVERIFIED,
     EntryState,
@@ -22,6 +21,7 @@ from zzol_relay.core.shard_state import (
     earlier,
     later,
 )
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.database.outbox.losses.verification import SLOWEST_MARKING
 
 __all__ = [

@@ -32,7 +32,7 @@ and then in Redis (the origin's *mark*). The timeline also says up to which time
 2. The mark is written after the timeline, and read before it. So only a setback can put it ahead.
 3. A look begins with a write. A replica that lags, and refuses writes, is never judged.
 4. A database judges only the entries of its own former origins, and only when these are silent. A copy beside a living
-   production takes nothing over. ``core/timeline.py`` has these rules.
+   production takes nothing over. ``core/delivery/timeline.py`` has these rules.
 5. No sender waits for the database before it sends. So after a refused sequence, Redis doubts the whole channel, and
    takes its next event only with the database's proof.
 
@@ -50,7 +50,7 @@ waits until the look has passed it, and is skipped if it is listed.
 records events, but publishes, polls and repairs nothing until the current one has no living process. Then it takes
 over, and the loss check fills the new Redis as if it had been emptied. The former Redis is retired for good.
 
-**The files.** Here: ``watch``, ``look``, ``current_redis``. The rules: ``core/timeline.py``. The SQL:
+**The files.** Here: ``watch``, ``look``, ``current_redis``. The rules: ``core/delivery/timeline.py``. The SQL:
 ``database/outbox/timeline``. Redis: ``streams/outbox/timeline.py`` with its scripts, and ``streams/channel_state.lua``
 in ``publish.lua``. Consumers: ``consumers/bookmark.py`` and ``consumers/undone.py``.
 """

@@ -8,10 +8,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from enum import StrEnum
 
+from zzol_relay.core.delivery.timeline import short_hash
 from zzol_relay.core.errors import BrokerError
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.masking import mask_url
-from zzol_relay.core.timeline import short_hash
+from zzol_relay.core.reporting.masking import mask_url
 from zzol_relay.database.app.instances import InstanceStore
 from zzol_relay.database.app.layouts import LayoutStore
 from zzol_relay.database.outbox.timeline.store import DatabaseState, NamedRedis, TimelineStore

@@ -5,10 +5,10 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Collection, Iterator
 
-from zzol_relay.core.entry_ids import entry_order
-from zzol_relay.core.inbound_event import InboundEvent
-from zzol_relay.core.shard_state import behind, later
-from zzol_relay.core.undone import Fate, SentEntry
+from zzol_relay.core.delivery.shard_state import behind, later
+from zzol_relay.core.delivery.undone import Fate, SentEntry
+from zzol_relay.core.entries.entry_ids import entry_order
+from zzol_relay.core.entries.inbound_event import InboundEvent
 from zzol_relay.database.outbox.timeline.undone import UndoneStore
 from zzol_relay.streams.outbox.timeline.shards import SetbackShards, ShardContents
 

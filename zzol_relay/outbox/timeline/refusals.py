@@ -7,7 +7,7 @@ import uuid
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 
-from zzol_relay.core.ordering import OutgoingEvent
+from zzol_relay.core.delivery.ordering import OutgoingEvent
 
 __all__ = ["Refusals"]
 

@@ -7,11 +7,11 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.delivery.ordering import OutgoingEvent
+from zzol_relay.core.delivery.timeline import ABSENCE_MS, Identity, Kin, Mark, Step, Timeline, kin_of, next_step
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.ordering import OutgoingEvent
-from zzol_relay.core.timeline import ABSENCE_MS, Identity, Kin, Mark, Step, Timeline, kin_of, next_step
 from zzol_relay.database.app.layouts import LayoutStore
 from zzol_relay.database.consumers.bookmarks import oldest_bookmarks
 from zzol_relay.database.outbox.losses.verification import VerificationStore

@@ -11,7 +11,7 @@ from typing import Any
 
 from redis.exceptions import ResponseError
 
-from zzol_relay.core.shard_state import ShardState
+from zzol_relay.core.delivery.shard_state import ShardState
 from zzol_relay.settings import Settings
 from zzol_relay.streams import scripts
 from zzol_relay.streams.entry import Entry

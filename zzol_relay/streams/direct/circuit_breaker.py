@@ -11,8 +11,8 @@ import random
 from collections.abc import Awaitable, Callable
 
 from zzol_relay.background.tasks import end_tasks
+from zzol_relay.core.delivery.retry_policy import backoff
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.retry_policy import backoff
 from zzol_relay.core.telemetry import DirectCircuitChanged, Observer
 
 __all__ = ["DirectCircuitBreaker"]

@@ -15,7 +15,7 @@ from typing import Any
 
 from redis.exceptions import RedisError
 
-from zzol_relay.core.direct_fields import Fields
+from zzol_relay.core.entries.direct_fields import Fields
 from zzol_relay.core.errors import BrokerUnavailableError, PublishUncertainError
 from zzol_relay.core.events import Event
 from zzol_relay.core.telemetry import DirectFailed, DirectPublished, Observer

@@ -13,6 +13,7 @@ import random
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import Any
 
+from zzol_relay.core.delivery.retry_policy import backoff
 from zzol_relay.core.errors import (
     BrokerUnavailableError,
     InvalidEventError,
@@ -24,7 +25,6 @@ from zzol_relay.core.errors import (
     TooManyRequestsError,
 )
 from zzol_relay.core.events import Event
-from zzol_relay.core.retry_policy import backoff
 from zzol_relay.core.telemetry import LateAnswer, Observer, RequestAnswered, RequestFailed
 from zzol_relay.settings import Settings
 from zzol_relay.streams.entry import Entry

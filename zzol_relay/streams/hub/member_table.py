@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from zzol_relay.core.client_info import ClientInfo
-from zzol_relay.core.pydantic_models import encode_model
+from zzol_relay.core.entries.client_info import ClientInfo
+from zzol_relay.core.entries.pydantic_models import encode_model
 from zzol_relay.streams import scripts
 from zzol_relay.streams.keys import shard_of, stream_key
 from zzol_relay.streams.servers.async_client import Command

@@ -10,7 +10,7 @@ import hashlib
 
 import msgspec
 
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.streams.entry import Entry, former_ids
 
 __all__ = ["SeenEvents"]

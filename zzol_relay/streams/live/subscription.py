@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Self
 
 from zzol_relay.background.tasks import end_tasks
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed, ListenerFailed, Observer

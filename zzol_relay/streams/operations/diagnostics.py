@@ -16,8 +16,8 @@ import redis
 from redis.exceptions import NoPermissionError, RedisError
 
 from zzol_relay.core.errors import BrokerUnavailableError
-from zzol_relay.core.privileges import NEEDS, Role
-from zzol_relay.core.server_requirements import RedisFacts
+from zzol_relay.core.servers.privileges import NEEDS, Role
+from zzol_relay.core.servers.server_requirements import RedisFacts
 from zzol_relay.settings import Settings
 from zzol_relay.streams import scripts
 from zzol_relay.streams.entry import Entry

@@ -15,13 +15,13 @@ import msgspec
 import redis
 from redis.exceptions import RedisError, ResponseError
 
+from zzol_relay.core.delivery.ordering import Mode, OutgoingEvent
+from zzol_relay.core.delivery.undone import ORIGIN
+from zzol_relay.core.entries.event_defaults import complete
 from zzol_relay.core.errors import BrokerUnavailableError
-from zzol_relay.core.event_defaults import complete
 from zzol_relay.core.events import Event, entry_fields
 from zzol_relay.core.log import get_logger
-from zzol_relay.core.ordering import Mode, OutgoingEvent
 from zzol_relay.core.telemetry import DataLossDetected, Observer
-from zzol_relay.core.undone import ORIGIN
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams import scripts
 from zzol_relay.streams.epochs import LOSS_REASONS, epoch_command

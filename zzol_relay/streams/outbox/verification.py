@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 from redis.exceptions import RedisError
 
+from zzol_relay.core.delivery.shard_state import EntryState, Holdings, PublishedEntry, ShardState, Witness
 from zzol_relay.core.errors import BrokerUnavailableError
-from zzol_relay.core.shard_state import EntryState, Holdings, PublishedEntry, ShardState, Witness
 from zzol_relay.streams import scripts
 from zzol_relay.streams.epochs import epoch_command
 from zzol_relay.streams.keys import ShardKeys

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from zzol_relay.core.shard_state import behind
+from zzol_relay.core.delivery.shard_state import behind
 from zzol_relay.settings import Settings
 from zzol_relay.streams import scripts
 from zzol_relay.streams.entry import Entry

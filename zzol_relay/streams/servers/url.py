@@ -12,9 +12,9 @@ from urllib.parse import quote, unquote, urlencode
 from redis.connection import parse_url
 
 from zzol_relay.core.errors import ConfigurationError
-from zzol_relay.core.key_forms import unwrapped
-from zzol_relay.core.urls import check_file, options_in, plain_name, unescaped, warn
-from zzol_relay.core.values import boolean, choice, duration, integer, suggestion
+from zzol_relay.core.spellings.key_forms import unwrapped
+from zzol_relay.core.spellings.urls import check_file, options_in, plain_name, unescaped, warn
+from zzol_relay.core.spellings.values import boolean, choice, duration, integer, suggestion
 
 __all__ = ["Address", "Login", "RedisUrl", "read_url"]
 

@@ -14,8 +14,8 @@ from typing import Any
 
 from sqlalchemy import ColumnElement, Connection, and_, bindparam, or_, select, update
 
-from zzol_relay.core.error_report import MAX_ERROR, ErrorReport
-from zzol_relay.core.lifecycle import UNPUBLISHED
+from zzol_relay.core.delivery.lifecycle import UNPUBLISHED
+from zzol_relay.core.reporting.error_report import MAX_ERROR, ErrorReport
 from zzol_relay.database.dialect import utc_now
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.tables import Tables

@@ -14,9 +14,9 @@ from typing import Any, Generic, Literal, TypeVar
 
 from sqlalchemy import ColumnElement, Connection, Row, Select, and_, func, or_, select, update
 
+from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.core.errors import ConfigurationError, DeadLetterError
 from zzol_relay.core.events import validate_channel
-from zzol_relay.core.lifecycle import Status
 from zzol_relay.database.dialect import error_group, from_now, utc_now
 from zzol_relay.database.operations.audit import write_audit
 from zzol_relay.database.operations.failures.error_groups import ErrorGroup, read_groups

@@ -11,8 +11,8 @@ from typing import Any
 from sqlalchemy import Connection, Row, case, exists, select, update
 from sqlalchemy.exc import IntegrityError
 
-from zzol_relay.core.lifecycle import UNPUBLISHED, Status
-from zzol_relay.core.ordering import predecessor_done
+from zzol_relay.core.delivery.lifecycle import UNPUBLISHED, Status
+from zzol_relay.core.delivery.ordering import predecessor_done
 from zzol_relay.database.dialect import utc_now
 from zzol_relay.database.operations.failures.failed_attempts import RETRYING, is_retrying, outcome_columns
 from zzol_relay.database.operations.failures.failure_list import Action, FailureList

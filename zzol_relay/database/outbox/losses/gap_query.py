@@ -10,9 +10,9 @@ from typing import Any
 import orjson
 from sqlalchemy import Connection, func, select, text
 
-from zzol_relay.core.lifecycle import Status
-from zzol_relay.core.ordering import OutgoingEvent
-from zzol_relay.core.shard_state import PublishedEntry
+from zzol_relay.core.delivery.lifecycle import Status
+from zzol_relay.core.delivery.ordering import OutgoingEvent
+from zzol_relay.core.delivery.shard_state import PublishedEntry
 from zzol_relay.database.outbox.losses.verification import Progress, mark_of, read_progress
 from zzol_relay.database.servers.connection import Database
 

@@ -8,8 +8,8 @@ from typing import NamedTuple
 import orjson
 from sqlalchemy import Connection, case, func, select, update
 
-from zzol_relay.core.lifecycle import Status
-from zzol_relay.core.shard_state import PublishedEntry
+from zzol_relay.core.delivery.lifecycle import Status
+from zzol_relay.core.delivery.shard_state import PublishedEntry
 from zzol_relay.database.app.durable_streams import DurableStore
 from zzol_relay.database.dialect import from_now, utc_now
 from zzol_relay.database.outbox.poller.parking import update_by_id

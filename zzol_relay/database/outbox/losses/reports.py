@@ -9,7 +9,7 @@ from datetime import datetime
 from sqlalchemy import ColumnElement, Connection, case, select, update
 from sqlalchemy.exc import IntegrityError
 
-from zzol_relay.core.error_report import MAX_ERROR
+from zzol_relay.core.reporting.error_report import MAX_ERROR
 from zzol_relay.database.dialect import from_now, seconds_since, utc_now
 from zzol_relay.database.operations.audit import write_audit
 from zzol_relay.database.outbox.writer import in_stream

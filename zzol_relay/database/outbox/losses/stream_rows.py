@@ -12,7 +12,7 @@ from typing import Any
 
 from sqlalchemy import Select, select
 
-from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.database.servers.connection import Database
 
 __all__ = ["StreamRows"]

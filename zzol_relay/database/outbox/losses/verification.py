@@ -12,8 +12,8 @@ import orjson
 from sqlalchemy import Connection, Row, Select, Table, bindparam, func, select, update
 from sqlalchemy.exc import IntegrityError
 
-from zzol_relay.core.lifecycle import Status
-from zzol_relay.core.shard_state import UNVERIFIED, Cursor, PublishedEntry, ShardState, Witness
+from zzol_relay.core.delivery.lifecycle import Status
+from zzol_relay.core.delivery.shard_state import UNVERIFIED, Cursor, PublishedEntry, ShardState, Witness
 from zzol_relay.database.dialect import utc_now
 from zzol_relay.database.outbox.losses.stream_rows import StreamRows
 from zzol_relay.database.servers.connection import Database

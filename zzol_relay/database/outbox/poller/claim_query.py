@@ -17,10 +17,10 @@ from typing import Any
 import orjson
 from sqlalchemy import BindParameter, ColumnElement, Connection, bindparam, case, func, null, select
 
+from zzol_relay.core.delivery.lifecycle import Status
+from zzol_relay.core.delivery.ordering import OutgoingEvent
+from zzol_relay.core.delivery.retry_policy import rest_after
 from zzol_relay.core.events import Event
-from zzol_relay.core.lifecycle import Status
-from zzol_relay.core.ordering import OutgoingEvent
-from zzol_relay.core.retry_policy import rest_after
 from zzol_relay.database.dialect import seconds_since, utc_after, utc_now
 from zzol_relay.database.outbox.poller.parking import PARKED_UNTIL, Hold
 from zzol_relay.database.tables import Tables

@@ -14,11 +14,11 @@ from typing import Any
 
 from sqlalchemy import BindParameter, Connection, bindparam, case, func, select, update
 
-from zzol_relay.core.error_report import MAX_ERROR, ErrorReport
+from zzol_relay.core.delivery.lifecycle import Status
+from zzol_relay.core.delivery.ordering import OutgoingEvent, Place, plan_batch
+from zzol_relay.core.delivery.retry_policy import batch_limit, is_last_attempt
 from zzol_relay.core.events import Event
-from zzol_relay.core.lifecycle import Status
-from zzol_relay.core.ordering import OutgoingEvent, Place, plan_batch
-from zzol_relay.core.retry_policy import batch_limit, is_last_attempt
+from zzol_relay.core.reporting.error_report import MAX_ERROR, ErrorReport
 from zzol_relay.database.dialect import from_now, utc_now
 from zzol_relay.database.operations.failures.failed_attempts import FailedAttempt, note_attempts
 from zzol_relay.database.outbox.poller.claim_query import DueRows

@@ -8,7 +8,7 @@ from typing import Any
 
 from sqlalchemy import Connection, and_, func, select
 
-from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.database.dialect import from_now, utc_now
 from zzol_relay.database.outbox.poller.parking import update_by_id
 from zzol_relay.database.servers.connection import Database

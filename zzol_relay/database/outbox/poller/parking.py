@@ -15,7 +15,7 @@ from typing import Any
 
 from sqlalchemy import BindParameter, ColumnElement, Connection, Table, Update, and_, bindparam, func, select, update
 
-from zzol_relay.core.lifecycle import Status
+from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.database.dialect import utc_now
 from zzol_relay.database.outbox.writer import in_stream
 from zzol_relay.database.servers.connection import Database

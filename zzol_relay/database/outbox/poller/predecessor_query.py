@@ -13,8 +13,8 @@ from collections.abc import Collection, Mapping, Sequence
 
 from sqlalchemy import Connection, Executable, Table, bindparam, select, update
 
-from zzol_relay.core.lifecycle import SETTLED, Status
-from zzol_relay.core.ordering import OutgoingEvent, Place
+from zzol_relay.core.delivery.lifecycle import SETTLED, Status
+from zzol_relay.core.delivery.ordering import OutgoingEvent, Place
 from zzol_relay.database.dialect import from_now, seconds_since, utc_now
 from zzol_relay.database.tables import UNCLAIMED
 from zzol_relay.settings import Settings

@@ -12,7 +12,7 @@ import msgspec
 from sqlalchemy import Connection, literal, literal_column, select, text, update
 from sqlalchemy.exc import IntegrityError
 
-from zzol_relay.core.timeline import Identity, Timeline, short_hash
+from zzol_relay.core.delivery.timeline import Identity, Timeline, short_hash
 from zzol_relay.database.app.durable_streams import durable_epochs, new_epoch
 from zzol_relay.database.dialect import from_now, utc_now
 from zzol_relay.database.operations.audit import write_audit

@@ -10,10 +10,10 @@ from typing import Any
 
 from sqlalchemy import Connection, case, func, select, update
 
-from zzol_relay.core.entry_ids import added_at
-from zzol_relay.core.inbound_event import InboundEvent
-from zzol_relay.core.lifecycle import Status
-from zzol_relay.core.undone import ChannelFacts, Fate, RecordedRow, SentEntry, fate_of, is_lost
+from zzol_relay.core.delivery.lifecycle import Status
+from zzol_relay.core.delivery.undone import ChannelFacts, Fate, RecordedRow, SentEntry, fate_of, is_lost
+from zzol_relay.core.entries.entry_ids import added_at
+from zzol_relay.core.entries.inbound_event import InboundEvent
 from zzol_relay.database.dialect import utc_now
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.tables import UNCLAIMED, Tables

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.streams.formats import check_format
 from zzol_relay.streams.keys import ShardKeys

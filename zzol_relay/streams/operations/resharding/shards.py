@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import msgspec
 from redis.exceptions import RedisError
 
-from zzol_relay.core.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.streams import scripts
 from zzol_relay.streams.epochs import epoch_command

@@ -9,8 +9,8 @@ from typing import Any
 import msgspec
 from redis.exceptions import RedisError
 
+from zzol_relay.core.delivery.timeline import Mark
 from zzol_relay.core.errors import BrokerUnavailableError
-from zzol_relay.core.timeline import Mark
 from zzol_relay.streams import scripts
 from zzol_relay.streams.servers.cluster import Servers
 from zzol_relay.streams.servers.errors import describe

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 from redis.exceptions import ResponseError
 
+from zzol_relay.core.delivery.undone import SentEntry
+from zzol_relay.core.entries.inbound_event import InboundEvent, decode_event
 from zzol_relay.core.errors import BrokerUnavailableError, InvalidEventError
-from zzol_relay.core.inbound_event import InboundEvent, decode_event
-from zzol_relay.core.undone import SentEntry
 from zzol_relay.streams import scripts
 from zzol_relay.streams.keys import ShardKeys, logical_stream
 from zzol_relay.streams.outbox.timeline.marks import ask

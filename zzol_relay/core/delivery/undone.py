@@ -1,0 +1,89 @@
+"""Decides whether the database has lost the commit of an entry that is in Redis. Pure functions."""
+
+from __future__ import annotations
+
+import dataclasses
+from datetime import datetime
+from enum import Enum, auto
+from typing import NamedTuple
+
+from zzol_relay.core.delivery.lifecycle import Status
+from zzol_relay.core.entries.inbound_event import InboundEvent
+
+__all__ = ["ORIGIN", "REUSED", "ChannelFacts", "Fate", "RecordedRow", "SentEntry", "fate_of", "is_lost"]
+
+ORIGIN = "zzolorigin"
+"""The field in which a recorded entry names its database."""
+REUSED = "reusedsequence"
+"""The field of an entry whose sequence an undone event may have had. ``publish.lua`` adds it."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class SentEntry:
+    """A recorded event in its stream. ``is_in_order`` is false if it has no sequence, or an operator has sent it."""
+
+    event: InboundEvent
+    is_in_order: bool
+
+
+class RecordedRow(NamedTuple):
+    """The row of the outbox that has an entry's event id."""
+
+    id: int
+    channel: str
+    sequence: int | None
+    occurred_at: datetime
+    status: Status
+
+    def is_row_of(self, event: InboundEvent) -> bool:
+        """False if the event was recorded again with the same id, as a scheduled one is after a restore."""
+        assert event.occurred_at is not None
+        sent = (event.channel, event.sequence, event.occurred_at.replace(tzinfo=None))
+        return (self.channel, self.sequence, self.occurred_at) == sent
+
+
+class ChannelFacts(NamedTuple):
+    """What the database says about the sequence of an entry without a row.
+
+    ``last`` is the channel's counter, None if it has none. ``next_follows`` is the ``prev_sequence`` of the first row
+    that has this sequence or a higher one, None if there is no such row.
+    """
+
+    last: int | None
+    next_follows: int | None
+
+
+def is_lost(sequence: int | None, channel: ChannelFacts, *, may_be_cleaned_up: bool) -> bool:
+    """Whether the commit of an entry without a row was lost. Otherwise its row was deleted later.
+
+    For example, the entry has the sequence 5. Its commit was lost if the counter is at 4, or if the next row follows 4:
+    that row has taken its place. If the next row follows 5, the database knows of the event.
+    """
+    if sequence is None or channel.last is None:
+        return not may_be_cleaned_up
+    if channel.last < sequence:
+        return True
+    return channel.next_follows is not None and channel.next_follows < sequence
+
+
+class Fate(Enum):
+    """What a setback means for an entry."""
+
+    SURVIVED = auto()
+    UNMARKED = auto()
+    """It has survived, but its row does not say that it was sent."""
+    UNDONE = auto()
+    REPLACED = auto()
+    """Its event has a row, and has to be sent again: the entry stands behind an undone one of its channel."""
+
+
+def fate_of(entry: SentEntry, row: RecordedRow | None, *, was_lost: bool, follows_undone: bool) -> Fate:
+    """``was_lost`` is the answer of ``is_lost`` for an entry without a row."""
+    is_out_of_order = follows_undone and entry.is_in_order
+    if row is None:
+        return Fate.UNDONE if was_lost or is_out_of_order else Fate.SURVIVED
+    if not row.is_row_of(entry.event):
+        return Fate.UNDONE
+    if is_out_of_order:
+        return Fate.REPLACED
+    return Fate.UNMARKED if row.status in (Status.PENDING, Status.IN_PROGRESS) else Fate.SURVIVED

@@ -1,0 +1,1 @@
+"""Only for the names of early releases: ``lazy_adapters`` and ``old_settings``."""

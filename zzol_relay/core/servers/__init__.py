@@ -1,0 +1,1 @@
+"""What MySQL and Redis must offer: ``server_requirements`` and ``privileges``."""

@@ -1,0 +1,119 @@
+"""The public keys that a login service publishes at a URL, as a JSON Web Key Set (RFC 7517)."""
+
+from __future__ import annotations
+
+import asyncio
+import codecs
+import math
+import time
+from typing import Any
+
+import jwt
+import msgspec
+
+from zzol_relay.background.tasks import end_tasks
+from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.log import get_logger
+from zzol_relay.http_client import Endpoint, NoAnswerError
+from zzol_relay.hub.auth.public_keys import PublicKey, UnusableKeyError, public_key
+
+__all__ = ["KeySet", "KeysUnavailableError"]
+
+_log = get_logger("zzol_relay.hub")
+
+REFRESH = 300.0
+"""Seconds after which the keys are fetched again, so that a removed key stops working."""
+PAUSE = 5.0
+"""The least time between two fetches, whatever tokens come."""
+_TIMEOUT = 3.0
+_MAX_SIZE = 256 * 1024
+_HEADERS = {"Accept": "application/json", "Cache-Control": "no-cache"}
+"""A token is refused for good if the answer lacks its key, so a proxy must not give an old one."""
+
+
+class KeysUnavailableError(Exception):
+    """The URL gave no usable key. The message holds no secret."""
+
+
+class _Set(msgspec.Struct):
+    keys: list[Any]
+
+
+class KeySet:
+    """``keys`` are those of the last good answer. They stay for as long as the URL fails. Use it on one event loop."""
+
+    def __init__(self, url: str) -> None:
+        if not jwt.algorithms.has_crypto:
+            raise ConfigurationError("a JWKS URL gives public keys: pip install cryptography")
+        self.keys: list[PublicKey] = []
+        self._http = Endpoint("the JWKS URL", url, timeout=_TIMEOUT, connections=1, max_answer=_MAX_SIZE)
+        self._fetch: asyncio.Task[str | None] | None = None
+        self._began = self._succeeded = -math.inf
+        self._skipped: dict[str, str] = {}
+        """Why keys of the last answer are unusable, by their ids."""
+
+    async def keep_fresh(self) -> None:
+        """Wait until a fetch is due, and make it. Raises ``KeysUnavailableError``."""
+        while (wait := max(self._succeeded + REFRESH, self._began + PAUSE) - time.monotonic()) > 0:
+            await asyncio.sleep(wait)
+        if problem := await self._shared_fetch():
+            raise KeysUnavailableError(problem)
+
+    async def look_again(self) -> bool:
+        """Fetch the keys, unless that was done just now. Returns whether they are newer than this call."""
+        is_running = self._fetch is not None and not self._fetch.done()
+        if not is_running and time.monotonic() < self._began + PAUSE:
+            return False
+        return await self._shared_fetch() is None and not is_running
+
+    async def stop(self) -> None:
+        if self._fetch is not None:
+            await end_tasks((self._fetch,))
+            self._fetch = None
+
+    async def _shared_fetch(self) -> str | None:
+        """What went wrong, if anything."""
+        if (fetch := self._fetch) is None or fetch.done():
+            self._began = time.monotonic()
+            fetch = self._fetch = asyncio.create_task(self._read(), name="zzol-relay-hub-keys")
+        # Unlike a plain await, this leaves the fetch to the others if the caller is cancelled.
+        await asyncio.wait((fetch,))
+        return "the hub has stopped" if fetch.cancelled() else fetch.result()
+
+    async def _read(self) -> str | None:
+        try:
+            answer = await self._http.get(_HEADERS)
+        except NoAnswerError as error:
+            return str(error)
+        finally:
+            await self._http.close()
+        if answer.status != 200:
+            return f"{self._http.host} answered with HTTP status {answer.status}"
+        try:
+            found = msgspec.json.decode(answer.body.removeprefix(codecs.BOM_UTF8), type=_Set).keys
+        except (msgspec.MsgspecError, ValueError, RecursionError):
+            return f'the answer of {self._http.host} is not {{"keys": [...]}} within {_MAX_SIZE} bytes; check the URL'
+        keys = self._usable(found)
+        if not keys:
+            return f"{self._http.host} has no public RSA, EC or Ed25519 key for signatures"
+        self.keys = keys
+        self._succeeded = time.monotonic()
+        return None
+
+    def _usable(self, published: list[Any]) -> list[PublicKey]:
+        """The log names each of the others once, unless it is meant for encryption."""
+        keys: list[PublicKey] = []
+        skipped: dict[str, str] = {}
+        for given in published:
+            try:
+                key = public_key(given)
+            except UnusableKeyError as error:
+                kid = given.get("kid") if isinstance(given, dict) else None
+                skipped[str(kid)[:100]] = str(error)
+                continue
+            if key is not None:
+                keys.append(key)
+        for kid, reason in skipped.items() - self._skipped.items():
+            _log.warning("a key of the JWKS URL is not used", extra={"kid": kid, "reason": reason})
+        self._skipped = skipped
+        return keys

@@ -1,0 +1,467 @@
+"""Tokens say who a client is, and which channels it may enter. Your login service signs them.
+
+A token is a JWT with the claims of Centrifugo: ``sub`` (the user), ``exp``, ``info``, and ``channel`` if it is for one
+subscription. The server can subscribe a connection to its ``channels`` and ``subs``. Our own claim ``allow`` lists the
+channels to which it may subscribe itself, so that a client needs only one token.
+"""
+
+from __future__ import annotations
+
+import base64
+import dataclasses
+import json
+import math
+import re
+import time
+import uuid
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple, TypeVar
+
+import jwt
+import msgspec
+
+from zzol_relay.core.early.lazy_adapters import load
+from zzol_relay.core.entries.pydantic_models import encode_model
+from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.spellings.key_forms import key_forms
+from zzol_relay.hub.auth.jwks import KeySet
+from zzol_relay.hub.auth.public_keys import ALGORITHMS
+from zzol_relay.hub.wire.codes import try_again
+
+__all__ = [
+    "LEEWAY",
+    "ClientAuthenticator",
+    "Grant",
+    "MissingKeyError",
+    "TokenError",
+    "TokenExpiredError",
+    "Tokens",
+    "audience_warning",
+    "named_subscriptions",
+]
+
+_log = get_logger("zzol_relay.hub")
+
+T = TypeVar("T")
+
+LEEWAY = 5.0
+"""Seconds by which the clocks of two servers may differ."""
+_MAX_LENGTH = 64 * 1024
+"""Enough to allow 128 channels with the longest names."""
+_MIN_SECRET = 32
+_UNREADABLE = (jwt.PyJWTError, msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError)
+_HMAC_BLOCK = 64
+_SET_THE_AUDIENCE = "set token_audience, or audience in Python"
+_KINDS = {
+    **dict.fromkeys(("sub", "channel", "b64info"), "a string"),
+    **dict.fromkeys(("exp", "nbf", "expire_at"), "a number, in seconds since 1970"),
+    "allow": "a list of strings",
+}
+
+
+class TokenError(Exception):
+    """The token is missing or invalid."""
+
+
+class TokenExpiredError(TokenError):
+    """The token was valid, but has expired."""
+
+
+class _UnknownKeyError(TokenError):
+    """None of our keys has signed the token."""
+
+    def __init__(self) -> None:
+        super().__init__("the token is signed with an unknown key")
+
+
+class MissingKeyError(_UnknownKeyError):
+    """The JWKS URL may have got the token's key since it was last read, also under an id that we know."""
+
+
+class _NotValidYetError(TokenError):
+    """The time of the claim ``nbf`` has not come."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Grant:
+    """What a valid token says. ``expires`` is Unix time. ``Tokens.issue`` explains the rest.
+
+    ``subs`` is like ``channels``, with the ``info`` and the ``data`` of each subscription. ``client`` is the id of
+    the only connection on which the token of a subscription works.
+    """
+
+    user: str
+    channel: str | None = None
+    allow: tuple[str, ...] = ()
+    expires: float = math.inf
+    info: Any = None
+    channels: tuple[str, ...] = dataclasses.field(default=(), compare=False)
+    subs: Mapping[str, Mapping[str, Any]] = dataclasses.field(default_factory=dict, compare=False)
+    client: str | None = None
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "user", _as_text(self.user))
+
+    def allows(self, channel: str) -> bool:
+        """Whether ``allow`` has the channel or its stream."""
+        return channel in self.allow or channel.partition(":")[0] in self.allow
+
+
+def _as_text(user: Any) -> Any:
+    """A primary key stands for its text. Blocks and other orders find a user only by that."""
+    is_a_key = isinstance(user, int | uuid.UUID) and not isinstance(user, bool)
+    return str(user) if is_a_key else user
+
+
+class _Key(NamedTuple):
+    key: Any
+    algorithms: list[str]
+
+
+class _Claims(msgspec.Struct):
+    """A claim that is null counts as missing."""
+
+    sub: str | None = None
+    channel: str | None = None
+    allow: tuple[str, ...] | None = None
+    exp: float | None = None
+    nbf: float | None = None
+    expire_at: float | None = None
+    aud: Any = None
+    iss: Any = None
+    info: Any = None
+    b64info: str | None = None
+    client: Any = None
+    channels: Any = None
+    subs: Any = None
+    room: Any = None  # compat
+
+    @property
+    def expires(self) -> float:
+        """The end of the connection or subscription. It may come later than that of the token."""
+        if self.expire_at is not None:
+            return self.expire_at if self.expire_at > 0 else math.inf
+        return math.inf if self.exp is None else self.exp
+
+    def grant(self, subscriptions: bool) -> Grant:
+        info = _json(self.info, self.b64info)
+        channels, subs = named_subscriptions(self.channels, self.subs) if subscriptions else ((), {})
+        return Grant(
+            user=self.sub or "",
+            channel=self.channel or None,
+            allow=self.allow or (),
+            expires=self.expires,
+            info=info,
+            channels=channels,
+            subs=subs,
+            client=self._only_client(),
+        )
+
+    def _only_client(self) -> str | None:
+        # In the token of a connection, a login service may mean something else by this claim.
+        if not self.channel or self.client in (None, ""):
+            return None
+        if not isinstance(self.client, str):
+            raise TokenError("the token is invalid: client must be a string")
+        return self.client
+
+
+def named_subscriptions(channels: object, subs: object) -> tuple[tuple[str, ...], dict[str, dict[str, Any]]]:
+    """These two fields of a ``Grant``, from JSON. Other forms are ignored: another service may use these claims."""
+    names = [each for each in channels if isinstance(each, str)] if isinstance(channels, list) else []
+    return tuple(names), {
+        channel: {name: _json(options.get(name), options.get(f"b64{name}")) for name in ("info", "data")}
+        for channel, options in (subs.items() if isinstance(subs, dict) else ())
+        if isinstance(options, dict)
+    }
+
+
+def _json(plain: Any, encoded: object) -> Any:
+    """The value of a claim that has a form in base64 too. Bytes that are not JSON are ignored."""
+    if encoded and isinstance(encoded, str):
+        with suppress(ValueError, msgspec.DecodeError, RecursionError):
+            return msgspec.json.decode(base64.b64decode(encoded, validate=True))
+    return plain
+
+
+class _ClaimsEncoder(json.JSONEncoder):
+    def default(self, o: object) -> object:
+        return encode_model(o)
+
+
+class Tokens:
+    """Issues and checks tokens.
+
+    ``keys`` maps names of your choice to secrets of at least 32 bytes (HMAC), or to public RSA or EC keys in PEM form.
+    All keys are accepted, and the first secret signs. To rotate keys, put the new one first, and remove the old one
+    when its tokens have expired. A secret with a line end, a byte order mark or quotes around it is accepted with and
+    without them, and signs as it is.
+
+    ``jwks_url`` adds the public keys of a login service. A running hub fetches them, and keeps them up to date.
+
+    With ``subscriptions``, the server subscribes a connection to the channels of the claims ``channels`` and ``subs``.
+    Otherwise these claims are ignored.
+
+    Give ``audience`` and ``issuer`` if your keys also sign tokens for other services: only then are ``aud`` and ``iss``
+    checked. ``leeway`` (seconds) allows for clocks that differ. Raises ``ConfigurationError`` if a key is unusable.
+    """
+
+    def __init__(
+        self,
+        keys: Mapping[str, str | bytes],
+        *,
+        audience: str | None = None,
+        issuer: str | None = None,
+        leeway: float = LEEWAY,
+        jwks_url: str | None = None,
+        subscriptions: bool = False,
+    ) -> None:
+        if not keys and not jwks_url:
+            raise ConfigurationError("Tokens needs a key: Tokens({'2026-01': secret})")
+        if not math.isfinite(leeway):
+            raise ConfigurationError(f"leeway must be a number of seconds, not {leeway!r}")
+        self._keys = {name: _forms(name, key.encode() if isinstance(key, str) else key) for name, key in keys.items()}
+        self._audience = audience or None
+        self._issuer = issuer or None
+        self._leeway = leeway
+        self._subscriptions = subscriptions
+        self._key_set = KeySet(jwks_url) if jwks_url else None
+        self._has_warned_of_audience = False
+
+    def issue(
+        self,
+        user: str,
+        *,
+        allow: Collection[str] = (),
+        channel: str | None = None,
+        lifetime: float = 3600.0,
+        info: Any = None,
+        channels: Collection[str] = (),
+    ) -> str:
+        """A token with which ``user`` can connect for ``lifetime`` seconds.
+
+        ``allow`` lists what the user may subscribe to: channels such as ``room:ABCD``, or whole streams such as
+        ``chat``. With ``channel``, it is instead a token for one subscription. Presence shows ``info`` to others.
+        The server subscribes the connection to ``channels``, if its own ``Tokens`` have ``subscriptions=True``.
+        """
+        name = next((name for name, forms in self._keys.items() if isinstance(forms[0].key, bytes)), None)
+        if name is None:
+            raise ConfigurationError("public keys cannot sign tokens: add a secret, or sign them in your login service")
+        for what, value in (("allow", allow), ("channels", channels)):
+            if isinstance(value, str):
+                raise ConfigurationError(f"{what} must be a list: {what}=[{value!r}]")
+        claims = {
+            "sub": _as_text(user),
+            "exp": math.ceil(self._now() + lifetime),
+            "allow": list(allow) or None,
+            "channel": channel,
+            "info": info,
+            "aud": self._audience,
+            "iss": self._issuer,
+            "channels": list(channels) or None,
+        }
+        given = {claim: value for claim, value in claims.items() if value is not None}
+        return jwt.encode(given, self._keys[name][0].key, "HS256", headers={"kid": name}, json_encoder=_ClaimsEncoder)
+
+    def check(self, token: str | None) -> Grant:
+        """What ``token`` says. Raises ``TokenExpiredError``, or ``TokenError`` if anything else is wrong."""
+        if not token or len(token) > _MAX_LENGTH:
+            raise TokenError("a token is missing" if not token else "the token is too long")
+        claims = self._read(token)
+        if self._audience and not _matches(claims.aud, self._audience):
+            raise TokenError("the token is not for this audience (aud)")
+        if self._issuer and not _matches(claims.iss, self._issuer):
+            raise TokenError("the token is not from the expected issuer (iss)")
+        now = self._now()
+        if min(claims.expires, math.inf if claims.exp is None else claims.exp) <= now - self._leeway:
+            raise TokenExpiredError("the token has expired")
+        if claims.nbf is not None and claims.nbf > now + self._leeway:
+            raise _NotValidYetError("the token is not valid yet (nbf)")
+        grant = claims.grant(self._subscriptions)
+        if claims.room is not None:
+            grant = load("hub.tokens.with_room")(self, token, claims, grant)  # compat
+        if claims.aud and not self._audience:
+            self._warn_of_audience(claims.aud)
+        return grant
+
+    def _warn_of_audience(self, audience: object) -> None:
+        if not self._has_warned_of_audience:
+            self._has_warned_of_audience = True
+            about = {"aud": str(audience)[:200], "fix": _SET_THE_AUDIENCE}
+            _log.warning("accepted a token without checking its aud; it may be meant for another service", extra=about)
+
+    def _now(self) -> float:
+        return time.time()
+
+    def _read(self, token: str) -> _Claims:
+        # "from None", because the text of an error may contain the token.
+        try:
+            return msgspec.json.decode(self._verify(token), type=_Claims)
+        except _UNREADABLE as error:
+            at = re.search(r" - at `\$\.(\w+)", str(error)) if isinstance(error, msgspec.ValidationError) else None
+            cause = f": {at[1]} must be {_KINDS[at[1]]}" if at and at[1] in _KINDS else ""
+            raise TokenError(f"the token is invalid{cause}") from None
+
+    def _verify(self, token: str) -> bytes:
+        """The claims, as they were signed."""
+        for forms in self._keys.values():
+            for key, algorithms in forms:
+                with suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError, jwt.InvalidKeyError):
+                    return bytes(jwt.api_jws.decode(token, key, algorithms))
+        if self._key_set is None:
+            raise _UnknownKeyError
+        return self._verify_with_published_keys(token, self._key_set)
+
+    def _verify_with_published_keys(self, token: str, key_set: KeySet) -> bytes:
+        header = jwt.get_unverified_header(token)
+        if header.get("alg") not in ALGORITHMS:
+            raise _UnknownKeyError
+        kid = header.get("kid") or None
+        candidates = [key for key in key_set.keys if kid is None or key.id in (kid, None)]
+        for key in candidates:
+            claims = key.signed_claims(token)
+            if claims is not None:
+                return claims
+        is_published = kid is not None and any(key.id == kid for key in candidates)
+        if not is_published and self._says_it_has_expired(token):
+            raise TokenExpiredError("the token has expired")
+        raise MissingKeyError
+
+    def _says_it_has_expired(self, token: str) -> bool:
+        """This trusts a token without its signature, so it may only choose between two refusals."""
+        try:
+            claims = jwt.api_jws.decode(token, options={"verify_signature": False})
+            expiry = msgspec.json.decode(claims, type=_Claims).exp
+        except _UNREADABLE:
+            return False
+        return expiry is not None and expiry <= self._now() - self._leeway
+
+    def __repr__(self) -> str:
+        return f"Tokens(keys={list(self._keys)})"
+
+
+def audience_warning(tokens: Tokens | None) -> str | None:
+    """What an operator must know before the start, or None. Firebase, for one, has the same keys for all projects."""
+    if tokens is None or tokens._key_set is None or tokens._audience:
+        return None
+    return (
+        "the server has a JWKS URL, but no audience: it accepts every token that these keys sign, "
+        f"also those for other projects; {_SET_THE_AUDIENCE}"
+    )
+
+
+def _matches(claim: object, wanted: str | Collection[str]) -> bool:
+    given = claim if isinstance(claim, list) else [claim]
+    return any(each in given for each in ([wanted] if isinstance(wanted, str) else wanted))
+
+
+def _forms(name: str, key: bytes) -> list[_Key]:
+    """The literal form comes first."""
+    return [_load(name, form) for form in key_forms(name, key, shortest=_MIN_SECRET) or (key,)]
+
+
+def _load(name: str, key: bytes) -> _Key:
+    """A token must not be able to make a public key serve as a secret."""
+    if b"-----BEGIN" not in key:
+        if len(key) < _MIN_SECRET:
+            raise ConfigurationError(
+                f"token key {name!r} has {len(key)} bytes, but needs 32: 'openssl rand -hex 32' makes one"
+            )
+        # HMAC itself fills a key up with zeros, so no signature changes. PyJWT would warn of a short key for HS512.
+        return _Key(key.ljust(_HMAC_BLOCK, b"\0"), ["HS256", "HS384", "HS512"])
+    try:
+        from cryptography.hazmat.primitives.asymmetric import ec, rsa
+        from cryptography.hazmat.primitives.serialization import load_pem_public_key
+    except ImportError:
+        raise ConfigurationError(f"token key {name!r} is a public key: pip install cryptography") from None
+    with suppress(ValueError):
+        public = load_pem_public_key(key)
+        if isinstance(public, rsa.RSAPublicKey):
+            return _Key(public, ["RS256", "RS384", "RS512"])
+        if isinstance(public, ec.EllipticCurvePublicKey):
+            return _Key(public, ["ES256", "ES384", "ES512"])
+    raise ConfigurationError(f"token key {name!r}: give a public RSA or EC key that begins with BEGIN PUBLIC KEY")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ClientAuthenticator:
+    """Checks that a token fits what it is used for. Without ``tokens``, everybody may enter all ``streams``.
+
+    A token that is not valid yet raises a temporary ``RefusedError``.
+    """
+
+    tokens: Tokens | None
+    anonymous: bool
+    streams: tuple[str, ...]
+    asks_backend: bool = False
+    """The backend decides about clients without a token. So nobody is let in here without one."""
+    default_stream: str | None = None
+
+    @property
+    def key_set(self) -> KeySet | None:
+        return None if self.tokens is None else self.tokens._key_set
+
+    def log_warnings(self) -> None:
+        warning = audience_warning(self.tokens)
+        if warning is not None:
+            _log.warning(warning)
+
+    async def with_new_keys(self, check: Callable[[], T]) -> T:
+        """The result of ``check``, which runs again if the JWKS URL may have a new key.
+
+        A token is refused for good only by keys that were fetched after it came.
+        """
+        with suppress(MissingKeyError):
+            return check()
+        assert self.key_set is not None
+        certain = await self.key_set.look_again()
+        try:
+            return check()
+        except MissingKeyError:
+            if certain:
+                raise
+            raise try_again("the token's key is not known yet; try again") from None
+
+    def connection(self, token: str | None, *, user: str | None = None) -> Grant:
+        """``user`` is that of a connection which refreshes its token. Raises ``TokenError``."""
+        if self.tokens is None and not self.asks_backend:
+            return Grant("", allow=self.streams)
+        grant = Grant("") if self.anonymous and not token and not self.asks_backend else _check(self.tokens, token)
+        if grant.channel is not None:
+            raise TokenError("the token is for a subscription, not for a connection")
+        if user not in (None, grant.user):
+            raise TokenError("the token is for another user")
+        if hasattr(grant.allow, "room"):
+            grant = load("hub.tokens.in_stream")(grant, self)  # compat
+        return grant
+
+    def subscription(self, token: str | None, channel: str, user: str, client_id: str) -> Grant | None:
+        """Raises ``TokenError``."""
+        if self.tokens is None and not self.asks_backend:
+            return None
+        grant = _check(self.tokens, token)
+        if grant.channel != channel:
+            raise TokenError("the token is not for this channel")
+        if user not in ("", grant.user):
+            raise TokenError("the token is for another user")
+        if grant.client not in (None, client_id):
+            # After a reconnect, a library tries its old token first. This error makes it ask for a new one.
+            raise TokenExpiredError("the token is for another connection")
+        return grant
+
+
+def _check(tokens: Tokens | None, token: str | None) -> Grant:
+    if tokens is None:
+        raise TokenError("this server has no key for tokens; connect without one")
+    try:
+        return tokens.check(token)
+    except _UnknownKeyError:
+        # Keys are removed when their tokens have expired. A client that has slept since then needs a new token.
+        if token and tokens._says_it_has_expired(token):
+            raise TokenExpiredError("the token has expired") from None
+        raise
+    except _NotValidYetError as error:
+        # Not "token expired": the client would ask for a new token, which would be just as early.
+        raise try_again(str(error)) from None

@@ -1,0 +1,106 @@
+"""Where a hub asks the backend over HTTP, and which headers of a client it passes on."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Collection, Iterable, Set
+from typing import Annotated, Any
+
+from msgspec import Meta
+
+from zzol_relay.core.errors import ConfigurationError
+from zzol_relay.core.spellings.key_forms import unwrapped
+from zzol_relay.core.spellings.values import read
+from zzol_relay.http_client import checked_url
+from zzol_relay.hub.wire.origins import origin_allowed
+
+__all__ = ["CALLS", "SECRET_HEADER", "Backend", "chosen_headers"]
+
+CALLS = ("connect", "subscribe", "publish", "rpc")
+SECRET_HEADER = "X-Zzol-Secret"  # noqa: S105
+
+_SHORTEST_SECRET = 20
+_NAME = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
+_VALUE = re.compile(r"[\t -~]*")
+_OF_THE_CALL = re.compile(
+    rf"{SECRET_HEADER}|content-.*|host|connection|keep-alive|upgrade|expect|te|trailer|(transfer|accept)-encoding", re.I
+)
+_KINDS: dict[str, Any] = {
+    "timeout": Annotated[float, Meta(gt=0, le=3600, extra={"unit": "s"})],
+    "in_flight": Annotated[int, Meta(ge=2, le=10_000)],
+    "headers": tuple[str, ...],
+    "cookies": tuple[str, ...],
+}
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Backend:
+    """The URLs at which your backend decides: ``relay.hub(..., backend=Backend(rpc=url, secret=secret))``.
+
+    Requests and answers are those of Centrifugo's proxies. docs/backend.md describes them. Raises
+    ``ConfigurationError`` if a value is invalid.
+    """
+
+    secret: str = dataclasses.field(repr=False)
+    """Each call has it in the header ``X-Zzol-Secret``. At least 20 characters."""
+    connect: str | None = dataclasses.field(default=None, repr=False)
+    """Asked who a client without a token is."""
+    subscribe: str | None = dataclasses.field(default=None, repr=False)
+    """Asked in the streams that have ``Rules(subscribe="backend")``."""
+    publish: str | None = dataclasses.field(default=None, repr=False)
+    """Asked in the streams that have ``Rules(publish="backend")``."""
+    rpc: str | None = dataclasses.field(default=None, repr=False)
+    """Answers the clients' calls."""
+    timeout: float = 1.0
+    """Seconds for each call. It must be below ``Limits.command_timeout``."""
+    in_flight: int = 128
+    """Calls of each kind that run at once. One user gets a sixteenth of them."""
+    headers: Collection[str] = ()
+    """The headers of a client's handshake that its calls carry."""
+    cookies: Collection[str] = ()
+    """The cookies that its calls carry. The header ``Cookie`` in ``headers`` stands for all of them."""
+
+    def __post_init__(self) -> None:
+        values = {name: checked_url(name, url) for name in CALLS if (url := getattr(self, name)) is not None}
+        if not values:
+            raise ConfigurationError(f"give the URL of at least one call: {', '.join(CALLS)}")
+        for name, kind in _KINDS.items():
+            value = getattr(self, name)
+            values[name] = read(name, tuple(value) if isinstance(value, Set) else value, kind)
+        secret = values["secret"] = unwrapped(self.secret) if isinstance(self.secret, str) else ""
+        if len(secret) < _SHORTEST_SECRET or not _VALUE.fullmatch(secret):
+            raise ConfigurationError(
+                f"the secret needs at least {_SHORTEST_SECRET} ASCII characters; 'openssl rand -hex 32' makes one"
+            )
+        for name, value in values.items():
+            object.__setattr__(self, name, value)
+        for name in (*self.headers, *self.cookies):
+            if not _NAME.fullmatch(name) or name == "*":
+                raise ConfigurationError(f"{name!r} is not the name of a header or a cookie")
+        for name in self.headers:
+            if _OF_THE_CALL.fullmatch(name):
+                raise ConfigurationError(f"headers: a client must not set {name} of a call; remove it")
+
+
+def chosen_headers(backend: Backend, handshake: Iterable[tuple[str, str]], origins: Collection[str]) -> dict[str, str]:
+    """What a client's calls carry. Values that are not plain ASCII are left out: servers read them differently.
+
+    A page of another origin gets nothing passed on, even if the application has forgotten to refuse its handshake.
+    """
+    handshake = [(name.lower(), value) for name, value in handshake]
+    origin, host = ([value for name, value in handshake if name == each] for each in ("origin", "host"))
+    if not origin_allowed(", ".join(origin) if origin else None, ", ".join(host), origins):
+        return {}
+    wanted = {name.lower(): name for name in backend.headers}
+    all_cookies = wanted.pop("cookie", None) is not None
+    found: dict[str, list[str]] = {}
+    cookies: list[str] = []
+    for name, value in handshake:
+        if name == "cookie":
+            pairs = [pair.strip() for pair in value.split(";") if _VALUE.fullmatch(pair)]
+            cookies += [pair for pair in pairs if pair and (all_cookies or pair.partition("=")[0] in backend.cookies)]
+        elif name in wanted and _VALUE.fullmatch(value):
+            found.setdefault(wanted[name], []).append(value)
+    chosen = {name: ", ".join(values) for name, values in found.items()}
+    return chosen | {"Cookie": "; ".join(cookies)} if cookies else chosen

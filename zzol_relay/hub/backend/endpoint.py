@@ -1,0 +1,149 @@
+"""One kind of call to the backend: who may call when, and what a refusal or a failure means for the client."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Hashable
+from typing import Annotated, Any, Generic, TypeVar
+
+import msgspec
+from msgspec import Meta
+
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.telemetry import BackendCalled, BackendFailed, Observer
+from zzol_relay.http_client import Endpoint, NoAnswerError
+from zzol_relay.hub.backend.backend import SECRET_HEADER, Backend
+from zzol_relay.hub.client import Client
+from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.refusals import backend_failed
+from zzol_relay.hub.wire.codes import RefusedError
+
+__all__ = ["BackendEndpoint", "Empty"]
+
+_log = get_logger("zzol_relay.hub")
+
+R = TypeVar("R")
+T = TypeVar("T")
+
+Empty = tuple[()]
+"""PHP writes an empty object as ``[]``."""
+
+_LOG_INTERVAL = 10.0
+_SHARES = 16
+_MAX_REASON = 123
+
+
+class _Error(msgspec.Struct):
+    code: Annotated[int, Meta(ge=100, le=1999)]
+    message: str | None = None
+    temporary: bool | None = None
+
+
+class _Disconnect(msgspec.Struct):
+    code: Annotated[int, Meta(ge=3000, le=4999)]
+    reason: str | None = None
+
+
+class _Answer(msgspec.Struct, Generic[R]):
+    result: R | Empty | None = None
+    error: _Error | None = None
+    disconnect: _Disconnect | None = None
+
+
+class _Share(asyncio.Semaphore):
+    calls = 0
+    """Those that wait, and those that run."""
+
+
+class BackendEndpoint(Generic[R]):
+    """Each kind of call has its own connections, and each user a share of them.
+
+    A call waits first for its user's share, and then in the common queue, so a user has no more than the share in that
+    queue either. The wait is limited, and ``CommandLimiter`` bounds how many calls a client can make in that time.
+    """
+
+    def __init__(self, name: str, backend: Backend, result: type[R], limits: Limits, observe: Observer) -> None:
+        self._name = name
+        self._http = Endpoint(
+            f"the backend's {name}", getattr(backend, name), timeout=backend.timeout, connections=backend.in_flight,
+            max_answer=limits.max_buffered,
+        )  # fmt: skip
+        self._secret = {SECRET_HEADER: backend.secret}
+        # Not strict: database drivers give large integers as strings.
+        self._decode = msgspec.json.Decoder(_Answer[result], strict=False).decode  # type: ignore[valid-type]
+        self._empty_result = result
+        self._in_flight = backend.in_flight
+        self._places = asyncio.Semaphore(backend.in_flight)
+        self._shares: dict[Hashable, _Share] = {}
+        self._wait = min(backend.timeout, (limits.command_timeout - backend.timeout) / 2)
+        self._observe = observe
+        self._next_log: dict[str, float] = {}
+        self._closed = False
+
+    def open(self) -> None:
+        self._closed = False
+
+    async def close(self) -> None:
+        self._closed = True
+        await self._http.close()
+
+    async def call(self, client: Client, request: dict[str, Any], use: Callable[[R], T]) -> T:
+        """What ``use`` makes of the result; it raises ``ValueError`` for a bad one. Raises ``RefusedError``."""
+        caller = client.user or client
+        if (share := self._shares.get(caller)) is None:
+            share = self._shares[caller] = _Share(math.ceil(self._in_flight / _SHARES))
+        share.calls += 1
+        try:
+            async with asyncio.timeout(self._wait) as waiting, share, self._places:
+                waiting.reschedule(None)
+                body = await self._post(client, request)
+        except TimeoutError:
+            raise self._failed("busy", "too many calls wait; see in_flight", sent=False) from None
+        finally:
+            share.calls -= 1
+            if not share.calls:
+                del self._shares[caller]
+        try:
+            return use(self._result(client, body))
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            # The messages of msgspec name types and places, but no values.
+            text = "it is not UTF-8" if isinstance(error, UnicodeError) else str(error)
+            raise self._failed("invalid", f"the answer is invalid: {text}", sent=True) from None
+
+    async def _post(self, client: Client, request: dict[str, Any]) -> bytes:
+        if self._closed:
+            raise backend_failed(self._name, sent=False)
+        began = time.monotonic()
+        try:
+            answer = await self._http.post(msgspec.json.encode(request), {**client.passed_headers, **self._secret})
+        except NoAnswerError as error:
+            raise self._failed("no_answer" if error.sent else "unreachable", str(error), sent=error.sent) from None
+        self._observe(BackendCalled(self._name, time.monotonic() - began))
+        if answer.status != 200:
+            raise self._failed("status", f"HTTP status {answer.status}; answer with 200, also to refuse", sent=True)
+        if answer.cut:
+            raise self._failed("invalid", "the answer is larger than the limit max_buffered", sent=True)
+        return answer.body
+
+    def _result(self, client: Client, body: bytes) -> R:
+        answer: _Answer[R] = self._decode(body)
+        if answer.disconnect is not None:
+            reason = (answer.disconnect.reason or "").encode()[:_MAX_REASON].decode(errors="ignore")
+            client.close(answer.disconnect.code, reason)
+            raise RefusedError("permission denied")
+        if (error := answer.error) is not None:
+            raise RefusedError(error.message or "refused", error.code, temporary=bool(error.temporary))
+        if answer.result is None:
+            # Any other JSON, such as an error page, must not let a client in.
+            raise ValueError('it has no result, error or disconnect; to agree, answer {"result": {}}')
+        return self._empty_result() if isinstance(answer.result, tuple) else answer.result
+
+    def _failed(self, reason: str, text: str, *, sent: bool) -> RefusedError:
+        self._observe(BackendFailed(self._name, reason))
+        if (now := time.monotonic()) >= self._next_log.get(reason, 0.0):
+            self._next_log[reason] = now + _LOG_INTERVAL
+            about = {"call": self._name, "backend": self._http.host, "error": text}
+            _log.warning("a call to the backend failed", extra=about)
+        return backend_failed(self._name, sent=sent)

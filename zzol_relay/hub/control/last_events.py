@@ -1,0 +1,39 @@
+"""Before a client is removed, it gets the events that were committed or published until then.
+
+The order to remove it does not travel with them: a recorded event may not even be in Redis yet.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+
+from zzol_relay.core.log import get_logger
+from zzol_relay.hub.client import Client, Member
+from zzol_relay.hub.rooms.rooms import Rooms
+
+__all__ = ["send_last_events"]
+
+_log = get_logger("zzol_relay.hub")
+
+_PAUSE = 0.005
+
+
+async def send_last_events(rooms: Rooms, client: Client, members: Collection[Member], timeout: float) -> None:
+    """Returns when these members of the client have their events, or cannot get them, or after ``timeout`` seconds."""
+    try:
+        async with asyncio.timeout(timeout):
+            async with asyncio.TaskGroup() as tasks:
+                for member in members:
+                    tasks.create_task(_reach_end(rooms, member), name="zzol-relay-hub-order")
+            # What is held back for a client that lags would be dropped with its connection.
+            while client.flush() or (client.unsent > client.connection.buffered and not client.closed):
+                await asyncio.sleep(_PAUSE)
+    except TimeoutError:
+        _log.info("a client is removed without its last events, after Limits.kick_wait")
+
+
+async def _reach_end(rooms: Rooms, member: Member) -> None:
+    room = rooms.get(member.channel)
+    if room is not None and member.subscribed:
+        await room.send_last_events(member)

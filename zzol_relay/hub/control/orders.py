@@ -1,0 +1,470 @@
+"""Orders to all hubs: subscribe, unsubscribe, disconnect, refresh, block. ``Hub`` explains them.
+
+Each hub hears them in the same order, also its own, and carries them out for its clients.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import functools
+import math
+import secrets
+import time
+import uuid
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from zzol_relay.background.tasks import end_tasks
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.telemetry import HubRefused, Observer
+from zzol_relay.hub.client import Client, Member
+from zzol_relay.hub.control.last_events import send_last_events
+from zzol_relay.hub.control.server_subscriptions import Options, ServerSubscriptions
+from zzol_relay.hub.control.unconfirmed import NOTE, Note, Unconfirmed
+from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.membership import Membership
+from zzol_relay.hub.rooms.rooms import Rooms
+from zzol_relay.hub.rules import Rules
+from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError
+from zzol_relay.hub.wire.protocol import as_json
+from zzol_relay.streams.hub.announcements import Disconnect, Order
+from zzol_relay.streams.hub.registry import HubRegistry
+from zzol_relay.streams.hub.user_table import MAX_RECORDS
+
+__all__ = ["CHECK_INTERVAL", "Orders", "User"]
+
+_log = get_logger("zzol_relay.hub")
+
+User = str | int | uuid.UUID
+"""A user is text. The usual primary keys stand for their text."""
+
+CHECK_INTERVAL = 1.0
+_DAY = 24 * 3600.0
+_LATEST = 9_999_999_999
+"""The year 2286. A larger number is most likely in milliseconds."""
+_MAX_CLIENT = 512
+_MAX_INFO = 1024
+"""Every hub keeps it in memory for a day."""
+_OWN_WAIT = 1.0
+"""Seconds that a caller waits for its own hub to carry an order out."""
+_BLOCKED = "blocked"
+_FORGET = "forget"
+"""An action that changes only the table of subscriptions. Hubs of earlier releases follow that too."""
+
+
+@dataclasses.dataclass(slots=True)
+class _Line:
+    """The orders for one client and channel that have not begun: at most an unsubscribe, and then a subscribe."""
+
+    waiting: list[Order]
+    task: asyncio.Task[None]
+
+
+class Orders:
+    """The async methods raise ``BrokerError``, ``RefusedError``, and ``ValueError`` for an invalid argument."""
+
+    def __init__(
+        self,
+        registry: HubRegistry,
+        clients: Mapping[str, Client],
+        rooms: Rooms,
+        membership: Membership,
+        subscriptions: ServerSubscriptions,
+        unconfirmed: Unconfirmed,
+        limits: Limits,
+        observe: Observer,
+    ) -> None:
+        self._registry = registry
+        self._clients = clients
+        self._rooms = rooms
+        self._membership = membership
+        self._subscriptions = subscriptions
+        self._blocks = registry.blocks
+        self._ordered = registry.subscriptions
+        self._tables = {table.name: table for table in (self._blocks, self._ordered, registry.unconfirmed)}
+        self._unconfirmed = unconfirmed
+        subscriptions.on_admitted = self._make_up_subscribes
+        self._limits = limits
+        self._observe = observe
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._lines: dict[Client, dict[str, _Line]] = {}
+        self._closing: dict[Client, asyncio.Task[None]] = {}
+        self._own: dict[str, asyncio.Future[list[asyncio.Task[None]]]] = {}
+
+    async def check(self) -> None:
+        """See ``UserTable.check`` and ``Unconfirmed.write``."""
+
+        def blocked(user: str, channel: str) -> None:
+            self._carry_out(Order("block", user=user, channel=channel))
+
+        await self._blocks.check(blocked)
+        await self._ordered.check(self._end_if_blocked)
+        await self._registry.unconfirmed.check(self._make_up)
+        await self._unconfirmed.write()
+
+    async def stop(self) -> None:
+        await end_tasks(tuple(self._tasks))
+        self._lines.clear()
+        self._closing.clear()
+        for table in self._tables.values():
+            table.doubt()
+
+    # Giving orders
+
+    async def subscribe(
+        self,
+        name: str,
+        user: User | None,
+        client: str | None,
+        options: Options,
+        position: Callable[[], Awaitable[tuple[int, str]]],
+    ) -> None:
+        order = self._order("subscribe", user, client, name)
+        user = order.user
+        rules = self._rooms.rules.of(order.channel)
+        if rules.subscribe == "nobody":
+            raise RefusedError('permission denied: the stream has subscribe = "nobody"')
+        if user and rules.owner(order.channel) not in (None, user):
+            raise RefusedError("permission denied: this is the personal channel of another user")
+        if self._blocks.get(user, order.channel):
+            raise RefusedError("permission denied: the user is blocked in this channel; unblock the user first")
+        info, data = as_json(options.info), as_json(options.data)
+        if len(info) > _MAX_INFO or len(data) > self._limits.max_data:
+            text = f"info may have {_MAX_INFO} bytes, and data {self._limits.max_data} (the limit max_data)"
+            raise RefusedError(text, ErrorCode.LIMIT_EXCEEDED)
+        if options.expires:
+            _check_future(options.expires)
+        offset, epoch = await position()
+        if type(offset) is not int or not 0 <= offset < 1 << 53 or not isinstance(epoch, str):
+            raise ValueError("since must be an offset and an epoch, as history() returns them")
+        present = self._subscriptions.ordered(user, order.channel)
+        kept = Options(msgspec.json.decode(info), expires=options.expires, id=present.id if present else order.id)
+        order = msgspec.structs.replace(
+            order, name=name, info=kept.info, data="" if options.data is None else data.decode(), expires=kept.expires,
+            offset=offset, epoch=epoch,
+        )  # fmt: skip
+        until = min(time.time() + _DAY, options.expires or math.inf)
+        store = functools.partial(self._ordered.put, value=msgspec.json.encode(kept), until=until)
+        await self._give(order, store if user else self._registry.announce)
+
+    async def unsubscribe(self, name: str, user: User | None, client: str | None) -> None:
+        order = self._order("unsubscribe", user, client, name)
+        await self._give(order, self._ordered.remove if order.user else self._registry.announce)
+
+    async def disconnect(
+        self, user: User | None, client: str | None, code: int, reason: str, keep: Collection[str]
+    ) -> None:
+        if not _as_text(user) and not client:
+            raise ValueError("name the user or the client to disconnect")
+        order = self._order("disconnect", user, client)
+        if isinstance(keep, str):
+            raise ValueError(f"keep must be a list: keep=[{keep!r}]")
+        kept = tuple(keep or ())
+        if not all(isinstance(each, str) for each in kept):
+            raise ValueError("keep must be a list of clients' ids, which are strings")
+        if kept:
+            # Not as a Disconnect: a hub of an earlier release would close these clients too.
+            await self._registry.announce(msgspec.structs.replace(order, code=code, reason=reason, keep=kept))
+        else:
+            await self._registry.announce(Disconnect(order.user or None, order.client or None, code, reason))
+
+    async def refresh(self, user: User | None, client: str | None, expires: float) -> None:
+        order = self._order("refresh", user, client)
+        if expires:
+            _check_future(expires)
+        await self._give(msgspec.structs.replace(order, expires=expires), self._registry.announce)
+
+    async def block(self, user: User, name: str | None, until: float | None) -> None:
+        until = time.time() + _DAY if until is None else until
+        _check_future(until)
+
+        async def store(order: Order) -> None:
+            ended = [channel for channel in self._ordered.of_user(order.user) if order.channel in ("", channel)]
+            if not await self._blocks.put(order, b"1", until):
+                text = f"there are {MAX_RECORDS} blocks already; let blocks end sooner"
+                raise RefusedError(text, ErrorCode.LIMIT_EXCEEDED)
+            if name is None:
+                # For hubs of earlier releases.
+                await self._registry.announce(Disconnect(order.user, None, CloseCode.FORCE_DISCONNECT.value, _BLOCKED))
+            await asyncio.gather(
+                *[self._ordered.remove(Order(_FORGET, user=order.user, channel=each)) for each in ended]
+            )
+
+        await self._give(self._order_for_user("block", user, name), store)
+
+    async def unblock(self, user: User, name: str | None) -> None:
+        await self._give(self._order_for_user("unblock", user, name), self._blocks.remove)
+
+    def _order_for_user(self, action: str, user: User, name: str | None) -> Order:
+        if not _as_text(user):
+            raise ValueError("name a user")
+        return self._order(action, user, None, name)
+
+    def _order(self, action: str, user: User | None, client: str | None, name: str | None = None) -> Order:
+        user = _as_text(user)
+        if not user and not client:
+            raise ValueError("name a user or a client")
+        if client and (not isinstance(client, str) or len(client) > _MAX_CLIENT):
+            raise ValueError(f"the client must be a string of at most {_MAX_CLIENT} characters")
+        channel = ""
+        if name is not None:
+            self._rooms.shard_of(channel := self._rooms.rules.channel(name))
+        return Order(action, secrets.token_hex(8), user, client or "", channel)
+
+    async def _give(self, order: Order, announce: Callable[[Order], Awaitable[object]]) -> None:
+        """So with one hub, what the caller does next comes after the order."""
+        loop = asyncio.get_running_loop()
+        heard = self._own[order.id] = loop.create_future()
+        try:
+            await announce(order)
+            deadline = loop.time() + _OWN_WAIT
+            await asyncio.wait((heard,), timeout=_OWN_WAIT)
+            if heard.done() and heard.result():
+                await asyncio.wait(heard.result(), timeout=deadline - loop.time())
+        finally:
+            del self._own[order.id]
+
+    # Carrying them out
+
+    def heard(self, orders: Sequence[Order | Disconnect]) -> None:
+        for order in orders:
+            try:
+                self._hear(order)
+            except Exception:
+                # It must not cost the orders behind it.
+                _log.exception("an order failed")
+                self._observe(HubRefused("internal"))
+
+    def _hear(self, order: Order | Disconnect) -> None:
+        if isinstance(order, Disconnect):
+            order = Order("disconnect", "", order.user or "", order.client or "", code=order.code, reason=order.reason)
+        if order.change is not None and order.change.table in self._tables:
+            self._tables[order.change.table].heard(order.change)
+        tasks = self._carry_out(order)
+        own = self._own.get(order.id)
+        if own is not None and not own.done():
+            own.set_result(tasks)
+
+    def _carry_out(self, order: Order) -> list[asyncio.Task[None]]:
+        """Returns the tasks that finish it. An action of a later release is ignored."""
+        tasks: list[asyncio.Task[None] | None] = []
+        if order.action == "unsubscribe":
+            self._membership.ask_again(order.channel, order.user, order.client)
+        elif order.action == "block":
+            for channel in self._ordered.of_user(order.user):
+                self._end_if_blocked(order.user, channel)
+        elif order.action == NOTE:
+            self._make_up(order.user, order.channel)
+        for client in self._concerned(order):
+            if order.action == "block":
+                _silence(client, order.channel)
+            if order.action == "disconnect":
+                tasks.append(self._close(client, order.code, order.reason))
+            elif order.action == "block" and not order.channel:
+                tasks.append(self._close(client, CloseCode.FORCE_DISCONNECT, _BLOCKED))
+            elif order.action == "subscribe":
+                tasks.append(self._line_up_subscribe(client, order))
+            elif order.action in ("unsubscribe", "block"):
+                if not order.user:
+                    self._forget_order_of(client, order.channel)
+                tasks.append(self._line_up(client, order))
+            elif order.action == "refresh":
+                client.grant = dataclasses.replace(client.grant, expires=order.expires or math.inf)
+        return [task for task in tasks if task is not None]
+
+    def _end_if_blocked(self, user: str, channel: str) -> None:
+        """A block ends the subscriptions that were ordered before it, also if its own hub has not removed them."""
+        blocked_at = max(self._blocks.changed_at(user, channel), self._blocks.changed_at(user, ""))
+        self._ordered.end(user, channel, stored_before=blocked_at)
+
+    def _forget_order_of(self, client: Client, channel: str) -> None:
+        """The unsubscribe names only the client, so its own hub did not know whose subscription to forget."""
+        member = client.members.get(channel)
+        if member is not None and member.by_server:
+            self._ordered.end(client.user, channel, stored_before=self._ordered.changed_at(client.user, channel) + 1)
+
+    def _concerned(self, order: Order) -> list[Client]:
+        by_user = self._subscriptions.by_user
+        if order.client:
+            found = [self._clients[order.client]] if order.client in self._clients else []
+        elif order.action in ("subscribe", "refresh"):
+            found = list(by_user.get(order.user, ()))
+        else:
+            found = [*by_user.get(order.user, ()), *self._membership.anonymous_clients_of(order.user)]
+        return [
+            client
+            for client in found
+            if client.id not in order.keep and (not order.user or order.user in _users(client))
+        ]
+
+    def _close(self, client: Client, code: int, reason: str) -> asyncio.Task[None] | None:
+        async def close() -> None:
+            try:
+                await self._send_last_events(client, None)
+            finally:
+                del self._closing[client]
+                client.close(code, reason)
+
+        if client not in self._closing:
+            if not client.members and client not in self._subscriptions.connecting:
+                client.close(code, reason)
+                return None
+            # Its inputs end at once.
+            client.dismissed = True
+            self._closing[client] = self._spawn(close())
+        return self._closing[client]
+
+    def _line_up_subscribe(self, client: Client, order: Order) -> asyncio.Task[None] | None:
+        task = self._line_up(client, order)
+        subscription = self._subscriptions.ordered(order.user, order.channel)
+        if task is not None and subscription is not None and not order.client:
+            data = order.data if len(order.data.encode()) <= _MAX_INFO else ""
+            noted = msgspec.structs.replace(order, data=data, info=None, change=None)
+            self._unconfirmed.expect(client, Note(noted, time.time(), subscription.id))
+        return task
+
+    def _line_up(self, client: Client, order: Order) -> asyncio.Task[None] | None:
+        lines, member = self._lines.get(client, {}), client.members.get(order.channel)
+        if (line := lines.get(order.channel)) is not None:
+            leaving = [each for each in line.waiting if each.action != "subscribe"]
+            line.waiting[:] = [*leaving, order] if order.action == "subscribe" else [order]
+            return line.task
+        if client not in self._subscriptions.connecting and not (
+            client.connected if order.action == "subscribe" else member
+        ):
+            return None
+        if order.action == "subscribe" and len(lines) >= self._limits.subscriptions:
+            self._observe(HubRefused("limit_exceeded"))
+            return None
+        line = self._lines.setdefault(client, {})[order.channel] = _Line(
+            [order], self._spawn(self._work(client, order.channel))
+        )
+        return line.task
+
+    async def _work(self, client: Client, channel: str) -> None:
+        lines = self._lines[client]
+        try:
+            while lines[channel].waiting:
+                order = lines[channel].waiting.pop(0)
+                if order.action == "subscribe":
+                    await self._subscribe(client, order)
+                else:
+                    await self._unsubscribe(client, order)
+        finally:
+            del lines[channel]
+            if not lines:
+                del self._lines[client]
+
+    async def _subscribe(self, client: Client, order: Order) -> None:
+        if (connected := self._subscriptions.connecting.get(client)) is not None:
+            await connected.wait()
+        if not client.connected or order.user not in ("", client.user):
+            return
+        options = Options(order.info, order.data.encode() or None, order.expires)
+        # This hub may have another default stream.
+        name = order.name if self._rooms.rules.channel(order.name) == order.channel else order.channel
+        present = client.members.get(order.channel)
+        line = self._lines[client][order.channel]
+        # The client would not learn that the hub has given up. So it goes on until a later order takes over.
+        while not await self._subscriptions.add(client, name, options, order.offset, order.epoch):
+            if line.waiting:
+                return
+        member = client.members.get(order.channel)
+        if member is not None and member is not present and member.by_server:
+            self._unconfirmed.pushed(client, order)
+        elif not client.closed:
+            self._unconfirmed.needs_no_push(client, order)
+
+    async def _unsubscribe(self, client: Client, order: Order) -> None:
+        room = self._rooms.get(order.channel)
+        member: Member | None = client.members.get(order.channel)
+        try:
+            await self._send_last_events(client, order.channel)
+        finally:
+            member = client.members.get(order.channel, member)
+            if member is not None:
+                member.unsubscribe(_BLOCKED if order.action == "block" else "")
+        # A reconnect needs no note to end a subscription of the server, or to meet a block.
+        is_for_user = order.action == "unsubscribe" and not order.client
+        if is_for_user and room is not None and member is not None and not member.by_server:
+            noted = msgspec.structs.replace(order, offset=room.offset(), change=None)
+            self._unconfirmed.expect(client, Note(noted, time.time()))
+            self._unconfirmed.pushed(client, order)
+        else:
+            self._unconfirmed.needs_no_push(client, order)
+
+    async def _send_last_events(self, client: Client, channel: str | None) -> None:
+        if (connected := self._subscriptions.connecting.get(client)) is not None:
+            await connected.wait()
+        members = [member for member in client.members.values() if channel in (None, member.channel)]
+        await send_last_events(self._rooms, client, members, self._limits.kick_wait)
+
+    # Making up for those that have not reached an earlier connection
+
+    def _make_up(self, user: str, key: str) -> None:
+        """A note has changed. The next connection may be here already."""
+        channel = key.partition(" ")[2]
+        for client in tuple(self._subscriptions.by_user.get(user, ())):
+            self._make_up_subscribes(client, channel)
+        room = self._rooms.get(channel)
+        for member in tuple(room.members_of(user)) if room else ():
+            if not member.by_server and self._unconfirmed.has_missed_unsubscribe(member):
+                member.unsubscribe()
+
+    def _make_up_subscribes(self, client: Client, only_in: str | None = None) -> None:
+        for note in self._unconfirmed.subscribes(client.user):
+            channel = note.order.channel
+            subscription = self._subscriptions.ordered(client.user, channel)
+            if only_in not in (None, channel) or subscription is None or subscription.id != note.subscription:
+                continue
+            if channel not in client.members and channel not in self._lines.get(client, ()):
+                self._line_up(
+                    client, msgspec.structs.replace(note.order, info=subscription.info, expires=subscription.expires)
+                )
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work, name="zzol-relay-hub-order")
+        self._tasks.add(task)
+        task.add_done_callback(self._ended)
+        return task
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            _log.error("an order failed", exc_info=error)
+            self._observe(HubRefused("internal"))
+
+
+def _as_text(user: User | None) -> str:
+    """It may have any length, because you must be able to block every user that can connect."""
+    if user is None:
+        return ""
+    if isinstance(user, bool) or not isinstance(user, User):
+        raise ValueError(f"the user must be a string, a whole number or a UUID, not a {type(user).__name__}")
+    return user if isinstance(user, str) else str(user)
+
+
+def _users(client: Client) -> Collection[str]:
+    """Only an anonymous client can have subscriptions of other users."""
+    return (client.user,) if client.user else {member.user for member in client.members.values()}
+
+
+def _silence(client: Client, channel: str) -> None:
+    """In this channel, or in all. That includes the publications which wait for the backend."""
+    for member in client.members.values():
+        if channel in ("", member.channel):
+            member.rules = _without_publishing(member.rules)
+
+
+@functools.cache
+def _without_publishing(rules: Rules) -> Rules:
+    """Checking new rules takes long."""
+    return dataclasses.replace(rules, publish="nobody")
+
+
+def _check_future(moment: float) -> None:
+    if isinstance(moment, bool) or not isinstance(moment, int | float) or not time.time() < moment <= _LATEST:
+        raise ValueError(f"{moment!r} is not a time in the future, in seconds (not milliseconds) since 1970")

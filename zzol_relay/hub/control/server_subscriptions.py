@@ -1,0 +1,302 @@
+"""Subscriptions that the server makes: those of a client's token, its personal channel, and those of ``Hub.subscribe``.
+
+They enter their rooms like all others. But one reply to ``connect`` answers for all channels, so what the first rooms
+send is held back until the client has entered the last one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import functools
+import math
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import msgspec
+from msgspec import Raw
+
+from zzol_relay.core.errors import BrokerError
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.telemetry import HubRefused, Observer
+from zzol_relay.hub.auth.tokens import Grant
+from zzol_relay.hub.client import Client, Member
+from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.membership import Membership
+from zzol_relay.hub.rooms.rooms import Rooms
+from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, name_of
+from zzol_relay.hub.wire.connection import Connection, Frames
+from zzol_relay.hub.wire.protocol import Reply, Request, as_json
+from zzol_relay.streams.hub.user_table import UserTable
+
+__all__ = ["Connecting", "Options", "ServerSubscriptions"]
+
+_log = get_logger("zzol_relay.hub")
+
+Connecting = Callable[[], Awaitable[None]]
+"""The rest of a ``connect`` that could not be answered at once."""
+
+_FIRST_RETRY = 0.25
+_LONGEST_RETRY = 2.0
+_IN_PUSH = ("recoverable", "positioned", "epoch", "offset", "data")
+
+
+class Options(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Of one subscription. The client gets ``data`` with it. ``expires`` is Unix time, or 0.
+
+    ``id`` is that of the order which began it. Further orders keep the id, until the subscription is ended.
+    """
+
+    info: Any = None
+    data: Any = None
+    expires: float = 0.0
+    id: str = ""
+
+
+class _TooLargeError(Exception):
+    """The reply to ``connect`` has no room for this channel's ``result``."""
+
+    def __init__(self, result: Reply) -> None:
+        self.result = result
+
+
+class ServerSubscriptions:
+    """``ordered`` has the subscriptions of ``Hub.subscribe``. A client that comes back with one of them keeps it."""
+
+    def __init__(
+        self, rooms: Rooms, membership: Membership, ordered: UserTable, limits: Limits, observe: Observer
+    ) -> None:
+        self.by_user: dict[str, dict[Client, None]] = {}
+        """The clients that are connected, or about to be."""
+        self.connecting: dict[Client, asyncio.Event] = {}
+        """The clients that are entering their first channels, with the end of that."""
+        self.on_admitted: Callable[[Client], None] = lambda client: None
+        """Called for each client as soon as orders can reach it."""
+        self._rooms = rooms
+        self._rules = rooms.rules
+        self._membership = membership
+        self._ordered = ordered
+        self._limits = limits
+        self._observe = observe
+        self._personal = [stream for stream, rules in rooms.rules.by_stream.items() if rules.personal]
+
+    def connect(
+        self, client: Client, grant: Grant, request: Request, answer: Callable[[Reply], None]
+    ) -> Connecting | None:
+        """Let a client in. ``answer`` gets what to add to the reply."""
+        if self._membership.blocks.get(grant.user, ""):
+            client.close(CloseCode.FORCE_DISCONNECT, "blocked")
+            return None
+        client.grant = grant
+        self.by_user.setdefault(client.user, {})[client] = None
+        if wanted := self._wanted(client, request):
+            self.connecting[client] = asyncio.Event()
+            self.on_admitted(client)
+            return functools.partial(self._connect, client, wanted, request, answer)
+        client.connected = True
+        answer({})
+        self.on_admitted(client)
+        return None
+
+    def forget(self, client: Client) -> None:
+        """It has gone, or its ``connect`` has failed."""
+        if client in (clients := self.by_user.get(client.user, {})):
+            del clients[client]
+            if not clients:
+                del self.by_user[client.user]
+        self._end_connecting(client)
+
+    async def add(self, client: Client, name: str, options: Options, offset: int = 0, epoch: str = "") -> bool:
+        """Subscribe a connected client. Unless it gets a snapshot, it begins at this position if that is possible.
+
+        Returns False if it was not possible in time, and may be possible later.
+        """
+
+        def answer(result: Reply) -> None:
+            client.reply(
+                {"push": {"channel": name, "subscribe": {key: result[key] for key in _IN_PUSH if key in result}}}
+            )
+
+        pause = _FIRST_RETRY
+        try:
+            async with asyncio.timeout(self._limits.command_timeout):
+                while not client.closed and self._rules.channel(name) not in client.members:
+                    try:
+                        await self._enter(client, name, options, Request(offset=offset, epoch=epoch), answer)
+                    except (RefusedError, BrokerError) as error:
+                        if isinstance(error, RefusedError) and not error.temporary:
+                            self._refused(error)
+                            return True
+                        await asyncio.sleep(pause)
+                        pause = min(2 * pause, _LONGEST_RETRY)
+        except TimeoutError:
+            _log.warning("a client could not be subscribed in time", extra={"stream": name.partition(":")[0]})
+            self._observe(HubRefused("internal"))
+            return False
+        return True
+
+    def ordered(self, user: str, channel: str) -> Options | None:
+        """The subscription that an order has given the user, while it lasts."""
+        stored = self._ordered.get(user, channel)
+        options = msgspec.json.decode(stored, type=Options) if stored else None
+        return None if options is None or 0 < options.expires < time.time() else options
+
+    def _wanted(self, client: Client, request: Request) -> dict[str, Options]:
+        """By the name that the client is told."""
+        grant, user = client.grant, client.user
+        wanted: dict[str, Options] = {}
+        for stream in self._personal if user else ():
+            wanted[f"#{user}" if stream == self._rules.default_stream and ":" not in user else f"{stream}:#{user}"] = (
+                Options()
+            )
+        wanted |= dict.fromkeys(grant.channels, Options())
+        wanted |= {name: Options(given.get("info"), given.get("data")) for name, given in grant.subs.items()}
+        for name in request.subs or ():
+            options = self.ordered(user, self._rules.channel(name))
+            if options is not None:
+                wanted.setdefault(name, options)
+        return dict(list(wanted.items())[: self._limits.subscriptions])
+
+    async def _connect(
+        self, client: Client, wanted: dict[str, Options], request: Request, answer: Callable[[Reply], None]
+    ) -> None:
+        try:
+            with _holding(client) as held:
+                async with asyncio.timeout(self._limits.command_timeout):
+                    results, later = await self._enter_all(client, wanted, request)
+        except BaseException:
+            for member in tuple(client.members.values()):
+                member.end()
+            self.forget(client)
+            client.grant = Grant("")
+            raise
+        client.connected = True
+        answer({"subs": results})
+        for frames in held:
+            client.write(frames)
+        try:
+            for name in later:
+                if name in results:
+                    await self._recover(client, name, wanted[name], results[name])
+                elif not await self.add(client, name, wanted[name]):
+                    raise TimeoutError
+        except Exception as error:
+            if not isinstance(error, RefusedError | BrokerError | TimeoutError):
+                _log.exception("a client could not be subscribed")
+            client.close(CloseCode.INSUFFICIENT_STATE, "insufficient state")
+        finally:
+            self._end_connecting(client)
+
+    async def _enter_all(
+        self, client: Client, wanted: dict[str, Options], request: Request
+    ) -> tuple[dict[str, Reply], list[str]]:
+        """The results for the reply, and the channels for which it has no room. The client enters those after it."""
+        results: dict[str, Reply] = {}
+        later: list[str] = []
+        space = self._limits.max_buffered // 2
+
+        def answer(name: str, result: Reply) -> None:
+            nonlocal space
+            size = len(client.codec.encode({"subscribe": result}))
+            if size > space:
+                raise _TooLargeError(result)
+            space -= size
+            results[name] = result
+
+        async def enter(name: str) -> None:
+            since = (request.subs or {}).get(name)
+            asked = (
+                Request(recover=True, offset=since.offset, epoch=since.epoch) if since and since.recover else Request()
+            )
+            try:
+                await self._enter(client, name, wanted[name], asked, functools.partial(answer, name))
+            except _TooLargeError as large:
+                later.append(name)
+                if large.result["recovered"]:
+                    results[name] = large.result | {"publications": []}
+            except RefusedError as error:
+                if error.temporary:
+                    raise
+                # A token may name the channels of other hubs too.
+                self._refused(error)
+
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for name in wanted:
+                    tasks.create_task(enter(name), name="zzol-relay-hub-command")
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from errors.exceptions[0].__cause__
+        return results, later
+
+    async def _recover(self, client: Client, name: str, options: Options, told: Reply) -> None:
+        """The client was told that it has recovered. Now it gets what it has missed."""
+
+        def answer(result: Reply) -> None:
+            if not result["recovered"]:
+                raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
+            pushes = [client.codec.encode({"push": {"channel": name, "pub": each}}) for each in result["publications"]]
+            client.write(Frames(pushes, client.codec.binary))
+
+        asked = Request(recover=True, offset=told["offset"], epoch=told["epoch"])
+        async with asyncio.timeout(self._limits.command_timeout):
+            await self._enter(client, name, options, asked, answer)
+
+    async def _enter(
+        self, client: Client, name: str, options: Options, request: Request, answer: Callable[[Reply], None]
+    ) -> None:
+        channel = self._rules.channel(name)
+        self._rooms.shard_of(channel)
+        grant = Grant(client.user, channel, expires=options.expires or math.inf, info=options.info)
+        member = Member(client, channel, grant, None, False, self._membership.leave, self._rules.of(channel), name)
+        member.by_server, member.terms = True, grant
+        given = {} if options.data is None else {"data": Raw(as_json(options.data))}
+        await self._membership.enter(member, request, lambda result: answer(given | result))
+
+    def _refused(self, error: RefusedError) -> None:
+        _log.debug("a subscription of the server was refused", extra={"code": error.code})
+        self._observe(HubRefused(name_of(ErrorCode, error.code)))
+
+    def _end_connecting(self, client: Client) -> None:
+        if (ended := self.connecting.pop(client, None)) is not None:
+            ended.set()
+
+
+@contextmanager
+def _holding(client: Client) -> Iterator[Sequence[Frames]]:
+    """What is written to the client during the block is collected instead. It counts for ``Limits.max_buffered``."""
+    connection = client.connection
+    client.connection = held = _Held(connection)
+    try:
+        yield held.frames
+    finally:
+        client.flush()
+        # Also what it has put aside, because it took the connection for slow.
+        held.buffered = 0
+        client._send_backlog()
+        client.connection = connection
+
+
+@dataclasses.dataclass(slots=True)
+class _Held:
+    connection: Connection
+    frames: list[Frames] = dataclasses.field(default_factory=list)
+    buffered: int = 0
+
+    @property
+    def closed(self) -> bool:
+        return self.connection.closed
+
+    def write(self, frames: Frames) -> None:
+        self.frames.append(frames)
+        self.buffered += len(frames.wire)
+
+    def close(self, code: int, reason: str) -> None:
+        self.connection.close(code, reason)
+
+    def abort(self, code: int, reason: str) -> None:
+        self.connection.abort(code, reason)
+
+    async def read(self, on_message: Callable[[bytes], None]) -> None:
+        await self.connection.read(on_message)

@@ -1,0 +1,225 @@
+"""The recorded events of a durable channel, page by page: from memory if they are there, otherwise from the outbox."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Any, Literal, NamedTuple
+
+from msgspec.structs import replace
+
+from zzol_relay.core.entries.entry_ids import entry_order
+from zzol_relay.database.hub.channel_log import End, LogRow, Range, Rows
+from zzol_relay.hub.durable.log_reader import LogReader
+from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.rooms.publication import Publication, after_sequence
+from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer
+from zzol_relay.hub.turns import Turns
+from zzol_relay.hub.wire.codes import try_again
+from zzol_relay.streams.entry import Entry
+
+__all__ = ["Hole", "LogPage", "RoomLog"]
+
+_ROWS = 256
+_ROW_WORK = 2048
+"""Rendering a row takes about as long as writing so many bytes."""
+_PROOF_LASTS = 5.0
+
+
+class Hole(NamedTuple):
+    """Nobody can get the events up to the sequence ``until``: their rows are ``deleted``, or too ``far`` back for
+    ``render``."""
+
+    why: Literal["deleted", "far"]
+    until: int
+
+
+class LogPage(NamedTuple):
+    """All publications after some position, up to the sequence ``until``. A ``hole`` comes right behind them."""
+
+    until: int
+    publications: Sequence[Publication] = ()
+    hole: Hole | None = None
+    source: Literal["memory", "outbox"] = "memory"
+
+    @property
+    def size(self) -> int:
+        return sum([each.size for each in self.publications])
+
+
+class RoomLog:
+    """``head`` is the newest sequence that clients may get. The buffer has all publications after its start up to it,
+    under the id ``<sequence>-0``. ``last`` is the newest sequence that is known to be recorded.
+
+    Methods that wait raise ``BrokerUnavailableError``, or a temporary ``RefusedError`` once it is closed.
+    """
+
+    def __init__(
+        self,
+        channel: str,
+        buffer: ReplayBuffer,
+        reader: LogReader,
+        render: Callable[[Entry], Publication | None],
+        limits: Limits,
+        turns: Turns,
+        spawn: Callable[[Any], asyncio.Task[None]],
+    ) -> None:
+        self.head = self.last = 0
+        self.closed = False
+        self._channel = channel
+        self._buffer = buffer
+        self._reader = reader
+        self._render = render
+        self._turns = turns
+        self._spawn = spawn
+        # Half of the limit, so that new entries still fit after a page.
+        self.max_size = limits.max_buffered // 2
+        self._read_size = min(limits.replay_bytes, self.max_size)
+        self._rows = _ROWS
+        self._wanted: dict[asyncio.Future[LogPage], int] = {}
+        self._serving: asyncio.Task[None] | None = None
+        self._one_question = asyncio.Lock()
+        self._whole_after, self._proven_at = 0, -_PROOF_LASTS
+        self._deleted_after = -1
+
+    @property
+    def _start(self) -> int:
+        return entry_order(self._buffer.start)[0]
+
+    def render(self, entry: Entry, sequence: int) -> Publication | None:
+        """Its ``data`` is empty if it is not recoverable."""
+        made = self._render(entry)
+        return made and replace(
+            made, id=f"{sequence}-0", sequence=sequence, latest=None, former="", repeat=False, durable=True
+        )
+
+    def append(self, publications: Sequence[Publication], head: int) -> None:
+        """These are all publications between the present head and the new one."""
+        self._buffer.extend(publications)
+        self.head, self.last = head, max(head, self.last)
+
+    def skip_to(self, head: int) -> None:
+        """From now on, what came up to ``head`` is read from the outbox."""
+        self._buffer.clear(f"{head}-0")
+        self.append((), head)
+
+    def note(self, end: End) -> End:
+        self.last = max(self.last, end.last)
+        return end
+
+    def in_memory(self, position: int) -> LogPage | None:
+        publications = self._buffer.after(f"{position}-0")
+        return None if publications is None else self._fitted(LogPage(max(position, self.head), publications))
+
+    async def after(self, position: int) -> LogPage:
+        """The next page. It goes beyond ``position``, unless that is the head or a hole is there."""
+        self._check_open()
+        if page := self.in_memory(position):
+            return page
+        answer: asyncio.Future[LogPage] = asyncio.get_running_loop().create_future()
+        self._wanted[answer] = position
+        if self._serving is None or self._serving.done():
+            self._serving = self._spawn(self._serve())
+        try:
+            return await answer
+        finally:
+            del self._wanted[answer]
+
+    async def before(self, position: int) -> tuple[Sequence[Publication], int]:
+        """Some publications before ``position``, the newest first and across holes, and the position to go on from."""
+        if position > self._start + 1:
+            return [each for each in reversed(self._buffer.publications) if _number(each) < position], self._start + 1
+        async with self._one_question:
+            found = await self._read(0, position - 1, reverse=True)
+        rendered = [each for row in found.rows if (each := self._render_row(row)) and each.data]
+        return rendered, 0 if not found.more else found.rows[-1].sequence if found.rows else position
+
+    async def is_whole_after(self, position: int) -> bool:
+        """Whether no row after ``position`` is deleted. A crowd that comes back shares the proof."""
+        if position >= self._start:
+            return True
+        async with self._one_question:
+            now = asyncio.get_running_loop().time()
+            if now - self._proven_at > _PROOF_LASTS:
+                self._whole_after, self._proven_at = self._start, now
+            until = min(self._whole_after, self._start)
+            if position <= self._deleted_after:
+                return False
+            if position < until and not await asyncio.shield(self._reader.is_whole(self._channel, position, until)):
+                self._deleted_after = position
+                return False
+            self._whole_after = min(position, self._whole_after)
+            return True
+
+    async def _serve(self) -> None:
+        """One read at a time, for the caller that has waited longest and for all who are near it."""
+        while waiting := [position for answer, position in self._wanted.items() if not answer.done()]:
+            start = min(each for each in waiting if waiting[0] - self._rows // 2 <= each <= waiting[0])
+            try:
+                page = self.in_memory(start) or await self._read_page(start)
+            except BaseException as error:
+                stopped = not isinstance(error, Exception)
+                for answer in self._wanted:
+                    if not answer.done():
+                        answer.set_exception(try_again("the hub has stopped") if stopped else error)
+                if stopped:
+                    raise
+                return
+            end = page.until if page.hole is None else page.hole.until
+            for answer, position in self._wanted.items():
+                if not answer.done() and (start <= position < end or position == start):
+                    rest = after_sequence(page.publications, position)
+                    answer.set_result(self._fitted(LogPage(max(position, page.until), rest, page.hole, page.source)))
+
+    async def _read_page(self, after: int) -> LogPage:
+        until = self._start
+        found = await self._read(after, until)
+        position, publications = after, []
+        hole = None
+        for row in found.rows:
+            if row.before > position:
+                hole = Hole("deleted", row.before)
+            elif (publication := self._render_row(row)) is None:
+                position = row.sequence
+            elif publication.data:
+                position = row.sequence
+                publications.append(publication)
+            else:
+                hole = Hole("far", row.sequence)
+            if hole:
+                break
+        if not hole and not found.more and position < until:
+            hole = Hole("deleted", until)
+        if position == until:
+            self._buffer.prepend(f"{found.rows[0].before}-0", publications, f"{until}-0")
+        return LogPage(position, publications, hole, "outbox")
+
+    async def _read(self, after: int, until: int, *, reverse: bool = False) -> Rows:
+        wanted = Range(self._channel, after, until, self._rows, self._read_size, reverse)
+        found = await asyncio.shield(self._reader.rows(wanted))
+        if found.more:
+            # The database reads each payload to measure it, so ask for few rows if they are large.
+            self._rows = max(2, min(_ROWS, 2 * len(found.rows)))
+        await self._turns.take(self._channel, _ROW_WORK * len(found.rows))
+        self._check_open()
+        return found
+
+    def _render_row(self, row: LogRow) -> Publication | None:
+        return self.render(Entry(row.entry_id, row.fields), row.sequence) if row.fields else None
+
+    def _fitted(self, page: LogPage) -> LogPage:
+        """A single event always fits."""
+        size = 0
+        for index, publication in enumerate(page.publications):
+            size += publication.size
+            if index and size > self.max_size:
+                return LogPage(_number(page.publications[index - 1]), page.publications[:index], None, page.source)
+        return page
+
+    def _check_open(self) -> None:
+        if self.closed:
+            raise try_again("the room was closed just now; try again")
+
+
+def _number(publication: Publication) -> int:
+    return publication.sequence or 0

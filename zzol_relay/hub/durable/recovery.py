@@ -1,0 +1,164 @@
+"""The past of a durable room: where a client begins, and the history that clients ask for.
+
+All functions raise ``BrokerUnavailableError`` if they need the database and it is down, and ``RefusedError``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Literal
+
+from zzol_relay.core.entries.entry_ids import entry_order
+from zzol_relay.core.log import get_logger
+from zzol_relay.hub.backend.state import BackendState
+from zzol_relay.hub.durable.log import LogPage
+from zzol_relay.hub.rooms.positions import Moment
+from zzol_relay.hub.rooms.publication import Publication, after_sequence
+from zzol_relay.hub.rooms.recovery import Snapshot
+from zzol_relay.hub.wire.codes import ErrorCode, RefusedError, try_again
+from zzol_relay.hub.wire.protocol import Reply
+
+if TYPE_CHECKING:
+    from zzol_relay.hub.durable.room import DurableRoom
+
+__all__ = ["history", "missed_since", "oldest_position", "position_of", "position_of_backend_state"]
+
+_log = get_logger("zzol_relay.hub")
+
+_MARKING = (0.0, 0.02, 0.05, 0.1, 0.25, 0.5)
+"""Seconds to wait, one after the other, for a row that was sent to be marked."""
+
+
+async def missed_since(
+    room: DurableRoom, offset: int, epoch: str, *, ordered: bool = False
+) -> LogPage | Literal["epoch", "future", "deleted", "far"]:
+    """The first page of what a client has missed, or why it cannot get all of it. See ``recovery.missed_since``."""
+    if epoch not in ("", room.epoch):
+        return "epoch"
+    if not await _exists(room, offset):
+        return "future"
+    if not ordered and offset < _first_position(room):
+        return "far"
+    page = await room.log.after(offset)
+    if page.hole is not None:
+        return page.hole.why
+    return page if await room.log.is_whole_after(page.until) else "deleted"
+
+
+async def oldest_position(room: DurableRoom) -> int:
+    """Where a client gets the most events, and no gap. If the events 1, 2 and 500 are deleted, that is 500."""
+    log = room.log
+    oldest = position = _first_position(room)
+    while True:
+        page = await log.after(position)
+        if page.hole is not None:
+            oldest = position = page.hole.until
+        elif await log.is_whole_after(page.until):
+            return oldest
+        else:
+            position = page.until
+
+
+async def position_of(room: DurableRoom, snapshot: Snapshot, asked: Moment) -> int:
+    """The last sequence that is in a snapshot."""
+    position = snapshot.sequence
+    if snapshot.id is not None or not position:
+        position = max(position, await _sequence_at(room, snapshot.id or asked.entry, asked))
+    # The client would be sent back for the same snapshot again and again.
+    if (await room.log.after(position)).hole is not None:
+        _log.warning("a snapshot is too far behind its stream", extra={"stream": room.shard.stream})
+        raise try_again("the state of the room is behind; try again")
+    return position
+
+
+async def position_of_backend_state(room: DurableRoom, given: BackendState) -> int:
+    """The last sequence that is in the state."""
+    if given.offset is None:
+        return given.asked.head
+    if given.epoch not in ("", room.epoch) or not await _can_begin_at(room, given.offset):
+        fix = "answer with what zzol_position returns"
+        _log.warning(
+            "the backend gave a position that the outbox lacks",
+            extra={"stream": room.shard.stream, "offset": given.offset, "fix": fix},
+        )
+        raise try_again("the state of the room does not fit its events; try again")
+    return given.offset
+
+
+async def history(
+    room: DurableRoom,
+    limit: int,
+    since: tuple[int, str] | None,
+    reverse: bool,
+    wait_for_turn: Callable[[str, int], Awaitable[None]],
+    max_entries: int,
+    *,
+    protobuf: bool = False,
+) -> Reply:
+    """See ``Hub.history``."""
+    log, head = room.log, room.log.head
+    first, max_entries = _first_position(room), max(max_entries, room.history_size or 0)
+    limit = max_entries if limit < 0 else min(limit, max_entries)
+    position, epoch = since or (head + 1 if reverse else 0, "")
+    if limit and since and (epoch not in ("", room.epoch) or not (reverse or await _exists(room, position))):
+        raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
+    # Without a position, nothing can be missing behind it.
+    across_holes = not position
+    if limit and not reverse and position < first:
+        if position:
+            raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
+        position = first
+    found: list[Publication] = []
+    size = 0
+    while len(found) < limit and size < log.max_size and (position > first + 1 if reverse else position < head):
+        if reverse:
+            publications, position = await log.before(position)
+            publications = after_sequence(publications, first)
+        else:
+            page = await log.after(position)
+            publications, position = page.publications, page.until
+            if page.hole is not None:
+                if not (across_holes or found or publications):
+                    raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
+                position = page.hole.until if across_holes else head
+        for each in publications[: limit - len(found)]:
+            size += each.size
+            if found and size > log.max_size:
+                break
+            found.append(each)
+    await wait_for_turn(room.channel, size)
+    room.check_not_lost()
+    return {"publications": [each.as_reply(protobuf) for each in found], "epoch": room.epoch, "offset": log.head}
+
+
+def _first_position(room: DurableRoom) -> int:
+    """The oldest position from which ``Rules.history`` lets a client go on."""
+    return 0 if room.history_size is None else max(0, room.log.head - room.history_size)
+
+
+async def _can_begin_at(room: DurableRoom, sequence: int) -> bool:
+    """Whether the channel has come so far, and the outbox has what follows."""
+    return await _exists(room, sequence) and (await room.log.after(sequence)).hole is None
+
+
+async def _exists(room: DurableRoom, sequence: int) -> bool:
+    """The backend, or another server, may know a sequence before it has reached this room."""
+    return sequence <= room.log.last or sequence <= (await room.read_end()).last
+
+
+async def _sequence_at(room: DurableRoom, entry_id: str, asked: Moment) -> int:
+    if asked.head_entry and entry_order(asked.head_entry) <= entry_order(entry_id) <= entry_order(asked.entry):
+        return asked.head
+    if not asked.entry:
+        raise try_again("temporarily unavailable")
+    if entry_id == asked.entry == "0-0":
+        # Redis is empty, so a reader has nothing left to read.
+        return asked.head
+    for pause in _MARKING:
+        await asyncio.sleep(pause)
+        if (sequence := await asyncio.shield(room.reader.sequence_at(room.channel, entry_id))) is not None:
+            if sequence == room.log.head and not room.head_entry:
+                room.head_entry = entry_id
+            return sequence
+    raise try_again("an event of the room is on its way; try again")

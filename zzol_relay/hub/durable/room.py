@@ -1,0 +1,367 @@
+"""A room of a durable stream. Its members get every recorded event once and in order, whatever Redis brings.
+
+An entry names the sequence before it. If that is the room's head, all members get the entry at once. Otherwise the room
+skips ahead, and its members are behind, just like a client that comes back. Each of them then gets pages of the log, as
+fast as it reads, until it has reached the head.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Coroutine, Sequence
+from contextlib import suppress
+from typing import Any
+
+from msgspec.structs import replace
+
+from zzol_relay.core.errors import BrokerError, BrokerUnavailableError
+from zzol_relay.core.events import MAX_SEQUENCE
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.telemetry import HubDelivered
+from zzol_relay.database.hub.channel_log import End
+from zzol_relay.hub.client import Member
+from zzol_relay.hub.durable import recovery as durable_recovery
+from zzol_relay.hub.durable.log import LogPage, RoomLog
+from zzol_relay.hub.rooms.positions import Moment
+from zzol_relay.hub.rooms.publication import Publication, pushes
+from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer
+from zzol_relay.hub.rooms.room import Room, RoomContext, WaitForTurn
+from zzol_relay.hub.rooms.shard import Shard
+from zzol_relay.hub.rooms.start import Joining, Start
+from zzol_relay.hub.wire.codes import RefusedError, UnsubscribeCode, try_again
+from zzol_relay.hub.wire.protocol import Reply
+from zzol_relay.streams.entry import Entry, previous_sequence
+
+__all__ = ["LIVE_GRACE", "DurableRoom"]
+
+_log = get_logger("zzol_relay.hub")
+
+LIVE_GRACE = 0.25
+"""Seconds that a committed event has to come through Redis, before a room reads it from the outbox."""
+_RETRY = 0.5
+_BEHIND_PAUSE = 0.02
+_LONGEST_LAG = 10.0
+"""If an entry seems older than a member by more seconds, the clock of Redis was set back."""
+_ENTRY_SIZE = 512
+"""About so many bytes of an entry in memory are not its data."""
+
+
+class DurableRoom(Room):
+    """``epoch`` is that of the database. The room is removed when it changes."""
+
+    keeps_direct_events = False
+
+    def __init__(self, channel: str, shard: Shard, buffer: ReplayBuffer, context: RoomContext, epoch: str) -> None:
+        super().__init__(channel, shard, buffer, context)
+        self.epoch = epoch
+        self.reader = context.reader
+        self.log = RoomLog(channel, buffer, context.reader, context.render, context.limits, shard.turns, self._spawn)
+        self.opened = False
+        self.head_entry = "0-0"
+        """A reader of the shard has had the head at this entry; '' if that is not known."""
+        self._render = context.render
+        self._observe = context.observe
+        self._behind: dict[Member, asyncio.Task[None]] = {}
+        self._returned: dict[Member, float] = {}
+        self._last_return = -math.inf
+        # Entries with a sequence that may or may not be recorded, and the direct ones behind them.
+        self._unsure: list[Entry] = []
+        self._unsure_space = context.limits.max_buffered
+        self._asking: asyncio.Task[None] | None = None
+        self._stuck = False
+
+    def check_not_lost(self) -> None:
+        if self.removed:
+            raise try_again("the stream has changed just now; try again")
+
+    def close(self) -> None:
+        super().close()
+        self.log.closed = True
+        if self._asking is not None:
+            self._asking.cancel()
+
+    def leave(self, member: Member) -> None:
+        super().leave(member)
+        self._returned.pop(member, None)
+        if task := self._behind.pop(member, None):
+            task.cancel()
+
+    def on_loss(self) -> None:
+        """The outbox has what Redis has lost."""
+
+    def move_to(self, shard: Shard) -> None:
+        self.shard.users -= 1
+        self.shard = shard
+        shard.users += 1
+        self.head_entry = ""
+
+    # Joining
+
+    async def open(self) -> None:
+        if not self.opened:
+            await self.read_end()
+
+    def moment(self) -> Moment:
+        return Moment(entry=self.shard.position, head=self.log.head, head_entry=self.head_entry)
+
+    def offset(self) -> int:
+        return self.log.head
+
+    async def start_for(self, joining: Joining) -> Start:
+        request = joining.request
+        how = "fresh"
+        if request.recover:
+            missed = await durable_recovery.missed_since(self, request.offset, request.epoch)
+            if isinstance(missed, LogPage):
+                return await self._recovered_start(joining, missed)
+            how = missed
+        joining.check_can_do_without_recovery()
+        content, position = await self._first_state(joining)
+        await joining.wait_for_turn(len(content.get("data", b"")))
+        self.check_not_lost()
+        return Start(epoch=self.epoch, offset=position, recovered=False, how=how, content=content, sequence=position)
+
+    def join(self, joining: Joining, start: Start) -> None:
+        member = joining.member
+        self.follow(member, start.sequence)
+        if joining.request.recover:
+            # It gets no direct event from before now. It may have had those from a hub that was further.
+            self._last_return = time.monotonic()
+            self._returned[member] = self._last_return
+        self.add(member)
+
+    async def _recovered_start(self, joining: Joining, missed: LogPage) -> Start:
+        """The reply has the first page of what the client has missed. The room sends it the rest."""
+        offset = joining.request.offset
+        await joining.wait_for_turn(missed.size)
+        self.check_not_lost()
+        page = self.log.in_memory(offset) or missed
+        return Start(
+            epoch=self.epoch,
+            # Clients take this offset before they have the publications. A later one would lose those at a cut.
+            offset=offset if page.publications else page.until,
+            recovered=True,
+            how=missed.source,
+            content=joining.as_publications(page.publications),
+            sequence=page.until,
+        )
+
+    async def _first_state(self, joining: Joining) -> tuple[Reply, int]:
+        """For a client that does not recover: the data of its reply, and the last sequence that is in that."""
+        if joining.given is not None and not joining.loads_own_state:
+            return joining.given.start, await durable_recovery.position_of_backend_state(self, joining.given)
+        asked = self.moment()
+        snapshot = await joining.take_snapshot()
+        if snapshot is not None:
+            data = joining.as_data(snapshot)
+            return data, await durable_recovery.position_of(self, snapshot, asked)
+        if joining.from_the_start:
+            return {}, await durable_recovery.oldest_position(self)
+        head = self.log.head
+        if joining.has_ordered_position:
+            request = joining.request
+            since = await durable_recovery.missed_since(self, request.offset, request.epoch, ordered=True)
+            if isinstance(since, LogPage):
+                return {}, request.offset
+        return {}, head
+
+    # The past
+
+    async def history(
+        self, limit: int, since: tuple[int, str] | None, reverse: bool, wait_for_turn: WaitForTurn, *, protobuf: bool
+    ) -> Reply:
+        most = self._context.limits.replay_entries
+        return await durable_recovery.history(self, limit, since, reverse, wait_for_turn, most, protobuf=protobuf)
+
+    def quiet_since(self) -> None:
+        """Its positions do not depend on what Redis still has."""
+
+    # The end of the channel
+
+    def ask_end(self) -> asyncio.Future[End]:
+        return self.reader.end(self.channel, self.log.head if self.opened else None)
+
+    async def read_end(self) -> End:
+        """Raises ``BrokerUnavailableError``, or a temporary ``RefusedError``."""
+        end = self.log.note(await asyncio.shield(self.ask_end()))
+        self.check_not_lost()
+        if not self.opened:
+            self.opened = True
+            self.skip_to(end.released)
+        return end
+
+    async def reach_end(self) -> None:
+        """Move the head to what is committed now."""
+        released = (await self.read_end()).released
+        for _ in range(25):
+            if self.log.head >= released:
+                return
+            await asyncio.sleep(LIVE_GRACE / 25)
+        self.skip_to(released)
+
+    async def send_last_events(self, member: Member) -> None:
+        with suppress(BrokerError, RefusedError):
+            await self.reach_end()
+        await self._read_shard_if_possible()
+        while member in self._behind:
+            await asyncio.sleep(_BEHIND_PAUSE)
+
+    def skip_to(self, sequence: int) -> None:
+        """The members get the events up to this one from the outbox."""
+        before = self.log.head
+        if sequence > before and not self.removed:
+            self.log.skip_to(sequence)
+            self.head_entry = ""
+            for member in self.members:
+                if member not in self._behind:
+                    self.follow(member, max(before, member.snapshot_sequence))
+
+    # Members that are behind
+
+    def follow(self, member: Member, position: int) -> None:
+        """Send it every recorded event after ``position``."""
+        if position >= self.log.head:
+            member.snapshot_sequence = position
+        else:
+            # So ``publish`` gives it direct events only.
+            member.snapshot_sequence = MAX_SEQUENCE
+            self._behind[member] = self._spawn(self._catch_up(member, position))
+
+    async def _catch_up(self, member: Member, position: int) -> None:
+        client, log, hole = member.client, self.log, False
+        while position < log.head and not hole:
+            try:
+                page = await log.after(position)
+                await client.wait_for_turn(self.channel, page.size)
+            except (BrokerUnavailableError, RefusedError):
+                await asyncio.sleep(_RETRY)
+                continue
+            except Exception:
+                _log.exception("a client could not catch up")
+                break
+            # With what has come meanwhile. Otherwise it would never reach the head of a busy room.
+            page = log.in_memory(position) or page
+            if page.publications:
+                client.write(pushes(client.codec, member.channel_name, page.publications))
+                self._observe(HubDelivered(self.shard.stream, 0, len(page.publications)))
+            position, hole = page.until, page.hole is not None
+        del self._behind[member]
+        if position < log.head:
+            member.unsubscribe("insufficient state", code=UnsubscribeCode.SUBSCRIBE_AGAIN)
+        else:
+            member.snapshot_sequence = position
+
+    # New entries
+
+    def take(self, shard: Shard, entries: Sequence[Entry]) -> tuple[int, int]:
+        """It counts for itself, because it delivers some entries later."""
+        known: list[tuple[Entry, int | None]] = []
+        for entry in entries:
+            sequence, before = _sequence_of(entry), previous_sequence(entry)
+            if sequence and before is not None and 0 <= before < sequence:
+                known.append((entry, before))
+            elif sequence and entry.replayed:
+                # It is recorded, and comes from the outbox if the room still lacks it.
+                continue
+            elif sequence or (self._unsure and not self._stuck):
+                self._hold(entry)
+            else:
+                known.append((entry, None))
+        self._deliver(known)
+        return 0, 0
+
+    def _deliver(self, entries: Sequence[tuple[Entry, int | None]]) -> None:
+        """Each comes with the sequence before it, or with None if it is direct."""
+        log = self.log
+        publications: list[Publication] = []
+        for entry, before in entries:
+            sequence = entry.sequence or 0
+            if before is None:
+                if (direct := self._render(entry)) and direct.data:
+                    direct = replace(direct, id="0-0", sequence=None, former="", repeat=False)
+                    if self._returned and 0 < self._last_return - (at := self.shard.added_by(entry.id)) < _LONGEST_LAG:
+                        self._publish(publications)
+                        publications = []
+                        self._publish_older(direct, at)
+                    else:
+                        publications.append(direct)
+            elif sequence > log.head:
+                publication = log.render(entry, sequence)
+                unrecoverable = publication is not None and not publication.data
+                if before > log.head or unrecoverable:
+                    self._publish(publications)
+                    publications = []
+                    self.skip_to(sequence if unrecoverable else before)
+                made = [publication] if publication and not unrecoverable else []
+                log.append(made, sequence)
+                publications += made
+                self.head_entry = entry.id
+        self._publish(publications)
+
+    def _publish(self, publications: Sequence[Publication]) -> None:
+        if publications:
+            self._observe(HubDelivered(self.shard.stream, len(publications), self.publish(publications)))
+
+    def _publish_older(self, direct: Publication, added_at: float) -> None:
+        members = [member for member in self.members if self._returned.get(member, -math.inf) <= added_at]
+        write = self.writer(len(members), direct.size)
+        for member in members:
+            write(member.client, pushes(member.client.codec, member.channel_name, [direct]))
+        self._observe(HubDelivered(self.shard.stream, 1, len(members)))
+
+    def _hold(self, entry: Entry) -> None:
+        """Direct events may have a sequence, and older releases do not name the one before. The outbox knows.
+
+        If too much waits, the entry is left out. A recorded event then comes from the outbox.
+        """
+        if self._unsure_space <= 0:
+            return
+        self._unsure_space -= len(entry.data) + _ENTRY_SIZE
+        if self._unsure_space <= 0:
+            _log.warning("too many events wait for the database; direct ones are left out", extra={"id": entry.id})
+        self._unsure.append(entry)
+        if self._asking is None or self._asking.done():
+            self._asking = self._spawn(self._ask_outbox())
+
+    async def _ask_outbox(self) -> None:
+        while self._unsure:
+            entries = list(self._unsure)
+            asked = {
+                entry: self.reader.predecessor(self.channel, sequence, entry.event_id)
+                for entry in entries
+                if (sequence := _sequence_of(entry))
+            }
+            if asked:
+                if (await asyncio.wait(asked.values(), timeout=_RETRY))[1]:
+                    self._let_direct_events_pass()
+                await asyncio.wait(asked.values())
+            if any(answer.exception() for answer in asked.values()):
+                self._let_direct_events_pass()
+                await asyncio.sleep(_RETRY)
+            else:
+                self._stuck = False
+                self._release({entry: asked[entry].result() if entry in asked else None for entry in entries})
+
+    def _let_direct_events_pass(self) -> None:
+        self._stuck = True
+        self._release(dict.fromkeys(entry for entry in self._unsure if not _sequence_of(entry)))
+
+    def _release(self, answers: dict[Entry, int | None]) -> None:
+        released = [entry for entry in self._unsure if entry in answers]
+        self._unsure = [entry for entry in self._unsure if entry not in answers]
+        self._unsure_space += sum([len(entry.data) + _ENTRY_SIZE for entry in released])
+        self._deliver([(entry, answers[entry]) for entry in released])
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work, name="zzol-relay-hub-read")
+        self._context.reads.add(task)
+        task.add_done_callback(self._context.reads.discard)
+        return task
+
+
+def _sequence_of(entry: Entry) -> int:
+    """0 unless it has a sequence that a recorded event could have."""
+    sequence = entry.sequence or 0
+    return sequence if 0 < sequence <= MAX_SEQUENCE else 0

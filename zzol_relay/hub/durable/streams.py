@@ -1,0 +1,114 @@
+"""Which streams of a hub are durable, and whether their rooms have all that the outbox has.
+
+The last event of a channel has no successor that would show a gap. So the rooms take turns at being compared with the
+last sequences of their channels, which costs the database the same however many there are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+
+from zzol_relay.core.errors import BrokerUnavailableError
+from zzol_relay.core.events import MAX_SEQUENCE
+from zzol_relay.hub.durable.log_reader import ENDS_AT_ONCE, LogReader
+from zzol_relay.hub.durable.room import LIVE_GRACE, DurableRoom
+from zzol_relay.hub.rooms.room import Room
+
+__all__ = ["CHECK_INTERVAL", "DurableStreams"]
+
+CHECK_INTERVAL = 1.0
+_FIRST_ANSWER = 1.0
+"""Seconds that the start of a hub waits for the database."""
+_IDLE_CHECKS = 5
+"""A hub without a durable stream reads the epochs only at one of so many checks."""
+_EPOCH_PREFIX = "db-"
+
+
+class DurableStreams:
+    """The database decides. ``declared`` are the streams of which this process says that they are durable."""
+
+    def __init__(
+        self,
+        reader: LogReader,
+        streams: Collection[str],
+        declared: Collection[str],
+        remove: Callable[[Room], None],
+    ) -> None:
+        self.reader = reader
+        self.rooms: dict[str, DurableRoom] = {}
+        """By channel. ``Rooms`` adds and removes them."""
+        self._streams = streams
+        self._declared = declared
+        self._remove = remove
+        self._due: dict[DurableRoom, None] = {}
+        self._hurry = False
+        self._checks = itertools.count(1)
+
+    async def start(self) -> None:
+        await asyncio.wait((self.reader.refresh(),), timeout=_FIRST_ANSWER)
+
+    def epoch(self, stream: str) -> str | None:
+        """None for an ordinary stream."""
+        return (self.reader.epochs or {}).get(stream)
+
+    async def confirm(self, stream: str, claimed: str = "") -> None:
+        """Ask the database if it may know better: it has never answered, or a client ``claimed`` another epoch.
+
+        Raises ``BrokerUnavailableError``. Clients of ordinary streams do not need the database.
+        """
+        unknown = self.reader.epochs is None and stream in self._declared
+        if unknown or (claimed.startswith(_EPOCH_PREFIX) and claimed != self.epoch(stream)):
+            await asyncio.shield(self.reader.refresh())
+
+    async def position(self, channel: str) -> tuple[int, str] | None:
+        """The channel's last sequence, and the epoch. None in an ordinary stream. Raises ``BrokerUnavailableError``."""
+        stream = channel.partition(":")[0]
+        await self.confirm(stream)
+        if self.epoch(stream) is None:
+            return None
+        room = self.rooms.get(channel)
+        if room is not None and room.opened:
+            return room.log.last, room.epoch
+        end = await asyncio.shield(self.reader.end(channel, MAX_SEQUENCE))
+        epoch = self.epoch(stream)
+        return None if epoch is None else (end.last, epoch)
+
+    def check_all_soon(self) -> None:
+        """The rooms may have missed entries."""
+        self._hurry = True
+
+    async def check(self) -> None:
+        """Read the epochs, and compare the next rooms. Raises ``BrokerUnavailableError``."""
+        hurry, self._hurry = self._hurry, False
+        if hurry or not self._due:
+            self._due = {room: None for room in self.rooms.values() if room.opened}
+        rooms = list(itertools.islice(self._due, None if hurry else ENDS_AT_ONCE))
+        for room in rooms:
+            del self._due[room]
+        if rooms := [room for room in rooms if not room.removed]:
+            await self._compare(rooms)
+        elif self._declared or any(map(self.epoch, self._streams)):
+            await asyncio.shield(self.reader.refresh())
+        elif next(self._checks) % _IDLE_CHECKS == 0:
+            with suppress(BrokerUnavailableError):
+                await asyncio.shield(self.reader.refresh())
+
+    async def _compare(self, rooms: Sequence[DurableRoom]) -> None:
+        lagging: dict[DurableRoom, int] = {}
+        for start in range(0, len(rooms), ENDS_AT_ONCE):
+            asked = {room: (room.log.last, room.ask_end()) for room in rooms[start : start + ENDS_AT_ONCE]}
+            await asyncio.wait([answer for _, answer in asked.values()])
+            for room, (known, answer) in asked.items():
+                end = room.log.note(answer.result())
+                if end.last < known and not room.removed:
+                    # The database has gone back, or an entry was not from this database.
+                    self._remove(room)
+                elif end.released > room.log.head:
+                    lagging[room] = end.released
+        if lagging:
+            await asyncio.sleep(LIVE_GRACE)
+        for room, released in lagging.items():
+            room.skip_to(released)

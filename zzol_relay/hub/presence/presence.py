@@ -1,0 +1,237 @@
+"""Who is in which channel, on all servers. It costs Redis one write for each join and leave, and none for messages."""
+
+from __future__ import annotations
+
+import asyncio
+import bisect
+import functools
+import itertools
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from zzol_relay.background.tasks import end_tasks
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.telemetry import HubRefused, Observer
+from zzol_relay.hub.client import Client, Member
+from zzol_relay.hub.presence.roster import Roster, info_as_reply
+from zzol_relay.hub.rooms.rooms import Room, Rooms
+from zzol_relay.hub.rooms.shared_read import SharedRead
+from zzol_relay.hub.wire.connection import Frames
+from zzol_relay.hub.wire.protocol import Reply
+from zzol_relay.streams.hub.announcements import Disconnect, Order, PresenceChange
+from zzol_relay.streams.hub.member_table import ClientInfo, MemberPlace
+from zzol_relay.streams.hub.registry import HubRegistry, HubReport
+
+__all__ = ["Presence", "PresenceListener"]
+
+_log = get_logger("zzol_relay.hub")
+
+PresenceListener = Callable[[str, bool, ClientInfo], object]
+"""Called with the channel, whether the client has joined (or else left), and who it is."""
+_Written = Mapping[tuple[str, str], bytes | None]
+
+_HEARTBEAT = 1.0
+_GATHER = 0.1
+"""The pause after a write. Changes meanwhile are written together, because each write wakes the hubs of its shard."""
+_KEEP_ROSTER = 30.0
+"""Seconds after the last question. Until then a roster follows each change on this hub."""
+_KEEP_STAY = 10.0
+"""Seconds after a change on this hub. By then it has heard its own announcement."""
+_MAX_QUEUED = 256 * 1024
+"""Bytes for each member of a room that wait for their turn. With more, further announcements wait in Redis."""
+
+
+class _Asked:
+    """A channel that somebody has asked about. ``others`` is how far the other hubs had written at the last read."""
+
+    def __init__(self, roster: Roster, refresh: SharedRead[None]) -> None:
+        self.roster = roster
+        self.refresh = refresh
+        self.others: _Written = {}
+        self.at = 0.0
+
+
+class _Stay(NamedTuple):
+    """When a client of this hub has last joined a channel, and when it has last joined or left it."""
+
+    joined_at: float
+    changed_at: float
+
+
+class Presence:
+    """Keeps the members of this hub in Redis, and passes on what other hubs and operators announce there.
+
+    ``public``: joins and leaves of some stream are announced. Operators always see who is there.
+    """
+
+    def __init__(
+        self,
+        registry: HubRegistry,
+        clients: Mapping[str, Client],
+        rooms: Rooms,
+        report: Callable[[], HubReport],
+        observe: Observer,
+    ) -> None:
+        self.public = registry.announces
+        self.listeners: list[PresenceListener] = []
+        self._registry = registry
+        self._clients = clients
+        self._rooms = rooms
+        self._report = report
+        self._observe = observe
+        self._reported_at = 0.0
+        self._wake = asyncio.Event()
+        self._asked: dict[str, _Asked] = {}
+        self._stays: dict[MemberPlace, _Stay] = {}
+        """The one that has changed last comes last."""
+        self._reads: set[asyncio.Task[Any]] = set()
+        self._others: dict[tuple[str, ...], SharedRead[_Written]] = {}
+
+    async def stop(self) -> None:
+        await end_tasks(tuple(self._reads))
+        await self._registry.stop()
+        self._asked.clear()
+        self._reported_at = 0.0
+
+    def changed(self, member: Member) -> None:
+        place = member.client.id, member.channel
+        info = self._info_at(place)
+        if asked := self._asked.get(member.channel):
+            asked.roster.put(member.client.id, info)
+        if member.rules.joins != "off":
+            self._stays.pop(place, None)
+            self._stays[place] = _Stay(member.joined_at, time.monotonic())
+        self._registry.put(place, info)
+        self._wake.set()
+
+    async def of(self, channel: str) -> Roster:
+        """Who is in the channel. Raises ``BrokerError``."""
+        asked = self._asked.pop(channel, None)
+        if asked is None:
+            asked = _Asked(Roster(), SharedRead(functools.partial(self._refresh, channel), self._reads))
+            # Redis may not know yet who has just come or gone here.
+            for member in self._rooms.members(channel):
+                asked.roster.put(member.client.id, _info(member))
+        self._asked[channel], asked.at = asked, time.monotonic()
+        await asked.refresh()
+        return asked.roster
+
+    async def _refresh(self, channel: str) -> None:
+        """Read the members of the other hubs, unless none of these has written since the last time."""
+        tables = self._registry.tables_of(channel)
+        if tables not in self._others:
+            self._others[tables] = SharedRead(functools.partial(self._registry.others, tables), self._reads)
+        asked, others = self._asked.get(channel), await self._others[tables]()
+        if asked is not None and others != asked.others:
+            asked.roster.replace_remote(await self._registry.members(tables, channel) if others else ())
+            asked.others = others
+
+    def _forget_rosters(self) -> None:
+        old = time.monotonic() - _KEEP_ROSTER
+        for channel in list(itertools.takewhile(lambda channel: self._asked[channel].at < old, self._asked)):
+            del self._asked[channel]
+        if not self._asked:
+            self._others.clear()
+
+    def _forget_stays(self) -> None:
+        old = time.monotonic() - _KEEP_STAY
+        for place in list(itertools.takewhile(lambda place: self._stays[place].changed_at < old, self._stays)):
+            del self._stays[place]
+
+    async def wait_and_write(self) -> None:
+        """Write as soon as something changes, or when the heartbeat is due."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._reported_at + _HEARTBEAT - time.monotonic()):
+                await self._wake.wait()
+        self._wake.clear()
+        self._forget_rosters()
+        self._forget_stays()
+        await self.write()
+        await asyncio.sleep(_GATHER)
+
+    async def write(self) -> None:
+        """Write all changes, and a heartbeat. Raises ``BrokerError``; the next call then makes up for it."""
+        await self._registry.write(self._rooms.shard_counts, self._report_if_due)
+
+    async def follow(self, on_orders: Callable[[Sequence[Disconnect | Order]], None]) -> None:
+        """Wait for announcements for a moment, and act on them."""
+        news = await self._registry.news(everywhere=bool(self.listeners))
+        if self._registry.owes_copies:
+            self._wake.set()
+        on_orders([each for each in news if not isinstance(each, PresenceChange)])
+        changes = [each for each in news if self.public and isinstance(each, PresenceChange)]
+        by_room: dict[Room, list[PresenceChange]] = {}
+        for change in changes:
+            if room := self._rooms.get(change.channel):
+                by_room.setdefault(room, []).append(change)
+        for room, of_room in by_room.items():
+            _tell_members(room, of_room, [self._moment_of(change) for change in of_room])
+        for change in changes:
+            self._tell_listeners(change)
+        for room in by_room:
+            if room.queued_bytes > _MAX_QUEUED:
+                await self._rooms.turns.take(room.channel)
+
+    def _moment_of(self, change: PresenceChange) -> float:
+        """From when on ``of`` has shown the change. For a client of this hub that is at once."""
+        stay = self._stays.get((change.info.client, change.channel))
+        if stay is None:
+            return change.at
+        return stay.joined_at if change.joined else stay.changed_at
+
+    def _tell_listeners(self, change: PresenceChange) -> None:
+        for listener in self.listeners:
+            try:
+                listener(change.channel, change.joined, change.info)
+            except Exception:
+                _log.exception("a listener of presence failed")
+                self._observe(HubRefused("internal"))
+
+    def _info_at(self, place: MemberPlace) -> ClientInfo | None:
+        client = self._clients.get(place[0])
+        member = None if client is None else client.members.get(place[1])
+        return None if member is None else _info(member)
+
+    def _report_if_due(self) -> HubReport | None:
+        if time.monotonic() - self._reported_at < _HEARTBEAT - _GATHER:
+            return None
+        self._reported_at = time.monotonic()
+        return self._report()
+
+
+def _info(member: Member) -> ClientInfo:
+    return ClientInfo(member.client.id, member.user, member.client.info, member.grant and member.grant.info)
+
+
+def _as_push(change: PresenceChange, member: Member) -> Reply:
+    kind = "join" if change.joined else "leave"
+    return {"push": {"channel": member.channel_name, kind: {"info": info_as_reply(change.info)}}}
+
+
+def _tell_members(room: Room, changes: Sequence[PresenceChange], moments: Sequence[float]) -> None:
+    """Each member hears of the changes since it has joined. It finds the earlier ones by asking who is there.
+
+    Encode once, and write once to each member: a whole room may come or go at the same time.
+    """
+    in_order = sorted(moments)
+    encoded: dict[int, list[bytes]] = {}
+    # Members with the same form, and the same number of changes before them, get the same bytes.
+    framed: dict[tuple[int, int], Frames] = {}
+    told: list[tuple[Client, Frames]] = []
+    for member in room.members:
+        if not member.wants_join_leave or member.joined_at > in_order[-1]:
+            continue
+        codec = member.client.codec
+        if member.form not in encoded:
+            encoded[member.form] = [codec.encode(_as_push(each, member)) for each in changes]
+        group = member.form, bisect.bisect_left(in_order, member.joined_at)
+        if group not in framed:
+            timed = zip(encoded[member.form], moments, strict=True)
+            framed[group] = Frames([message for message, at in timed if at >= member.joined_at], codec.binary)
+        told.append((member.client, framed[group]))
+    if told:
+        write = room.writer(len(told), max(len(frames.wire) for frames in framed.values()))
+        for client, frames in told:
+            write(client, frames)

@@ -1,0 +1,67 @@
+"""Who is in one channel, ready to be sent. A change costs one entry, and a question costs only its answer."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+
+from msgspec import Raw
+
+from zzol_relay.hub.wire.protocol import Codec, Reply, as_json
+from zzol_relay.streams.hub.registry import ClientInfo
+
+__all__ = ["Roster", "info_as_reply"]
+
+
+class Roster:
+    def __init__(self) -> None:
+        self.clients: dict[str, ClientInfo] = {}
+        self._remote: set[str] = set()
+        self._users: Counter[str] = Counter()
+        self._entries: dict[Codec, dict[str, bytes]] = {}
+        self._results: dict[Codec, Raw] = {}
+
+    def put(self, client: str, info: ClientInfo | None) -> None:
+        """Note who a client is, or that it has left (None)."""
+        self._results.clear()
+        if (old := self.clients.pop(client, None)) is not None:
+            self._users[old.user] -= 1
+            if not self._users[old.user]:
+                del self._users[old.user]
+            for entries in self._entries.values():
+                del entries[client]
+        if info is not None:
+            self.clients[client] = info
+            self._users[info.user] += 1
+            for codec, entries in self._entries.items():
+                entries[client] = codec.presence_entry(info_as_reply(info))
+
+    def replace_remote(self, present: Iterable[ClientInfo]) -> None:
+        """These are now the clients of all other servers."""
+        remote = {each.client: each for each in present}
+        for client in self._remote - remote.keys():
+            self.put(client, None)
+        for client, info in remote.items():
+            if self.clients.get(client) != info:
+                self.put(client, info)
+        self._remote = set(remote)
+
+    def stats(self) -> Reply:
+        """The result of ``presence_stats``."""
+        return {"num_clients": len(self.clients), "num_users": len(self._users)}
+
+    def result(self, codec: Codec) -> Raw:
+        """The result of ``presence``."""
+        if codec not in self._entries:
+            self._entries[codec] = {
+                client: codec.presence_entry(info_as_reply(info)) for client, info in self.clients.items()
+            }
+        if codec not in self._results:
+            self._results[codec] = codec.presence(self._entries[codec].values())
+        return self._results[codec]
+
+
+def info_as_reply(info: ClientInfo) -> Reply:
+    extras = {"conn_info": info.conn_info, "chan_info": info.chan_info}
+    given = {name: Raw(as_json(value)) for name, value in extras.items() if value is not None}
+    return {"client": info.client, "user": info.user, **given}

@@ -1,0 +1,179 @@
+"""A publication is what clients get for an entry of a stream."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any
+
+import msgspec
+
+from zzol_relay.core.entries.direct_fields import stored_form
+from zzol_relay.core.errors import ConfigurationError, RelayError
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.telemetry import HubRenderFailed, Observer
+from zzol_relay.hub.presence.roster import info_as_reply
+from zzol_relay.hub.rooms.positions import offset_of
+from zzol_relay.hub.rules import Rulebook
+from zzol_relay.hub.wire.connection import Frames
+from zzol_relay.hub.wire.protocol import Codec, Reply, as_json
+from zzol_relay.streams.entry import Entry, former_ids, has_tags_or_bytes, is_repeat
+
+__all__ = [
+    "NotRecoverableError",
+    "Publication",
+    "Render",
+    "Renderer",
+    "after_sequence",
+    "latest_only",
+    "publication_of",
+    "pushes",
+]
+
+_log = get_logger("zzol_relay.hub")
+
+Render = Callable[[Entry], bytes | None]
+"""Makes the JSON that the room of an entry gets, or returns None if clients should not get the entry."""
+
+_MAX_REPORTED = 1000
+_ENVELOPE = 160
+"""About so many bytes of a publication are not its data."""
+
+
+class NotRecoverableError(RelayError):
+    """Raise this in ``render`` if you cannot say any more what clients should get for an entry. Those who lack it get
+    ``recovered: false`` and a snapshot."""
+
+
+class Publication(msgspec.Struct, gc=False):
+    """``id`` is that of the entry, and "0-0" if there is none. ``data`` is JSON, or empty if it is not recoverable. A
+    newer publication with the same ``latest`` may replace this one. ``former`` is the first entry id of an event that
+    Redis had lost, and ``repeat`` says that this process has passed that one."""
+
+    data: bytes
+    id: str = "0-0"
+    tags: dict[str, str] = {}
+    sequence: int | None = None
+    latest: str | None = None
+    former: str = ""
+    repeat: bool = False
+    durable: bool = False
+    """Its offset is its sequence."""
+    exact: bytes | None = None
+    """What Protobuf clients get, if that is not ``data``: binary data, or JSON with line breaks."""
+    info: Reply | None = None
+    """The sender, if clients see it."""
+    overhead: int = _ENVELOPE
+    """About so many of its bytes are not ``data``."""
+
+    @property
+    def offset(self) -> int:
+        return (self.sequence or 0) if self.durable else offset_of(self.id)
+
+    @property
+    def size(self) -> int:
+        return len(self.data) + self.overhead
+
+    def data_for(self, protobuf: bool) -> msgspec.Raw:
+        return msgspec.Raw(self.exact if protobuf and self.exact is not None else self.data)
+
+    def as_reply(self, protobuf: bool = False) -> Reply:
+        reply = {"data": self.data_for(protobuf), "offset": self.offset, "tags": self.tags}
+        return reply if self.info is None else reply | {"info": self.info}
+
+
+def publication_of(data: Any, binary: bool | None) -> Publication:
+    """For data of the application. Bytes must be JSON, unless ``binary`` is set."""
+    if not isinstance(data, bytes):
+        return Publication(as_json(data))
+    line = as_json(stored_form(data)[0] if binary else data)
+    return Publication(line) if line == data else Publication(line, exact=data, overhead=_ENVELOPE + len(data))
+
+
+def pushes(codec: Codec, channel: str, publications: Sequence[Publication]) -> Frames:
+    messages: list[bytes] = []
+    kinds: dict[int, Hashable] = {}
+    for each in publications:
+        if each.latest:
+            kinds[len(messages)] = channel, each.latest
+        if each.exact is None and each.info is None:
+            messages.append(codec.push(channel, each.data, each.offset, each.tags))
+        else:
+            messages.append(codec.encode({"push": {"channel": channel, "pub": each.as_reply(codec.binary)}}))
+    return Frames(messages, codec.binary, kinds)
+
+
+def after_sequence(publications: Sequence[Publication], sequence: int) -> list[Publication]:
+    """Leave out what is in a snapshot that has all recorded events up to ``sequence``."""
+    return [each for each in publications if not each.sequence or each.sequence > sequence]
+
+
+def latest_only(publications: Sequence[Publication]) -> list[Publication]:
+    """Leave out what a newer publication of the same kind replaces."""
+    newest = {each.latest: each for each in publications if each.latest}
+    return [each for each in publications if not each.latest or newest[each.latest] is each]
+
+
+class Renderer:
+    """Calls ``render``. An entry on which it fails is left out, and reported once however often it is read."""
+
+    def __init__(self, render: Render | None, observe: Observer, rules: Rulebook | None = None) -> None:
+        if inspect.iscoroutinefunction(render):
+            raise ConfigurationError("render must be a plain def, not async def: it returns the message at once")
+        self._render = render
+        self._observe = observe
+        self._rules = rules or Rulebook((), {}, None)
+        self._shows_senders = any(each.show_sender for each in self._rules.by_stream.values())
+        self._reported: dict[tuple[str, str], None] = {}
+
+    def __call__(self, entry: Entry) -> Publication | None:
+        try:
+            data = entry.data if self._render is None else self._render(entry)
+            if data is None:
+                return None
+            if data is entry.data:
+                line = as_json(data)
+                exact = None if line is data else data
+            else:
+                made = publication_of(data, self._rules.of(entry.channel).binary)
+                line, exact = made.data, made.exact
+        except NotRecoverableError:
+            return Publication(b"", entry.id)
+        except Exception as error:
+            self._report(entry, error)
+            return None
+        tags = {"type": entry.type, "id": entry.event_id}
+        if (sequence := entry.sequence) is not None:
+            tags["sequence"] = str(sequence)
+        former, repeat = former_ids(entry), is_repeat(entry)
+        first = former[-1] if former else entry.id if repeat else ""
+        publication = Publication(line, entry.id, tags, sequence, entry.latest, first, repeat, False, exact)
+        if exact is not None or self._shows_senders or has_tags_or_bytes(entry):
+            self._add_extras(publication, entry, data is entry.data)
+        return publication
+
+    def _add_extras(self, publication: Publication, entry: Entry, unchanged: bool) -> None:
+        if has_tags_or_bytes(entry):
+            if unchanged and (sent := entry.data_bytes) is not entry.data:
+                publication.exact = sent
+            if tags := entry.tags:
+                publication.tags |= tags
+                publication.overhead += len(as_json(tags))
+        if self._rules.of(entry.channel).show_sender and (sender := entry.sender) is not None:
+            publication.info = info_as_reply(sender)
+            publication.overhead += sum(map(len, publication.info.values()))
+        publication.overhead += len(publication.exact or b"")
+
+    def _report(self, entry: Entry, error: Exception) -> None:
+        if (entry.channel, entry.id) in self._reported:
+            return
+        self._reported[entry.channel, entry.id] = None
+        if len(self._reported) > _MAX_REPORTED:
+            del self._reported[next(iter(self._reported))]
+        about = {"stream": entry.channel.partition(":")[0], "id": entry.id}
+        if isinstance(error, UnicodeDecodeError | msgspec.DecodeError):
+            # No traceback: any producer can write such an entry, and it is not a bug in render.
+            _log.warning("an entry is not valid JSON; clients do not get it", extra={**about, "error": str(error)})
+        else:
+            _log.warning("render failed for an entry; clients do not get it", extra=about, exc_info=error)
+        self._observe(HubRenderFailed(about["stream"]))

@@ -1,0 +1,304 @@
+"""The past of a ``StreamRoom``: what a client has missed, what came after a snapshot, and its history.
+
+Each answer is complete until the caller's next ``await``. All functions raise ``BrokerUnavailableError``.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import math
+import re
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+
+import msgspec
+
+from zzol_relay.core.entries.entry_ids import entry_order
+from zzol_relay.core.log import get_logger
+from zzol_relay.hub.backend.state import BackendState
+from zzol_relay.hub.rooms.positions import entry_id_of, epoch_for_client, offset_of, parse_epoch
+from zzol_relay.hub.rooms.publication import Publication, latest_only
+from zzol_relay.hub.rooms.repairs import State, news
+from zzol_relay.hub.wire.codes import ErrorCode, RefusedError, try_again
+from zzol_relay.hub.wire.protocol import Reply
+
+if TYPE_CHECKING:
+    from zzol_relay.hub.rooms.stream_room import StreamRoom
+
+__all__ = [
+    "Missed",
+    "Snapshot",
+    "after_backend_state",
+    "after_snapshot",
+    "all_that_is_left",
+    "continued",
+    "history",
+    "missed_since",
+]
+
+_log = get_logger("zzol_relay.hub")
+
+_ENTRY_ID = re.compile(r"[0-9]{1,20}-[0-9]{1,20}")
+
+
+class _Sequence(enum.IntEnum):
+    """Tells a snapshot that names no sequence from one that has no recorded event yet."""
+
+    UNKNOWN = 0
+
+    def __repr__(self) -> str:
+        return str(self.value)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Snapshot:
+    """The state of a room, for a client that cannot recover. The client gets ``data``, and then every later event.
+
+    ``Snapshot(data)`` is right for state in memory that a subscription or a projection of this process keeps.
+    ``Relay.snapshot()`` makes one from the database.
+
+    ``id``: the state has every entry of the shard up to this one, and no later one. By default that is the last entry
+    that this process had read when the hub called you. ``sequence``: it also has all recorded events up to this one.
+    Give it if you know it, also if it is 0: without it, the repair of a loss in Redis may need new snapshots.
+    """
+
+    data: Any
+    id: str | None = None
+    sequence: int = _Sequence.UNKNOWN
+
+    def __post_init__(self) -> None:
+        if self.id is not None and not _ENTRY_ID.fullmatch(str(self.id)):
+            raise ValueError(f"Snapshot.id must be the id of an entry, such as 1800000000000-0, not {self.id!r}")
+
+
+class Missed(NamedTuple):
+    """The publications after the entry ``after``, without the recorded events up to ``sequence``.
+
+    ``how``: they come from ``memory`` or from the ``stream``, or why there are none. ``fresh``: the client did not ask.
+    ``invalid``: its offset names no single entry. ``epoch``: Redis has lost entries since. ``trimmed``: the stream no
+    longer has them. ``future``: it has no such entry yet. ``far``: they are more than the limits allow.
+    """
+
+    how: Literal["memory", "stream", "fresh", "invalid", "epoch", "trimmed", "future", "far"]
+    after: str = ""
+    publications: Sequence[Publication] = ()
+    sequence: int = 0
+    state: State = State.OWN
+
+    @property
+    def complete(self) -> bool:
+        return self.how in ("memory", "stream")
+
+
+async def missed_since(
+    room: StreamRoom, offset: int, epoch: str, max_bytes: int, state: State, *, ordered: bool = False
+) -> Missed:
+    """All that a client has missed since its position, or nothing. ``state`` counts unless the epoch has a sequence.
+
+    ``ordered``: the position is that of an order, which ``Rules.history`` does not limit.
+    """
+    if not epoch and not offset:
+        epoch = await room.shard.first_epoch()
+        if not epoch:
+            return Missed("epoch")
+        room.check_not_lost(epoch)
+    epoch, counted = parse_epoch(epoch)
+    after, sequence, state = entry_id_of(offset), counted or 0, state if counted is None else State.COUNTED
+    if epoch != room.shard.epoch:
+        return Missed("epoch")
+    if after is None:
+        return Missed("invalid")
+    if room.shard.may_have_gap_before(after):
+        return Missed("trimmed")
+    # A whole room may come back from the same position. It is measured for the first one only.
+    if not ordered and _is_too_far(room, after, sequence):
+        return Missed("far")
+    missed = await _read_after(room, after)
+    if not missed.complete:
+        return missed
+    if not ordered and _is_too_far(room, after, sequence):
+        return Missed("far")
+    publications = missed.publications
+    missed = _shorten(missed._replace(sequence=sequence, state=state), max_bytes)
+    if not ordered and room.history_size is not None and len(missed.publications) > room.history_size:
+        missed = Missed("far")
+    if missed.how == "far" and not any(each.former for each in publications):
+        room.too_far = entry_order(after), sequence
+    return missed
+
+
+async def all_that_is_left(room: StreamRoom, max_bytes: int, state: State) -> Missed:
+    """The newest publications that the channel still has, as many as the limits and ``Rules.history`` allow."""
+    after, publications = await _whole_past(room)
+    publications = latest_only(news(publications, state, 0) or [])
+    most = len(publications) if room.history_size is None else room.history_size
+    kept: list[Publication] = []
+    size = 0
+    for each in reversed(publications):
+        size += each.size
+        if len(kept) == most or (kept and size > max_bytes):
+            after = each.id
+            break
+        kept.append(each)
+    return Missed("stream", after, kept[::-1], state=state)
+
+
+def continued(missed: Missed, position: str, newer: Sequence[Publication], max_bytes: int) -> Missed:
+    """``missed``, which was complete at ``position``, with what came since. Raises a temporary ``RefusedError``."""
+    if not missed.complete or not newer:
+        return missed
+    longer = missed._replace(after=missed.after or position, publications=[*missed.publications, *newer])
+    if not (longer := _shorten(longer, max_bytes)).complete:
+        raise try_again("the room got too much meanwhile; try again")
+    return longer
+
+
+async def after_snapshot(room: StreamRoom, snapshot: Snapshot, position: str, max_bytes: int) -> Missed:
+    """What is not in a snapshot that was begun at ``position``.
+
+    Raises a temporary ``RefusedError`` if that is too much or in doubt: a newer snapshot will do.
+    """
+    after, sequence = snapshot.id or position, int(snapshot.sequence or 0)
+    state = State.COUNTED
+    if snapshot.sequence is _Sequence.UNKNOWN or snapshot.sequence is None:
+        is_behind = entry_order(after) < entry_order(position)
+        state = State.UNKNOWN if is_behind or room.shard.may_apply_repeats else State.MEMORY
+    # Entries are trimmed only after consumers have handled them, so those are in the snapshot.
+    missed = await _read_after(room, after, ignore_trimmed=True)
+    if missed.how == "future":
+        # Redis has lost the end of the stream. The state has all that is left.
+        return Missed("stream", sequence=sequence, state=state)
+    if state is State.UNKNOWN:
+        missed = missed._replace(publications=_judged_by_id(missed.publications, after, position))
+    missed = _shorten(missed._replace(sequence=sequence, state=state), max_bytes)
+    if missed.how == "far":
+        _log.warning("a snapshot is too far behind its stream", extra={"stream": room.shard.stream, "id": after})
+    if not missed.complete:
+        raise try_again("the state of the room is behind; try again")
+    return missed
+
+
+async def after_backend_state(room: StreamRoom, given: BackendState, max_bytes: int) -> Missed:
+    """What came after the position that the backend names, or else after the call. Raises a temporary ``RefusedError``.
+
+    A backend may keep the position of a quiet room for longer than Redis does.
+    """
+    named = None
+    if given.offset is not None and parse_epoch(given.epoch)[0] == room.shard.epoch:
+        named = entry_id_of(given.offset)
+    missed = Missed("invalid") if named is None else await _read_after(room, named, ignore_trimmed=True)
+    if not missed.complete:
+        missed = await _read_after(room, given.asked.entry, ignore_trimmed=True)
+    if not (missed := _shorten(missed, max_bytes)).complete:
+        raise try_again("the state of the room is behind; try again")
+    return missed
+
+
+async def history(
+    room: StreamRoom,
+    limit: int,
+    since: tuple[int, str] | None,
+    reverse: bool,
+    wait_for_turn: Callable[[str, int], Awaitable[None]],
+    *,
+    protobuf: bool = False,
+) -> Reply:
+    """See ``Hub.history``. It has what the replay buffer holds, so that clients cannot keep Redis busy with it."""
+    shard, buffer, known_epoch = room.shard, room.buffer, room.shard.epoch
+    if limit:
+        await room.load_history()
+    await wait_for_turn(room.channel, buffer.data_bytes if limit else 0)
+    room.check_not_lost(known_epoch)
+    if limit:
+        # The buffer may have given way to other rooms meanwhile.
+        await room.load_history()
+    found = list(buffer.publications)
+    if room.history_size is not None:
+        del found[: max(0, len(found) - room.history_size)]
+    # Repaired events belong to the history. The epoch of the answer keeps them in the next pages too.
+    sequence = 0 if limit and any(each.former for each in found) else None
+    if since is not None and limit:
+        offset, (epoch, counted) = since[0], parse_epoch(since[1])
+        after = entry_id_of(offset)
+        if after is None or epoch not in ("", shard.epoch):
+            raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
+        if reverse:
+            found = [each for each in found if entry_order(each.id) < entry_order(after)]
+        elif (newer := buffer.after(after)) is not None and len(newer) <= len(found):
+            found = newer
+        elif offset:
+            raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
+        is_paging = reverse or not epoch or any(each.former and each.id == after for each in buffer.publications)
+        if sequence is not None and not is_paging:
+            # For a client at this position, they are old unless its snapshot lacks them.
+            sequence = counted
+            known = math.inf if counted is None else counted
+            found = [each for each in found if not each.former or (each.sequence or 0) > known]
+    if reverse:
+        found.reverse()
+    publications = [each.as_reply(protobuf) for each in (found if limit < 0 else found[:limit])]
+    epoch = epoch_for_client(shard.epoch, sequence)
+    return {"publications": publications, "epoch": epoch, "offset": offset_of(shard.position)}
+
+
+async def _read_after(room: StreamRoom, after: str, *, ignore_trimmed: bool = False) -> Missed:
+    shard, buffer = room.shard, room.buffer
+    known = buffer.after(after)
+    if known is not None and entry_order(after) <= entry_order(shard.position):
+        return Missed("memory", after, known)
+    until = buffer.newest
+    with room.collect() as meanwhile:
+        past = await shard.history(room.key, after, until, partial=ignore_trimmed)
+        room.check_not_lost(past.epoch)
+        if past.verdict != "complete" and not (past.verdict == "trimmed" and ignore_trimmed):
+            return Missed(past.verdict)
+        buffer.prepend(past.since, past.items, until)
+        # The client may come from another process that has read further than this one.
+        await shard.wait_for(after)
+        room.check_not_lost(past.epoch)
+    newer = [each for each in meanwhile if entry_order(each.id) > entry_order(after)]
+    return Missed("stream", after, [*past.items, *newer])
+
+
+async def _whole_past(room: StreamRoom) -> tuple[str, list[Publication]]:
+    """An entry, and all publications after it. They come from memory, unless Redis may have older ones."""
+    buffer = room.buffer
+    if room.readable_since is None or entry_order(room.readable_since) < entry_order(buffer.start):
+        until = buffer.newest
+        with room.collect() as meanwhile:
+            past = await room.shard.history(room.key, "0-0", until, partial=True)
+        room.check_not_lost(past.epoch)
+        buffer.prepend(past.since, past.items, until)
+        room.readable_since = past.since
+        if entry_order(past.since) < entry_order(buffer.start):
+            return past.since, [*past.items, *meanwhile]
+    return buffer.start, list(buffer.publications)
+
+
+def _is_too_far(room: StreamRoom, after: str, sequence: int) -> bool:
+    return room.too_far is not None and entry_order(after) <= room.too_far[0] and sequence <= room.too_far[1]
+
+
+def _judged_by_id(publications: Sequence[Publication], after: str, position: str) -> list[Publication]:
+    """For a state that is behind this process: it has a repaired event if it had come to the event's first entry."""
+    judged = []
+    for each in publications:
+        if not each.former or entry_order(each.id) > entry_order(position):
+            judged.append(each)
+        elif entry_order(each.former) > entry_order(after):
+            judged.append(msgspec.structs.replace(each, former=""))
+    return judged
+
+
+def _shorten(missed: Missed, max_bytes: int) -> Missed:
+    if not missed.complete:
+        return missed
+    if (lacking := news(missed.publications, missed.state, missed.sequence)) is None:
+        return Missed("epoch")
+    publications = latest_only(lacking)
+    # The limit is for the data. Tags and offsets may add half as much, and a single event always fits.
+    data, whole = sum([len(each.data) for each in publications]), sum([each.size for each in publications])
+    if len(publications) > 1 and (data > max_bytes or whole > 1.5 * max_bytes):
+        return Missed("far")
+    return missed._replace(publications=publications)

@@ -1,0 +1,37 @@
+"""Which repaired events are news for a client.
+
+A repaired event is one that Redis had lost and has got again. Every loss makes clients load their room again, so the
+event is behind their position although it is older than their state. Whether the state has it depends on its source.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+
+from zzol_relay.hub.rooms.publication import Publication, after_sequence
+
+__all__ = ["State", "news"]
+
+
+class State(enum.Enum):
+    """What the hub knows of a client's state."""
+
+    OWN = enum.auto()
+    """The client has loaded it, or has none. It gets nothing that was first published before it came."""
+    COUNTED = enum.auto()
+    """It has the recorded events up to a sequence."""
+    MEMORY = enum.auto()
+    """It is from the memory of this process, whose listeners do not get repeats either."""
+    UNKNOWN = enum.auto()
+    """It may be from a projection, or from the memory of another process."""
+
+
+def news(publications: Sequence[Publication], state: State, sequence: int) -> list[Publication] | None:
+    """The publications that are not in the client's state. None if that is in doubt: it needs a new snapshot."""
+    later = after_sequence(publications, sequence)
+    if state is State.COUNTED:
+        return later
+    if state is not State.OWN and any(each.former and not (each.repeat and state is State.MEMORY) for each in later):
+        return None
+    return [each for each in later if not each.former]

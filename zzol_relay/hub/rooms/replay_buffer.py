@@ -1,0 +1,92 @@
+"""The last publications of a room, in memory, for clients that come back."""
+
+from __future__ import annotations
+
+import itertools
+from collections import OrderedDict, deque
+from collections.abc import Sequence
+
+from zzol_relay.core.entries.entry_ids import entry_order
+from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.rooms.publication import Publication
+
+__all__ = ["ReplayBuffer", "Total"]
+
+
+class Total:
+    """The size of all replay buffers of a hub, and those that hold something, the one that grew last at the end."""
+
+    def __init__(self) -> None:
+        self.bytes = 0
+        self.buffers: OrderedDict[ReplayBuffer, None] = OrderedDict()
+
+
+class ReplayBuffer:
+    """All publications of a room after the entry ``start``.
+
+    When it is full, its oldest publications are removed, but never the newest, and ``start`` moves on. When all buffers
+    together are full, those that have been quiet longest give way. Clients can still recover from the stream.
+    """
+
+    def __init__(self, start: str, limits: Limits, total: Total) -> None:
+        self.start = start
+        self.publications: deque[Publication] = deque()
+        self.given_up = 0
+        """How many publications it has removed for the limit of all buffers."""
+        self.data_bytes = 0
+        self._limits = limits
+        self._total = total
+
+    @property
+    def newest(self) -> str:
+        """The id of the last publication, or ``start`` if there is none."""
+        return self.publications[-1].id if self.publications else self.start
+
+    def extend(self, publications: Sequence[Publication]) -> None:
+        self.publications.extend(publications)
+        self._grow(publications)
+
+    def prepend(self, start: str, publications: Sequence[Publication], until: str) -> None:
+        """Add older publications: all that the room got after ``start``, up to ``until``."""
+        own_start = entry_order(self.start)
+        if entry_order(start) < own_start <= entry_order(until):
+            older = [each for each in publications if entry_order(each.id) <= own_start]
+            self.publications.extendleft(reversed(older))
+            self.start = start
+            self._grow(older)
+
+    def after(self, entry_id: str) -> list[Publication] | None:
+        """The publications after ``entry_id``, or None if some of them may be missing here."""
+        wanted = entry_order(entry_id)
+        if wanted < entry_order(self.start):
+            return None
+        return list(itertools.takewhile(lambda each: entry_order(each.id) > wanted, reversed(self.publications)))[::-1]
+
+    def clear(self, start: str) -> None:
+        while self.publications:
+            self._drop_oldest()
+        self.start = start
+
+    def _grow(self, added: Sequence[Publication]) -> None:
+        if not added:
+            return
+        limits, kept, total = self._limits, self.publications, self._total
+        for each in added:
+            self.data_bytes += len(each.data)
+            total.bytes += each.size
+        total.buffers[self] = None
+        total.buffers.move_to_end(self)
+        while len(kept) > limits.replay_entries or (self.data_bytes > limits.replay_bytes and len(kept) > 1):
+            self._drop_oldest()
+        while total.bytes > limits.replay_total_bytes:
+            quietest = next(iter(total.buffers))
+            quietest._drop_oldest()
+            quietest.given_up += 1
+
+    def _drop_oldest(self) -> None:
+        oldest = self.publications.popleft()
+        self.start = oldest.id
+        self.data_bytes -= len(oldest.data)
+        self._total.bytes -= oldest.size
+        if not self.publications:
+            del self._total.buffers[self]

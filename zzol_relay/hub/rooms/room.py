@@ -1,0 +1,210 @@
+"""A room is a channel with its members on this server.
+
+There are two kinds. A ``StreamRoom`` finds its past in Redis, and a ``DurableRoom`` in the outbox. The rest of the hub
+uses both through ``Room``. A publication is encoded once for all members.
+"""
+
+from __future__ import annotations
+
+import abc
+import asyncio
+import dataclasses
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Any, ClassVar
+
+from zzol_relay.core.errors import BrokerError
+from zzol_relay.core.events import MAX_SEQUENCE
+from zzol_relay.core.telemetry import Observer
+from zzol_relay.hub.client import Client, Member
+from zzol_relay.hub.durable.log_reader import LogReader
+from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.rooms.positions import Moment
+from zzol_relay.hub.rooms.publication import Publication, after_sequence, pushes
+from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer
+from zzol_relay.hub.rooms.shard import Shard
+from zzol_relay.hub.rooms.start import Joining, Start
+from zzol_relay.hub.wire.codes import UnsubscribeCode
+from zzol_relay.hub.wire.connection import Frames
+from zzol_relay.hub.wire.protocol import Reply
+from zzol_relay.streams.entry import Entry
+
+__all__ = ["Room", "RoomContext", "WaitForTurn"]
+
+WaitForTurn = Callable[[str, int], Awaitable[None]]
+"""Waits until a channel may write so many bytes."""
+
+_AT_ONCE = 2 * 1024 * 1024
+"""If all members together get more bytes than this, they get them in turns."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class RoomContext:
+    """What the rooms of one stream share."""
+
+    limits: Limits
+    render: Callable[[Entry], Publication | None]
+    reader: LogReader
+    observe: Observer
+    reads: set[asyncio.Task[Any]]
+    """Tasks that end with the hub."""
+    remove: Callable[[Room], None]
+
+
+class Room(abc.ABC):
+    """The methods that wait raise ``BrokerError`` or ``RefusedError``."""
+
+    keeps_direct_events: ClassVar[bool]
+    """Whether they are in its history."""
+
+    def __init__(self, channel: str, shard: Shard, buffer: ReplayBuffer, context: RoomContext) -> None:
+        self.channel = channel
+        self.key = channel.partition(":")[2]
+        self.shard = shard
+        self.buffer = buffer
+        self.members: dict[Member, str] = {}
+        """With the user that each is counted for."""
+        self.visitors = 0
+        """Callers that use the room without being members, such as clients that are about to join."""
+        self.removed = False
+        self.history_size: int | None = None
+        """``Rules.history`` of its stream."""
+        self.queued_bytes = 0
+        """What each member is still to get in its turn."""
+        self.last_hidden = "0-0"
+        """The last entry that ``render`` left out."""
+        self._by_user: dict[str, list[Member]] = {}
+        self._context = context
+
+    # What the two kinds do differently
+
+    @abc.abstractmethod
+    async def open(self) -> None:
+        """Get ready for a visitor."""
+
+    @abc.abstractmethod
+    def moment(self) -> Moment:
+        """How far it is now."""
+
+    @abc.abstractmethod
+    def offset(self) -> int:
+        """The offset that a new member would get now."""
+
+    @abc.abstractmethod
+    async def start_for(self, joining: Joining) -> Start:
+        """Find out where a client begins, and wait for its turn. Answer it and call ``join`` without an ``await``."""
+
+    @abc.abstractmethod
+    def join(self, joining: Joining, start: Start) -> None:
+        """Add the member. It gets every event after its start."""
+
+    @abc.abstractmethod
+    async def history(
+        self, limit: int, since: tuple[int, str] | None, reverse: bool, wait_for_turn: WaitForTurn, *, protobuf: bool
+    ) -> Reply:
+        """See ``Hub.history``."""
+
+    @abc.abstractmethod
+    async def reach_end(self) -> None:
+        """Wait until the history has all that its source has now."""
+
+    @abc.abstractmethod
+    async def send_last_events(self, member: Member) -> None:
+        """Wait until the member has all that is committed or published now, or cannot get it. This does not raise."""
+
+    @abc.abstractmethod
+    def take(self, shard: Shard, entries: Sequence[Entry]) -> tuple[int, int]:
+        """Deliver what a shard has brought for this channel. Returns the publications and deliveries left to count."""
+
+    @abc.abstractmethod
+    def on_loss(self) -> None:
+        """Redis has lost entries of its shard."""
+
+    @abc.abstractmethod
+    def move_to(self, shard: Shard) -> None:
+        """The number of shards has changed, and the channel belongs to this one now."""
+
+    @abc.abstractmethod
+    def quiet_since(self) -> str | None:
+        """The channel's last entry, if its clients need a note that the later ones of the shard are not for them."""
+
+    async def _read_shard_if_possible(self) -> None:
+        if self.shard.position:
+            with suppress(BrokerError):
+                await self.shard.catch_up()
+
+    # Members
+
+    def add(self, member: Member) -> None:
+        self.members[member] = user = member.user
+        if user:
+            self._by_user.setdefault(user, []).append(member)
+
+    def discard(self, member: Member) -> None:
+        if user := self.members.pop(member):
+            self._by_user[user].remove(member)
+            if not self._by_user[user]:
+                del self._by_user[user]
+
+    def leave(self, member: Member) -> None:
+        """Like ``discard``, but for good."""
+        self.discard(member)
+
+    def close(self) -> None:
+        """Its members subscribe again, and learn then whether they have missed something."""
+        self.removed = True
+        for member in tuple(self.members):
+            member.unsubscribe("insufficient state", code=UnsubscribeCode.SUBSCRIBE_AGAIN)
+        self.buffer.clear(self.buffer.newest)
+
+    def members_of(self, user: str) -> Sequence[Member]:
+        """The oldest first. Anonymous members belong to no user."""
+        return self._by_user.get(user, ())
+
+    # Writing to them
+
+    def publish(self, publications: Sequence[Publication]) -> int:
+        """Write to all members. Returns the number of deliveries."""
+        lowest, size = MAX_SEQUENCE, 0
+        for each in publications:
+            if each.former:
+                return self._publish_repaired(publications)
+            if each.sequence and each.sequence < lowest:
+                lowest = each.sequence
+            size += each.size
+        encoded: dict[int, Frames] = {}
+        write = self.writer(len(self.members), size)
+        for member in self.members:
+            client = member.client
+            if member.snapshot_sequence < lowest:
+                if (frames := encoded.get(member.form)) is None:
+                    frames = encoded[member.form] = pushes(client.codec, member.channel_name, publications)
+                write(client, frames)
+            elif later := after_sequence(publications, member.snapshot_sequence):
+                write(client, pushes(client.codec, member.channel_name, later))
+        return len(self.members) * len(publications)
+
+    def _publish_repaired(self, publications: Sequence[Publication]) -> int:
+        deliveries = 0
+        write = self.writer(len(self.members), sum([each.size for each in publications]))
+        for member in tuple(self.members):
+            if (news := member.news(publications)) is None:
+                member.unsubscribe("insufficient state", code=UnsubscribeCode.SUBSCRIBE_AGAIN)
+            elif news:
+                write(member.client, pushes(member.client.codec, member.channel_name, news))
+                deliveries += len(news)
+        return deliveries
+
+    def writer(self, members: int, size: int) -> Callable[[Client, Frames], None]:
+        """How to write about ``size`` bytes to each of so many members: at once, or in turns if that is much."""
+        if not self.queued_bytes and members * size <= _AT_ONCE:
+            return Client.write
+
+        def written() -> int:
+            self.queued_bytes -= size
+            return 0
+
+        self.queued_bytes += size
+        # By then the caller has queued the writes, and this comes behind them.
+        asyncio.get_running_loop().call_soon(self.shard.turns.call, self.channel, written)
+        return lambda client, frames: client.write_in_turn(self.channel, frames)

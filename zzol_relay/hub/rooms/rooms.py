@@ -1,0 +1,298 @@
+"""The rooms of a hub. New entries of the streams reach their members from here."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import functools
+import time
+from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+from zzol_relay.background.tasks import end_tasks
+from zzol_relay.core.entries.entry_ids import entry_order
+from zzol_relay.core.errors import BrokerError, InvalidEventError
+from zzol_relay.core.events import validate_channel
+from zzol_relay.core.log import get_logger
+from zzol_relay.core.telemetry import HubDelivered, Observer
+from zzol_relay.database.hub.channel_log import ChannelLog
+from zzol_relay.hub.client import Member
+from zzol_relay.hub.durable.log_reader import LogReader
+from zzol_relay.hub.durable.room import DurableRoom
+from zzol_relay.hub.durable.streams import DurableStreams
+from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.rooms.publication import Publication, Renderer
+from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer, Total
+from zzol_relay.hub.rooms.room import Room, RoomContext
+from zzol_relay.hub.rooms.shard import NotedEpoch, Shard
+from zzol_relay.hub.rooms.stream_room import StreamRoom
+from zzol_relay.hub.rules import Rulebook
+from zzol_relay.hub.turns import Turns
+from zzol_relay.hub.wire.codes import ErrorCode, RefusedError, try_again
+from zzol_relay.streams.entry import Entry
+from zzol_relay.streams.keys import key_among
+from zzol_relay.streams.live.subscription import Feed, Loss, Subscription
+
+__all__ = ["Room", "Rooms"]
+
+_log = get_logger("zzol_relay.hub")
+
+_OPENING = 1.0
+"""Seconds that a client of a durable stream waits for Redis. It can join without."""
+
+
+class Rooms:
+    """The rooms of a hub. An empty room stays for ``Limits.replay_linger``, unless its place is needed."""
+
+    def __init__(
+        self,
+        feeds: Sequence[Feed],
+        renderer: Renderer,
+        limits: Limits,
+        observe: Observer,
+        noted_epoch: NotedEpoch,
+        log: ChannelLog,
+        durable: Collection[str],
+        rules: Rulebook,
+    ) -> None:
+        self.rules = rules
+        self.turns = Turns()
+        self._renderer = renderer
+        self._limits = limits
+        self._observe = observe
+        self._running = False
+        self._rooms: dict[str, Room] = {}
+        self._empty_since: dict[Room, float] = {}
+        self._total = Total()
+        self._reads: set[asyncio.Task[Any]] = set()
+        self._noted_epoch = noted_epoch
+        self._feeds = {feed.stream: feed for feed in feeds}
+        self._subscriptions = {
+            feed.stream: Subscription(
+                feed, [self._on_entries], self._on_loss, by_shard=True, on_demand=True, repeats=True,
+                on_reshard=functools.partial(self._follow_layout, feed.stream),
+            )
+            for feed in feeds
+        }  # fmt: skip
+        self._keys: dict[str, Sequence[str]] = {}
+        self._shards: dict[str, Shard] = {}
+        self._opening: dict[Shard, asyncio.Task[None]] = {}
+        self.shard_counts: dict[str, int] = {}
+        # The others are for publishing.
+        connections = max(1, min(2, feeds[0].settings.database_pool // 2))
+        reader = LogReader(log, connections, self._on_switch)
+        self.durable = DurableStreams(reader, self._feeds.keys(), durable, self._remove)
+        self._contexts = {
+            stream: RoomContext(
+                # A history comes from the replay buffer, so that must be large enough.
+                limits=dataclasses.replace(limits, replay_entries=max(limits.replay_entries, each.history or 0)),
+                render=renderer,
+                reader=reader,
+                observe=observe,
+                reads=self._reads,
+                remove=self._remove,
+            )
+            for stream, each in rules.by_stream.items()
+        }
+        for stream in self._feeds:
+            self._follow_layout(stream)
+
+    async def start(self) -> None:
+        for stream, subscription in self._subscriptions.items():
+            await subscription.start()
+            self._follow_layout(stream)
+        await self.durable.start()
+        self._running = True
+
+    async def stop(self) -> None:
+        self._running = False
+        for room in self:
+            self._remove(room)
+        await end_tasks((*self._reads, *self._opening.values()))
+        await self.durable.reader.stop()
+        for subscription in self._subscriptions.values():
+            await subscription.stop()
+        for shard in self._shards.values():
+            await shard.stop()
+
+    def __iter__(self) -> Iterator[Room]:
+        return iter(tuple(self._rooms.values()))
+
+    @property
+    def occupied(self) -> int:
+        """The number of rooms that are in use."""
+        return len(self._rooms) - len(self._empty_since)
+
+    def get(self, channel: str) -> Room | None:
+        return self._rooms.get(channel)
+
+    def members(self, channel: str) -> tuple[Member, ...]:
+        room = self._rooms.get(channel)
+        return () if room is None else tuple(room.members)
+
+    def reader_is_behind(self) -> bool:
+        return any(subscription._is_behind() for subscription in self._subscriptions.values())
+
+    def shard_of(self, channel: str) -> Shard:
+        """Raises ``RefusedError`` if the hub does not serve the channel."""
+        try:
+            validate_channel(channel)
+        except InvalidEventError:
+            raise RefusedError("unknown channel: this is not a valid name", ErrorCode.UNKNOWN_CHANNEL) from None
+        stream, _, key = channel.partition(":")
+        if not key or stream not in self._keys:
+            raise RefusedError(
+                "unknown channel: write stream:key, with a stream of this hub", ErrorCode.UNKNOWN_CHANNEL
+            )
+        return self._shards[key_among(self._keys[stream], channel)]
+
+    @asynccontextmanager
+    async def visit(self, channel: str, epoch: str = "") -> AsyncIterator[Room]:
+        """Open the room if necessary, and keep it during the block, unless entries are lost or its stream changes.
+
+        ``epoch`` is the one that the visitor knows. Raises ``RefusedError`` or ``BrokerUnavailableError``.
+        """
+        shard = self.shard_of(channel)
+        if not self._running:
+            raise try_again("the hub is not running")
+        await self.durable.confirm(shard.stream, epoch)
+        durable_epoch = self.durable.epoch(shard.stream)
+        shard.users += 1
+        try:
+            if durable_epoch is None:
+                await shard.open()
+            elif not shard.position:
+                await asyncio.wait((self._open_in_background(shard),), timeout=_OPENING)
+        finally:
+            shard.users -= 1
+        if not self._running or self.durable.epoch(shard.stream) != durable_epoch:
+            raise try_again("the stream has changed just now; try again")
+        if (present := self.shard_of(channel)) is not shard:
+            if durable_epoch is None:
+                raise try_again("the stream has changed just now; try again")
+            shard = present
+        room = self._rooms.get(channel) or self._add(channel, shard)
+        self._empty_since.pop(room, None)
+        room.visitors += 1
+        try:
+            await room.open()
+            yield room
+        finally:
+            room.visitors -= 1
+            self._note_if_empty(room)
+
+    def leave(self, member: Member) -> None:
+        room = self._rooms[member.channel]
+        room.leave(member)
+        self._note_if_empty(room)
+
+    def remove_unused(self, now: float) -> None:
+        """Remove the rooms that have been empty for long, and stop reading shards without rooms."""
+        limits = self._limits
+        for room, since in tuple(self._empty_since.items()):
+            if now - since < limits.replay_linger and self._total.bytes < 0.9 * limits.replay_total_bytes:
+                break
+            self._remove(room)
+        for shard in self._shards.values():
+            shard.close_if_unused()
+
+    def _add(self, channel: str, shard: Shard) -> Room:
+        if len(self._rooms) >= self._limits.rooms:
+            if not self._empty_since:
+                raise RefusedError("the server is full", ErrorCode.LIMIT_EXCEEDED, temporary=True)
+            self._remove(next(iter(self._empty_since)))
+        context = self._contexts[shard.stream]
+        epoch = self.durable.epoch(shard.stream)
+        room: Room
+        if epoch is None:
+            room = StreamRoom(channel, shard, ReplayBuffer(shard.position, context.limits, self._total), context)
+        else:
+            room = DurableRoom(channel, shard, ReplayBuffer("0-0", context.limits, self._total), context, epoch)
+            self.durable.rooms[channel] = room
+            if not shard.position:
+                self._open_in_background(shard)
+        room.history_size = self.rules.of(channel).history
+        self._rooms[channel] = room
+        shard.users += 1
+        return room
+
+    def _open_in_background(self, shard: Shard) -> asyncio.Task[None]:
+        """Durable rooms need Redis only to be quick, and for direct events."""
+
+        async def keep_trying() -> None:
+            while shard.users:
+                with suppress(BrokerError):
+                    await shard.open()
+                    return
+                await asyncio.sleep(_OPENING / 4)
+
+        if shard not in self._opening or self._opening[shard].done():
+            self._opening[shard] = asyncio.create_task(keep_trying(), name="zzol-relay-hub-read")
+        return self._opening[shard]
+
+    def _note_if_empty(self, room: Room) -> None:
+        if not room.members and not room.visitors and not room.removed:
+            self._empty_since[room] = time.monotonic()
+
+    def _remove(self, room: Room) -> None:
+        room.close()
+        room.shard.users -= 1
+        self._empty_since.pop(room, None)
+        self.durable.rooms.pop(room.channel, None)
+        del self._rooms[room.channel]
+
+    def _render(self, entry: Entry) -> Publication | None:
+        publication = self._renderer(entry)
+        if publication is None and (room := self._rooms.get(entry.channel)):
+            room.last_hidden = max(room.last_hidden, entry.id, key=entry_order)
+        return publication
+
+    def _on_entries(self, key: str, entries: Sequence[Entry]) -> None:
+        shard = self._shards[key]
+        by_room: dict[Room, list[Entry]] = {}
+        for entry in entries:
+            room = self._rooms.get(entry.channel)
+            if room is not None:
+                by_room.setdefault(room, []).append(entry)
+        shard.note_time(entries[-1].id)
+        count = deliveries = 0
+        for room, its_entries in by_room.items():
+            its_count, its_deliveries = room.take(shard, its_entries)
+            count += its_count
+            deliveries += its_deliveries
+        if count:
+            self._observe(HubDelivered(shard.stream, count, deliveries))
+
+    def _on_loss(self, loss: Loss) -> None:
+        shard = self._shards[loss.stream_key]
+        shard.lost(loss)
+        self.durable.check_all_soon()
+        for room in self:
+            if room.shard is shard:
+                room.on_loss()
+
+    def _on_switch(self, stream: str) -> None:
+        """The stream has another durable epoch, or none."""
+        for room in self:
+            if room.shard.stream == stream:
+                self._remove(room)
+
+    def _follow_layout(self, stream: str) -> None:
+        """Durable rooms move to their new shards. The positions in other rooms mean nothing there."""
+        feed = self._feeds[stream]
+        keys = self._keys[stream] = feed.keys
+        self.shard_counts[stream] = len(keys)
+        for key in keys:
+            if key not in self._shards:
+                self._shards[key] = Shard(
+                    feed.settings, self._limits, self._subscriptions[stream], key, self._render, self.turns,
+                    self._noted_epoch,
+                )  # fmt: skip
+        for room in self:
+            if room.shard.stream != stream or (shard := self.shard_of(room.channel)) is room.shard:
+                continue
+            room.move_to(shard)
+            if not room.removed:
+                self._open_in_background(shard)
+        self.durable.check_all_soon()

@@ -1,0 +1,182 @@
+"""One shard of a stream as a hub sees it: how far the hub has read it, and what came before."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import math
+import operator
+import time
+from collections.abc import Callable
+from typing import Any
+
+from zzol_relay.background.tasks import end_tasks
+from zzol_relay.core.entries.entry_ids import entry_order
+from zzol_relay.core.errors import BrokerUnavailableError
+from zzol_relay.core.telemetry import EntriesMissed
+from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.rooms.publication import Publication
+from zzol_relay.hub.rooms.shared_read import SharedRead
+from zzol_relay.hub.turns import Turns
+from zzol_relay.hub.wire.codes import try_again
+from zzol_relay.settings import Settings
+from zzol_relay.streams.entry import Entry
+from zzol_relay.streams.hub.history import History, HistoryReader
+from zzol_relay.streams.live.subscription import Loss, Subscription
+
+__all__ = ["NotedEpoch", "Shard"]
+
+NotedEpoch = Callable[[str], str | None]
+"""Asks the database for the epoch in which it last saw a shard: '' if it never has, None if it fails. It blocks."""
+
+_CHECK_INTERVAL = 0.02
+_ITEM_WORK = 32
+"""Looking at an entry takes about as long as writing so many bytes."""
+_CLOCK_DRIFT = 0.999
+"""The clock of Redis runs at least so fast, compared with ours."""
+_DATA = operator.attrgetter("data")
+
+
+class Shard:
+    """It is read only while the hub has rooms in it."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        limits: Limits,
+        subscription: Subscription,
+        key: str,
+        render: Callable[[Entry], Publication | None],
+        turns: Turns,
+        noted_epoch: NotedEpoch,
+    ) -> None:
+        self.turns = turns
+        self.stream = subscription.stream
+        self.key = key
+        self.losses = 0
+        self.users = 0
+        """Its rooms, and clients that are about to open one."""
+        self._subscription = subscription
+        self._incomplete_until = "0-0"
+        self._gap_noticed_at = ""
+        self._clock_offset = -math.inf
+        self._asking = asyncio.Lock()
+        self._asked_epoch = ""
+        self._noted_epoch = noted_epoch
+        self._first_epoch: tuple[str, str] | None = None
+        """The epoch in which it was asked for, and the answer."""
+        self._reads: set[asyncio.Task[Any]] = set()
+        self._ask_first_epoch = SharedRead(self._read_first_epoch, self._reads)
+        self._history = HistoryReader(
+            settings, key, render, max_entries=limits.history_entries, max_bytes=limits.history_bytes
+        )
+        self.note_quiet = self._history.note_quiet
+
+    @property
+    def position(self) -> str:
+        """The id of the last entry that was read."""
+        return self._subscription.position(self.key)
+
+    @property
+    def epoch(self) -> str:
+        """It changes when Redis loses entries."""
+        return self._subscription.epoch(self.key)
+
+    @property
+    def known_epoch(self) -> str:
+        """What ``ask_epoch`` would answer without asking Redis, or ''."""
+        return self.epoch or self._asked_epoch
+
+    @property
+    def may_apply_repeats(self) -> bool:
+        """Whether this process has a projection of the stream. Unlike listeners, it may need repeats."""
+        return self._subscription._feed.has_projection
+
+    def note_time(self, entry_id: str) -> None:
+        """This entry was read just now, so the clock of Redis is at least at its id."""
+        offset = entry_order(entry_id)[0] / 1000 - _CLOCK_DRIFT * time.monotonic()
+        self._clock_offset = max(self._clock_offset, offset)
+
+    def added_by(self, entry_id: str) -> float:
+        """The ``time.monotonic()`` at which Redis had this entry at the latest."""
+        return ((entry_order(entry_id)[0] + 1) / 1000 - self._clock_offset) / _CLOCK_DRIFT
+
+    async def ask_epoch(self) -> str:
+        """Like ``epoch``, also if the shard is not read. Then an answer of Redis serves until ``close_if_unused``."""
+        async with self._asking:
+            if not self.known_epoch:
+                self._asked_epoch = await self._history.epoch()
+            return self.known_epoch
+
+    async def first_epoch(self) -> str:
+        """The present epoch if the shard never had another, or else ''. Raises ``BrokerError`` or ``RefusedError``."""
+        if self._first_epoch is not None and self._first_epoch[0] == self.epoch:
+            return self._first_epoch[1]
+        return await self._ask_first_epoch()
+
+    async def open(self) -> None:
+        """Read the shard, and wait until no entry is left out any more. Raises ``BrokerUnavailableError``."""
+        if not self.position:
+            await self._subscription.open(self.key)
+            # It may share a reader that is just reading the shard again after a loss.
+            self._incomplete_until = self._subscription.end(self.key)
+        while entry_order(self.position) < entry_order(self._incomplete_until):
+            await self._pause()
+
+    def close_if_unused(self) -> None:
+        if not self.users:
+            self._subscription.close(self.key)
+            if not self._asked_epoch and not self._asking.locked():
+                self._history.disconnect()
+        self._asked_epoch = ""
+
+    async def stop(self) -> None:
+        await end_tasks(tuple(self._reads))
+        await self._history.close()
+
+    def lost(self, loss: Loss) -> None:
+        """Redis has lost entries. The shard is read again, without those entries that were read before."""
+        self.losses += 1
+        self._incomplete_until = self._subscription.end(self.key)
+        self._gap_noticed_at = self.position if isinstance(loss, EntriesMissed) else ""
+
+    def may_have_gap_before(self, entry_id: str) -> bool:
+        """Entries that were trimmed unread are noticed only at the next check. Clients got later ones until then."""
+        return bool(self._gap_noticed_at) and entry_order(entry_id) <= entry_order(self._gap_noticed_at)
+
+    async def wait_for(self, entry_id: str) -> None:
+        """Wait until the hub has read up to ``entry_id``, or entries were lost."""
+        losses = self.losses
+        while entry_order(self.position) < entry_order(entry_id) and losses == self.losses:
+            await self._pause()
+
+    async def catch_up(self) -> None:
+        """Wait until the hub has read all that the shard has now."""
+        await self.wait_for(await self._history.end())
+
+    async def history(self, room: str, after: str, until: str, *, partial: bool) -> History[Publication]:
+        """See ``HistoryReader.read``. The answer begins behind the last entry that is not recoverable."""
+        history = await self._history.read(room, after, until, partial=partial)
+        # All who have shared the read go on from here at once.
+        await self.turns.take(f"{self.stream}:{room}", _ITEM_WORK * len(history.items))
+        if all(map(_DATA, history.items)):
+            return history
+        index = max(index for index, item in enumerate(history.items) if not item.data)
+        since, items = history.items[index].id, history.items[index + 1 :]
+        return dataclasses.replace(history, verdict="far", since=since, items=items)
+
+    async def _read_first_epoch(self) -> str:
+        asked_in, first = self.epoch, await self._history.first_epoch()
+        if first:
+            noted = await asyncio.to_thread(self._noted_epoch, self.key)
+            if noted is None:
+                raise try_again("the database is unavailable; try again")
+            # Redis is asked again: a worker may have found it emptied, and noted this epoch, in the meantime.
+            first = await self._history.first_epoch() if noted in ("", first) else ""
+        self._first_epoch = asked_in, first
+        return first
+
+    async def _pause(self) -> None:
+        await asyncio.sleep(_CHECK_INTERVAL)
+        if not self.position:
+            raise BrokerUnavailableError(f"{self.key} is not read any more")

@@ -1,0 +1,99 @@
+"""What a room is asked when a client wants to join, and what it answers."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING
+
+from zzol_relay.hub.backend.state import BackendState
+from zzol_relay.hub.client import Member
+from zzol_relay.hub.rooms.publication import Publication, publication_of
+from zzol_relay.hub.rooms.repairs import State
+from zzol_relay.hub.wire.codes import ErrorCode, RefusedError
+from zzol_relay.hub.wire.protocol import Reply, Request
+
+if TYPE_CHECKING:
+    from zzol_relay.hub.rooms.recovery import Snapshot
+
+__all__ = ["Joining", "Start"]
+
+_REFUSE_IF_NOT_RECOVERED = 2
+"""A flag of clients that load their state themselves."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Joining:
+    """A ``member`` that is allowed to join, with the sources of its first state."""
+
+    member: Member
+    request: Request
+    given: BackendState | None
+    """The state that the backend has answered with. It takes the place of a snapshot."""
+    snapshot: Callable[[Member], Awaitable[Snapshot | None]] | None
+    """The application's callback."""
+    wait_for_turn: Callable[[int], Awaitable[None]]
+    """Waits until the client may get so many bytes."""
+
+    @property
+    def has_ordered_position(self) -> bool:
+        """``Hub.subscribe`` names a position, so that no event gets lost while its order is on the way."""
+        return self.member.by_server and bool(self.request.epoch) and not self.request.recover
+
+    @property
+    def from_the_start(self) -> bool:
+        """Offset 0 without an epoch. A backend names this position for a channel that has had no event yet."""
+        return self.request.recover and not self.request.offset and not self.request.epoch
+
+    @property
+    def loads_own_state(self) -> bool:
+        """As with ``getState`` of the SDKs. Such a client has no use for a snapshot."""
+        return self.request.recover and bool(self.request.flag & _REFUSE_IF_NOT_RECOVERED)
+
+    @property
+    def goes_on_from(self) -> float:
+        """See ``Member.goes_on_from``."""
+        if not self.request.recover or not self.request.epoch:
+            return math.inf
+        # Such a client also names the present end of a channel when it subscribes for the first time.
+        return self.request.offset + 1 if self.loads_own_state else self.request.offset
+
+    def check_can_do_without_recovery(self) -> None:
+        """Raises ``RefusedError`` for a client that must load its state again.
+
+        One that is ``from_the_start`` would only come back with the same position, for ever.
+        """
+        if self.loads_own_state and not self.from_the_start:
+            raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
+
+    async def take_snapshot(self) -> Snapshot | None:
+        if self.snapshot is None or self.loads_own_state:
+            return None
+        return await self.snapshot(self.member)
+
+    def as_data(self, snapshot: Snapshot) -> Reply:
+        """Call it before the next ``await``, because the application's state may change."""
+        publication = publication_of(snapshot.data, self.member.rules.binary)
+        return {"data": publication.data_for(self.member.client.codec.binary)}
+
+    def as_publications(self, publications: Sequence[Publication]) -> Reply:
+        return {"publications": [each.as_reply(self.member.client.codec.binary) for each in publications]}
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Start:
+    """Where a member begins. It is right only until the next ``await``."""
+
+    epoch: str
+    offset: int
+    recovered: bool
+    how: str
+    """See ``HubSubscribed``."""
+    content: Reply
+    """The ``data`` or the ``publications`` of the reply."""
+    following: Sequence[Publication] = ()
+    """They are pushed right after the reply."""
+    sequence: int
+    """The member has the recorded events up to this one."""
+    state: State = State.OWN

@@ -1,0 +1,224 @@
+"""A room of an ordinary stream. Its positions are entry ids of its shard, so it ends when they stop being valid."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+
+from zzol_relay.core.entries.entry_ids import entry_order
+from zzol_relay.core.errors import BrokerError
+from zzol_relay.core.log import get_logger
+from zzol_relay.database.hub.channel_log import Range
+from zzol_relay.hub.client import Member
+from zzol_relay.hub.rooms import recovery
+from zzol_relay.hub.rooms.positions import Moment, epoch_for_client, offset_of
+from zzol_relay.hub.rooms.publication import Publication
+from zzol_relay.hub.rooms.recovery import Missed
+from zzol_relay.hub.rooms.repairs import State
+from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer
+from zzol_relay.hub.rooms.room import Room, RoomContext, WaitForTurn
+from zzol_relay.hub.rooms.shard import Shard
+from zzol_relay.hub.rooms.shared_read import SharedRead
+from zzol_relay.hub.rooms.start import Joining, Start
+from zzol_relay.hub.wire.codes import RefusedError, try_again
+from zzol_relay.hub.wire.protocol import Reply
+from zzol_relay.streams.entry import Entry
+
+__all__ = ["StreamRoom"]
+
+_log = get_logger("zzol_relay.hub")
+
+_FIRST_PAUSE = 0.005
+_LONGEST_PAUSE = 0.2
+
+
+class StreamRoom(Room):
+    keeps_direct_events = True
+
+    def __init__(self, channel: str, shard: Shard, buffer: ReplayBuffer, context: RoomContext) -> None:
+        super().__init__(channel, shard, buffer, context)
+        self.too_far: tuple[tuple[int, int], int] | None = None
+        """The last entry and sequence from which a client had missed too much."""
+        self.readable_since: str | None = None
+        """A read of its whole past has ended at this entry. No later one gets further back."""
+        # Half of the limit, so that new entries still fit after the missed ones.
+        self._max_missed = context.limits.max_buffered // 2
+        self._collecting: dict[object, list[Publication]] = {}
+        # The history is read again if the buffer has given way to other rooms since.
+        self._history_loaded_at: int | None = None
+        self._history_read: SharedRead[None] | None = None
+
+    def check_not_lost(self, epoch: str) -> None:
+        """Raises a temporary ``RefusedError`` if entries were lost during a visit. Redis has answered in ``epoch``."""
+        if self.removed or epoch != self.shard.epoch:
+            raise try_again("entries were lost just now; try again")
+
+    # Joining
+
+    async def open(self) -> None:
+        """It is ready as soon as its shard is read."""
+
+    def moment(self) -> Moment:
+        return Moment(entry=self.shard.position)
+
+    def offset(self) -> int:
+        return offset_of(self.shard.position or "0-0")
+
+    async def start_for(self, joining: Joining) -> Start:
+        epoch = self.shard.epoch
+        missed = await self._missed_by(joining)
+        if missed.complete:
+            content: Reply = {}
+            following = missed
+        else:
+            joining.check_can_do_without_recovery()
+            content, following = await self._first_state(joining, missed)
+
+        position = self.shard.position
+        size = len(content.get("data", b"")) + sum([each.size for each in following.publications])
+        with self.collect() as meanwhile:
+            await joining.wait_for_turn(size)
+        self.check_not_lost(epoch)
+        following = recovery.continued(following, position, meanwhile, self._max_missed)
+
+        counted = following.sequence if following.state is State.COUNTED else None
+        # If nothing follows, the newest position is best: it is the last to be trimmed.
+        after = following.after if following.publications else self.shard.position
+        return Start(
+            epoch=epoch_for_client(epoch, counted),
+            offset=offset_of(after),
+            recovered=missed.complete,
+            how=missed.how,
+            content=joining.as_publications(following.publications) if missed.complete else content,
+            following=() if missed.complete else following.publications,
+            sequence=following.sequence,
+            state=following.state,
+        )
+
+    def join(self, joining: Joining, start: Start) -> None:
+        joining.member.begin(start.state, start.sequence)
+        self.add(joining.member)
+
+    async def _missed_by(self, joining: Joining) -> Missed:
+        request = joining.request
+        if not request.recover:
+            return Missed("fresh")
+        state = State.OWN if joining.snapshot is None else State.UNKNOWN
+        return await recovery.missed_since(self, request.offset, request.epoch, self._max_missed, state)
+
+    async def _first_state(self, joining: Joining, missed: Missed) -> tuple[Reply, Missed]:
+        """For a client that does not recover: the data of its reply, and the events that are not in that."""
+        if joining.given is not None and not joining.loads_own_state:
+            return joining.given.start, await recovery.after_backend_state(self, joining.given, self._max_missed)
+        position = self.shard.position
+        snapshot = await joining.take_snapshot()
+        if snapshot is not None:
+            data = joining.as_data(snapshot)
+            return data, await recovery.after_snapshot(self, snapshot, position, self._max_missed)
+        if joining.from_the_start:
+            # After a loss, the client lacks the repaired events too.
+            state = State.COUNTED if missed.how == "epoch" else State.OWN
+            return {}, await recovery.all_that_is_left(self, self._max_missed, state)
+        if joining.has_ordered_position:
+            request = joining.request
+            since = await recovery.missed_since(
+                self, request.offset, request.epoch, self._max_missed, State.OWN, ordered=True
+            )
+            if since.complete:
+                return {}, since
+        return {}, Missed("fresh")
+
+    # The past
+
+    async def history(
+        self, limit: int, since: tuple[int, str] | None, reverse: bool, wait_for_turn: WaitForTurn, *, protobuf: bool
+    ) -> Reply:
+        return await recovery.history(self, limit, since, reverse, wait_for_turn, protobuf=protobuf)
+
+    async def load_history(self) -> None:
+        """Fill the buffer with what came before it. Raises ``BrokerUnavailableError`` or ``RefusedError``."""
+        if self._history_loaded_at != self.buffer.given_up:
+            self._history_read = self._history_read or SharedRead(self._read_history, self._context.reads)
+            await self._history_read()
+
+    async def _read_history(self) -> None:
+        until = self.buffer.start
+        given_up = self.buffer.given_up
+        if self._history_loaded_at != given_up:
+            past = await self.shard.history(self.key, "0-0", until, partial=True)
+            self.check_not_lost(past.epoch)
+            self.buffer.prepend(past.since, past.items, until)
+            self._history_loaded_at = given_up
+
+    def quiet_since(self) -> str | None:
+        newest = self.buffer.newest
+        if self.last_hidden != "0-0":
+            newest = max(newest, self.last_hidden, key=entry_order)
+        return None if newest == self.shard.position else newest
+
+    # The end of the channel
+
+    async def reach_end(self) -> None:
+        await self.shard.catch_up()
+        self.check_not_lost(self.shard.epoch)
+
+    async def send_last_events(self, member: Member) -> None:
+        with suppress(BrokerError, RefusedError):
+            await self._until_committed_events_are_sent(member)
+        await self._read_shard_if_possible()
+
+    async def _until_committed_events_are_sent(self, member: Member) -> None:
+        """Wait until Redis has the channel's last committed event, and so all before it. Not for those of a pause."""
+        reader = self._context.reader
+        last = (await asyncio.shield(reader.end(self.channel, None))).released
+        pause = _FIRST_PAUSE
+        while last and member.subscribed:
+            found = await asyncio.shield(reader.rows(Range(self.channel, last - 1, last, rows=1, size=1)))
+            if not found.rows or found.rows[0].entry_id != "0-0":
+                return
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, _LONGEST_PAUSE)
+
+    # New entries
+
+    @contextmanager
+    def collect(self) -> Iterator[list[Publication]]:
+        """All that the room gets during the block, even if the buffer has no space. The command's timeout bounds it."""
+        ticket = object()
+        try:
+            yield self._collecting.setdefault(ticket, [])
+        finally:
+            del self._collecting[ticket]
+
+    def take(self, shard: Shard, entries: Sequence[Entry]) -> tuple[int, int]:
+        if shard is not self.shard:
+            # Their writer has another number of shards. A client that comes back would not find them.
+            for entry in entries:
+                _log.warning("an entry is in the wrong shard", extra={"key": shard.key, "id": entry.id})
+            return 0, 0
+        render = self._context.render
+        publications = []
+        for entry in entries:
+            publication = render(entry)
+            if publication is None:
+                self.last_hidden = entry.id
+            elif publication.data:
+                publications.append(publication)
+            else:
+                # It is not recoverable, so the members need a snapshot.
+                self._context.remove(self)
+                return 0, 0
+        if not publications:
+            return 0, 0
+        deliveries = self.publish(publications)
+        self.buffer.extend(publications)
+        for collected in self._collecting.values():
+            collected.extend(publications)
+        return len(publications), deliveries
+
+    def on_loss(self) -> None:
+        self._context.remove(self)
+
+    def move_to(self, shard: Shard) -> None:
+        self._context.remove(self)

@@ -1,0 +1,165 @@
+"""Adapter for ASGI servers: Starlette, FastAPI, or plain ASGI.
+
+ASGI's ``send`` waits for slow clients, but the hub must not wait. So each connection has a queue, and a task that sends
+what is in it. The hub closes the connection when the queue is too long.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from typing import Any, Protocol
+
+from zzol_relay.core.log import get_logger
+from zzol_relay.hub.wire.codes import CloseCode
+from zzol_relay.hub.wire.connection import Frames
+
+__all__ = ["AsgiConnection", "AsgiSocket", "header", "headers", "refuse"]
+
+_log = get_logger("zzol_relay.hub")
+
+_CLOSE_TIMEOUT = 5.0
+
+
+class AsgiSocket(Protocol):
+    """A WebSocket of Starlette or FastAPI, or your own object with these three."""
+
+    @property
+    def scope(self) -> MutableMapping[str, Any]: ...
+    async def receive(self) -> MutableMapping[str, Any]: ...
+    async def send(self, message: Any) -> None: ...
+
+
+class AsgiConnection:
+    """An accepted ASGI socket for the hub. ``buffered`` does not include the server's own buffer (uvicorn: 64 KiB).
+
+    Create it within a running event loop, and await ``finish`` at the end.
+    """
+
+    def __init__(self, socket: AsgiSocket) -> None:
+        self._socket = socket
+        self._queue: deque[bytes] = deque()
+        self._bytes = 0
+        self._binary = False
+        self._ending: tuple[int, str] | None = None
+        self._news = asyncio.Event()
+        self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._sender = asyncio.create_task(self._send(), name="zzol-relay-hub-asgi")
+
+    @property
+    def buffered(self) -> int:
+        return self._bytes
+
+    @property
+    def closed(self) -> bool:
+        return self._ending is not None or self._ended.done()
+
+    def write(self, frames: Frames) -> None:
+        if self.closed:
+            return
+        self._binary = frames.binary
+        self._queue.extend(frames.messages)
+        self._bytes += sum(map(len, frames.messages))
+        self._news.set()
+
+    def close(self, code: int, reason: str) -> None:
+        if not self.closed:
+            self._ending = (code, reason)
+            # The close waits behind everything that the client does not read.
+            asyncio.get_running_loop().call_later(_CLOSE_TIMEOUT, self.abort, code, reason)
+            self._news.set()
+
+    def abort(self, code: int, reason: str) -> None:
+        self._queue.clear()
+        self._bytes = 0
+        # ASGI has no abort. read() ends now, then the application's handler, and then the server closes the socket.
+        self._end()
+        if not self._sender.done():
+            self._sender.cancel()
+
+    async def read(self, on_message: Callable[[bytes], None]) -> None:
+        receiver = asyncio.create_task(self._receive(on_message), name="zzol-relay-hub-asgi-receive")
+        try:
+            await asyncio.wait((receiver, self._ended), return_when=asyncio.FIRST_COMPLETED)
+            if receiver.done():
+                receiver.result()
+        finally:
+            if not receiver.done():
+                await _ended(receiver)
+
+    async def finish(self, code: int = CloseCode.SERVER_ERROR.value, reason: str = "") -> None:
+        """Close the connection, send what is queued, and end the task. Takes a few seconds at most."""
+        self.close(code, reason)
+        if not self._ended.done():
+            await asyncio.wait((self._sender,), timeout=_CLOSE_TIMEOUT)
+        await _ended(self._sender)
+        self._queue.clear()
+        self._bytes = 0
+        self._end()
+
+    async def _receive(self, on_message: Callable[[bytes], None]) -> None:
+        while (message := await self._socket.receive())["type"] == "websocket.receive":
+            text = message.get("text")
+            on_message(text.encode(errors="replace") if text is not None else message.get("bytes") or b"")
+            # The server may have thousands of messages of this client ready. Others need their turn too.
+            await asyncio.sleep(0)
+        self._end()
+
+    async def _send(self) -> None:
+        try:
+            while True:
+                while self._queue:
+                    message = self._queue.popleft()
+                    content = {"bytes": message} if self._binary else {"text": message.decode()}
+                    await self._socket.send({"type": "websocket.send", **content})
+                    self._bytes -= len(message)
+                if self._ending is not None:
+                    code, reason = self._ending
+                    await self._socket.send({"type": "websocket.close", "code": code, "reason": reason})
+                    self._end()
+                    return
+                self._news.clear()
+                await self._news.wait()
+        except asyncio.CancelledError:
+            raise
+        except Exception as error:
+            # Each server raises another error when the client has gone. Nothing more can be sent.
+            _log.debug("sending over ASGI failed", extra={"error": type(error).__name__})
+            self._queue.clear()
+            self._bytes = 0
+            self._end()
+
+    def _end(self) -> None:
+        if not self._ended.done():
+            self._ended.set_result(None)
+
+
+async def _ended(task: asyncio.Future[Any]) -> None:
+    """Cancel ``task`` and wait until it has ended."""
+    task.cancel()
+    # Not gather(): if the caller is cancelled meanwhile, it would raise the CancelledError of the task instead of the
+    # caller's own, which anyio's cancel scopes (Starlette's test client) do not recognise.
+    await asyncio.wait((task,))
+    if not task.cancelled():
+        task.exception()
+
+
+def headers(scope: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    return ((name.decode("latin-1"), value.decode("latin-1")) for name, value in scope.get("headers", ()))
+
+
+def header(scope: Mapping[str, Any], name: str) -> str | None:
+    """A header by its lower-case name, None if it is missing. Repeated headers are joined and match nothing."""
+    values = [value.decode("latin-1") for key, value in scope.get("headers", ()) if key == name.encode()]
+    return ", ".join(values) if values else None
+
+
+async def refuse(socket: AsgiSocket, status: int, text: str) -> None:
+    """Refuse the handshake with an HTTP status. Servers that do not support this answer 403."""
+    if "websocket.http.response" in socket.scope.get("extensions", ()):
+        headers = [(b"content-type", b"text/plain; charset=utf-8"), (b"retry-after", b"1")]
+        await socket.send({"type": "websocket.http.response.start", "status": status, "headers": headers})
+        await socket.send({"type": "websocket.http.response.body", "body": text.encode() + b"\n"})
+    else:
+        await socket.send({"type": "websocket.close", "code": 1013 if status == 503 else 1008, "reason": text})

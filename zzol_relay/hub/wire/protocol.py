@@ -1,0 +1,173 @@
+"""The commands that clients send, and their JSON form. This is the Centrifuge client protocol, version 2."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Annotated, Any, Protocol
+
+import msgspec
+from msgspec import Meta, Raw, Struct
+
+from zzol_relay.core.entries.pydantic_models import encode_model
+
+__all__ = ["JSON", "Codec", "Command", "Reply", "Request", "UnreadableCommand", "as_json"]
+
+Reply = dict[str, Any]
+"""A message to a client, with the protocol's field names. Data of the application is in it as ``Raw`` JSON."""
+
+_Offset = Annotated[int, Meta(ge=0, lt=1 << 53)]
+_encode = msgspec.json.Encoder(enc_hook=encode_model).encode
+# All of a command but the inside of its request. Libraries write the id before the request, or behind it.
+_OUTLINE = re.compile(
+    rb'\s*\{\s*(?:"id"\s*:\s*(?P<before>\d{1,10})\s*,\s*)?"(?P<name>\w+)"\s*:\s*\{'
+    rb'(?:.*\}\s*,\s*"id"\s*:\s*(?P<behind>\d{1,10})|.*\})\s*\}\s*'
+)
+
+
+class _Position(Struct):
+    offset: _Offset = 0
+    epoch: str = ""
+
+
+class _Recovery(_Position):
+    recover: bool = False
+
+
+class Request(Struct):
+    """The fields of all commands. Each command uses a few of them."""
+
+    channel: str = ""
+    token: str | None = None
+    data: Raw = Raw()
+    method: str = ""
+    recover: bool = False
+    offset: _Offset = 0
+    epoch: str = ""
+    join_leave: bool = False
+    flag: int = 0
+    type: int = 0
+    tf: Any = None
+    limit: int = 0
+    since: _Position | None = None
+    reverse: bool = False
+    name: Any = None
+    version: Any = None
+    subs: dict[str, _Recovery] | None = None
+
+
+class Command(Struct):
+    """Has one request. The answer to a ping has no request and no ``id``."""
+
+    id: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
+    rpc: Request | None = None
+    publish: Request | None = None
+    connect: Request | None = None
+    refresh: Request | None = None
+    subscribe: Request | None = None
+    sub_refresh: Request | None = None
+    unsubscribe: Request | None = None
+    presence: Request | None = None
+    presence_stats: Request | None = None
+    history: Request | None = None
+    send: Request | None = None
+
+    def request(self) -> tuple[str, Request]:
+        """The request and its name. The name is '' if the command has none that we know."""
+        for name in _REQUESTS:
+            if (request := getattr(self, name)) is not None:
+                return name, request
+        return "", Request()
+
+
+_REQUESTS = Command.__struct_fields__[1:]
+
+
+class UnreadableCommand(Command):
+    """Has invalid JSON or invalid text in its request, which is left empty.
+
+    Libraries send that if an application gives them NaN or half an emoji. It is no reason to end the connection.
+    """
+
+
+class Codec(Protocol):
+    """An encoding of the protocol."""
+
+    binary: bool
+
+    def decode(self, message: bytes) -> list[Command]:
+        """The commands of one WebSocket message. Raises ``ValueError`` if it is malformed."""
+        ...
+
+    def encode(self, reply: Reply) -> bytes: ...
+
+    def push(self, channel: str, data: bytes, offset: int, tags: dict[str, str]) -> bytes:
+        """Like ``encode``, for a publication. Nearly all messages are such."""
+        ...
+
+    def presence_entry(self, info: Reply) -> bytes:
+        """One client of the result of ``presence``. It is encoded once for all who ask."""
+        ...
+
+    def presence(self, entries: Iterable[bytes]) -> Raw:
+        """The result of ``presence``, for ``encode``."""
+        ...
+
+
+class _JsonCodec:
+    """One object on each line."""
+
+    binary = False
+    _decoder = msgspec.json.Decoder(Command)
+
+    def decode(self, message: bytes) -> list[Command]:
+        try:
+            return self._decoder.decode_lines(message)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            pass
+        try:
+            return [self._decode_line(line) for line in message.split(b"\n") if line.strip()]
+        except msgspec.ValidationError as error:
+            raise ValueError(str(error)) from None
+
+    def _decode_line(self, line: bytes) -> Command:
+        try:
+            return self._decoder.decode(line)
+        except msgspec.ValidationError:
+            raise
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            if not (outline := _OUTLINE.fullmatch(line)):
+                raise ValueError(str(error)) from None
+        id_ = int(outline["before"] or outline["behind"] or 0)
+        return msgspec.convert({"id": id_, outline["name"].decode(): {}}, UnreadableCommand)
+
+    def encode(self, reply: Reply) -> bytes:
+        return _encode(reply)
+
+    def push(self, channel: str, data: bytes, offset: int, tags: dict[str, str]) -> bytes:
+        return _encode({"push": {"channel": channel, "pub": {"data": Raw(data), "offset": offset, "tags": tags}}})
+
+    def presence_entry(self, info: Reply) -> bytes:
+        return _encode({info["client"]: info})[1:-1]
+
+    def presence(self, entries: Iterable[bytes]) -> Raw:
+        return Raw(b'{"presence":{%b}}' % b",".join(entries))
+
+
+JSON: Codec = _JsonCodec()
+
+_check_json = msgspec.json.Decoder(Raw).decode
+
+
+def as_json(data: Any) -> bytes:
+    """``data`` as JSON on one line. Bytes must be JSON already.
+
+    They are checked, because a client that cannot parse a message would fail on it again after each reconnect.
+    """
+    if isinstance(data, bytes):
+        data.decode()
+        _check_json(data)
+    else:
+        data = _encode(data)
+    # A line break ends a message. In valid JSON it can only stand between values.
+    return bytes(data.replace(b"\n", b" "))
