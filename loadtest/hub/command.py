@@ -14,7 +14,7 @@ from zzol_relay.http_client import checked_url
 from zzol_relay.loadtest.errors import EntryError, PlanError
 from zzol_relay.loadtest.machine import machine_line
 from zzol_relay.loadtest.meter import Meter
-from zzol_relay.loadtest.plan import Plan, Private
+from zzol_relay.loadtest.plan import LoadPlan, Private
 from zzol_relay.loadtest.result import BUSY, Result
 from zzol_relay.loadtest.session import run
 
@@ -56,7 +56,7 @@ def rooms(
         raise typer.BadParameter("--publishers must not exceed --subscribers, because publishers subscribe too")
     if not all(url.startswith(("ws://", "wss://")) for url in target or ()):
         raise typer.BadParameter("--target must begin with ws:// or wss://")
-    plan = Plan(
+    plan = LoadPlan(
         targets=tuple(target or ()), private=Private(database="sqlite"), stream=stream, rooms=rooms,
         players=subscribers, publishers=publishers, rate=rate, size=size, seconds=seconds, drops=drops,
         publishers_drop=False, patience=patience, protobuf=protobuf, processes=processes, secret=secret, api=api,

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zzol_relay.core.delivery.lifecycle import Status
-from zzol_relay.core.delivery.ordering import Mode, OutgoingEvent, Plan, plan_batch, predecessor_done
+from zzol_relay.core.delivery.ordering import BatchPlan, Mode, OutgoingEvent, plan_batch, predecessor_done
 from zzol_relay.core.delivery.retry_policy import batch_limit
 from zzol_relay.core.events import Event
 
@@ -20,12 +20,12 @@ def row(
     return OutgoingEvent(id_, event, b"1", "zzol:{room:0}", before, retry_count, replays, size, 0.0)
 
 
-def plan_for(rows, predecessors, policy, *, max_bytes=1 << 30, batch_rows=500, in_delivery=()) -> Plan:
+def plan_for(rows, predecessors, policy, *, max_bytes=1 << 30, batch_rows=500, in_delivery=()) -> BatchPlan:
     limit = functools.partial(batch_limit, batch_rows=batch_rows, max_attempts=10)
     return plan_batch(rows, predecessors, policy, max_bytes=max_bytes, limit=limit, in_delivery=in_delivery)
 
 
-def sent(plan: Plan) -> list[tuple[int, str]]:
+def sent(plan: BatchPlan) -> list[tuple[int, str]]:
     return [(row.id, mode.value) for row, mode in plan.send]
 
 

@@ -8,7 +8,7 @@ from playwright.sync_api import sync_playwright
 
 from tests.support.browser import launch_options
 from zzol_relay.loadtest.page import render
-from zzol_relay.loadtest.plan import Plan
+from zzol_relay.loadtest.plan import LoadPlan
 from zzol_relay.loadtest.result import Result
 
 FAULTS = [("kill-redis", 0.0, 3.0), ("kill-server", 10.0, 10.0), ("pause-database", 10.5, 14.0), ("drain", 30.0, 31.0)]
@@ -16,7 +16,7 @@ BOXES = "all => all.map(each => each.getBoundingClientRect().toJSON())"
 
 
 def report():
-    plan = Plan(rooms=1, players=2, publishers=1, rate=1, size=10, seconds=30, drops=0, patience=1)
+    plan = LoadPlan(rooms=1, players=2, publishers=1, rate=1, size=10, seconds=30, drops=0, patience=1)
     result = Result(plan, "a private deployment", whole_seconds=30, faults=FAULTS, verdict=Counter(expected=1))
     result.cpu[0] = [0.2 + second / 100 for second in range(30)]
     return render(result)

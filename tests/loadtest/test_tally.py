@@ -5,7 +5,7 @@ from array import array
 import pytest
 
 from zzol_relay.loadtest.meter import Latencies, Meter
-from zzol_relay.loadtest.plan import Plan, socket_url
+from zzol_relay.loadtest.plan import LoadPlan, socket_url
 from zzol_relay.loadtest.result import Result
 from zzol_relay.loadtest.tally import Heard, Sent, is_complete, judge, tally
 
@@ -64,7 +64,7 @@ def test_percentiles_are_exact_to_a_percent():
     ("cpu", "lag", "said"), [(0.3, 0.001, ""), (0.95, 0.2, "more --processes"), (0.3, 0.2, "wait for the CPU")]
 )
 def test_a_slow_load_generator_is_named(cpu, lag, said):
-    plan = Plan(rooms=1, players=1, publishers=1, rate=1, size=60, seconds=2, drops=0, patience=1)
+    plan = LoadPlan(rooms=1, players=1, publishers=1, rate=1, size=60, seconds=2, drops=0, patience=1)
     result, meter = Result(plan, "here"), Meter()
     meter.took["lag"].add(lag)
     result.add(0, meter)

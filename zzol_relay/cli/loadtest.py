@@ -20,7 +20,7 @@ from zzol_relay.core.errors import ConfigurationError, EmbeddedServiceError
 from zzol_relay.http_client import checked_url
 from zzol_relay.loadtest.errors import EntryError, PlanError, UnreachableError
 from zzol_relay.loadtest.faults import FAULTS, parse_fault
-from zzol_relay.loadtest.plan import Plan, Private, socket_url
+from zzol_relay.loadtest.plan import LoadPlan, Private, socket_url
 from zzol_relay.loadtest.target import address_of, claims_of, secret_of, stream_of
 from zzol_relay.server.config import load_config
 from zzol_relay.settings import Stream, server_variables
@@ -78,7 +78,7 @@ def loadtest(
     options.start_logging("warning")
     file = options.file if path is None else read_file(path)
     try:
-        plan = Plan(
+        plan = LoadPlan(
             private=Private(servers=servers, database=db, durable=durable, faults=tuple(map(parse_fault, fault or ()))),
             rooms=rooms, players=players, publishers=players if publishers is None else publishers, rate=rate,
             size=size, seconds=seconds, drops=drops, patience=patience, protobuf=protobuf, processes=processes,
@@ -112,8 +112,13 @@ def loadtest(
 
 
 def _aimed(
-    plan: Plan, options: Options, file: Mapping[str, Any], keys: dict[str, str], targets: list[str], stream: str | None
-) -> Plan:
+    plan: LoadPlan,
+    options: Options,
+    file: Mapping[str, Any],
+    keys: dict[str, str],
+    targets: list[str],
+    stream: str | None,
+) -> LoadPlan:
     """The plan for the user's own deployment."""
     if plan.private != Private():
         raise PlanError(
@@ -133,7 +138,7 @@ def _aimed(
     )  # fmt: skip
 
 
-def _check(plan: Plan, *, needs_database: bool) -> None:
+def _check(plan: LoadPlan, *, needs_database: bool) -> None:
     for name in ("rate", "drops", "transactions", "seconds", "patience"):
         if not math.isfinite(getattr(plan, name)):
             raise PlanError(f"--{name} must be a number")
@@ -163,16 +168,16 @@ def _writable(path: Path) -> Path:
     return path
 
 
-def _run(plan: Plan, html: Path, json: bool) -> Result:
+def _run(plan: LoadPlan, html: Path, json: bool) -> Result:
     try:
         from zzol_relay.loadtest.page import render
         from zzol_relay.loadtest.session import run
-        from zzol_relay.loadtest.terminal import Progress, print_result
+        from zzol_relay.loadtest.terminal import ProgressDisplay, print_result
     except ModuleNotFoundError as error:
         raise ConfigurationError(
             f"the load test needs {error.name}: install zzol-relay with its extra [loadtest]"
         ) from None
-    with Progress() as progress:
+    with ProgressDisplay() as progress:
         result = run(plan, progress)
     print_result(result, stderr=json)
     if json:

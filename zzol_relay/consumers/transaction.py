@@ -35,7 +35,7 @@ from zzol_relay.consumers.undone import UndoneCheck
 from zzol_relay.core.entries.inbound_event import InboundEvent, decode_event
 from zzol_relay.core.errors import ForbiddenTransitionError, InvalidEventError, RelayError
 from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter, DeadLetterQueue
-from zzol_relay.database.consumers.inbox import Inbox, Progress
+from zzol_relay.database.consumers.inbox import Inbox, LaneProgress
 from zzol_relay.streams.consumers.group import Received
 from zzol_relay.streams.entry import Entry
 
@@ -241,25 +241,25 @@ class Transaction:
         else:
             self._dead_letters.finish(self.connection, dead.id)
 
-    def _enter(self, lane: str, event_ids: Sequence[uuid.UUID]) -> contextlib.AbstractContextManager[Progress]:
+    def _enter(self, lane: str, event_ids: Sequence[uuid.UUID]) -> contextlib.AbstractContextManager[LaneProgress]:
         return self._inbox.enter(self.connection, lane, event_ids)
 
     def _is_unsure(self, batch: Batch) -> bool:
         """Whether the database may have gone back since the entry's handler ran."""
         return not self._undone.screen(self.connection, batch.entries).ready
 
-    def _follow_setback(self, received: Received, event: InboundEvent, progress: Progress) -> None:
+    def _follow_setback(self, received: Received, event: InboundEvent, progress: LaneProgress) -> None:
         """If undone events have moved the checkpoint past this new one, it goes back."""
         if event.sequence is not None and event.sequence <= progress.last and self._undone.reuses_sequence(received):
             progress.last = event.sequence - 1
 
     def _note(
-        self, progress: Progress, received: Received, event: InboundEvent, outcome: str, reason: str | None = None
+        self, progress: LaneProgress, received: Received, event: InboundEvent, outcome: str, reason: str | None = None
     ) -> None:
         progress.note(event, outcome, reason)
         self._undone.note(received, _id(event))
 
-    def _skip(self, event: InboundEvent, progress: Progress) -> bool:
+    def _skip(self, event: InboundEvent, progress: LaneProgress) -> bool:
         """Skip the event and return True if the inbox has it. Later events need not wait for a discarded one."""
         outcome = progress.outcomes.get(_id(event))
         if outcome == "discarded" and self._consumer.on_gap == "wait":
@@ -267,7 +267,7 @@ class Transaction:
         return is_done(outcome, event.replayed)
 
     def _ignore(
-        self, result: BatchResult, received: Received, event: InboundEvent, progress: Progress, retry_in: float
+        self, result: BatchResult, received: Received, event: InboundEvent, progress: LaneProgress, retry_in: float
     ) -> None:
         """An ignored event needs no row in the inbox. But it keeps its place, or the next event would miss it."""
         assert event.sequence is not None
@@ -326,7 +326,7 @@ class Transaction:
         event = decode_event(consumer.stream.name, received.id, received.entry.fields, received.deliveries)
         return event if consumer.upcast is None or not consumer.knows(event) else consumer.upcast(event)
 
-    def _apply(self, event: InboundEvent, progress: Progress) -> Exception | None:
+    def _apply(self, event: InboundEvent, progress: LaneProgress) -> Exception | None:
         """Run the handler. Returns its error if only its own changes were undone."""
         connection = self.connection
         self._inbox.mark(connection, progress)
@@ -376,7 +376,7 @@ def _finished(batch: Batch, outcome: str) -> BatchResult:
     return BatchResult(batch, handled=[batch.entries[0]], counts=Counter([outcome]))
 
 
-def _advance(progress: Progress, event: InboundEvent) -> None:
+def _advance(progress: LaneProgress, event: InboundEvent) -> None:
     progress.last = next_checkpoint(progress.last, event.sequence, replayed=event.replayed)
 
 

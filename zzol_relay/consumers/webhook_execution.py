@@ -34,7 +34,7 @@ from zzol_relay.core.entries.inbound_event import InboundEvent
 from zzol_relay.core.errors import InvalidEventError
 from zzol_relay.core.log import get_logger
 from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter
-from zzol_relay.database.consumers.inbox import Progress
+from zzol_relay.database.consumers.inbox import LaneProgress
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.servers.errors import outage_text
 from zzol_relay.streams.consumers.group import Received
@@ -56,7 +56,7 @@ class _Part(NamedTuple):
     """A lane's part of a request. ``result`` and ``progress`` count only if the backend accepts ``events``."""
 
     result: BatchResult
-    progress: Progress
+    progress: LaneProgress
     events: list[InboundEvent]
     invalid: Exception | None
 
@@ -79,16 +79,16 @@ class _Steps(Transaction):
         super().__init__(*parts, scope=None)  # type: ignore[arg-type, misc]
         self._connection = connection
         self.events: list[InboundEvent] = []
-        self.peeked: Mapping[str, Progress] = {}
+        self.peeked: Mapping[str, LaneProgress] = {}
 
     @property
     def connection(self) -> Connection:
         return self._connection
 
-    def _enter(self, lane: str, event_ids: Sequence[uuid.UUID]) -> AbstractContextManager[Progress]:
+    def _enter(self, lane: str, event_ids: Sequence[uuid.UUID]) -> AbstractContextManager[LaneProgress]:
         return contextlib.nullcontext(self.peeked[lane]) if self.peeked else super()._enter(lane, event_ids)
 
-    def _apply(self, event: InboundEvent, progress: Progress) -> None:
+    def _apply(self, event: InboundEvent, progress: LaneProgress) -> None:
         self.events.append(event)
 
 

@@ -30,7 +30,7 @@ from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.database.operations.audit import AuditEntry
 from zzol_relay.database.operations.failures.error_groups import ErrorGroup
 from zzol_relay.database.operations.failures.failed_attempts import RETRYING
-from zzol_relay.database.operations.failures.failure_list import Count, DeadLetterFilter, Order, Page, Position
+from zzol_relay.database.operations.failures.failure_list import Count, DeadLetterFilter, ListCursor, Order, Page
 from zzol_relay.database.operations.failures.retries import Retry
 from zzol_relay.operations.diagnosis import is_silent
 from zzol_relay.operations.formatting import format_payload, parse_duration, parse_number, parse_time
@@ -233,13 +233,13 @@ class ListPages:
             raise HTTPException(400, "One of the ids is invalid.") from None
         return _Choice(action, scope == "selected", parsed, Query({name: form.get(name) for name in Query.NAMES}))
 
-    def _position(self, text: str) -> Position | None:
+    def _position(self, text: str) -> ListCursor | None:
         """The place that ``after`` in an address names. None for anything invalid."""
         id, _, key = text.partition("@")
         if not id.isdecimal() or len(id) > 18 or not key or not key.isascii():
             return None
         try:
-            return Position(int(id), key if self._by_consumer else datetime.fromisoformat(key))
+            return ListCursor(int(id), key if self._by_consumer else datetime.fromisoformat(key))
         except ValueError:
             return None
 

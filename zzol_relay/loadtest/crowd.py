@@ -26,9 +26,9 @@ import uvloop
 
 from zzol_relay.loadtest.errors import EntryError
 from zzol_relay.loadtest.meter import Meter
-from zzol_relay.loadtest.plan import Plan, shown
+from zzol_relay.loadtest.plan import LoadPlan, shown
 from zzol_relay.loadtest.player import Player, api_of
-from zzol_relay.loadtest.tally import Gap, Heard, Sent, is_complete, judge
+from zzol_relay.loadtest.tally import ExcusedSpan, Heard, Sent, is_complete, judge
 
 __all__ = ["LONGEST_WAIT", "STOP", "Entered", "Second", "Settle", "Verdict", "allow_open_files", "crowd"]
 
@@ -88,7 +88,7 @@ def allow_open_files() -> float:
     return math.inf if soft == resource.RLIM_INFINITY else soft
 
 
-def crowd(pipe: Connection, number: int, plan: Plan) -> None:
+def crowd(pipe: Connection, number: int, plan: LoadPlan) -> None:
     """The process. It ends when its parent closes the pipe."""
     for ignored in (signal.SIGINT, signal.SIGTERM):
         signal.signal(ignored, signal.SIG_IGN)
@@ -105,7 +105,7 @@ def crowd(pipe: Connection, number: int, plan: Plan) -> None:
 
 
 class _Crowd:
-    def __init__(self, pipe: Connection, number: int, plan: Plan) -> None:
+    def __init__(self, pipe: Connection, number: int, plan: LoadPlan) -> None:
         self._pipe, self._plan, self._meter, self._api = pipe, plan, Meter(), api_of(plan)
         self._rooms = {
             room: [Player(plan, room, seat, self._meter, self._api) for seat in range(plan.players)]
@@ -162,7 +162,7 @@ class _Crowd:
             for player, (since, until) in itertools.product(self._players, order.in_doubt):
                 # The players of a durable stream are not told about a loss in Redis.
                 for heard in player.heard[:-1] if player.durable else ():
-                    heard.gaps.append(Gap("live_only", -1, until, since))
+                    heard.gaps.append(ExcusedSpan("live_only", -1, until, since))
             if order.outbox_until is not None:
                 await self._wait_for_outbox(order, order.outbox_until)
             await self._catch_up(order)
@@ -199,7 +199,7 @@ class _Crowd:
         for room in self._rooms.values():
             published = max(player.heard[-1].highest for player in room)
             for player in room:
-                player.heard[-1].gaps.append(Gap("overdue", published, math.inf))
+                player.heard[-1].gaps.append(ExcusedSpan("overdue", published, math.inf))
 
     async def _catch_up(self, settle: Settle) -> None:
         """Wait until all are back and have everything, or nothing has come for ``patience``."""

@@ -19,7 +19,7 @@ from zzol_relay.embedded import RedisServer, Server, start_database
 from zzol_relay.embedded.process import HOST, ChildProcess, tail
 from zzol_relay.loadtest.errors import PlanError
 from zzol_relay.loadtest.faults import DURABLE, Targets
-from zzol_relay.loadtest.plan import SOCKET_PATH, Plan
+from zzol_relay.loadtest.plan import SOCKET_PATH, LoadPlan
 from zzol_relay.server import schema
 from zzol_relay.server.config import load_config
 from zzol_relay.settings import ENV_PREFIX, Settings
@@ -60,7 +60,7 @@ class _Serve(Server):
 class Deployment(NamedTuple):
     """``plan`` leads to it."""
 
-    plan: Plan
+    plan: LoadPlan
     description: str
     targets: Targets
     servers: Sequence[Server]
@@ -71,7 +71,7 @@ class Deployment(NamedTuple):
 
 
 @contextlib.contextmanager
-def private_deployment(plan: Plan) -> Iterator[Deployment]:
+def private_deployment(plan: LoadPlan) -> Iterator[Deployment]:
     """Start it. Raises ``EmbeddedServiceError`` if a program is missing, and ``PlanError``."""
     private = plan.private
     stream = {"publish": "user", "durable": private.durable}

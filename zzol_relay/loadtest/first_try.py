@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from zzol_relay.hub.wire.codes import CloseCode, ErrorCode
 from zzol_relay.loadtest.errors import EntryError, PlanError, UnreachableError
 from zzol_relay.loadtest.meter import Meter
-from zzol_relay.loadtest.plan import SOCKET_PATH, Plan, shown
+from zzol_relay.loadtest.plan import SOCKET_PATH, LoadPlan, shown
 from zzol_relay.loadtest.player import ALTERED, Player, Trouble, api_of
 from zzol_relay.loadtest.recorder import Recorder
 
@@ -26,7 +26,7 @@ class _ForbiddenError(PlanError):
     pass
 
 
-def first_try(plan: Plan, recorder: Recorder | None) -> tuple[Plan, list[str]]:
+def first_try(plan: LoadPlan, recorder: Recorder | None) -> tuple[LoadPlan, list[str]]:
     """The plan as the target allows it, and what it has changed. Raises ``PlanError``."""
     try:
         asyncio.run(_try(plan, recorder))
@@ -50,7 +50,7 @@ def first_try(plan: Plan, recorder: Recorder | None) -> tuple[Plan, list[str]]:
     return plan, [note]
 
 
-async def _try(plan: Plan, recorder: Recorder | None) -> None:
+async def _try(plan: LoadPlan, recorder: Recorder | None) -> None:
     meter, api, room = Meter(), api_of(plan), plan.rooms
     players = [Player(plan, room, seat, meter, api) for seat in range(len(plan.targets))]
     try:
@@ -79,7 +79,7 @@ async def _try(plan: Plan, recorder: Recorder | None) -> None:
             await asyncio.wait(closing, timeout=2.0)
 
 
-async def _tap(plan: Plan, player: Player) -> None:
+async def _tap(plan: LoadPlan, player: Player) -> None:
     deadline = time.monotonic() + plan.patience
     while trouble := await player.tap():
         if trouble.code in _TRY_AGAIN and time.monotonic() < deadline:
@@ -99,7 +99,7 @@ async def _tap(plan: Plan, player: Player) -> None:
             )
 
 
-async def _arrives(plan: Plan, players: Sequence[Player], meter: Meter, seat: int, what: str, cause: str) -> None:
+async def _arrives(plan: LoadPlan, players: Sequence[Player], meter: Meter, seat: int, what: str, cause: str) -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(plan.patience):
             while not (all(player.heard[seat].numbers for player in players) or meter.errors[ALTERED]):
@@ -110,7 +110,7 @@ async def _arrives(plan: Plan, players: Sequence[Player], meter: Meter, seat: in
         raise PlanError(f"{what}, but did not reach {shown(waiting[0].target)} within {plan.patience:g} s. {cause}")
 
 
-def _why_not_in(plan: Plan, player: Player) -> PlanError:
+def _why_not_in(plan: LoadPlan, player: Player) -> PlanError:
     trouble, target = player.trouble or Trouble("no answer"), shown(player.target)
     match trouble.code:
         case CloseCode.INVALID_TOKEN | ErrorCode.PERMISSION_DENIED if not plan.secret:

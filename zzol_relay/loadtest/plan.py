@@ -15,7 +15,7 @@ from zzol_relay.loadtest.errors import PlanError
 from zzol_relay.loadtest.faults import Fault
 from zzol_relay.settings import Settings
 
-__all__ = ["SOCKET_PATH", "Plan", "Private", "shown", "socket_url"]
+__all__ = ["SOCKET_PATH", "LoadPlan", "Private", "shown", "socket_url"]
 
 SOCKET_PATH = "/connection/websocket"
 
@@ -33,7 +33,7 @@ class Private:
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
+class LoadPlan:
     """The options of the command; its help explains them. ``players`` and ``publishers`` are those of one room."""
 
     targets: tuple[str, ...] = ()

@@ -17,7 +17,7 @@ from zzol_relay.http_client import Endpoint, NoAnswerError
 from zzol_relay.hub.wire.codes import ErrorCode
 from zzol_relay.loadtest.errors import EntryError
 from zzol_relay.loadtest.meter import Meter
-from zzol_relay.loadtest.plan import Plan
+from zzol_relay.loadtest.plan import LoadPlan
 from zzol_relay.loadtest.tally import Heard, Sent
 
 __all__ = ["ALTERED", "API_CONNECTIONS", "Player", "Trouble", "api_of"]
@@ -38,7 +38,7 @@ class Trouble(Exception):  # noqa: N818
         """The command certainly had no effect."""
 
 
-def api_of(plan: Plan) -> Endpoint | None:
+def api_of(plan: LoadPlan) -> Endpoint | None:
     """Where the players of one process send their taps, if not to their WebSockets."""
     url = f"{plan.api.rstrip('/')}/publish"
     return Endpoint("--api", url, timeout=_TIMEOUT, connections=API_CONNECTIONS) if plan.api else None
@@ -73,7 +73,7 @@ class _ConnectionEvents(centrifuge.ClientEventHandler):
 class Player(centrifuge.SubscriptionEventHandler):
     """The player on one ``seat`` of a room. Those on the first seats also tap."""
 
-    def __init__(self, plan: Plan, room: int, seat: int, meter: Meter, api: Endpoint | None) -> None:
+    def __init__(self, plan: LoadPlan, room: int, seat: int, meter: Meter, api: Endpoint | None) -> None:
         self.sent = Sent()
         self.heard = [Heard() for _ in range(plan.publishers + 1)]
         """From each publisher, and then from the transactions."""

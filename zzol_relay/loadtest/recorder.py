@@ -26,7 +26,7 @@ from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.servers.errors import is_outage
 from zzol_relay.loadtest.errors import PlanError
 from zzol_relay.loadtest.meter import Meter
-from zzol_relay.loadtest.plan import Plan
+from zzol_relay.loadtest.plan import LoadPlan
 from zzol_relay.loadtest.tally import Sent
 from zzol_relay.operations.formatting import format_error
 from zzol_relay.settings import Settings, Stream
@@ -45,7 +45,7 @@ class _RollBackError(Exception):
 class Recorder:
     """Each room has one thread, so the order of its events is defined. Raises the errors of the database."""
 
-    def __init__(self, plan: Plan, settings: Settings) -> None:
+    def __init__(self, plan: LoadPlan, settings: Settings) -> None:
         self.sent: Mapping[int, Sent] = {room: Sent() for room in range(plan.rooms)}
         self.plan = plan
         self._settings = msgspec.structs.replace(settings, mode="polling", database_pool=_THREADS)

@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 from zzol_relay.loadtest.machine import describe_machine
 from zzol_relay.loadtest.meter import Meter
-from zzol_relay.loadtest.plan import Plan, shown
+from zzol_relay.loadtest.plan import LoadPlan, shown
 from zzol_relay.version import __version__
 
 __all__ = ["BUSY", "FLAWS", "WAYS", "Result"]
@@ -49,7 +49,7 @@ _SHARES = {"p50": 0.5, "p95": 0.95, "p99": 0.99, "max": 1.0}
 class Result:
     """It fills while the test runs."""
 
-    plan: Plan
+    plan: LoadPlan
     where: str
     notes: list[str] = dataclasses.field(default_factory=list)
     recording: Literal["", "procedure", "library"] = ""

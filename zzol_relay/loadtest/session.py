@@ -16,7 +16,7 @@ from zzol_relay.loadtest.deployment import Deployment, private_deployment
 from zzol_relay.loadtest.errors import EntryError, PlanError
 from zzol_relay.loadtest.faults import FaultRunner
 from zzol_relay.loadtest.first_try import first_try
-from zzol_relay.loadtest.plan import Plan, shown
+from zzol_relay.loadtest.plan import LoadPlan, shown
 from zzol_relay.loadtest.player import API_CONNECTIONS
 from zzol_relay.loadtest.processes import Processes
 from zzol_relay.loadtest.recorder import Recorder
@@ -46,7 +46,7 @@ class Watcher:
         """All processes have reported this second."""
 
 
-def run(plan: Plan, watcher: Watcher | None = None, *, try_first: bool = True) -> Result:
+def run(plan: LoadPlan, watcher: Watcher | None = None, *, try_first: bool = True) -> Result:
     """Without targets, it starts a private deployment. Ctrl-C ends the load early, and a second one the run.
 
     Raises ``PlanError``, ``EmbeddedServiceError`` and the errors of the database.
@@ -75,7 +75,7 @@ def run(plan: Plan, watcher: Watcher | None = None, *, try_first: bool = True) -
         return result
 
 
-def _check_open_files(plan: Plan) -> None:
+def _check_open_files(plan: LoadPlan) -> None:
     allowed = allow_open_files()
     others = _OTHER_FILES + API_CONNECTIONS * bool(plan.api or plan.api_key)
     of_players = math.ceil(plan.rooms / plan.processes) * plan.players + others
@@ -88,7 +88,7 @@ def _check_open_files(plan: Plan) -> None:
         )
 
 
-def _start(plan: Plan, crowds: Processes) -> None:
+def _start(plan: LoadPlan, crowds: Processes) -> None:
     """Ctrl-C reaches the new processes too. It must wait until they ignore it, or each prints a traceback."""
     # This would unblock the signal.
     resource_tracker.ensure_running()
@@ -99,7 +99,7 @@ def _start(plan: Plan, crowds: Processes) -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def _enter(plan: Plan, crowds: Processes, watcher: Watcher) -> None:
+def _enter(plan: LoadPlan, crowds: Processes, watcher: Watcher) -> None:
     inside, heard_at = 0, time.monotonic()
     while inside < plan.clients:
         time.sleep(_POLL)

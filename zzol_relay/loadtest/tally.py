@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import Literal, NamedTuple
 
-__all__ = ["Gap", "Heard", "Sent", "is_complete", "judge", "tally"]
+__all__ = ["ExcusedSpan", "Heard", "Sent", "is_complete", "judge", "tally"]
 
 Excuse = Literal["announced", "live_only", "overdue"]
 
@@ -31,7 +31,7 @@ class Sent:
         return len(self.times) - 1
 
 
-class Gap(NamedTuple):
+class ExcusedSpan(NamedTuple):
     """A receiver need not get the messages with a number ``above`` this, that were sent from ``since`` to ``until``."""
 
     excuse: Excuse
@@ -46,7 +46,7 @@ class Heard:
 
     numbers: array[int] = dataclasses.field(default_factory=lambda: array("I"))
     highest: int = -1
-    gaps: list[Gap] = dataclasses.field(default_factory=list)
+    gaps: list[ExcusedSpan] = dataclasses.field(default_factory=list)
 
     def add(self, number: int) -> None:
         self.numbers.append(number)
@@ -54,7 +54,7 @@ class Heard:
 
     def begin_again(self, excuse: Excuse, now: float) -> None:
         """The receiver goes on from now. This excuses no message that a later one had already overtaken."""
-        self.gaps.append(Gap(excuse, self.highest, now))
+        self.gaps.append(ExcusedSpan(excuse, self.highest, now))
 
     def excuse(self, number: int, sent: float) -> Excuse | None:
         return next((gap.excuse for gap in self.gaps if number > gap.above and gap.since <= sent < gap.until), None)

@@ -16,10 +16,10 @@ from zzol_relay.loadtest.machine import machine_line
 from zzol_relay.loadtest.result import WAYS, Result
 from zzol_relay.loadtest.session import Watcher
 
-__all__ = ["Progress", "print_result"]
+__all__ = ["ProgressDisplay", "print_result"]
 
 
-class Progress(Watcher):
+class ProgressDisplay(Watcher):
     """On standard error: a bar on a terminal, and otherwise a line every few seconds."""
 
     def __init__(self) -> None:

@@ -24,7 +24,7 @@ from zzol_relay.core.telemetry import (
     Settled,
     ShardUnusable,
 )
-from zzol_relay.database.outbox.losses.gap_query import Gap
+from zzol_relay.database.outbox.losses.gap_query import SequenceGap
 from zzol_relay.database.outbox.poller.claims import ClaimStore
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.losses.gaps import Gaps
@@ -138,10 +138,10 @@ class Delivery:
             row.follows = row.prev_sequence or 0
         outcomes = self._publisher.publish(events)
         deferred = [index for index, outcome in enumerate(outcomes) if outcome.kind is OutcomeKind.DEFERRED]
-        gaps: dict[str, Gap] = {}
+        gaps: dict[str, SequenceGap] = {}
         for index in deferred:
             if (row := events[index]).mode is Mode.HEAD:
-                gaps.setdefault(row.event.channel, Gap(row, int(outcomes[index].detail)))
+                gaps.setdefault(row.event.channel, SequenceGap(row, int(outcomes[index].detail)))
                 outcomes[index] = Outcome(OutcomeKind.GAP)
         harmless = self._gaps.harmless(list(gaps.values())) if gaps else []
         for gap in harmless:

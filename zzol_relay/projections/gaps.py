@@ -11,14 +11,14 @@ from zzol_relay.core.errors import SchemaError
 from zzol_relay.database.projections.trimmed_rows import TrimmedRows
 from zzol_relay.streams.entry import Entry
 
-__all__ = ["Gap"]
+__all__ = ["MissedEntries"]
 
 _MAX_ROWS = 500_000
 _ROWS_AT_ONCE = 100
 
 
 @dataclasses.dataclass(slots=True)
-class Gap:
+class MissedEntries:
     """The entries of the shard ``key`` between the ids ``after`` and ``before``. ``size`` is their number, if known.
 
     Some may have arrived through the subscription, and recorded events have their rows in the outbox.

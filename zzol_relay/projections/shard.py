@@ -29,7 +29,7 @@ from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import EntriesMissed, ListenerFailed, LoopFailed, Observer
 from zzol_relay.database.projections.trimmed_rows import TrimmedRows
 from zzol_relay.projections.basis import Basis, after_gap, after_loss, from_nothing, furthest
-from zzol_relay.projections.gaps import Gap
+from zzol_relay.projections.gaps import MissedEntries
 from zzol_relay.projections.state_type import Misfit, StateType, is_other_type
 from zzol_relay.projections.states import Apply, Change, States
 from zzol_relay.projections.timers import Timer, Timers
@@ -411,17 +411,17 @@ class Shard(Generic[S]):
             if key_among(keys, f"{stream}:{key}") != self.key:
                 del states.by_key[key]
 
-    def _gap_before(self, page: Page, states: States[S]) -> Gap | None:
+    def _gap_before(self, page: Page, states: States[S]) -> MissedEntries | None:
         size = None if states.count is None else page.trimmed - states.count
         if not page.trimmed or entry_order(page.kept_from) <= entry_order(states.position):
             return None
         if size is not None and size <= 0:
             return None
-        gap = Gap(self.key, states.position, page.kept_from, size)
+        gap = MissedEntries(self.key, states.position, page.kept_from, size)
         gap.take(self._arrived or ())
         return gap
 
-    async def _search(self, gap: Gap) -> None:
+    async def _search(self, gap: MissedEntries) -> None:
         if self._context.outbox is None:
             return
         try:
@@ -430,7 +430,7 @@ class Shard(Generic[S]):
             if self._is_patient():
                 raise
 
-    def _accept(self, gap: Gap, states: States[S], basis: Basis) -> Basis:
+    def _accept(self, gap: MissedEntries, states: States[S], basis: Basis) -> Basis:
         """Go on without some entries. Returns a new basis, so that all processes take the same states."""
         _log.error(
             "entries were trimmed before a snapshot had them; the projection goes on without them",

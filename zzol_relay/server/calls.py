@@ -16,7 +16,7 @@ from zzol_relay.core.errors import BrokerError, InvalidEventError, UnknownStream
 from zzol_relay.core.events import MAX_TYPE, Event, validate_channel, validate_name
 from zzol_relay.core.log import get_logger
 from zzol_relay.hub import Hub, RefusedError
-from zzol_relay.server.client_calls import CLIENT_REQUESTS, ClientCalls, Position
+from zzol_relay.server.client_calls import CLIENT_REQUESTS, ClientCalls, GivenPosition
 from zzol_relay.server.config import Config
 
 __all__ = [
@@ -82,10 +82,10 @@ class Presence(msgspec.Struct):
     channel: str
 
 
-class History(msgspec.Struct):
+class HistoryRequest(msgspec.Struct):
     channel: str
     limit: Annotated[int, Meta(ge=-1)] | None = None
-    since: Position | None = None
+    since: GivenPosition | None = None
     reverse: bool | None = None
 
 
@@ -98,7 +98,7 @@ REQUESTS: dict[str, type[msgspec.Struct]] = {
     "publish": Publish,
     "broadcast": Broadcast,
     "presence": Presence,
-    "history": History,
+    "history": HistoryRequest,
     **CLIENT_REQUESTS,
     "batch": Batch,
 }
@@ -152,7 +152,7 @@ class Calls(ClientCalls):
         channel = self._channel(request.channel)
         return {"presence": {info.client: info for info in await self._hub.presence(channel)}}
 
-    async def history(self, request: History) -> Reply:
+    async def history(self, request: HistoryRequest) -> Reply:
         channel = self._channel(request.channel)
         since = None if request.since is None else request.since.pair
         return await self._hub.history(channel, limit=request.limit or 0, since=since, reverse=bool(request.reverse))

@@ -16,7 +16,7 @@ from zzol_relay.hub.wire.protocol import Reply
 from zzol_relay.server.config import Config
 from zzol_relay.server.patterns import matcher
 
-__all__ = ["CLIENT_REQUESTS", "ClientCalls", "Position"]
+__all__ = ["CLIENT_REQUESTS", "ClientCalls", "GivenPosition"]
 
 _SEARCHED = 50_000
 """A pattern is compared with so many channels, the largest first."""
@@ -25,7 +25,7 @@ _SEARCHED = 50_000
 # Libraries send null for a field that they do not use. It always means the same as leaving the field out.
 
 
-class Position(Struct):
+class GivenPosition(Struct):
     offset: Annotated[int, Meta(ge=0, lt=1 << 53)] | None = None
     epoch: str | None = None
 
@@ -65,7 +65,7 @@ class Unsubscribe(Connections, kw_only=True):
 class Subscribe(Unsubscribe, kw_only=True):
     info: Any = None
     data: msgspec.Raw = msgspec.Raw(b"null")
-    recover_since: Position | None = None
+    recover_since: GivenPosition | None = None
     expire_at: float | None = None
 
 

@@ -15,7 +15,7 @@ from typing import Literal
 from zzol_relay.core.delivery.lifecycle import SETTLED, Status
 from zzol_relay.core.events import Event
 
-__all__ = ["Mode", "OutgoingEvent", "Place", "Plan", "channel_order", "plan_batch", "predecessor_done"]
+__all__ = ["BatchPlan", "Mode", "OutgoingEvent", "Place", "channel_order", "plan_batch", "predecessor_done"]
 
 DeadLetterPolicy = Literal["skip", "block"]
 Place = tuple[str, int | None]
@@ -85,7 +85,7 @@ class OutgoingEvent:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Plan:
+class BatchPlan:
     """What to do with the rows that a poller has locked.
 
     ``send``: publish these in this order and with these modes. ``wait``: the event before them is not published. They
@@ -117,7 +117,7 @@ def plan_batch(
     max_bytes: int,
     limit: Callable[[int], int],
     in_delivery: Collection[Place] = (),
-) -> Plan:
+) -> BatchPlan:
     """Choose which of the locked ``rows`` to publish now. They are in claim order (``due_at, id``).
 
     ``predecessors`` maps the id of a row to the status of the row before it. Read it after the rows were locked, or it
@@ -149,11 +149,11 @@ def plan_batch(
         else:
             wait.append(row)
     if not ready:
-        return Plan((), tuple(wait), ())
+        return BatchPlan((), tuple(wait), ())
 
     attempts = next(row.retry_count for row in rows if row.id in modes and row.id not in follows)
     if attempts and in_delivery:
-        return Plan((), tuple(wait), (*ready, *leave))
+        return BatchPlan((), tuple(wait), (*ready, *leave))
     most = limit(attempts)
     send: list[tuple[OutgoingEvent, Mode]] = []
     left: set[int] = set()
@@ -166,7 +166,7 @@ def plan_batch(
         else:
             send.append((row, modes[row.id]))
             size += row.size
-    return Plan(tuple(send), tuple(wait), tuple(leave))
+    return BatchPlan(tuple(send), tuple(wait), tuple(leave))
 
 
 def _mode(

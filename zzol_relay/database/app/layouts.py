@@ -13,13 +13,13 @@ from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.settings import Stream
 
-__all__ = ["Layout", "LayoutStore"]
+__all__ = ["LayoutStore", "StreamLayout"]
 
 _NEWEST_ROWS = 10_000
 """No index finds the rows of a shard, so only these are searched."""
 
 
-class Layout(NamedTuple):
+class StreamLayout(NamedTuple):
     """A row of ``relay_stream``. A ``retention_ms`` of 0 keeps entries for ever."""
 
     shards: int
@@ -39,7 +39,7 @@ class LayoutStore:
         self._db = database
         self._t = database.tables.layout
 
-    def all(self) -> dict[str, Layout]:
+    def all(self) -> dict[str, StreamLayout]:
         """By the name of the stream."""
         return self._db.run("layouts", self._read)
 
@@ -49,7 +49,7 @@ class LayoutStore:
         If processes disagree about the rest, the one that has started last decides.
         """
         t = self._t
-        wanted = {each.name: Layout(each.shards, round(each.retention * 1000), each.groups) for each in streams}
+        wanted = {each.name: StreamLayout(each.shards, round(each.retention * 1000), each.groups) for each in streams}
 
         def work(connection: Connection) -> None:
             known = self._read(connection)
@@ -88,7 +88,7 @@ class LayoutStore:
         change = update(t).where(t.c.name == name, t.c.shards == old, t.c.resharded == 0, ~paused).values(shards=new)
         return self._db.run("layouts", lambda connection: bool(connection.execute(change).rowcount))
 
-    def _read(self, connection: Connection) -> dict[str, Layout]:
+    def _read(self, connection: Connection) -> dict[str, StreamLayout]:
         c = self._t.c
         rows = connection.execute(select(c.name, c.shards, c.retention_ms, c.has_groups))
-        return {name: Layout(shards, retention_ms, bool(groups)) for name, shards, retention_ms, groups in rows}
+        return {name: StreamLayout(shards, retention_ms, bool(groups)) for name, shards, retention_ms, groups in rows}

@@ -26,11 +26,11 @@ from zzol_relay.core.reporting.error_report import MAX_ERROR
 from zzol_relay.database.dialect import utc_now
 from zzol_relay.database.tables import Tables
 
-__all__ = ["Inbox", "Progress"]
+__all__ = ["Inbox", "LaneProgress"]
 
 
 @dataclasses.dataclass(slots=True)
-class Progress:
+class LaneProgress:
     """How far a consumer is in a lane: the last sequence (0 for none), and by event id the outcomes asked for.
 
     ``blocked_at`` is the sequence of a dead letter that blocks the lane: events from there on have to wait. It is 0
@@ -87,7 +87,7 @@ class Inbox:
         self._advance = self._checkpoint.update().where(*of_lane).values(updated_at=utc_now())
 
     @contextmanager
-    def enter(self, connection: Connection, lane: str, event_ids: Sequence[uuid.UUID]) -> Iterator[Progress]:
+    def enter(self, connection: Connection, lane: str, event_ids: Sequence[uuid.UUID]) -> Iterator[LaneProgress]:
         """Lock the lane until the transaction ends, and read what was done in it. Write what the block adds."""
         row = connection.execute(self._lock, {"lane": lane}).one_or_none()
         if row is None:
@@ -99,7 +99,7 @@ class Inbox:
         found = connection.execute(self._outcomes, {"ids": [id_.bytes for id_ in event_ids]}) if event_ids else ()
         outcomes = {uuid.UUID(bytes=bytes(id_)): outcome for id_, outcome in found}
         blocked_at = self._blocked_at(connection, lane) if self._blocks else None
-        progress = Progress(last, dict(outcomes), blocked_at, lane, now)
+        progress = LaneProgress(last, dict(outcomes), blocked_at, lane, now)
 
         yield progress
 
@@ -114,7 +114,7 @@ class Inbox:
         if progress.last != last:
             connection.execute(self._advance, {"lane": lane, "last_sequence": progress.last})
 
-    def peek(self, connection: Connection, lanes: Collection[str], ids: Sequence[uuid.UUID]) -> dict[str, Progress]:
+    def peek(self, connection: Connection, lanes: Collection[str], ids: Sequence[uuid.UUID]) -> dict[str, LaneProgress]:
         """What was done in these lanes, without a lock."""
         c = self._checkpoint.c
         chosen = select(c.channel, c.last_sequence).where(c.consumer == self._consumer, c.channel.in_(lanes))
@@ -123,9 +123,11 @@ class Inbox:
         found = connection.execute(self._outcomes, {"ids": [id_.bytes for id_ in ids]})
         outcomes = {uuid.UUID(bytes=bytes(id_)): outcome for id_, outcome in found}
         blocked = {lane: self._blocked_at(connection, lane) for lane in lanes if self._blocks}
-        return {lane: Progress(last.get(lane, 0), outcomes, blocked.get(lane), lane, datetime.min) for lane in lanes}
+        return {
+            lane: LaneProgress(last.get(lane, 0), outcomes, blocked.get(lane), lane, datetime.min) for lane in lanes
+        }
 
-    def write(self, connection: Connection, peeked: Sequence[Progress]) -> None:
+    def write(self, connection: Connection, peeked: Sequence[LaneProgress]) -> None:
         """Write what was added since ``peek``. What another process or an operator has finished meanwhile stays."""
         t, i, is_sqlite = self._checkpoint, self._inbox.c, connection.dialect.name == "sqlite"
         lanes = [
@@ -156,13 +158,13 @@ class Inbox:
             processed = {"consumer": self._consumer, "processed_at": utc_now()}
             connection.execute(self._inbox.insert().values([row | processed for row in rows.values()]))
 
-    def mark(self, connection: Connection, progress: Progress) -> None:
+    def mark(self, connection: Connection, progress: LaneProgress) -> None:
         """Write to the checkpoint, so that ``has_mark`` can tell how the transaction has ended."""
         if not progress.marked:
             connection.execute(self._mark, {"lane": progress.lane, "updated_at": progress.entered})
             progress.marked = True
 
-    def has_mark(self, connection: Connection, progress: Progress) -> bool:
+    def has_mark(self, connection: Connection, progress: LaneProgress) -> bool:
         """After the transaction has ended: whether it was committed."""
         return bool(connection.execute(self._marked, {"lane": progress.lane}).scalar() == progress.entered)
 

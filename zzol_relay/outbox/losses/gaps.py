@@ -13,7 +13,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from zzol_relay.core.delivery.shard_state import PublishedEntry, ShardState
 from zzol_relay.core.errors import SchemaError
 from zzol_relay.core.log import get_logger
-from zzol_relay.database.outbox.losses.gap_query import Gap, read_gaps
+from zzol_relay.database.outbox.losses.gap_query import SequenceGap, read_gaps
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.servers.errors import log_failure
 from zzol_relay.settings import Settings
@@ -35,7 +35,7 @@ class Gaps:
         self._settings = settings
         self._on_missing = on_missing
 
-    def harmless(self, gaps: Sequence[Gap]) -> list[Gap]:
+    def harmless(self, gaps: Sequence[SequenceGap]) -> list[SequenceGap]:
         """Those of the gaps that their events may jump. None of them if the database fails."""
         try:
             progress = read_gaps(self._database, gaps, replays_keep_order=self._settings.on_dead_letter == "block")

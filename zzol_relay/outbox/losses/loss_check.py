@@ -30,7 +30,7 @@ from zzol_relay.core.delivery.shard_state import (
     Witness,
 )
 from zzol_relay.core.log import get_logger
-from zzol_relay.database.app.layouts import Layout, LayoutStore
+from zzol_relay.database.app.layouts import LayoutStore, StreamLayout
 from zzol_relay.database.outbox.losses.reports import LossStore
 from zzol_relay.database.outbox.losses.verification import PAGE, SLOWEST_MARKING, Marking, VerificationStore
 from zzol_relay.outbox.delivery import DeliveryResult
@@ -119,7 +119,7 @@ class _Shard:
     key: str
     state: ShardState
     holdings: Holdings
-    layout: Layout | None
+    layout: StreamLayout | None
     cause: str
     is_known: bool
     search_from: datetime | None = None

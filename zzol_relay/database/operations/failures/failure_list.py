@@ -25,7 +25,7 @@ from zzol_relay.database.outbox.writer import in_stream
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.settings import Settings
 
-__all__ = ["BATCH", "Action", "Count", "DeadLetterFilter", "FailureList", "Order", "Page", "Position"]
+__all__ = ["BATCH", "Action", "Count", "DeadLetterFilter", "FailureList", "ListCursor", "Order", "Page"]
 
 BATCH = 500
 """Rows moved per transaction."""
@@ -75,7 +75,7 @@ class DeadLetterFilter:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Position:
+class ListCursor:
     """A place in the list: the row ``id``, with its value of the column that sorts the list."""
 
     id: int
@@ -90,7 +90,7 @@ class Page(Generic[Letter]):
     """
 
     letters: list[Letter]
-    next: Position | None
+    next: ListCursor | None
     complete: bool
 
 
@@ -138,7 +138,7 @@ class FailureList(Generic[Letter, Id]):
         wanted: DeadLetterFilter,
         *,
         order: Order = "newest",
-        after: Position | None = None,
+        after: ListCursor | None = None,
         limit: int = 50,
         scan_limit: int | None = None,
         payloads: bool = False,
@@ -152,7 +152,7 @@ class FailureList(Generic[Letter, Id]):
             dead = self._listed(wanted, order, after)
             matching = self._matching(wanted)
             chosen: Select[Any] = dead.with_only_columns(*self._columns(payloads), self._sorted_by.label("sorted_by"))
-            stopped_at: Position | None = None
+            stopped_at: ListCursor | None = None
             if scan_limit is not None and matching:
                 # The last row to read, and the first one not to read.
                 boundary = connection.execute(dead.offset(scan_limit - 1).limit(2)).all()
@@ -172,7 +172,7 @@ class FailureList(Generic[Letter, Id]):
         """The time for ``failed_before`` that leaves out all that fails from now on."""
         return self._db.now()
 
-    def position(self, id: int) -> Position:
+    def position(self, id: int) -> ListCursor:
         """The position of a row in the list. Raises ``DeadLetterError`` if it is no longer a dead letter."""
         chosen = select(self._t.c.id, self._sorted_by.label("sorted_by")).where(self._t.c.id == id, self._is_listed)
         row = self._db.run("dead_letters", lambda connection: connection.execute(chosen).one_or_none())
@@ -234,7 +234,7 @@ class FailureList(Generic[Letter, Id]):
         if which.failed_before is None or which.failed_before.replace(tzinfo=None) > now:
             which = dataclasses.replace(which, failed_before=now)
         left = sys.maxsize if limit is None else limit
-        position: Position | None = None
+        position: ListCursor | None = None
         while left > 0:
             page = self.page(which, order="oldest", after=position, limit=min(BATCH, left))
             if page.letters:
@@ -291,7 +291,7 @@ class FailureList(Generic[Letter, Id]):
         # Lists do not show payloads, which may have 256 KiB each.
         return [column for column in self._t.c if payloads or column.name not in ("payload", "fields")]
 
-    def _listed(self, wanted: DeadLetterFilter, order: Order, after: Position | None) -> Select[Any]:
+    def _listed(self, wanted: DeadLetterFilter, order: Order, after: ListCursor | None) -> Select[Any]:
         """The id and sort key of the dead letters after a position, and only of one consumer if the filter names it.
 
         Without the index hint, a server may read all rows that were published before them.
@@ -308,10 +308,10 @@ class FailureList(Generic[Letter, Id]):
             chosen = chosen.with_hint(t, f"FORCE INDEX (ix_{t.name}_{self._index})", dialect)
         return chosen.order_by(*(each.desc() if order == "newest" else each for each in (self._sorted_by, t.c.id)))
 
-    def _before(self, position: Position, order: Order) -> ColumnElement[bool]:
+    def _before(self, position: ListCursor, order: Order) -> ColumnElement[bool]:
         return self._after(position, "newest" if order == "oldest" else "oldest")
 
-    def _after(self, position: Position, order: Order) -> ColumnElement[bool]:
+    def _after(self, position: ListCursor, order: Order) -> ColumnElement[bool]:
         """The rows after a position. Written as two ranges, so that a server starts to read at the row itself."""
         key, id = self._sorted_by, self._t.c.id
         if order == "oldest":
@@ -341,5 +341,5 @@ class FailureList(Generic[Letter, Id]):
         return conditions
 
 
-def _position(row: Row[Any]) -> Position:
-    return Position(row.id, row.sorted_by)
+def _position(row: Row[Any]) -> ListCursor:
+    return ListCursor(row.id, row.sorted_by)

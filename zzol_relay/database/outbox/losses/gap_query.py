@@ -13,10 +13,10 @@ from sqlalchemy import Connection, func, select, text
 from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.core.delivery.ordering import OutgoingEvent
 from zzol_relay.core.delivery.shard_state import PublishedEntry
-from zzol_relay.database.outbox.losses.verification import Progress, mark_of, read_progress
+from zzol_relay.database.outbox.losses.verification import CheckProgress, mark_of, read_progress
 from zzol_relay.database.servers.connection import Database
 
-__all__ = ["Gap", "read_gaps"]
+__all__ = ["SequenceGap", "read_gaps"]
 
 _WINDOW = 200
 """An event can be marked later than those behind it. So many rows before an event are searched for such a one."""
@@ -25,7 +25,7 @@ _UNSENT = (Status.PENDING.value, Status.IN_PROGRESS.value)
 
 
 @dataclasses.dataclass(slots=True)
-class Gap:
+class SequenceGap:
     """Redis has the channel of ``row`` only up to the sequence ``last``.
 
     ``unsent``: an event in between still waits in the outbox. ``published`` has the newest one that was published in
@@ -38,10 +38,10 @@ class Gap:
     published: list[PublishedEntry] = dataclasses.field(default_factory=list)
 
 
-def read_gaps(database: Database, gaps: Sequence[Gap], *, replays_keep_order: bool) -> Progress:
+def read_gaps(database: Database, gaps: Sequence[SequenceGap], *, replays_keep_order: bool) -> CheckProgress:
     """Fill in the gaps, one for each channel. Returns the progress of the loss check in their shards."""
 
-    def work(connection: Connection) -> Progress:
+    def work(connection: Connection) -> CheckProgress:
         progress = read_progress(connection, database, {gap.row.stream_key for gap in gaps})
         for start in range(0, len(gaps), _AT_ONCE):
             _fill(connection, database, gaps[start : start + _AT_ONCE], progress.checked.at, replays_keep_order)
@@ -51,7 +51,7 @@ def read_gaps(database: Database, gaps: Sequence[Gap], *, replays_keep_order: bo
 
 
 def _fill(
-    connection: Connection, database: Database, gaps: Sequence[Gap], checked: datetime, replays_keep_order: bool
+    connection: Connection, database: Database, gaps: Sequence[SequenceGap], checked: datetime, replays_keep_order: bool
 ) -> None:
     t = database.tables.outbox
     c = t.c
@@ -73,7 +73,7 @@ def _fill(
     near = chosen.where(text(f"({' OR '.join(ranges)})").bindparams(checked=str(checked), **values))
     by_channel = {gap.row.event.channel: gap for gap in gaps}
 
-    def note(fields: str) -> Gap | None:
+    def note(fields: str) -> SequenceGap | None:
         """Returns the gap if this row is the last in it, and says nothing about those before it."""
         channel, sequence, status, replays, *entry = orjson.loads(fields)
         gap = by_channel[channel]

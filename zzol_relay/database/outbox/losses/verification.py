@@ -18,7 +18,7 @@ from zzol_relay.database.dialect import utc_now
 from zzol_relay.database.outbox.losses.stream_rows import StreamRows
 from zzol_relay.database.servers.connection import Database
 
-__all__ = ["PAGE", "SLOWEST_MARKING", "Marking", "Progress", "VerificationStore", "mark_of", "read_progress"]
+__all__ = ["PAGE", "SLOWEST_MARKING", "CheckProgress", "Marking", "VerificationStore", "mark_of", "read_progress"]
 
 PAGE = 1000
 """Rows per query."""
@@ -58,7 +58,7 @@ class Marking(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Progress:
+class CheckProgress:
     """How far the check has come, at the database's time ``now``.
 
     All rows up to ``checked`` were looked up in Redis. Those up to ``rechecked`` were looked up once more, when no
@@ -72,7 +72,7 @@ class Progress:
     shards: Mapping[str, ShardState]
 
 
-def read_progress(connection: Connection, database: Database, keys: Collection[str] | None = None) -> Progress:
+def read_progress(connection: Connection, database: Database, keys: Collection[str] | None = None) -> CheckProgress:
     """With the states of all shards, or of these."""
     check, shard = database.tables.check, database.tables.shard
     now: datetime = connection.execute(select(utc_now())).scalar_one()
@@ -81,12 +81,12 @@ def read_progress(connection: Connection, database: Database, keys: Collection[s
     shards = {each.stream_key: _state(each) for each in connection.execute(chosen)}
     start = Cursor(now - SLOWEST_MARKING)
     if row is None:
-        return Progress(now, 0, start, start, shards)
+        return CheckProgress(now, 0, start, start, shards)
     checked, rechecked = Cursor(row.checked_at, row.checked_id), Cursor(row.rechecked_at, row.rechecked_id)
     if checked.at > now:
         # The clock was set back. Rows that were marked since then stand before the cursor.
         checked = rechecked = min(start, rechecked)
-    return Progress(now, row.version, checked, rechecked, shards)
+    return CheckProgress(now, row.version, checked, rechecked, shards)
 
 
 def mark_of(outbox: Table) -> Any:
@@ -122,7 +122,7 @@ class VerificationStore:
             t.c.stream_entry_id == bindparam("entry_id"),
         )
 
-    def read(self) -> Progress:
+    def read(self) -> CheckProgress:
         return self._db.run("loss_check", lambda connection: read_progress(connection, self._db))
 
     def published(self, after: Cursor, until: datetime, size: int = PAGE) -> Iterator[list[PublishedEntry]]:
@@ -173,7 +173,7 @@ class VerificationStore:
         rows = self._db.read("loss_check", query.params(at=after.at, row_id=after.id, until=until))
         return orjson.loads(f"[{','.join(row[0] for row in rows)}]")
 
-    def save(self, old: Progress, new: Progress) -> bool:
+    def save(self, old: CheckProgress, new: CheckProgress) -> bool:
         """Write what has changed. Returns False if another process has written since ``old`` was read.
 
         Cursors and witnesses belong together: a witness only stands for the rows that were looked up with it.
