@@ -4,7 +4,7 @@ import asyncio
 
 from redis.exceptions import ConnectionError as RedisConnectionError
 
-from zzol_relay.background.tasks import end_tasks
+from zzol_relay.background.tasks import TaskSet, end_tasks, wait_for_event
 from zzol_relay.core.telemetry import TelemetryEvent
 from zzol_relay.streams.direct.circuit_breaker import DirectCircuitBreaker
 
@@ -55,3 +55,28 @@ async def test_a_task_that_swallows_its_cancellation_is_cancelled_again():
         await end_tasks(tasks)
     assert tasks[0].cancelled()
     assert isinstance(tasks[1].exception(), RedisConnectionError)
+
+
+async def test_a_set_forgets_tasks_that_are_done_reports_their_errors_and_ends_the_others():
+    async def failing() -> None:
+        raise ValueError("wrong")
+
+    errors: list[BaseException] = []
+    tasks = TaskSet(on_error=errors.append)
+    sleeping = tasks.start(asyncio.sleep(60), name="sleeping")
+    await asyncio.wait([tasks.start(failing(), name="failing"), tasks.start(asyncio.sleep(0), name="quick")])
+    assert [task.get_name() for task in tasks] == ["sleeping"]
+    await tasks.end()
+    assert sleeping.cancelled()
+    assert not tasks
+    assert [str(error) for error in errors] == ["wrong"]
+
+
+async def test_a_wait_ends_with_its_time_or_with_the_event():
+    event = asyncio.Event()
+    async with asyncio.timeout(5):
+        await wait_for_event(event, 0.001)
+        await wait_for_event(event, -1)
+        asyncio.get_running_loop().call_soon(event.set)
+        await wait_for_event(event, None)
+    assert event.is_set()

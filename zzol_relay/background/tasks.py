@@ -1,14 +1,64 @@
-"""Ending asyncio tasks for sure."""
+"""Keeps asyncio tasks, lets them wait, and ends them for sure."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
-from typing import Any
+from collections.abc import Callable, Collection, Coroutine, Iterator
+from contextlib import suppress
+from typing import Any, TypeVar
 
-__all__ = ["end_tasks"]
+__all__ = ["TaskSet", "end_tasks", "wait_for_event"]
+
+T = TypeVar("T")
 
 _CANCEL_AGAIN = 0.5
+
+
+class TaskSet:
+    """Keeps tasks until they are done. The event loop does not, so a task that nobody keeps may vanish halfway.
+
+    ``on_error`` is called with the error of each task that fails. Without it, asyncio logs errors that nobody reads.
+    """
+
+    def __init__(self, on_error: Callable[[BaseException], object] | None = None) -> None:
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._on_error = on_error
+
+    def __len__(self) -> int:
+        return len(self._tasks)
+
+    def __iter__(self) -> Iterator[asyncio.Task[Any]]:
+        return iter(self._tasks)
+
+    def start(self, work: Coroutine[Any, Any, T], *, name: str) -> asyncio.Task[T]:
+        """Run ``work`` in a new task, and keep that."""
+        task = asyncio.create_task(work, name=name)
+        self.add(task)
+        return task
+
+    def add(self, task: asyncio.Task[Any]) -> None:
+        """Keep a task that runs already."""
+        self._tasks.add(task)
+        task.add_done_callback(self._forget)
+
+    async def end(self) -> None:
+        """Cancel the tasks that are kept now, and wait until they have ended."""
+        await end_tasks(list(self._tasks))
+
+    def _forget(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.discard(task)
+        if self._on_error is None or task.cancelled():
+            return
+        error = task.exception()
+        if error is not None:
+            self._on_error(error)
+
+
+async def wait_for_event(event: asyncio.Event, timeout: float | None) -> None:
+    """Wait until the event is set, but for at most ``timeout`` seconds. None waits without a limit."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout):
+            await event.wait()
 
 
 async def end_tasks(tasks: Collection[asyncio.Task[Any]]) -> None:

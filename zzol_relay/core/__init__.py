@@ -1,6 +1,6 @@
 """The words and the decisions that all other packages share. Nothing here needs a server.
 
-Nearly every module needs ``events``, ``errors``, ``telemetry`` or ``log``. The folders are for fewer:
+Nearly every module needs ``events``, ``errors``, ``telemetry``, ``log`` or ``batches``. The folders are for fewer:
 
 1. ``entries``: the data and the fields of an event in a stream.
 2. ``delivery``: the decisions of the outbox.

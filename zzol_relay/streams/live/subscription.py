@@ -25,7 +25,17 @@ from zzol_relay.streams.keys import stream_keys
 from zzol_relay.streams.live.reader import LiveReaders
 from zzol_relay.streams.live.shard import LiveShard, SubscriptionState
 
-__all__ = ["Entry", "Feed", "Listener", "Loss", "Subscription", "SubscriptionState", "is_doubt"]
+__all__ = [
+    "Entry",
+    "Feed",
+    "Listener",
+    "Loss",
+    "Subscription",
+    "SubscriptionState",
+    "has_projection",
+    "is_behind",
+    "is_doubt",
+]
 
 _log = get_logger("zzol_relay.subscription")
 
@@ -356,6 +366,19 @@ class Subscription:
     def _count(self, error: BaseException) -> None:
         self.listener_errors += 1
         self._feed.observe(ListenerFailed(self.stream, repr(error)))
+
+
+# Only the library asks these questions. As methods they would be public, like ``Subscription`` itself.
+
+
+def has_projection(subscription: Subscription) -> bool:
+    """Whether a projection of this process reads the same stream."""
+    return subscription._feed.has_projection
+
+
+def is_behind(subscription: Subscription) -> bool:
+    """Whether the last read of a shard that can be read did not get to its end."""
+    return subscription._is_behind()
 
 
 def _checked(listener: Listener) -> Listener:

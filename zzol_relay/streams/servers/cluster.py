@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import redis
@@ -17,7 +17,7 @@ from redis.crc import key_slot
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError
 
-from zzol_relay.streams.servers.sync_client import OnConnect, connect
+from zzol_relay.streams.servers.sync_client import OnConnect, connect, exchange
 from zzol_relay.streams.servers.url import Address, RedisUrl, read_url
 
 __all__ = ["ClusterNodes", "Servers", "SlotMap", "cluster_url", "slot_of", "timeout_share"]
@@ -133,6 +133,22 @@ class Servers:
             client = clients[key]
             found.setdefault(id(client), (client, []))[1].append(index)
         return list(found.values())
+
+    def ask(self, commands: Sequence[tuple[str, tuple[Any, ...]]]) -> list[Any]:
+        """Send each (key, command) to the server of its key, in one pipeline per server.
+
+        Returns a reply or an exception for each, in their order. Raises ``RedisError`` if the cluster does not say
+        where a key is. Then nothing was sent.
+        """
+        keys = [key for key, _ in commands]
+        return self.ask_lazily(keys, lambda index: commands[index][1])
+
+    def ask_lazily(self, keys: Sequence[str], make_command: Callable[[int], tuple[Any, ...]]) -> list[Any]:
+        """Like ``ask``, with ``make_command(index)`` for each key. Redis runs the first while the next are made."""
+        replies: dict[int, Any] = {}
+        for client, indexes in self.split(keys):
+            replies.update(zip(indexes, exchange(client, map(make_command, indexes)), strict=True))
+        return [replies[index] for index in range(len(keys))]
 
     def holds(self, connection: Any, key: str) -> bool:
         """Whether ``connection`` leads to the server of ``key``, as far as is known. Sends nothing."""
