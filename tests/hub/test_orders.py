@@ -69,6 +69,21 @@ async def test_a_guest_that_is_removed_by_its_client_id_cannot_name_the_channel_
     assert (await player(served, "guest", like=guest)).subs == {}
 
 
+async def test_an_order_that_waits_for_a_full_room_ends_at_its_time(backend, monkeypatch):
+    monkeypatch.setattr(orders, "_OWN_WAIT", 0)
+    served = await backend.serve(room_connections=1, command_timeout=1)
+    owner = await player(served, channels=["log:A"])
+    guest = await player(served, "guest")
+    ends = time.time() + 1
+    await served.hub.subscribe("log:A", "guest", until=ends)
+    await until(lambda: time.time() > ends)
+    backend.record("log:A", "secret")
+    await owner.cut()
+    await until(lambda: not served.hub._orders._lines)
+    assert "guest" not in [member.user for member in served.hub.members("log:A")]
+    assert guest.got == {}
+
+
 @pytest.mark.parametrize("user", [42, 0, uuid.UUID(int=7), "x" * 513, "x" * 5000], ids=lambda user: str(user)[:9])
 async def test_every_user_that_can_connect_can_be_named(backend, user):
     served = await backend.serve()

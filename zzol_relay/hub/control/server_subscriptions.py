@@ -54,6 +54,10 @@ class Options(msgspec.Struct, frozen=True, omit_defaults=True):
     expires: float = 0.0
     id: str = ""
 
+    @property
+    def has_expired(self) -> bool:
+        return 0 < self.expires < time.time()
+
 
 class _TooLargeError(Exception):
     """The reply to ``connect`` has no room for this channel's ``result``."""
@@ -123,6 +127,9 @@ class ServerSubscriptions:
         try:
             async with asyncio.timeout(self._limits.command_timeout):
                 while not client.closed and self._rules.channel(name) not in client.members:
+                    if options.has_expired:
+                        # It has waited, as for a full room. Now it would get the events from after its end too.
+                        return True
                     try:
                         await self._enter(client, name, options, Request(offset=offset, epoch=epoch), answer)
                     except (RefusedError, BrokerError) as error:
@@ -141,7 +148,7 @@ class ServerSubscriptions:
         """The subscription that an order has given the user, while it lasts."""
         stored = self._ordered.get(user, channel)
         options = msgspec.json.decode(stored, type=Options) if stored else None
-        return None if options is None or 0 < options.expires < time.time() else options
+        return None if options is None or options.has_expired else options
 
     def _wanted(self, client: Client, request: Request) -> dict[str, Options]:
         """By the name that the client is told."""
