@@ -6,8 +6,9 @@ import pytest
 from tests.support.cli import run_cli
 from tests.support.ports import NOBODY
 from zzol_relay import ConfigurationError, Settings
+from zzol_relay.consumers.webhook import Webhook
 from zzol_relay.core.spellings import placeholders
-from zzol_relay.hub import Tokens
+from zzol_relay.hub import Backend, Tokens
 from zzol_relay.server.config import api_keys, load_config, tokens_of
 from zzol_relay.settings_file import load_settings, read_file
 
@@ -114,9 +115,15 @@ def test_a_variable_that_holds_a_placeholder_is_refused(path, name):
     ],
 )  # fmt: skip
 def test_placeholders_of_other_tools_are_no_keys(form):
-    with pytest.raises(ConfigurationError, match="is a placeholder") as caught:
-        Tokens({"current": form.replace("X", NAME)})
-    assert NAME not in str(caught.value)
+    secret = form.replace("X", NAME)
+    for use in (
+        lambda: Tokens({"current": secret}),
+        lambda: Backend(secret=secret, rpc=f"http://{NOBODY}/"),
+        lambda: Webhook.checked("shop", f"http://{NOBODY}/", secret, 5),
+    ):
+        with pytest.raises(ConfigurationError, match="is a placeholder") as caught:
+            use()
+        assert NAME not in str(caught.value)
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,7 @@ from msgspec import Meta
 from zzol_relay.core.entries.inbound_event import InboundEvent
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.spellings.key_forms import unwrapped
+from zzol_relay.core.spellings.placeholders import refuse_placeholder
 from zzol_relay.core.spellings.values import read
 from zzol_relay.http_client import Endpoint, NoAnswerError, checked_url
 
@@ -161,7 +162,9 @@ def _time_of(text: str) -> float | None:
 
 def _key(where: str, secret: object) -> bytes:
     """The libraries of Standard Webhooks read a secret as Base64, with or without its prefix."""
-    text = unwrapped(secret).removeprefix("whsec_").rstrip("=") if isinstance(secret, str) else ""
+    written = unwrapped(secret) if isinstance(secret, str) else ""
+    refuse_placeholder(f"{where}: its secret", written)
+    text = written.removeprefix("whsec_").rstrip("=")
     try:
         key = base64.b64decode(text + "=" * (-len(text) % 4), validate=True)
     except ValueError:

@@ -11,6 +11,7 @@ from msgspec import Meta
 
 from zzol_relay.core.errors import ConfigurationError
 from zzol_relay.core.spellings.key_forms import unwrapped
+from zzol_relay.core.spellings.placeholders import refuse_placeholder
 from zzol_relay.core.spellings.values import read
 from zzol_relay.http_client import checked_url
 from zzol_relay.hub.wire.origins import origin_allowed
@@ -69,6 +70,7 @@ class Backend:
             value = getattr(self, name)
             values[name] = read(name, tuple(value) if isinstance(value, Set) else value, kind)
         secret = values["secret"] = unwrapped(self.secret) if isinstance(self.secret, str) else ""
+        refuse_placeholder("the backend's secret", secret)
         if len(secret) < _SHORTEST_SECRET or not _VALUE.fullmatch(secret):
             raise ConfigurationError(
                 f"the secret needs at least {_SHORTEST_SECRET} ASCII characters; 'openssl rand -hex 32' makes one"
