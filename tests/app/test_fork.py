@@ -166,8 +166,9 @@ def test_locks_of_other_threads_do_not_block_the_child(fork, engine):
     def hold():
         parts, sent = relay._process, relay._process.outbox.after_commit._all_sent
         with sent._cond, parts.counters._lock, parts._state_lock, parts.following.publisher._lock:
-            held.set()
-            threading.Event().wait()
+            with parts.operator._lock:
+                held.set()
+                threading.Event().wait()
 
     threading.Thread(target=hold, daemon=True).start()
     held.wait()
@@ -176,6 +177,7 @@ def test_locks_of_other_threads_do_not_block_the_child(fork, engine):
         record(relay, 1)
         with relay:
             record(relay, 2)
+            relay._process.operator.parts
 
     join(in_child(work))
     os._exit(0)

@@ -130,9 +130,14 @@ class Operator:
     def __init__(self, make: Callable[[], DashboardTools], settings: Settings) -> None:
         self._make = make
         self.settings = settings
-        self._lock = threading.Lock()
+        self._locks: dict[int, threading.Lock] = {}
         self._tools: DashboardTools | None = None
         self._pid = 0
+
+    @property
+    def _lock(self) -> threading.Lock:
+        """Each process has its own. A thread of the parent may have held its lock at the fork."""
+        return self._locks.setdefault(os.getpid(), threading.Lock())
 
     @property
     def parts(self) -> DashboardTools:
