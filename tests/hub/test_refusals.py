@@ -144,6 +144,34 @@ async def test_an_identify_that_is_cancelled_leaves_no_connection_open(serve, id
     assert refusal(await asyncio.wait_for(peer.ask("connect"), 15)) == CloseCode.SERVER_ERROR
 
 
+def cancelled_future(*arguments):
+    """As when the application shares a task between calls, and one of them cancels it."""
+    future = asyncio.get_running_loop().create_future()
+    future.cancel()
+    return future
+
+
+def cancelled_result(*arguments):
+    return cancelled_future().result()
+
+
+@pytest.mark.parametrize("work", [cancelled_future, cancelled_result])
+async def test_a_callback_whose_own_work_was_cancelled_has_failed(serve, work):
+    for callback in ("subscribe", "snapshot"):
+        peer = await (await serve(**{callback: work})).peer()
+        assert refusal(await asyncio.wait_for(peer.subscribe(), 5)) == (100, True)
+    peer = await (await serve(rpc=work, publish=work)).peer("A")
+    for command in ("rpc", "publish"):
+        assert refusal(await asyncio.wait_for(peer.ask(command, channel="room:A"), 5)) == (100, False)
+
+
+async def test_a_cancellation_in_send_or_unsubscribe_costs_no_other_command(serve):
+    peer = await (await serve(send=cancelled_result, unsubscribe=cancelled_result)).peer("A")
+    assert await asyncio.wait_for(peer.ask("unsubscribe", channel="room:A"), 5) == {}
+    await peer.websocket.send('{"send":{"data":1}}')
+    assert "epoch" in await asyncio.wait_for(peer.subscribe(), 5)
+
+
 async def test_an_admission_that_has_expired_lets_nobody_in(serve, site):
     rules = {"room": Rules(subscribe="backend")}
     options = {"backend": backend(site, "connect", "subscribe"), "command_timeout": 60, "publish": Forward()}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import inspect
 from collections.abc import Awaitable, Callable
@@ -41,6 +42,16 @@ class Callbacks:
                 raise ConfigurationError(f"{name} must be a plain def, not async def: it can use relay.publish_soon()")
 
 
-async def result_of(returned: T | Awaitable[T]) -> T:
-    """The result of a ``def`` or an ``async def``."""
-    return await returned if inspect.isawaitable(returned) else returned
+async def result_of(callback: Callable[..., T | Awaitable[T]], *arguments: Any) -> T:
+    """Call a ``def`` or an ``async def``.
+
+    If something that it waits for is cancelled, it has failed. A ``CancelledError`` would end its command in silence.
+    """
+    try:
+        returned = callback(*arguments)
+        return await returned if inspect.isawaitable(returned) else returned
+    except asyncio.CancelledError as error:
+        task = asyncio.current_task()
+        if task is not None and task.cancelling():
+            raise
+        raise RuntimeError("the callback has waited for something that was cancelled") from error

@@ -159,7 +159,7 @@ class Commands:
             raise RefusedError("permission denied: clients may not publish here")
         member = self._publisher(client, request)
         data = data_of(request, self._limits.max_data, member.rules.binary)
-        await result_of(self._callbacks.publish(member, data))
+        await result_of(self._callbacks.publish, member, data)
         answer({})
 
     def forward(self, client: Client, request: Request, id_: int, on_end: OnEnd) -> Forwarded:
@@ -173,7 +173,7 @@ class Commands:
         if self._callbacks.rpc is None:
             raise RefusedError("this server has no methods to call", ErrorCode.NOT_AVAILABLE)
         data = data_of(request, self._limits.max_data, self._rules.binary)
-        result = await result_of(self._callbacks.rpc(client, request.method, data))
+        result = await result_of(self._callbacks.rpc, client, request.method, data)
         answer({"data": publication_of(result, self._rules.binary).data_for(client.codec.binary)})
 
     def send(self, client: Client, request: Request) -> None:

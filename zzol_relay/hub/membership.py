@@ -7,6 +7,7 @@ collected.
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import time
 from collections.abc import Callable
@@ -92,7 +93,7 @@ class Membership:
         who = member.rules.subscribe or ("token" if subscribe is None else "anyone")
         if who != "backend" and not is_among(who, member.user, member.granted):
             raise RefusedError("permission denied")
-        if subscribe is not None and not await result_of(subscribe(member)):
+        if subscribe is not None and not await result_of(subscribe, member):
             raise RefusedError("permission denied")
         try:
             async with self._rooms.visit(member.channel, request.epoch) as room:
@@ -129,7 +130,7 @@ class Membership:
         if self._callbacks.unsubscribe is not None:
             try:
                 self._callbacks.unsubscribe(member)
-            except Exception:
+            except (Exception, asyncio.CancelledError):
                 _log.exception("the callback unsubscribe failed")
                 self._observe(HubRefused("internal"))
 
@@ -188,7 +189,7 @@ class Membership:
 
     async def _snapshot(self, member: Member) -> Snapshot | None:
         assert self._callbacks.snapshot is not None
-        return await result_of(self._callbacks.snapshot(member))
+        return await result_of(self._callbacks.snapshot, member)
 
     async def _wait_for_turn(self, member: Member, size: int = 0) -> None:
         if member.client.connected:

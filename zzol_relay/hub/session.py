@@ -199,7 +199,7 @@ class Session:
         except (RefusedError, BrokerError) as error:
             _log.debug("a message was refused", extra={"command": "send", "error": type(error).__name__})
             self._observe(HubRefused(name_of(ErrorCode, error.code) if isinstance(error, RefusedError) else "internal"))
-        except Exception:
+        except (Exception, asyncio.CancelledError):
             _log.exception("a command failed", extra={"command": "send"})
             self._observe(HubRefused("internal"))
 

@@ -207,7 +207,7 @@ class Attachments:
         told: Reply = {}
 
         async def snapshot(member: Member) -> Snapshot | None:
-            if source is None or (given := await result_of(source(room))) is None:
+            if source is None or (given := await result_of(source, room)) is None:
                 return None
             state[:] = _messages_of(given)
             return dataclasses.replace(given, data=None, id=await self._reachable(channel, given.id, is_behind))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any
@@ -139,7 +140,7 @@ class Renderer:
                 line, exact = made.data, made.exact
         except NotRecoverableError:
             return Publication(b"", entry.id)
-        except Exception as error:
+        except (Exception, asyncio.CancelledError) as error:
             self._report(entry, error)
             return None
         tags = {"type": entry.type, "id": entry.event_id}
@@ -164,7 +165,7 @@ class Renderer:
             publication.overhead += sum(map(len, publication.info.values()))
         publication.overhead += len(publication.exact or b"")
 
-    def _report(self, entry: Entry, error: Exception) -> None:
+    def _report(self, entry: Entry, error: BaseException) -> None:
         if (entry.channel, entry.id) in self._reported:
             return
         self._reported[entry.channel, entry.id] = None
