@@ -39,6 +39,12 @@ groups:
         annotations:
           summary: Events failed for good and wait for somebody.
           runbook: docs/operations.md#deadletters
+      - alert: UndoneEvents
+        expr: max(max_over_time(zzol_outbox_undone_events[5m])) > 0
+        labels: {severity: page}
+        annotations:
+          summary: The database has lost commits whose events were sent.
+          runbook: docs/operations.md#undoneevents
       - alert: RedisUnavailable
         expr: zzol_circuit_open > 0 or zzol_direct_circuit_open > 0
         for: 1m

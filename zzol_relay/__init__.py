@@ -42,6 +42,7 @@ from zzol_relay.database.operations.audit import AuditEntry
 from zzol_relay.database.operations.failures.error_groups import ErrorGroup
 from zzol_relay.database.operations.failures.failure_list import DeadLetterFilter
 from zzol_relay.database.operations.failures.retries import Retry
+from zzol_relay.database.operations.failures.undone import UndoneEvent
 from zzol_relay.database.operations.statistics import Backlog
 from zzol_relay.database.outbox.positions import Position
 from zzol_relay.database.outbox.writer import OutboxRecord
@@ -105,6 +106,7 @@ __all__ = [
     "SubscriptionState",
     "TelemetryEvent",
     "TooManyRequestsError",
+    "UndoneEvent",
     "UnknownStreamError",
     "__version__",
     "migrate",

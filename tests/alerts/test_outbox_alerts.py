@@ -10,6 +10,7 @@ import pytest
 from tests.support.losses import wait_until_seen
 from tests.support.outbox import KEY, execute, let_time_pass, record
 from tests.support.streams import entries, statuses
+from tests.support.undone import add_undone
 from tests.support.waiting import until, wait_until
 from zzol_relay import Stream
 from zzol_relay.core.telemetry import Claimed, DeadLettered, LoopFailed, Recovered, ShardUnusable
@@ -181,6 +182,19 @@ def test_LossCheckBehind(start, prometheus, runbook, engine):
         assert "A loss would not be repaired" in runbook.run()
     worker.run_once()
     prometheus.expect(after=1)
+
+
+def test_UndoneEvents(start, prometheus, runbook, engine):
+    start()
+    add_undone(engine, 1, status="REPLACED")
+    prometheus.expect(after=1)
+    add_undone(engine, 2)
+    prometheus.hold(30)
+    prometheus.miss(2)
+    prometheus.expect("UndoneEvents")
+    assert '"payload":{"payer":"4nn"}' in runbook.run()
+    assert runbook.run() == "discarded 1\n"
+    prometheus.expect(after=6)
 
 
 def test_RedisLostData(start, prometheus, runbook, engine, redis_client):

@@ -18,6 +18,7 @@ from tests.support import consumers
 from tests.support.browser import launch_options
 from tests.support.dashboard import PASSWORD, READONLY, served
 from tests.support.outbox import KEY, STREAMS, add_consumer_dead_letter, execute, make_dead, record
+from tests.support.undone import add_undone
 from tests.support.waiting import wait_until
 from zzol_relay import Event, InboundEvent, Relay, Stream
 from zzol_relay.cli.dashboard import under_prefix
@@ -121,7 +122,7 @@ def test_no_page_of_the_menu_stands_alone_on_a_line(engine, make_relay, open_pag
     on_call: OnCall = open_page(make_relay(engine, STREAMS))
     on_call.log_in(READONLY, name="annabelle.richardson@example.com")
     on_call.page.goto(f"{on_call.url}/consumer-dead-letters")
-    for width in (1920, 1440, 1366, 1280, 1100, 1024):
+    for width in (1920, 1440, 1366, 1280, 1250, 1100, 1024):
         on_call.page.set_viewport_size({"width": width, "height": 800})
         tops = on_call.page.locator("nav[aria-label=Pages] a").evaluate_all("all => all.map(a => a.offsetTop)")
         assert len(set(tops)) == 1, width
@@ -409,3 +410,20 @@ def test_nothing_that_an_event_holds_is_run(engine, make_relay, open_page):
         page.locator("#confirm").click()
         expect(page.locator("#job .pill")).to_have_text("DISCARDED")
         assert page.url.startswith(f"{on_call.url}/jobs/")
+
+
+def test_an_undone_event_is_read_and_discarded(producer, engine, open_page):
+    add_undone(engine, 1, 2)
+    on_call: OnCall = open_page(producer)
+    on_call.log_in()
+    page = on_call.page
+    page.locator("[data-finding=undone] a").click()
+    expect(page.get_by_role("heading", name="Undone events")).to_be_visible()
+    on_call.fits()
+    page.get_by_role("link", name="paid").first.click()
+    expect(page.locator(".payload")).to_contain_text("4nn")
+    on_call.fits()
+    page.get_by_role("button", name="Discard").click()
+    page.locator("#confirm").click()
+    expect(page.locator("#job table")).to_contain_text("DISCARDED")
+    assert [event.id for event in producer.undone_events.list()] == [1]

@@ -25,6 +25,7 @@ from tests.support.facts import Facts
 from tests.support.grants import PAGE, create_user, sql_statements
 from tests.support.hub import serving
 from tests.support.outbox import KEY, STREAMS, add_consumer_dead_letter, column, execute, record
+from tests.support.undone import add_undone
 from tests.support.waiting import until, wait_until
 from zzol_relay import DeadLetterFilter, Event, Relay, migrate
 from zzol_relay.core.servers.privileges import NEEDS, Role
@@ -300,6 +301,8 @@ def test_an_operator(make_user, engine, producer, make_relay, redis_client):
     assert relay.dead_letters.replay([events[0].event_id]) == relay.dead_letters.discard([events[1].event_id]) == 1
     assert relay.consumer_dead_letters.replay(DeadLetterFilter()) == 1
     assert relay.retries.discard(DeadLetterFilter()) == 1
+    add_undone(engine, 1)
+    assert relay.undone_events.discard(DeadLetterFilter()) == 1
     assert relay.pauses.pause("all", reason="a test")
     assert relay.pauses.resume("all")
     execute(engine, "INSERT INTO zzol_relay_stream (name, shards, retention_ms, has_groups, durable_epoch)"

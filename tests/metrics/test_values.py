@@ -105,6 +105,7 @@ READ = """
     outbox_backlog{status="PENDING"} 4.0
     outbox_last_published_timestamp_seconds 1.8e+09
     outbox_oldest_unpublished_age_seconds 7.5
+    outbox_undone_events 12.0
     redis_lost_shards 2.0
     redis_repaired_events 11.0
     redis_unverified_age_seconds 4.5
@@ -147,7 +148,7 @@ def test_metrics_that_are_read_from_the_relay(tmp_path, monkeypatch):
     now = datetime.fromtimestamp(NOW, UTC).replace(tzinfo=None)
     by_status = {"PENDING": 4, "IN_PROGRESS": 5, "DEAD_LETTER": 6, "PUBLISHED": 9}
     backlog = Backlog(
-        by_status, 7.5, now, DataLoss(("a", "b"), now, now, 1.0), {"c": 8}, 2.5, 3.5, Repaired(("a",), 11, 1.0), 4.5
+        by_status, 7.5, now, DataLoss(("a", "b"), now, now, 1.0), {"c": 8}, 2.5, 3.5, Repaired(("a",), 11, 1.0), 4.5, 12
     )
     reader = SubscriptionState("k", f"{NOW * 1000:.0f}-1", lag_entries=8, lag_ms=9000, silent_for=0.5, deaf=True)
     for name, value in (

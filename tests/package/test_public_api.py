@@ -19,7 +19,8 @@ PUBLIC = [
     "PayloadTooLargeError", "Position", "PublishUncertainError", "RecordingError", "RejectedError", "Relay",
     "RelayError", "RelayStatus", "Republished", "RequestError", "RequestTimeoutError", "ReshardError", "Retry",
     "SchemaError", "SequenceError", "Settings", "StateMachine", "Status", "Stream", "Subscription", "SubscriptionState",
-    "TelemetryEvent", "TooManyRequestsError", "UnknownStreamError", "__version__", "migrate", "stream_keys",
+    "TelemetryEvent", "TooManyRequestsError", "UndoneEvent", "UnknownStreamError", "__version__", "migrate",
+    "stream_keys",
 ]  # fmt: skip
 ROOT = Path(zzol_relay.__file__).parent
 MODULES = sorted(

@@ -107,6 +107,7 @@ class Relay:
         """The public attributes that change with the process."""
         self.name, tools = self._process.name, self._process.tools
         self.dead_letters, self.consumer_dead_letters = tools.dead_letters, tools.consumer_dead_letters
+        self.undone_events = tools.undone_events
         self.events, self.republish = tools.events, tools.republish
         self.retries, self.pauses, self.clients = tools.retries, tools.pauses, tools.clients
 

@@ -1,4 +1,4 @@
-"""The options that select and show dead letters and retries."""
+"""The options that select and show dead letters, retries and undone events."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ import typer
 from zzol_relay.app import Relay
 from zzol_relay.cli.context import Json, open_relay, options_of
 from zzol_relay.cli.failures import Exit
-from zzol_relay.cli.output import print_json, print_pairs, print_table, record_fields
+from zzol_relay.cli.output import print_json, print_pairs, print_table, record_fields, undone_fields
 from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.database.outbox.writer import OutboxRecord
@@ -86,7 +86,8 @@ def _print_history(history: EventHistory, json: bool, payload: bool) -> None:
     fields |= {"entry": history.entry, "waiting_behind": history.waiting_behind}
     if json:
         lists = {"audit": history.audit, "failures": history.failures, "deliveries": history.deliveries}
-        print_json({**fields, **lists, "caused": [event.event_id for event in history.caused]})
+        undone = [undone_fields(event, payload=payload) for event in history.undone]
+        print_json({**fields, **lists, "caused": [event.event_id for event in history.caused], "undone": undone})
         return
     if payload:
         fields["payload"] = orjson.dumps(fields["payload"]).decode()

@@ -16,17 +16,33 @@ from rich.text import Text
 from zzol_relay.core.early.lazy_adapters import load
 from zzol_relay.core.entries.data import format_data
 from zzol_relay.database.operations.failures.error_groups import ErrorGroup
+from zzol_relay.database.operations.failures.undone import UndoneEvent
 from zzol_relay.database.outbox.writer import OutboxRecord
 from zzol_relay.operations.event_history import DirectEvent
 from zzol_relay.operations.formatting import format_relative
 
-__all__ = ["print_groups", "print_json", "print_pairs", "print_table", "progress", "record_fields"]
+__all__ = [
+    "print_groups",
+    "print_json",
+    "print_json_line",
+    "print_pairs",
+    "print_table",
+    "progress",
+    "record_fields",
+    "undone_fields",
+]
+
+_UTC = orjson.OPT_NAIVE_UTC | orjson.OPT_UTC_Z
 
 
 def print_json(value: object) -> None:
     """Print indented JSON, with times in UTC."""
-    option = orjson.OPT_INDENT_2 | orjson.OPT_NAIVE_UTC | orjson.OPT_UTC_Z
-    print(orjson.dumps(value, option=option).decode())
+    print(orjson.dumps(value, option=orjson.OPT_INDENT_2 | _UTC).decode())
+
+
+def print_json_line(value: object) -> None:
+    """Print JSON on one line, with times in UTC."""
+    print(orjson.dumps(value, option=_UTC).decode())
 
 
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
@@ -73,12 +89,25 @@ def record_fields(record: OutboxRecord | DirectEvent, *, payload: bool = False, 
     if json and isinstance(record, OutboxRecord):  # compat
         fields |= load("json_keys.of_record")(record)
     if payload:
-        try:
-            fields["payload"] = orjson.Fragment(format_data(record.payload))
-        except ValueError:
-            # Any program may write to a stream.
-            fields["payload"] = record.payload.decode(errors="backslashreplace")
+        fields["payload"] = _decoded(record.payload)
     return fields
+
+
+def undone_fields(event: UndoneEvent, *, payload: bool = False) -> dict[str, Any]:
+    """Like ``record_fields``, for an undone event."""
+    fields = dataclasses.asdict(event)
+    del fields["payload"]
+    if payload:
+        fields["payload"] = _decoded(event.payload)
+    return fields
+
+
+def _decoded(payload: bytes) -> orjson.Fragment | str:
+    try:
+        return orjson.Fragment(format_data(payload))
+    except ValueError:
+        # Any program may write to a stream.
+        return payload.decode(errors="backslashreplace")
 
 
 @contextmanager

@@ -28,6 +28,7 @@ from zzol_relay.cli.serve import serve
 from zzol_relay.cli.settings import settings
 from zzol_relay.cli.sql_api import app as sql_api
 from zzol_relay.cli.status import status
+from zzol_relay.cli.undone import app as undone
 from zzol_relay.cli.worker import cleanup, recover, worker
 from zzol_relay.core.early.lazy_adapters import load
 from zzol_relay.core.errors import ConfigurationError
@@ -91,6 +92,7 @@ app.command("database-restored")(database_restored)
 app.command("reshard")(reshard)
 app.add_typer(retries, name="retries")
 app.add_typer(dead_letters, name="dead-letters")
+app.add_typer(undone, name="undone")
 app.command("find")(find)
 app.command("republish")(republish)
 app.command("dismiss-loss")(dismiss_loss)

@@ -36,7 +36,8 @@ def of_instance(instance: Any, settings: Settings) -> dict[str, Any]:
 def of_status(status: RelayStatus, findings: Sequence[Finding], settings: Settings) -> dict[str, Any]:
     """``live``: a worker runs, and no running process hangs. ``ready``: a worker is ready."""
     running = [each for each in status.instances if not is_silent(each, settings)]
-    workers = [each.reported("health") for each in running if "worker" in each.role]
+    in_use = [each for each in running if each.redis_standing != "retired"]
+    workers = [each.reported("health") for each in in_use if "worker" in each.role]
     error = next((each.problem for each in findings if each.name == "redis"), None)
     return {
         "redis": {"reachable": error is None, "error": error},

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import uuid
 from typing import Any
 
 from starlette.exceptions import HTTPException
@@ -58,8 +59,8 @@ class EventPages:
         wanted, only, after = (request.query_params.get(name, "").strip() for name in ("q", "only", "after"))
         wanted, events = wanted[:_LONGEST_SEARCH], self._site.parts.events
         event_id = parse_event_id(wanted)
-        record = await self._site.ask(events.find, event_id) if event_id is not None and not only else None
-        if record is not None:
+        is_known = event_id is not None and not only and await self._site.ask(self._has_row, event_id)
+        if is_known:
             return RedirectResponse(f"{root(request)}/events/{event_id}", 303)
         found: dict[str, Found | None] = {}
         for kind, search in (("recorded", events.search), ("direct", events.search_direct)):
@@ -70,6 +71,10 @@ class EventPages:
                 except BrokerUnavailableError:
                     found[kind] = None
         return self._site.render(request, "find.html", viewer, wanted=wanted, found=found, limit=_FOUND)
+
+    def _has_row(self, event_id: uuid.UUID) -> bool:
+        parts = self._site.parts
+        return bool(parts.events.find(event_id) or parts.undone_events.store.of_events([event_id]))
 
     async def audit(self, request: Request, viewer: Viewer) -> Response:
         below = parse_number(request.query_params.get("below", ""))

@@ -1,4 +1,4 @@
-"""Lists dead letters and retries, and acts on one, some, a group, or all that match a filter.
+"""Lists dead letters, retries and undone events, and acts on one, some, a group, or all that match a filter.
 
 A preview says how many it will be. A background job then moves them, and its page shows what became of each.
 """
@@ -37,10 +37,19 @@ from zzol_relay.operations.formatting import format_payload, parse_duration, par
 
 __all__ = ["ListPages", "Query", "failure_routes"]
 
-EVENTS, CONSUMERS, RETRIES = "dead-letters", "consumer-dead-letters", "retries"
-"""The three lists, and their addresses: events that could not be published, events that a consumer has given up, and
-events that will be tried again."""
-_NOUNS = {EVENTS: "dead letter", CONSUMERS: "consumer dead letter", RETRIES: "failing event"}
+# The lists, and their addresses.
+EVENTS = "dead-letters"
+"""Events that could not be published."""
+CONSUMERS = "consumer-dead-letters"
+"""Events that a consumer has given up."""
+RETRIES = "retries"
+"""Events that will be tried again."""
+UNDONE = "undone"
+"""Events whose commits the database has lost."""
+_NOUNS = {EVENTS: "dead letter", CONSUMERS: "consumer dead letter", RETRIES: "failing event", UNDONE: "undone event"}
+_AGAIN = {EVENTS: "replay", CONSUMERS: "replay", RETRIES: "retry", UNDONE: None}
+"""What an operator can do besides a discard."""
+_BY_AUDIT_PREFIX = {"consumer": CONSUMERS, "retries": RETRIES, "undone": UNDONE}
 
 _PAGE = 50
 _SCANNED = 10_000
@@ -100,13 +109,19 @@ class ListPages:
     def __init__(self, site: Site, kind: str) -> None:
         self._site = site
         self._kind = kind
-        self._by_consumer = kind != EVENTS
-        self._again = "retry" if kind == RETRIES else "replay"
+        self._by_consumer = kind in (CONSUMERS, RETRIES)
+        self._again = _AGAIN[kind]
 
     @property
     def _letters(self) -> Any:
         parts = self._site.parts
-        return {EVENTS: parts.dead_letters, CONSUMERS: parts.consumer_dead_letters, RETRIES: parts.retries}[self._kind]
+        lists = {
+            EVENTS: parts.dead_letters,
+            CONSUMERS: parts.consumer_dead_letters,
+            RETRIES: parts.retries,
+            UNDONE: parts.undone_events,
+        }
+        return lists[self._kind]
 
     async def list(self, request: Request, viewer: Viewer) -> Response:
         query = Query(request.query_params)
@@ -122,10 +137,11 @@ class ListPages:
         else:
             read = self._letters.store.page
             page = await self._site.ask(read, wanted, order=order, after=after, limit=_PAGE, scan_limit=_SCANNED)
-            if page.letters and after is None and wanted.group is None:
+            has_errors = self._kind != UNDONE
+            if has_errors and page.letters and after is None and wanted.group is None:
                 groups = await self._site.ask(self._letters.store.groups, wanted, limit=_GROUPS, scan_limit=_GROUPED)
         others = None
-        if self._kind != RETRIES:
+        if self._kind in (EVENTS, CONSUMERS):
             parts = self._site.parts
             store = (parts.dead_letters if self._by_consumer else parts.consumer_dead_letters).store
             others = await self._site.ask(store.count, DeadLetterFilter(), scan_limit=_OTHERS)
@@ -155,6 +171,15 @@ class ListPages:
             payload=format_payload(data) if data is not None and shown else None,
         )  # fmt: skip
 
+    async def undone(self, request: Request, viewer: Viewer) -> Response:
+        """One undone event, with its data."""
+        id = request.path_params["id"]
+        event = (await self._site.ask(self._letters.store.find, [id], payloads=True)).get(id)
+        if event is None:
+            raise HTTPException(404, "This undone event does not exist. The cleanup deletes discarded ones.")
+        payload = format_payload(event.payload) if self._site.shows_payload(event.event_type) else None
+        return self._site.render(request, "undone.html", viewer, event=event, payload=payload)
+
     async def preview(self, request: Request, viewer: Viewer, form: Form) -> Response:
         """Ask for confirmation: how many dead letters, and what will happen to them."""
         choice = self._choice(form)
@@ -171,6 +196,7 @@ class ListPages:
         sample = await self._site.live.latest()
         settings = self._site.settings
         running = [each for each in sample.instances if not is_silent(each, settings)]
+        has_worker = any("worker" in each.role and each.redis_standing != "retired" for each in running)
         fields = [
             ("do", form.get("do")),
             ("expected", str(counted.number)),
@@ -180,8 +206,8 @@ class ListPages:
         return self._site.render(
             request, "preview.html", viewer, path=self._kind, noun=_NOUNS[self._kind], choice=choice, example=example,
             counted=counted, fields=[*fields, *(("id", id) for id in choice.ids)],
-            worker=any("worker" in each.role for each in running), redis=sample.redis_error is None,
-            policy=settings.on_dead_letter, retention=settings.retention,
+            worker=has_worker, redis=sample.redis_error is None,
+            policy=settings.on_dead_letter, retention=settings.retention, inbox_retention=settings.inbox_retention,
         )  # fmt: skip
 
     async def act(self, request: Request, viewer: Viewer, form: Form) -> Response:
@@ -218,7 +244,7 @@ class ListPages:
         return [(id, found.get(id), _note(found.get(id))) for id in parsed]
 
     def _id(self, value: Any) -> Any:
-        return int(value) if self._by_consumer else uuid.UUID(value)
+        return uuid.UUID(value) if self._kind == EVENTS else int(value)
 
     def _choice(self, form: Form) -> _Choice:
         action, _, scope = form.get("do").partition("-")
@@ -263,7 +289,7 @@ class JobPages:
         if job is None and not entries:
             raise HTTPException(404, "This process does not know the job, and the audit has no entry of it.")
         prefix, _, action = entries[0].action.rpartition("-") if entries else ("", "", "")
-        kind = job.kind if job else {"consumer": CONSUMERS, "retries": RETRIES}.get(prefix, EVENTS)
+        kind = job.kind if job else _BY_AUDIT_PREFIX.get(prefix, EVENTS)
         ids = _ids(entries)
         pages = max(1, -(-len(ids) // _PAGE))
         number = min(parse_number(request.query_params.get("page", "")) or 1, pages)
@@ -290,6 +316,7 @@ def failure_routes(site: Site) -> list[Route]:
     jobs = JobPages(site, pages)
     routes = [
         Route(f"/{CONSUMERS}/{{id:int}}", site.page(pages[CONSUMERS].entry)),
+        Route(f"/{UNDONE}/{{id:int}}", site.page(pages[UNDONE].undone)),
         Route("/jobs/{id}", site.page(jobs.job)),
         Route("/jobs/{id}/stop", site.action(jobs.stop), methods=["POST"]),
     ]

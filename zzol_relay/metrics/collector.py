@@ -128,6 +128,7 @@ class Metrics:
             for status in (*UNPUBLISHED, Status.DEAD_LETTER)
         }
         values["zzol_outbox_oldest_unpublished_age_seconds", ()] = backlog.oldest_unpublished_age or 0.0
+        values["zzol_outbox_undone_events", ()] = backlog.undone_events
         values["zzol_scheduled_late_seconds", ()] = backlog.scheduled_late
         values["zzol_redis_lost_shards", ()] = len(backlog.data_loss.stream_keys) if backlog.data_loss else 0
         values["zzol_redis_repaired_events", ()] = backlog.repaired.events if backlog.repaired else 0

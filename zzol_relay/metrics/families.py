@@ -42,6 +42,7 @@ METRICS = (
     Metric("zzol_outbox_dead_lettered", "counter", "Events that became dead letters."),
     Metric("zzol_outbox_recovered", "counter", "Expired claims that were released for other workers."),
     Metric("zzol_outbox_restored", "counter", "Events that Redis had lost and that were sent again."),
+    Metric("zzol_outbox_undone_events", "gauge", "Sent events whose commits the database has lost, until discarded."),
     Metric("zzol_outbox_claims_lost", "counter", "Events taken over by another process.", ("path",)),
     Metric("zzol_outbox_cleaned_up", "counter", "Rows deleted after their retention.", ("table",)),
     Metric("zzol_outbox_deadlock_retries", "counter", "Transactions repeated after a deadlock.", ("operation",)),

@@ -1,7 +1,7 @@
 """What operators see and do. The command line and the dashboard are two faces of it.
 
 1. ``operator``: makes the tools, such as ``relay.retries``.
-2. The tools: ``retries``, ``dead_letters``, ``pauses``, ``republish``, ``clients``, and ``find`` with its
+2. The tools: ``retries``, ``dead_letters``, ``undone``, ``pauses``, ``republish``, ``clients``, and ``find`` with its
    ``event_history``.
 3. ``process_health``: whether this process is live and ready.
 4. ``deployment_state`` reads the state of all processes, with ``trends``, ``last_hour`` and ``neighbours``.

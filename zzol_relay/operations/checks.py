@@ -18,7 +18,10 @@ from zzol_relay.streams.outbox.publisher import OutboxPublisher
 
 __all__ = ["check_delivery", "check_old_shards"]
 
-_CAUSES = ("paused", "no-worker", "circuit", "health", "stalled", "blocked", "retries", "late")
+_CAUSES = (
+    "paused", "no-worker", "circuit", "health", "stalled", "blocked", "retries", "late", "setback", "redis-move",
+    "redis-retired",
+)  # fmt: skip
 """The findings that explain why events wait in the outbox."""
 
 

@@ -63,6 +63,8 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
     found = [
         *_servers(sample),
         *_streams(sample),
+        *_setbacks(sample, settings),
+        *_redis_move(sample, settings),
         *_pauses(sample, settings),
         *_processes(sample, settings),
         *_overload(sample, settings),
@@ -155,6 +157,54 @@ def _streams(sample: Sample) -> Iterator[Finding]:
         )  # fmt: skip
 
 
+def _setbacks(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    """The database has gone back, or may have."""
+    running = [each for each in sample.instances if not is_silent(each, settings)]
+    reasons = {str(each.counters["setback_waits"]) for each in running if each.counters.get("setback_waits")}
+    for reason in sorted(reasons):
+        yield Finding(
+            "setback", "critical", f"The database may have gone back: {reason.rstrip('.')}.",
+            "Do what this message says. The worker then goes on without a restart, and sends the events that wait.",
+        )  # fmt: skip
+    undone = sample.overview.backlog.undone_events if sample.overview is not None else 0
+    if undone:
+        yield Finding(
+            "undone", "critical",
+            f"Undone events: {format_count(undone)}. They were sent, and then the database lost their commits.",
+            "They may be the only trace of those transactions. Export them, and repeat the transactions or correct"
+            " what the events have caused. Then discard them. They do not hold up new events.",
+            "undone", "zzol-relay undone export > undone.jsonl",
+        )  # fmt: skip
+
+
+def _redis_move(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    running = [each for each in sample.instances if not is_silent(each, settings)]
+    for name in sorted(each.name for each in running if each.redis_standing == "retired"):
+        yield Finding(
+            f"redis-retired:{name}", "warning",
+            f"The process {name} uses a Redis that the deployment has moved away from.",
+            "Correct its redis_url, and restart it. Until then, it gets no new events, other processes publish those"
+            " that it records, and its direct events do not reach them. To move back, stop all processes that use the"
+            " former Redis, and empty it.",
+            "#instances",
+        )  # fmt: skip
+    if not any(each.redis_standing == "next" for each in running):
+        return
+    old = [each for each in running if each.redis_standing == "current"]
+    names = ", ".join(sorted(each.name for each in old)[:5]) or "none"
+    more = f", and {len(old) - 5} more" if len(old) > 5 else ""
+    # Without any old process, the new ones take over with their next heartbeat.
+    nobody_polls = bool(old) and not any("worker" in each.role for each in old)
+    yield Finding(
+        "redis-move", "warning" if nobody_polls else "notice",
+        f"A move to another Redis is under way. Processes that still use the old one: {names}{more}.",
+        ("The old Redis has no worker, so recorded events may wait. " if nobody_polls else "")
+        + "Stop the processes of the old Redis. The new one then takes over, and gets the recorded events from the"
+        " outbox. If you did not plan a move, correct redis_url of the other processes.",
+        "#instances",
+    )  # fmt: skip
+
+
 def _pauses(sample: Sample, settings: Settings) -> Iterator[Finding]:
     for pause in sample.pauses:
         age = max(0.0, sample.at - pause.since.replace(tzinfo=UTC).timestamp())
@@ -194,6 +244,8 @@ def _processes(sample: Sample, settings: Settings) -> Iterator[Finding]:
         return
     # By name, so that the findings do not change places with every heartbeat.
     states = [(each, process_state(each, settings)) for each in sorted(sample.instances, key=lambda each: each.name)]
+    # A process of a retired Redis delivers nothing, and its own finding says why.
+    states = [(each, state) for each, state in states if each.redis_standing != "retired" or state == "silent"]
     running = [instance for instance, state in states if state != "silent"]
     if not any("worker" in instance.role for instance in running):
         yield Finding(
@@ -210,7 +262,7 @@ def _processes(sample: Sample, settings: Settings) -> Iterator[Finding]:
             "Check the network, the credentials and redis_url of these processes. They try again every two seconds and"
             " then send everything that waits.",
         )  # fmt: skip
-    worker_is_ready = any(state == "live" and "worker" in instance.role for instance, state in states)
+    worker_is_ready = any(state == "live" and _may_poll(instance) for instance, state in states)
     stalled = [(each.name, each.reported("health").get("problems")) for each, state in states if state == "live"]
     stalled = [(name, problems) for name, problems in stalled if problems]
     if stalled and sample.redis_error is None:
@@ -334,8 +386,8 @@ def _losses(sample: Sample, settings: Settings) -> Iterator[Finding]:
             " not expect a restart or a failover of Redis, find out why it happened.",
             "#streams",
         )  # fmt: skip
-    workers = [each for each in sample.instances if "worker" in each.role and not is_silent(each, settings)]
-    # Other findings explain it if no worker runs, or none reaches Redis.
+    workers = [each for each in sample.instances if _may_poll(each) and not is_silent(each, settings)]
+    # Other findings explain it if no worker runs, or none reaches the current Redis.
     can_check = sample.redis_error is None and any(each.circuit != "open" for each in workers)
     if backlog.unverified_age > _UNVERIFIED and can_check:
         earlier = _earlier_workers(workers)
@@ -348,6 +400,10 @@ def _losses(sample: Sample, settings: Settings) -> Iterator[Finding]:
             " catches up by itself.",
             "#instances",
         )  # fmt: skip
+
+
+def _may_poll(instance: Instance) -> bool:
+    return "worker" in instance.role and instance.redis_standing == "current"
 
 
 def _earlier_workers(running: Iterable[Instance]) -> list[str]:

@@ -13,12 +13,13 @@ from zzol_relay.core.entries.entry_ids import added_at
 from zzol_relay.database.operations.audit import AuditEntry
 from zzol_relay.database.operations.failures.failed_attempts import RETRYING
 from zzol_relay.database.operations.failures.retries import Retry
+from zzol_relay.database.operations.failures.undone import UNDONE, UndoneEvent
 from zzol_relay.database.operations.find_events import Delivered
 from zzol_relay.database.outbox.poller.parking import PARKED_UNTIL
 from zzol_relay.database.outbox.writer import OutboxRecord
 from zzol_relay.streams.entry import Entry
 
-__all__ = ["DirectEvent", "EventHistory", "Step", "direct_event"]
+__all__ = ["DirectEvent", "EventHistory", "Step", "as_sent", "direct_event"]
 
 Tone = Literal["", "good", "bad", "next"]
 
@@ -30,6 +31,7 @@ _ACTIONS = {
     "consumer-discard": "Discarded for a consumer",
     "retries-retry": "Retried at once",
     "retries-discard": "Discarded between two attempts",
+    "undone-discard": "Discarded from the undone events",
     "republish": "Sent again",
 }
 _OUTCOMES: dict[str, tuple[str, Tone]] = {
@@ -44,7 +46,10 @@ _OUTCOMES: dict[str, tuple[str, Tone]] = {
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DirectEvent:
-    """An event that is in its stream, but not in the outbox. The fields are named as those of ``OutboxRecord``."""
+    """An event that is in its stream, but not in the outbox. The fields are named as those of ``OutboxRecord``.
+
+    ``status`` is DIRECT, or UNDONE for a recorded event whose commit the database has lost.
+    """
 
     event_id: uuid.UUID
     stream_key: str
@@ -78,7 +83,8 @@ class EventHistory:
     ``unreachable`` (Redis does not answer), or None if the event was not published or its entry id is unknown.
     ``waiting_behind`` counts later events of the channel that are not published yet. ``audit`` lists what operators did
     to the event, oldest first. ``caused`` are events with its id as their ``causation_id``; without ``complete``, there
-    may be more.
+    may be more. ``undone`` is not empty if the database has lost a commit of this event. If the outbox has it all the
+    same, it was recorded again.
     """
 
     record: OutboxRecord | DirectEvent
@@ -89,11 +95,16 @@ class EventHistory:
     deliveries: list[Delivered]
     caused: list[OutboxRecord | DirectEvent]
     complete: bool
+    undone: list[UndoneEvent] = dataclasses.field(default_factory=list)
 
     def steps(self) -> list[Step]:
         """All of this in the order of time."""
         steps = [*_publishing(self.record), *(step for failure in self.failures for step in _attempts(failure))]
         steps += [Step(each.at, f"{_ACTIONS.get(each.action, each.action)} by {each.actor}") for each in self.audit]
+        steps += [
+            Step(each.found_at, f"The database has lost its commit: it is undone event {each.id}", "bad")
+            for each in self.undone
+        ]
         for each in self.deliveries:
             what, tone = _OUTCOMES.get(each.outcome, (each.outcome, ""))
             steps.append(Step(each.at, f"{each.consumer} {what}" + (f": {each.reason}" if each.reason else ""), tone))
@@ -113,6 +124,24 @@ def direct_event(stream_key: str, entry: Entry) -> DirectEvent | None:
         event_id, stream_key, entry.id, entry.channel, entry.sequence, entry.type, entry.schema_version,
         entry.correlation_id, entry.causation_id, at, entry.data,
     )  # fmt: skip
+
+
+def as_sent(undone: UndoneEvent) -> DirectEvent:
+    """An undone event as its stream has it, or had it."""
+    return DirectEvent(
+        event_id=undone.event_id,
+        stream_key=undone.stream_key,
+        stream_entry_id=undone.entry_id,
+        channel=undone.channel,
+        sequence=undone.sequence,
+        event_type=undone.event_type,
+        schema_version=undone.schema_version,
+        correlation_id=undone.correlation_id,
+        causation_id=undone.causation_id,
+        created_at=added_at(undone.entry_id),
+        payload=undone.payload,
+        status=UNDONE,
+    )
 
 
 def _publishing(record: OutboxRecord | DirectEvent) -> Iterator[Step]:

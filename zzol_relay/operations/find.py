@@ -19,9 +19,10 @@ from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.events import validate_channel
 from zzol_relay.database.operations.audit import AuditStore
 from zzol_relay.database.operations.failures.retries import Retry, RetryStore
+from zzol_relay.database.operations.failures.undone import UNDONE, UndoneEventStore
 from zzol_relay.database.operations.find_events import PIECE, EventFinder
 from zzol_relay.database.outbox.writer import OutboxRecord
-from zzol_relay.operations.event_history import DirectEvent, EventHistory, direct_event
+from zzol_relay.operations.event_history import DirectEvent, EventHistory, as_sent, direct_event
 from zzol_relay.streams.keys import logical_stream
 from zzol_relay.streams.operations.search_entries import search_entries
 from zzol_relay.streams.outbox.publisher import OutboxPublisher
@@ -54,12 +55,14 @@ class Events:
         finder: EventFinder,
         audit: AuditStore,
         retries: RetryStore,
+        undone: UndoneEventStore,
         publisher: OutboxPublisher,
         shards: Callable[[], list[str]],
     ) -> None:
         self._finder = finder
         self._audit = audit
         self._retries = retries
+        self._undone = undone
         self._publisher = publisher
         self._shards = shards
 
@@ -114,12 +117,15 @@ class Events:
     def history(
         self, event_id: uuid.UUID, *, audited: int = 10_000, seconds: float = math.inf, entry_id: str = ""
     ) -> EventHistory | None:
-        """What became of an event, or None if neither the outbox nor a stream that answers has it.
+        """What became of an event, or None if it is not in the outbox, not undone, and in no stream that answers.
 
         What operators did is searched in the ``audited`` newest entries of the audit. ``seconds`` limits each search
         without an index. A direct event is found at once if you know its ``entry_id``.
         """
-        record = self._finder.by_id(event_id) or self._find_direct(event_id, entry_id, seconds)
+        undone = self._undone.of_events([event_id], payloads=True)
+        record: OutboxRecord | DirectEvent | None = self._finder.by_id(event_id)
+        if record is None:
+            record = as_sent(undone[-1]) if undone else self._find_direct(event_id, entry_id, seconds)
         if record is None:
             return None
         entry: str | None = "present"
@@ -127,9 +133,11 @@ class Events:
         if isinstance(record, OutboxRecord):
             entry = self._entry(record)
             waiting = 0 if record.status in SETTLED else self._finder.waiting_behind(record)
+        elif undone:
+            entry = self._entry(record)
         return EventHistory(
             record, entry, waiting, self._audit.about(event_id, audited), self.failures(event_id),
-            self._finder.deliveries(event_id), *self._caused(record, seconds),
+            self._finder.deliveries(event_id), *self._caused(record, seconds), undone,
         )  # fmt: skip
 
     def _find_direct(self, event_id: uuid.UUID, entry_id: str, seconds: float) -> DirectEvent | None:
@@ -170,17 +178,18 @@ class Events:
         for matches, reached in steps:
             events = [event for key, entry in matches if (event := direct_event(key, entry))]
             recorded = self._finder.recorded([event.event_id for event in events])
+            undone = {each.event_id for each in self._undone.of_events([event.event_id for event in events])}
             for event in events:
                 # Entries of different shards may have the same id. A page must not end between them.
                 if len(found) >= limit and event.stream_entry_id != found[-1].stream_entry_id:
                     return Found(found, found[-1].stream_entry_id)
                 if event.event_id not in recorded:
-                    found.append(event)
+                    found.append(dataclasses.replace(event, status=UNDONE) if event.event_id in undone else event)
             if len(found) >= limit or time.monotonic() >= until:
                 return Found(found, reached)
         return Found(found)
 
-    def _entry(self, record: OutboxRecord) -> str | None:
+    def _entry(self, record: OutboxRecord | DirectEvent) -> str | None:
         if not record.stream_entry_id:
             return None
         entry = Witness.of(record.stream_entry_id, record.event_id)

@@ -19,6 +19,7 @@ from zzol_relay.database.app.pauses import PauseStore
 from zzol_relay.database.operations.audit import AuditStore
 from zzol_relay.database.operations.failures.dead_letters import ConsumerDeadLetterStore, OutboxDeadLetterStore
 from zzol_relay.database.operations.failures.retries import RetryStore
+from zzol_relay.database.operations.failures.undone import UndoneEventStore
 from zzol_relay.database.operations.find_events import EventFinder
 from zzol_relay.database.operations.last_hour import read_last_hour
 from zzol_relay.database.operations.republish import RepublishStore
@@ -34,6 +35,7 @@ from zzol_relay.operations.neighbours import Neighbours
 from zzol_relay.operations.pauses import OwnNames, Pauses
 from zzol_relay.operations.republish import Republisher
 from zzol_relay.operations.retries import Retries
+from zzol_relay.operations.undone import UndoneEvents
 from zzol_relay.settings import Settings
 from zzol_relay.streams.keys import stream_keys
 from zzol_relay.streams.operations.diagnostics import Inspector
@@ -69,9 +71,11 @@ class OperatorTools:
         self.consumer_dead_letters = DeadLetters(ConsumerDeadLetterStore(database, settings), self.audit, wake)
         retries = RetryStore(database, settings)
         self.retries = Retries(retries, self.audit, wake)
+        undone = UndoneEventStore(database, settings)
+        self.undone_events = UndoneEvents(undone, self.audit)
         self.pauses = Pauses(PauseStore(database), InstanceStore(database), own_names)
         self.clients = Clients(settings, publisher.servers, self.pauses, self.audit)
-        self.events = Events(self.finder, self.audit, retries, publisher, self.shards)
+        self.events = Events(self.finder, self.audit, retries, undone, publisher, self.shards)
         self.republish = Republisher(
             RepublishStore(database, settings), LossStore(database, settings), self.audit, publisher, settings, observe
         )

@@ -48,6 +48,11 @@ class Instance:
         """Whether it has sent no heartbeat for so long that it has probably died."""
         return self.beat_age > max(30.0, 6 * heartbeat_interval)
 
+    @property
+    def redis_standing(self) -> str:
+        """Whether its Redis is the deployment's ``current`` one, the ``next`` one in a move, or ``retired``."""
+        return str(self.counters.get("redis_standing", "current"))
+
     def reported(self, *path: str) -> dict[str, Any]:
         """The dictionary at this path in ``counters``. Empty if there is none: other releases may report otherwise."""
         found = self.counters

@@ -17,6 +17,7 @@ from sqlalchemy import Connection, Select, func, literal_column, select
 from zzol_relay.core.delivery.lifecycle import SETTLED, UNPUBLISHED, Status
 from zzol_relay.database.dialect import seconds_since
 from zzol_relay.database.operations.failures.failed_attempts import is_retrying
+from zzol_relay.database.operations.failures.undone import UNDONE
 from zzol_relay.database.outbox.losses.reports import DataLoss, Repaired, read_loss, read_repaired
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.tables import Tables
@@ -29,6 +30,8 @@ _WAITING = (*sorted(UNPUBLISHED), Status.DEAD_LETTER)
 MAX_RETRIES = 1000
 """The overview counts no more retries than this."""
 _MAX_DEAD_LETTERS = 200
+_OTHER_REDIS = (b'"redis_standing":"next"', b'"redis_standing":"retired"')
+"""A worker with one of these in its heartbeat does not poll, because the deployment publishes to another Redis."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -39,8 +42,9 @@ class Backlog:
     ``data_loss`` says what Redis has lost and the relay could not repair, until an operator republishes or dismisses
     it. ``repaired`` says what it has repaired in the last hour. ``unverified_age`` is how long ago the oldest event was
     published that the loss check has not looked up in Redis yet, or 0.
-    ``consumer_dead_letters`` counts by consumer. ``worker_beat_age`` is the age of the newest heartbeat of any worker,
-    None if all workers have signed off. ``scheduled_late`` is how long the next scheduled event is overdue, or 0.
+    ``consumer_dead_letters`` counts by consumer. ``worker_beat_age`` is the age of the newest heartbeat of any worker
+    that uses the deployment's current Redis, None if there is none. ``scheduled_late`` is how long the next scheduled
+    event is overdue, or 0. ``undone_events`` counts those that no operator has discarded.
     """
 
     by_status: dict[str, int]
@@ -52,6 +56,7 @@ class Backlog:
     scheduled_late: float = 0.0
     repaired: Repaired | None = None
     unverified_age: float = 0.0
+    undone_events: int = 0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -164,7 +169,14 @@ def _read_backlog(connection: Connection, tables: Tables, statuses: Iterable[Sta
         max(0.0, float(late or 0)),
         repaired,
         _read_unverified_age(connection, tables),
+        _count_undone(connection, tables),
     )
+
+
+def _count_undone(connection: Connection, tables: Tables) -> int:
+    c = tables.undone.c
+    some = select(c.id).where(c.status == UNDONE).limit(CAP + 1).subquery()
+    return connection.execute(select(func.count()).select_from(some)).scalar_one()
 
 
 def _read_unverified_age(connection: Connection, tables: Tables) -> float:
@@ -186,5 +198,6 @@ def _read_worker_beat_age(connection: Connection, tables: Tables) -> float | Non
     t = tables.instance
     # A heartbeat from the future was written before the clock was set back, and is no sign of life.
     newest = select(func.min(func.abs(seconds_since(t.c.beat_at)))).where(t.c.role.contains("worker"))
-    age = connection.execute(newest).scalar()
+    uses_current_redis = [func.instr(t.c.counters, standing) == 0 for standing in _OTHER_REDIS]
+    age = connection.execute(newest.where(*uses_current_redis)).scalar()
     return None if age is None else float(age)

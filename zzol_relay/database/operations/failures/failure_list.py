@@ -1,6 +1,6 @@
 """The queries that all lists of failed events share: filter, page, count, group by error, and act in batches.
 
-The lists are in ``dead_letters`` and ``retries``.
+The lists are in ``dead_letters``, ``retries`` and ``undone``.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ Id = TypeVar("Id", uuid.UUID, int)
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class DeadLetterFilter:
-    """Selects dead letters or retries that match every field you set; without fields, all of them.
+    """Selects dead letters, retries or undone events that match every field you set; without fields, all of them.
 
     ``channel`` is one channel (``room:ABCD``) or a whole stream (``room``). ``type`` is an event type. ``error`` is a
     part of the last error, in upper or lower case. ``older_than`` and ``newer_than`` are seconds since the event became
     a dead letter, or since the first failure of a retry. ``consumer`` is for ``relay.consumer_dead_letters`` and
     ``relay.retries``. ``group`` is the ``id`` of an ``ErrorGroup``. ``failed_before`` is like ``older_than``, as a
-    time of the database in UTC.
+    time of the database in UTC. Undone events have no error, and their age counts from when they were found.
 
     Raises ``InvalidEventError`` for an invalid channel, and ``ConfigurationError`` for negative seconds.
     """
@@ -107,6 +107,9 @@ class FailureList(Generic[Letter, Id]):
 
     A replay changes DEAD_LETTER to PENDING, a discard to DISCARDED. Nothing else leaves that state.
     """
+
+    _open_statuses: tuple[str, ...] = (Status.DEAD_LETTER, RETRYING)
+    """An operator can act on a letter with one of these."""
 
     def __init__(
         self,
@@ -225,7 +228,7 @@ class FailureList(Generic[Letter, Id]):
             for start in range(0, len(which), BATCH):
                 ids = which[start : start + BATCH]
                 found: list[Any] = list(self.find(ids).values())
-                dead = [letter for letter in found if letter.status in (Status.DEAD_LETTER, RETRYING)]
+                dead = [letter for letter in found if letter.status in self._open_statuses]
                 yield self._move(action, ids, dead, actor, detail)
             return
         detail["filter"] = which.given()

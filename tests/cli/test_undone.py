@@ -1,0 +1,69 @@
+"""``zzol-relay undone``: events whose commits the database has lost."""
+
+import functools
+import json
+import uuid
+
+import pytest
+
+from tests.support.cli import run_cli
+from tests.support.undone import add_undone
+
+
+@pytest.fixture
+def run(sqlite_engine, cli_env):
+    add_undone(sqlite_engine, 1, 2)
+    add_undone(sqlite_engine, 3, status="REPLACED")
+    return functools.partial(run_cli, **cli_env)
+
+
+def test_data_is_printed_only_on_request(run):
+    listed = run("undone", "list", "--limit", "1")
+    assert listed.out.splitlines()[1].split("\t")[:5] == ["1", str(uuid.UUID(int=1)), "paid", "room:A", "1"]
+    assert "add --after 1" in listed.err
+    assert [each["id"] for each in json.loads(run("undone", "list", "--after", "1", "--json").out)] == [2]
+    assert run("undone", "list", "--count").out == "2\n"
+    for command in (("undone", "show", "1"), ("find", str(uuid.UUID(int=1)))):
+        for form in ((), ("--json",)):
+            shown = run(*command, *form).out
+            assert "UNDONE" in shown
+            assert "4nn" not in shown
+            assert "4nn" in run(*command, *form, "--payload").out
+
+
+def test_the_export_has_every_event_with_its_data_as_it_was_sent(run, sqlite_engine):
+    add_undone(sqlite_engine, *range(4, 250), payload=b'{\n"cents": 123456789012345678901234567890.10\n}')
+    add_undone(sqlite_engine, 250, payload=b"\xff\n", channel="room:B")
+    lines = run("undone", "export").out.splitlines()
+    events = [json.loads(line) for line in lines]
+    assert [event["id"] for event in events] == [1, 2, *range(4, 251)]
+    assert (events[0]["payload"], events[0]["occurred_at"]) == ({"payer": "4nn"}, "2026-01-31T08:14:00Z")
+    assert "123456789012345678901234567890.10" in lines[2]
+    assert json.loads(run("undone", "export", "--channel", "room:B").out)["payload"] == "\\xff\n"
+
+
+def test_a_discard_needs_a_confirmation_and_ends_the_finding(run):
+    assert "Undone events: 2" in run("status", "--health").out
+    assert run("undone", "discard", "--all").code == 2
+    some = run("undone", "discard", "1", "3", "--yes")
+    assert (some.code, some.out) == (0, "discarded 1\n")
+    assert "1 of 2 are not on the list" in some.err
+    assert run("undone", "discard", "--all", "--type", "other", "--yes").code == 1
+    assert run("undone", "discard", "--all", "--yes").out == "discarded 1\n"
+    assert "Undone" not in run("status", "--health").out
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "said"),
+    [
+        (("discard",), 2, "either numbers or --all"),
+        (("discard", "1", "--type", "paid"), 2, "filters need --all"),
+        (("show", str(uuid.UUID(int=1))), 2, "find EVENT_ID"),
+        (("show", "3"), 1, "no undone event 3"),
+        (("list", "--after", "99"), 1, "from the beginning"),
+    ],
+)
+def test_mistakes_are_explained(run, arguments, code, said):
+    answer = run("undone", *arguments)
+    assert answer.code == code
+    assert said in answer.err

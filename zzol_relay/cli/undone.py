@@ -1,0 +1,162 @@
+"""``zzol-relay undone``: list, show, export and discard the events whose commits the database has lost."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Annotated, Any
+
+import orjson
+import typer
+
+from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
+from zzol_relay.cli.failures import Exit
+from zzol_relay.cli.filters import After, All, Count, Limit, OfChannel, OfType, Payload
+from zzol_relay.cli.output import print_json, print_json_line, print_pairs, print_table, progress, undone_fields
+from zzol_relay.database.operations.failures.failure_list import DeadLetterFilter
+from zzol_relay.database.operations.failures.undone import UndoneEvent
+from zzol_relay.operations.formatting import format_time, parse_duration, parse_number
+
+__all__ = ["app"]
+
+app = typer.Typer(
+    help="List, export and discard undone events.\n\n"
+    "They were sent, and then the database lost their commits in a failover or a restore. They may be the only trace"
+    " of those transactions. NO is the number that list shows.",
+    no_args_is_help=True,
+    rich_markup_mode=None,
+)
+
+_EXPORTED = 100
+"""Events that the export holds in memory. Each may have 256 KiB."""
+
+OlderThan = Annotated[
+    float | None, typer.Option(parser=parse_duration, metavar="DURATION", help="Only if found longer ago: 15m, 2h.")
+]
+NewerThan = Annotated[
+    float | None, typer.Option(parser=parse_duration, metavar="DURATION", help="Only if found within this time.")
+]
+
+
+def _parse_id(text: str) -> int:
+    number = parse_number(text)
+    if number is None:
+        raise typer.BadParameter(f"{text!r} is not a number. 'zzol-relay find EVENT_ID' shows the number of an event")
+    return number
+
+
+@app.command("list")
+def list_(
+    context: typer.Context,
+    channel: OfChannel = None,
+    type: OfType = None,
+    older_than: OlderThan = None,
+    newer_than: NewerThan = None,
+    limit: Limit = 100,
+    after: After = 0,
+    count: Count = False,
+    json: Json = False,
+) -> None:
+    """List undone events, oldest first, without their data."""
+    wanted = DeadLetterFilter(channel=channel, type=type, older_than=older_than, newer_than=newer_than)
+    with open_relay(options_of(context)) as relay:
+        if count:
+            print(relay.undone_events.count(wanted))
+            return
+        store = relay.undone_events.store
+        position = store.position(after) if after else None
+        page = store.page(wanted, order="oldest", after=position, limit=limit)
+    if json:
+        print_json([undone_fields(event) for event in page.letters])
+    else:
+        columns = ("No", "Event id", "Type", "Channel", "Sequence", "Occurred", "Found")
+        print_table(columns, [_row(event) for event in page.letters])
+    if page.next is not None:
+        typer.echo(f"zzol-relay: there are more; add --after {page.next.id} to see them", err=True)
+
+
+@app.command()
+def show(
+    context: typer.Context,
+    id: Annotated[Any, typer.Argument(metavar="NO", parser=_parse_id, show_default=False)],
+    payload: Payload = False,
+    json: Json = False,
+) -> None:
+    """Show one undone event, also if it was discarded.
+
+    Its data may be personal. It is printed only with --payload.
+    """
+    with open_relay(options_of(context)) as relay:
+        fields = undone_fields(relay.undone_events.show(id), payload=payload)
+    if json:
+        print_json(fields)
+        return
+    if payload:
+        fields["payload"] = orjson.dumps(fields["payload"]).decode()
+    print_pairs([(name, format_time(value) if name.endswith("_at") else value) for name, value in fields.items()])
+
+
+@app.command()
+def export(
+    context: typer.Context,
+    channel: OfChannel = None,
+    type: OfType = None,
+    older_than: OlderThan = None,
+    newer_than: NewerThan = None,
+) -> None:
+    """Print all undone events with their data, one JSON object on each line.
+
+    Those of a channel are in the order in which they were sent. The data may be personal.
+    """
+    wanted = DeadLetterFilter(channel=channel, type=type, older_than=older_than, newer_than=newer_than)
+    with open_relay(options_of(context)) as relay:
+        events = relay.undone_events.list(wanted, limit=_EXPORTED)
+        while events:
+            for event in events:
+                print_json_line(undone_fields(event, payload=True))
+            events = relay.undone_events.list(wanted, limit=_EXPORTED, after=events[-1].id)
+
+
+@app.command()
+def discard(
+    context: typer.Context,
+    ids: Annotated[list[Any] | None, typer.Argument(metavar="NO", parser=_parse_id, show_default=False)] = None,
+    every: All = False,
+    channel: OfChannel = None,
+    type: OfType = None,
+    older_than: OlderThan = None,
+    newer_than: NewerThan = None,
+    yes: Yes = False,
+) -> None:
+    """Take events off the list when you have dealt with them. Asks for confirmation."""
+    wanted = DeadLetterFilter(channel=channel, type=type, older_than=older_than, newer_than=newer_than)
+    ids = list(dict.fromkeys(ids or ()))
+    if every == bool(ids):
+        raise typer.BadParameter("give either numbers or --all")
+    if ids and wanted.given():
+        raise typer.BadParameter("filters need --all")
+    with open_relay(options_of(context)) as relay:
+        undone = relay.undone_events
+        # Nobody confirms what is found while the question is open.
+        wanted = dataclasses.replace(wanted, failed_before=undone.store.now())
+        total = len(ids) or undone.count(wanted)
+        if total:
+            confirm(f"Discard {total} undone event(s)? They may be the only trace of their transactions.", yes)
+        with progress("discarded", total) as tell:
+            moved = undone.discard(ids or wanted, limit=total, progress=tell)
+    print(f"discarded {moved}")
+    if moved < total:
+        typer.echo(f"zzol-relay: {total - moved} of {total} are not on the list", err=True)
+    if not moved:
+        raise typer.Exit(Exit.FAILED)
+
+
+def _row(event: UndoneEvent) -> tuple[object, ...]:
+    return (
+        event.id,
+        event.event_id,
+        event.event_type,
+        event.channel,
+        event.sequence,
+        format_time(event.occurred_at),
+        format_time(event.found_at),
+    )

@@ -1,0 +1,62 @@
+"""Undone events in the hands of an operator: list, show, discard."""
+
+from __future__ import annotations
+
+from builtins import list as list_of
+from collections.abc import Sequence
+
+from zzol_relay.core.errors import DeadLetterError
+from zzol_relay.database.operations.audit import AuditStore
+from zzol_relay.database.operations.failures.failure_list import DeadLetterFilter
+from zzol_relay.database.operations.failures.undone import UndoneEvent, UndoneEventStore
+from zzol_relay.operations.dead_letters import FailedEvents, Progress
+
+__all__ = ["UndoneEvents"]
+
+
+class UndoneEvents:
+    """``relay.undone_events`` were sent, and then the database lost their commits in a failover or a restore.
+
+    They may be the only trace of those transactions. You cannot replay them, because what they report is no longer
+    true. Their ids are row numbers. Filter them by ``channel``, ``type``, or the time since they were found.
+    """
+
+    def __init__(self, store: UndoneEventStore, audit: AuditStore) -> None:
+        self.store = store
+        # No event waits behind an undone one, so a discard has nobody to wake.
+        self._failed = FailedEvents(store, audit, wake=lambda: None)
+
+    def list(self, filter: DeadLetterFilter | None = None, *, limit: int = 100, after: int = 0) -> list_of[UndoneEvent]:
+        """The first ``limit`` that match, with their data. Those of a channel are in the order in which they were sent.
+
+        For the next page, pass the last one's ``id`` as ``after``.
+        """
+        position = self.store.position(after) if after else None
+        wanted = filter or DeadLetterFilter()
+        return self.store.page(wanted, order="oldest", after=position, limit=limit, payloads=True).letters
+
+    def count(self, filter: DeadLetterFilter | None = None) -> int:
+        """How many match."""
+        return self._failed.count(filter)
+
+    def show(self, id: int) -> UndoneEvent:
+        """One event, also if it was discarded. Raises ``DeadLetterError`` if there is none with this id."""
+        event = self.store.find([id], payloads=True).get(id)
+        if event is None:
+            raise DeadLetterError(f"there is no undone event {id}; discarded ones are deleted after inbox_retention")
+        return event
+
+    def discard(
+        self,
+        which: Sequence[int] | DeadLetterFilter,
+        *,
+        limit: int | None = None,
+        actor: str | None = None,
+        progress: Progress | None = None,
+        tag: str | None = None,
+    ) -> int:
+        """Take events off the list when you have dealt with them. Returns how many.
+
+        The cleanup deletes them after ``inbox_retention``. The parameters are those of ``DeadLetters.replay``.
+        """
+        return self._failed.discard(which, limit=limit, actor=actor, progress=progress, tag=tag)
