@@ -13,7 +13,7 @@ from sqlalchemy import ColumnElement, Row, select
 from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.core.errors import ConfigurationError, DeadLetterError
 from zzol_relay.database.dialect import utc_now
-from zzol_relay.database.operations.failures.failure_list import Action, DeadLetterFilter, FailureList, Position
+from zzol_relay.database.operations.failures.failure_list import Action, DeadLetterFilter, FailureList, ListCursor
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.settings import Settings
 
@@ -69,12 +69,12 @@ class UndoneEventStore(FailureList[UndoneEvent, int]):
             listed=t.c.status == UNDONE,
         )
 
-    def position(self, id: int) -> Position:
+    def position(self, id: int) -> ListCursor:
         """A discarded event keeps its place, so that you can discard a page before you read the next."""
         event = self.find([id]).get(id)
         if event is None:
             raise DeadLetterError(f"there is no undone event {id}; list them from the beginning")
-        return Position(id, event.found_at)
+        return ListCursor(id, event.found_at)
 
     def of_events(self, event_ids: Collection[uuid.UUID], *, payloads: bool = False) -> list[UndoneEvent]:
         """The undone and discarded rows of these events, oldest first. An id that was used again may have several."""
