@@ -167,6 +167,19 @@ async def test_keys_as_services_publish_them(site, name, fields, accepted):
     assert await accepts(site, public(name, **fields), signed(name)) is accepted
 
 
+@pytest.mark.parametrize(
+    ("fields", "accepted"),
+    [({"key_ops": ["sign"]}, False), ({"key_ops": []}, False), ({"use": ""}, False), ({"use": "sig"}, True)],
+    ids=str,
+)
+async def test_a_key_with_its_private_part_must_be_meant_for_checking(site, caplog, fields, accepted):
+    key, algorithm = KEYS["old"]
+    whole = jwt.get_algorithm_by_name(algorithm).to_jwk(key, as_dict=True) | {"kid": "old", **fields}
+    assert await accepts(site, whole, signed("old")) is accepted
+    assert caplog.text.count("private part") == 1
+    assert whole["d"] not in caplog.text
+
+
 @pytest.mark.parametrize("published_as", ["Ed25519", "EdDSA", None])
 async def test_a_token_may_name_its_algorithm_ed25519(site, published_as):
     signer = jwt.PyJWS(algorithms=[])

@@ -96,9 +96,18 @@ class KeySet:
         keys = self._usable(found)
         if not keys:
             return f"{self._http.host} has no public RSA, EC or Ed25519 key for signatures"
+        self._warn_of_exposed(keys)
         self.keys = keys
         self._succeeded = time.monotonic()
         return None
+
+    def _warn_of_exposed(self, keys: list[PublicKey]) -> None:
+        """Once for each key."""
+        known = [key.id for key in self.keys if key.is_exposed]
+        for key in keys:
+            if key.is_exposed and key.id not in known:
+                text = "a key of the JWKS URL has its private part; everybody who can read the URL can sign tokens"
+                _log.warning(text, extra={"kid": str(key.id)[:100]})
 
     def _usable(self, published: list[Any]) -> list[PublicKey]:
         """The log names each of the others once, unless it is meant for encryption."""

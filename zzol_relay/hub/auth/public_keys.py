@@ -26,6 +26,7 @@ _BY_KIND = {
 ALGORITHMS = tuple(algorithm for algorithms in _BY_KIND.values() for algorithm in algorithms)
 _COORDINATE_BYTES = {"P-256": 32, "P-384": 48, "P-521": 66}
 _PUBLIC_FIELDS = ("kty", "crv", "n", "e", "x", "y")
+_PRIVATE_PART = "d"
 
 
 class UnusableKeyError(Exception):
@@ -36,6 +37,8 @@ class PublicKey(NamedTuple):
     id: object
     key: Any
     algorithms: list[str]
+    is_exposed: bool
+    """Its private part is published too, so everybody who can read the URL can sign with it."""
 
     def signed_claims(self, token: str) -> bytes | None:
         """The claims of a token, or None if this key has not signed it. Raises ``jwt.PyJWTError`` if it is no JWT."""
@@ -49,7 +52,11 @@ def public_key(given: Any) -> PublicKey | None:
     try:
         # Many services write all fields of their class, also the empty ones.
         fields = {name: value for name, value in given.items() if value not in (None, "", [])}
-        return _read(fields) if _is_for_signatures(fields) else None
+        if not _is_for_signatures(fields):
+            return None
+        if _PRIVATE_PART in fields and not _is_meant_for_checking(given):
+            raise UnusableKeyError("it has its private part, so its readers can sign tokens; replace it")
+        return _read(fields)
     except (jwt.PyJWTError, AttributeError, LookupError, OverflowError, TypeError, ValueError):
         raise UnusableKeyError("it is no valid public RSA, EC or Ed25519 key") from None
 
@@ -58,6 +65,11 @@ def _is_for_signatures(fields: Mapping[str, Any]) -> bool:
     # A public key that was made from an exported private key keeps its operation, "sign".
     operations = fields.get("key_ops", ["verify"])
     return fields.get("use", "sig").lower() == "sig" and ("verify" in operations or "sign" in operations)
+
+
+def _is_meant_for_checking(given: Mapping[str, Any]) -> bool:
+    """By the letter of the standard. A URL inside a private network may serve whole keys in this form on purpose."""
+    return given.get("use", "sig") == "sig" and "verify" in (given.get("key_ops", ["verify"]) or ())
 
 
 def _read(fields: Mapping[str, Any]) -> PublicKey:
@@ -72,7 +84,7 @@ def _read(fields: Mapping[str, Any]) -> PublicKey:
     key = jwt.PyJWK(public, algorithms[0]).key
     if kind == "RSA" and key.key_size < _SHORTEST_RSA:
         raise UnusableKeyError(f"it has {key.key_size} bits, but needs {_SHORTEST_RSA}")
-    return PublicKey(fields.get("kid"), key, algorithms)
+    return PublicKey(fields.get("kid"), key, algorithms, is_exposed=_PRIVATE_PART in fields)
 
 
 def _algorithms(kind: str, named: Any) -> list[str]:
