@@ -4,6 +4,7 @@ import pytest
 from django.contrib import auth
 from django.contrib.auth.backends import ModelBackend
 from django.contrib.auth.models import User, UserManager
+from django.contrib.sessions.backends import file as file_sessions
 from django.core import serializers
 from django.db import connection, connections, models, transaction
 from django.db.models import F
@@ -11,6 +12,7 @@ from django.test import override_settings
 
 from tests.django.project import logins
 from tests.django.project import settings as project_settings
+from zzol_relay.django.sessions import SessionStoreError, user_of
 from zzol_relay.streams.operations.hub_directory import HubDirectory
 
 
@@ -149,6 +151,26 @@ def test_a_logout_with_sessions_in_the_cache_opens_no_database(told):
         connections.close_all()
         auth.logout(login)
     assert (told, connection.connection) == (["1"], None)
+
+
+def test_a_file_of_a_session_that_cannot_be_read_is_no_logout(told, tmp_path, monkeypatch):
+    folder = tmp_path / "sessions"
+    folder.mkdir()
+    monkeypatch.setattr(file_sessions.SessionStore, "_storage_path", str(folder), raising=False)
+    with override_settings(SESSION_ENGINE=file_sessions.__name__):
+        key = logins.log_in("ann").session.session_key
+        assert user_of(key).username == "ann"
+        for wrong in ("a" * 32, "a" * 5000, "../../etc/hostname"):
+            assert user_of(wrong).is_anonymous
+        (file,) = folder.iterdir()
+        file.unlink()
+        # Root may read every file, but not a folder.
+        file.mkdir()
+        with pytest.raises(SessionStoreError, match="IsADirectoryError"):
+            user_of(key)
+        folder.rename(tmp_path / "away")
+        with pytest.raises(SessionStoreError, match="FileNotFoundError"):
+            user_of(key)
 
 
 def test_many_deleted_users_wait_once_for_a_redis_that_is_away(told, monkeypatch, caplog):

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from importlib import import_module
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -10,6 +13,7 @@ from django.conf import settings
 from django.contrib import auth
 from django.contrib.sessions.backends import cache as cache_sessions
 from django.contrib.sessions.backends import db as database_sessions
+from django.contrib.sessions.backends import file as file_sessions
 from django.core.cache import InvalidCacheKey, caches
 from django.core.cache.backends.dummy import DummyCache
 from django.core.exceptions import ObjectDoesNotExist, SuspiciousOperation
@@ -63,8 +67,10 @@ def _load(session_key: str) -> dict[str, Any]:
 
 def _require_answer(store: Any, session_key: str) -> None:
     try:
-        # Unlike load(), this lets errors through.
+        # Unlike load(), this lets the errors of a cache through. It also checks that the key is safe as a file's name.
         store.exists(session_key)
+        if isinstance(store, file_sessions.SessionStore):
+            _require_readable_file(store, session_key)
         is_silent = isinstance(store, cache_sessions.SessionStore) and _cache_hides_an_outage()
     except (InvalidCacheKey, SuspiciousOperation, UnicodeError):
         # No session can have this key.
@@ -74,6 +80,18 @@ def _require_answer(store: Any, session_key: str) -> None:
         raise SessionStoreError(f"the store of the sessions does not answer: {type(error).__name__}") from None
     if is_silent:
         raise SessionStoreError("the cache of the sessions does not answer")
+
+
+def _require_readable_file(store: Any, session_key: str) -> None:
+    """Raises ``OSError``. Django takes every such error for a missing file, also "too many open files"."""
+    try:
+        Path(store.storage_path, store.file_prefix + session_key).read_bytes()
+    except FileNotFoundError:
+        # The whole folder may be away.
+        os.stat(store.storage_path)
+    except OSError as error:
+        if error.errno != errno.ENAMETOOLONG:
+            raise
 
 
 def _cache_hides_an_outage() -> bool:
