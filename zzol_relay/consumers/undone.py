@@ -11,7 +11,7 @@ from contextlib import suppress
 from sqlalchemy import Connection
 
 from zzol_relay.consumers.bookmark import Bookmark
-from zzol_relay.core.delivery.timeline import Identity
+from zzol_relay.core.delivery.timeline import ABSENCE_MS, Identity
 from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.database.consumers.bookmarks import BookmarkStore, Traces
 from zzol_relay.streams.consumers.group import Received
@@ -19,8 +19,9 @@ from zzol_relay.streams.entry import has_reused_sequence, is_first_sending, orig
 
 __all__ = ["Screened", "UndoneCheck"]
 
-_PATIENCE = 60.0
-"""Seconds for which entries without a row wait for a timeline that does not move. Then no worker will judge them."""
+_PATIENCE = ABSENCE_MS / 1000 + 300
+"""Seconds for which entries without a row wait for a timeline that does not move. A worker may have to wait nearly as
+long before it judges them. Workers of earlier releases never do."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
