@@ -10,7 +10,7 @@ from tests.support.hub import TOKENS
 from tests.support.site import Site
 from tests.support.waiting import until
 from zzol_relay.hub import Backend, Forward, Rules
-from zzol_relay.hub.control import orders
+from zzol_relay.hub.control import directives
 
 
 @pytest.fixture
@@ -22,7 +22,7 @@ async def site():
 @pytest.fixture
 def start(site, serve, monkeypatch):
     """A hub that asks the site about ``room``."""
-    monkeypatch.setattr(orders, "_OWN_WAIT", 30)
+    monkeypatch.setattr(directives, "_OWN_WAIT", 30)
 
     async def start(*calls, **options):
         backend = Backend(secret="the-secret-of-the-tests", timeout=20, **{name: site.url(name) for name in calls})

@@ -10,7 +10,7 @@ import pytest
 from tests.support.hub import NEIGHBOUR, TOKENS, add
 from tests.support.waiting import until
 from zzol_relay.hub import Member, Snapshot
-from zzol_relay.hub.control import orders
+from zzol_relay.hub.control import directives
 from zzol_relay.hub.presence import presence
 from zzol_relay.hub.rooms import recovery
 from zzol_relay.streams.hub.history import HistoryReader
@@ -261,7 +261,7 @@ async def test_a_crowd_that_has_missed_too_much_is_measured_once(serve, connect,
 
 
 async def test_many_disconnects_do_not_each_look_at_all_clients(serve, connect, redis_client, monkeypatch):
-    wires, looks = await connect(await serve(), users()), spy(monkeypatch, orders, "_users")
+    wires, looks = await connect(await serve(), users()), spy(monkeypatch, directives, "_users")
     with redis_client.pipeline() as at_once:
         for number, wire in enumerate(wires[:100]):
             who = {"user": wire.user, "client": None} if number % 2 else {"user": None, "client": wire.id}

@@ -1,4 +1,4 @@
-"""An order for a connection that is dead, although the hub still counts it."""
+"""A directive for a connection that is dead, although the hub still counts it."""
 
 import contextlib
 
@@ -7,19 +7,19 @@ import pytest
 
 from loadtest.harness.proxy import TcpProxy
 from tests.hub.test_server_subscriptions import Sdk
+from tests.support.directives import Backend, player
 from tests.support.hub import TOKENS
-from tests.support.orders import Backend, player
 from tests.support.waiting import until
 from zzol_relay.hub import RefusedError
-from zzol_relay.hub.control import orders
+from zzol_relay.hub.control import directives
 
 UNCONFIRMED = "zzol:{hubs}:unconfirmed"
 
 
 @pytest.fixture
 async def backend(sqlite_engine, make_relay, serve, monkeypatch):
-    monkeypatch.setattr(orders, "CHECK_INTERVAL", 0.05)
-    monkeypatch.setattr(orders, "_OWN_WAIT", 30)
+    monkeypatch.setattr(directives, "CHECK_INTERVAL", 0.05)
+    monkeypatch.setattr(directives, "_OWN_WAIT", 30)
     async with contextlib.AsyncExitStack() as exits:
         yield Backend(sqlite_engine, make_relay, serve, exits)
 
@@ -29,7 +29,7 @@ def lose_network(peer):
 
 
 def noted(redis_client):
-    """The number of orders that Redis has as not confirmed."""
+    """The number of directives that Redis has as not confirmed."""
     return sum(not record.endswith("\t") for record in redis_client.zrange(f"{UNCONFIRMED}:ends", 0, -1))
 
 
@@ -122,7 +122,7 @@ async def test_a_subscription_that_has_ended_is_not_made_up_for(backend, redis_c
     else:
         await served.hub.unsubscribe("log:A", "ann")
     backend.record("log:A", "secret")
-    # A later order is not for new connections, and does not bring the old one back.
+    # A later directive is not for new connections, and does not bring the old one back.
     await served.hub.subscribe("log:A", "ann")
     again = await player(served)
     await served.hub.subscribe("log:B", "ann")
@@ -130,7 +130,7 @@ async def test_a_subscription_that_has_ended_is_not_made_up_for(backend, redis_c
 
 
 async def test_a_subscription_that_takes_too_long_is_made_when_that_is_possible(backend, monkeypatch):
-    monkeypatch.setattr(orders, "_OWN_WAIT", 0.1)
+    monkeypatch.setattr(directives, "_OWN_WAIT", 0.1)
     failing = [True]
 
     def subscribe(member):

@@ -4,8 +4,8 @@ import contextlib
 
 import pytest
 
+from tests.support.directives import Backend, player
 from tests.support.hub import NEIGHBOUR, add, key
-from tests.support.orders import Backend, player
 from tests.support.outbox import execute
 from zzol_relay.hub import Rules, Snapshot
 from zzol_relay.streams.hub.history import HistoryReader

@@ -6,12 +6,12 @@ import time
 
 import pytest
 
+from tests.support.directives import Backend, player
 from tests.support.hub import TOKENS
-from tests.support.orders import Backend, player
 from tests.support.waiting import until
 from zzol_relay.database.hub.channel_log import ChannelLog
 from zzol_relay.hub import Forward, RefusedError, Rules
-from zzol_relay.hub.control import orders
+from zzol_relay.hub.control import directives
 from zzol_relay.streams.hub import user_table
 
 BLOCKS = "zzol:{hubs}:blocks"
@@ -19,8 +19,8 @@ BLOCKS = "zzol:{hubs}:blocks"
 
 @pytest.fixture
 async def backend(sqlite_engine, make_relay, serve, monkeypatch):
-    monkeypatch.setattr(orders, "CHECK_INTERVAL", 0.05)
-    monkeypatch.setattr(orders, "_OWN_WAIT", 30)
+    monkeypatch.setattr(directives, "CHECK_INTERVAL", 0.05)
+    monkeypatch.setattr(directives, "_OWN_WAIT", 30)
     async with contextlib.AsyncExitStack() as exits:
         yield Backend(sqlite_engine, make_relay, serve, exits)
 
@@ -107,8 +107,8 @@ async def test_a_block_of_one_channel_closes_every_way_in(backend):
 
 
 async def test_a_kick_looks_at_no_anonymous_client_but_those_of_its_user(backend, monkeypatch):
-    looked_at, users = [], orders._users
-    monkeypatch.setattr(orders, "_users", lambda client: looked_at.append(client.id) or users(client))
+    looked_at, users = [], directives._users
+    monkeypatch.setattr(directives, "_users", lambda client: looked_at.append(client.id) or users(client))
     served = await backend.serve(anonymous=True)
     peers = [await served.open() for _ in range(3)]
     ids = [(await peer.ask("connect"))["client"] for peer in peers]
@@ -153,9 +153,9 @@ async def test_the_hubs_restore_what_redis_loses(backend, redis_client, monkeypa
         await later.hub.stop()
 
 
-async def test_a_hub_that_has_missed_the_order_makes_up_for_it(backend, monkeypatch):
+async def test_a_hub_that_has_missed_the_directive_makes_up_for_it(backend, monkeypatch):
     here = await backend.serve()
-    monkeypatch.setattr(orders.Orders, "heard", lambda self, orders: None)
+    monkeypatch.setattr(directives.Directives, "heard", lambda self, directives: None)
     deaf = await backend.serve()
     ann = await player(deaf, channels=["room:A"])
     await here.hub.block("ann")

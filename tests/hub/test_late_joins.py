@@ -64,9 +64,9 @@ async def test_nor_of_one_on_another_server(serve, writes):
 async def test_nor_of_what_its_server_reads_late(serve, monkeypatch):
     allowed, follow = asyncio.Event(), presence.Presence.follow
 
-    async def held(self, on_orders):
+    async def held(self, on_directives):
         await allowed.wait()
-        await follow(self, on_orders)
+        await follow(self, on_directives)
 
     monkeypatch.setattr(presence.Presence, "follow", held)
     first, second = await serve(presence=True), await serve(presence=True)

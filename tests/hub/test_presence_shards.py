@@ -16,7 +16,7 @@ from tests.support.waiting import until
 from zzol_relay import Stream
 from zzol_relay.streams.hub import member_table
 from zzol_relay.streams.hub import registry as hub_registry
-from zzol_relay.streams.hub.member_table import ClientInfo, Layout, MemberTable
+from zzol_relay.streams.hub.member_table import ClientInfo, MemberTable, PresenceLayout
 from zzol_relay.streams.keys import shard_of, stream_key
 from zzol_relay.streams.servers.async_client import AsyncClient
 
@@ -180,7 +180,7 @@ async def test_members_of_a_durable_stream_stay_through_a_change_of_shards(
 
 
 def test_what_waits_for_redis_is_bounded():
-    table = MemberTable("table", "hub", Layout("room", 1), announces=True)
+    table = MemberTable("table", "hub", PresenceLayout("room", 1), announces=True)
     table.put(("stayed", "room:A"), ClientInfo("stayed", ""), announce=True)
     table.write(10)
     for client in ["stayed", *map(str, range(100))]:

@@ -1,4 +1,4 @@
-"""Subscriptions that the server makes: by the token, by an order, and to the personal channel."""
+"""Subscriptions that the server makes: by the token, by a directive, and to the personal channel."""
 
 import asyncio
 import contextlib
@@ -9,20 +9,20 @@ import centrifuge
 import jwt
 import pytest
 
+from tests.support.directives import Backend, player
 from tests.support.hub import TOKENS
-from tests.support.orders import Backend, player
 from tests.support.waiting import until
 from zzol_relay import ConfigurationError
 from zzol_relay.hub import RefusedError, Rules, Snapshot
-from zzol_relay.hub.control import orders
+from zzol_relay.hub.control import directives
 
 BOTH = ["room:A", "log:A"]
 
 
 @pytest.fixture
 async def backend(sqlite_engine, make_relay, serve, monkeypatch):
-    monkeypatch.setattr(orders, "CHECK_INTERVAL", 0.05)
-    monkeypatch.setattr(orders, "_OWN_WAIT", 30)
+    monkeypatch.setattr(directives, "CHECK_INTERVAL", 0.05)
+    monkeypatch.setattr(directives, "_OWN_WAIT", 30)
     async with contextlib.AsyncExitStack() as exits:
         yield Backend(sqlite_engine, make_relay, serve, exits)
 
@@ -139,13 +139,13 @@ async def test_more_than_fits_into_the_reply_follows_it(backend):
 
 
 @pytest.mark.parametrize("channel", BOTH)
-async def test_an_order_loses_no_event_on_its_way(backend, channel):
+async def test_an_directive_loses_no_event_on_its_way(backend, channel):
     entering = asyncio.Event()
 
     async def subscribe(member):
         return await entering.wait()
 
-    # The size of the history limits what clients ask for, and not an order.
+    # The size of the history limits what clients ask for, and not a directive.
     rules = dict.fromkeys(("room", "log"), Rules(history=0))
     here, there = await backend.serve(), await backend.serve(subscribe=subscribe, rules=rules)
     ann, bob = await player(there), await player(there, "bob")
@@ -160,7 +160,7 @@ async def test_an_order_loses_no_event_on_its_way(backend, channel):
     await bob.has("before", "after")
 
 
-async def test_an_order_means_the_same_channel_on_a_hub_with_another_default_stream(backend):
+async def test_an_directive_means_the_same_channel_on_a_hub_with_another_default_stream(backend):
     here, there = await backend.serve(default_stream="room"), await backend.serve(default_stream="user")
     ann = await player(there)
     await here.hub.subscribe("A", "ann")
@@ -216,7 +216,7 @@ async def test_nobody_else_enters_a_personal_channel(backend):
         Rules(personal=True, subscribe="nobody")
 
 
-async def test_bad_orders(backend):
+async def test_bad_directives(backend):
     hub = (await backend.serve()).hub
     for error, call in (
         (ValueError, hub.subscribe("room:A")),

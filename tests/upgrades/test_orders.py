@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.support.directives import player
 from tests.support.hub import TOKENS, Peer, serving
-from tests.support.orders import player
 from tests.support.releases import check_out
 from tests.support.waiting import until
 from tests.support.web import answers

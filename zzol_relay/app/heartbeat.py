@@ -8,6 +8,7 @@ from typing import Any
 from zzol_relay.app.consumers import Consumers
 from zzol_relay.app.realtime import RealTime
 from zzol_relay.core.reporting.observers import Counters
+from zzol_relay.hub.hub import is_overloaded
 from zzol_relay.operations.process_health import Health
 from zzol_relay.settings import Settings
 from zzol_relay.streams.keys import logical_stream
@@ -50,7 +51,7 @@ def heartbeat(
         },
         "failing": consumers.failing(),
         "misfits": realtime.misfits(),
-        "overloaded": any(hub._overload.is_recent for hub in tuple(realtime._hubs)),
+        "overloaded": any(is_overloaded(hub) for hub in tuple(realtime._hubs)),
         "broken_shards": dict(list(broken_shards.items())[:32]),
         "respects_pauses": True,
         "repairs_losses": True,

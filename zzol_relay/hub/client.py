@@ -285,7 +285,7 @@ class Member:
         self.by_server = False
         self.granted = grant is not None or client.grant.allows(channel) or self._is_own_channel(client.user)
         self.grant = grant
-        # The end and the info that the backend or an order has given it. No token changes them.
+        # The end and the info that the backend or a directive has given it. No token changes them.
         self.terms: Grant | None = None
         self.wants_join_leave = rules.joins == "always" or (rules.joins == "asked" and wants_join_leave)
         # Recorded events up to this one are in the client's snapshot.

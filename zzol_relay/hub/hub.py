@@ -27,8 +27,8 @@ from zzol_relay.hub.backend.calls import BackendCalls
 from zzol_relay.hub.callbacks import Callbacks
 from zzol_relay.hub.client import Client, Identify, Member
 from zzol_relay.hub.commands import Commands
-from zzol_relay.hub.control import orders
-from zzol_relay.hub.control.orders import User
+from zzol_relay.hub.control import directives
+from zzol_relay.hub.control.directives import User
 from zzol_relay.hub.control.server_subscriptions import Options, ServerSubscriptions
 from zzol_relay.hub.control.unconfirmed import Unconfirmed
 from zzol_relay.hub.drain import DrainSignal, close_all
@@ -57,7 +57,7 @@ from zzol_relay.hub.wire.websockets import WebSocketConnection, server_options
 from zzol_relay.streams.hub.registry import ClientInfo, HubRegistry
 from zzol_relay.streams.live.subscription import Feed
 
-__all__ = ["Hub"]
+__all__ = ["Hub", "check_channel", "full_channel_name", "is_overloaded"]
 
 _log = get_logger("zzol_relay.hub")
 
@@ -127,7 +127,7 @@ class Hub:
             self._unconfirmed,
         )
         self._by_server = ServerSubscriptions(self._rooms, membership, self._registry.subscriptions, limits, observe)
-        self._orders = orders.Orders(
+        self._directives = directives.Directives(
             self._registry, self._clients, self._rooms, membership, self._by_server, self._unconfirmed, limits, observe
         )
         forwarder = Forwarder(callbacks.publish, forward, limits) if isinstance(callbacks.publish, Forward) else None
@@ -167,8 +167,8 @@ class Hub:
             ("hub positions", self._maintenance.note_quiet_rooms, self.limits.position_interval),
             ("hub outbox", self._rooms.durable.check, CHECK_INTERVAL),
             ("hub presence", self._presence.wait_and_write, 0.0),
-            ("hub announcements", functools.partial(self._presence.follow, self._orders.heard), 0.0),
-            ("hub orders", self._orders.check, orders.CHECK_INTERVAL),
+            ("hub announcements", functools.partial(self._presence.follow, self._directives.heard), 0.0),
+            ("hub orders", self._directives.check, directives.CHECK_INTERVAL),
         ]
         if self._forwarder is not None:
             loops.append(("hub inputs", self._forwarder.end_overdue, self.limits.command_timeout / 10))
@@ -183,7 +183,7 @@ class Hub:
 
     async def _register(self) -> None:
         await self._presence.write()
-        await self._orders.check()
+        await self._directives.check()
 
     async def stop(self) -> None:
         """Close all clients at once, so that they go to another server. ``drain`` closes them in batches."""
@@ -201,7 +201,7 @@ class Hub:
         self._overload.stop()
         tasks, self._tasks = self._tasks, []
         await end_tasks(tasks)
-        await self._orders.stop()
+        await self._directives.stop()
         await _try_to("note the unconfirmed orders", functools.partial(self._unconfirmed.write, stopping=True))
         await _try_to("note the quiet rooms", self._maintenance.note_quiet_rooms)
         for client in self.clients:
@@ -346,10 +346,6 @@ class Hub:
     def _refused(self, reason: str) -> None:
         self._observe(HubRefused(reason))
 
-    def _check_channel(self, name: str) -> None:
-        """Raises ``RefusedError`` if the hub does not serve it."""
-        self._rooms.shard_of(self._rules.channel(name))
-
     def _counts(self) -> tuple[int, int]:
         return len(self._by_server.by_user), self._rooms.occupied
 
@@ -446,7 +442,7 @@ class Hub:
         They first get the events that were committed before. They may connect again; ``block`` prevents that.
         """
         check_close_code(code, reason)
-        await self._orders.disconnect(user, client, int(code), reason, keep)
+        await self._directives.disconnect(user, client, int(code), reason, keep)
 
     async def subscribe(
         self,
@@ -471,14 +467,14 @@ class Hub:
             now = await self.history(channel)
             return (since[0], since[1] or now["epoch"]) if since else (now["offset"], now["epoch"])
 
-        await self._orders.subscribe(channel, user, client, Options(info, data, until or 0.0), position)
+        await self._directives.subscribe(channel, user, client, Options(info, data, until or 0.0), position)
 
     async def unsubscribe(self, channel: str, user: User | None = None, client: str | None = None) -> None:
         """Remove a ``user``, or one ``client``, from a channel on all servers.
 
         They first get the events that were committed before. They may subscribe again; ``block`` prevents that.
         """
-        await self._orders.unsubscribe(channel, user, client)
+        await self._directives.unsubscribe(channel, user, client)
 
     async def block(self, user: User, channel: str | None = None, *, until: float | None = None) -> None:
         """Kick a user from a ``channel``, or else from all servers, and keep the user out.
@@ -486,15 +482,33 @@ class Hub:
         Its clients first get the events that were committed before. The block ends at the Unix time ``until``, by
         default after a day, or with ``unblock``. The subscriptions that ``subscribe`` has made there end for good.
         """
-        await self._orders.block(user, channel, until)
+        await self._directives.block(user, channel, until)
 
     async def unblock(self, user: User, channel: str | None = None) -> None:
         """End the block that was made with the same ``user`` and ``channel``."""
-        await self._orders.unblock(user, channel)
+        await self._directives.unblock(user, channel)
 
     async def refresh(self, user: User | None = None, client: str | None = None, *, until: float | None = None) -> None:
         """Let the connections of a ``user``, or one ``client``, expire at the Unix time ``until``, or else never."""
-        await self._orders.refresh(user, client, until or 0.0)
+        await self._directives.refresh(user, client, until or 0.0)
+
+
+# Only the library asks these questions. As methods they would be public, like ``Hub`` itself.
+
+
+def is_overloaded(hub: Hub) -> bool:
+    """Whether it has refused work recently because of an overload."""
+    return hub._overload.is_recent
+
+
+def full_channel_name(hub: Hub, name: str) -> str:
+    """``room:ABCD`` for ``ABCD``, if ``room`` is the hub's default stream."""
+    return hub._rules.channel(name)
+
+
+def check_channel(hub: Hub, name: str) -> None:
+    """Raises ``RefusedError`` if the hub does not serve the channel."""
+    hub._rooms.shard_of(full_channel_name(hub, name))
 
 
 def _asked_in(query: str) -> str | None:

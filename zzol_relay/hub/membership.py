@@ -77,7 +77,7 @@ class Membership:
     def ask_again(self, channel: str, user: str, client: str) -> None:
         """It was unsubscribed. What has allowed it to enter before, but has not let it in yet, may be out of date."""
         for member in tuple(self._entering.get(channel, ())):
-            # Those of the server are in line with the order.
+            # Those of the server are in line with the directive.
             if not member.by_server and user in ("", member.user) and client in ("", member.client.id):
                 _discard(self._entering, channel, member)
 

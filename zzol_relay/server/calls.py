@@ -16,6 +16,7 @@ from zzol_relay.core.errors import BrokerError, InvalidEventError, UnknownStream
 from zzol_relay.core.events import MAX_TYPE, Event, validate_channel, validate_name
 from zzol_relay.core.log import get_logger
 from zzol_relay.hub import Hub, RefusedError
+from zzol_relay.hub.hub import full_channel_name
 from zzol_relay.server.client_calls import CLIENT_REQUESTS, ClientCalls, GivenPosition
 from zzol_relay.server.config import Config
 
@@ -190,7 +191,7 @@ class Calls(ClientCalls):
 
     def _channel(self, name: str) -> str:
         """The checked channel, with the default stream if the name has none."""
-        channel = self._hub._rules.channel(name)
+        channel = full_channel_name(self._hub, name)
         validate_channel(channel)
         stream, _, key = channel.partition(":")
         if stream not in self._streams:

@@ -1,4 +1,4 @@
-"""The calls of the HTTP API that look at clients, or give orders for them. The formats are those of Centrifugo."""
+"""The calls of the HTTP API that look at clients, or give directives for them. The formats are those of Centrifugo."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from msgspec import Meta, Struct
 
 from zzol_relay.app import Relay
 from zzol_relay.hub import CloseCode, Hub, RefusedError
+from zzol_relay.hub.hub import check_channel
 from zzol_relay.hub.wire.codes import ErrorCode
 from zzol_relay.hub.wire.protocol import Reply
 from zzol_relay.server.config import Config
@@ -132,7 +133,7 @@ class ClientCalls:
         if request.session:
             return self._for_nobody(request.channel)
         data = bytes(request.data)
-        order = self._hub.subscribe(
+        directive = self._hub.subscribe(
             request.channel,
             request.user,
             request.client,
@@ -141,7 +142,7 @@ class ClientCalls:
             since=None if request.recover_since is None else request.recover_since.pair,
             until=request.expire_at,
         )
-        return await _done(order)
+        return await _done(directive)
 
     async def unsubscribe(self, request: Unsubscribe) -> Reply:
         if request.session:
@@ -196,7 +197,7 @@ class ClientCalls:
 
     def _for_nobody(self, channel: str) -> Reply:
         """It still says if the channel is unknown."""
-        self._hub._check_channel(channel)
+        check_channel(self._hub, channel)
         return {}
 
     def _channels(self, matches: Callable[[str], object] | None) -> Reply:
@@ -212,9 +213,9 @@ def _user(request: Unblock) -> str | int:
     return "" if request.user is None else request.user
 
 
-async def _done(order: Awaitable[None]) -> Reply:
+async def _done(directive: Awaitable[None]) -> Reply:
     try:
-        await order
+        await directive
     except ValueError as error:
         raise RefusedError(str(error), ErrorCode.BAD_REQUEST) from None
     return {}

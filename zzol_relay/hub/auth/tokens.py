@@ -110,7 +110,7 @@ class Grant:
 
 
 def _as_text(user: Any) -> Any:
-    """A primary key stands for its text. Blocks and other orders find a user only by that."""
+    """A primary key stands for its text. Blocks and other directives find a user only by that."""
     is_a_key = isinstance(user, int | uuid.UUID) and not isinstance(user, bool)
     return str(user) if is_a_key else user
 

@@ -1,6 +1,6 @@
 """Before a client is removed, it gets the events that were committed or published until then.
 
-The order to remove it does not travel with them: a recorded event may not even be in Redis yet.
+The directive to remove it does not travel with them: a recorded event may not even be in Redis yet.
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ _IN_PUSH = ("recoverable", "positioned", "epoch", "offset", "data")
 class Options(msgspec.Struct, frozen=True, omit_defaults=True):
     """Of one subscription. The client gets ``data`` with it. ``expires`` is Unix time, or 0.
 
-    ``id`` is that of the order which began it. Further orders keep the id, until the subscription is ended.
+    ``id`` is that of the directive which began it. Further directives keep the id, until the subscription is ended.
     """
 
     info: Any = None
@@ -67,21 +67,21 @@ class _TooLargeError(Exception):
 
 
 class ServerSubscriptions:
-    """``ordered`` has the subscriptions of ``Hub.subscribe``. A client that comes back with one of them keeps it."""
+    """``lasting`` has the subscriptions of ``Hub.subscribe``. A client that comes back with one of them keeps it."""
 
     def __init__(
-        self, rooms: Rooms, membership: Membership, ordered: UserTable, limits: Limits, observe: Observer
+        self, rooms: Rooms, membership: Membership, lasting: UserTable, limits: Limits, observe: Observer
     ) -> None:
         self.by_user: dict[str, dict[Client, None]] = {}
         """The clients that are connected, or about to be."""
         self.connecting: dict[Client, asyncio.Event] = {}
         """The clients that are entering their first channels, with the end of that."""
         self.on_admitted: Callable[[Client], None] = lambda client: None
-        """Called for each client as soon as orders can reach it."""
+        """Called for each client as soon as directives can reach it."""
         self._rooms = rooms
         self._rules = rooms.rules
         self._membership = membership
-        self._ordered = ordered
+        self._lasting = lasting
         self._limits = limits
         self._observe = observe
         self._personal = [stream for stream, rules in rooms.rules.by_stream.items() if rules.personal]
@@ -144,9 +144,9 @@ class ServerSubscriptions:
             return False
         return True
 
-    def ordered(self, user: str, channel: str) -> Options | None:
-        """The subscription that an order has given the user, while it lasts."""
-        stored = self._ordered.get(user, channel)
+    def lasting(self, user: str, channel: str) -> Options | None:
+        """The subscription that a directive has given the user, while it lasts."""
+        stored = self._lasting.get(user, channel)
         options = msgspec.json.decode(stored, type=Options) if stored else None
         return None if options is None or options.has_expired else options
 
@@ -161,7 +161,7 @@ class ServerSubscriptions:
         wanted |= dict.fromkeys(grant.channels, Options())
         wanted |= {name: Options(given.get("info"), given.get("data")) for name, given in grant.subs.items()}
         for name in request.subs or ():
-            options = self.ordered(user, self._rules.channel(name))
+            options = self.lasting(user, self._rules.channel(name))
             if options is not None:
                 wanted.setdefault(name, options)
         return dict(list(wanted.items())[: self._limits.subscriptions])

@@ -1,17 +1,17 @@
-"""Orders that may not have reached a client, so that its next connection makes up for them.
+"""Directives that may not have reached a client, so that its next connection makes up for them.
 
-A hub counts a dead connection until a ping stays unanswered. So a ping follows each push for an order, and its pong is
-the receipt. If that is late, the hub stores a note for all hubs. It removes the note if the pong comes after all.
+A hub counts a dead connection until a ping stays unanswered. So a ping follows each push for a directive, and its pong
+is the receipt. If that is late, the hub stores a note for all hubs. It removes the note if the pong comes after all.
 
     0 s  A phone changes its network.
     2 s  The backend subscribes its user to a chat. Hub A sends the push and a ping into the dead connection.
-    3 s  There is no pong, so hub A stores a note with the position of the order.
+    3 s  There is no pong, so hub A stores a note with the position of the directive.
     5 s  The phone connects to hub B, which finds the note and subscribes it from that position.
 
 Nothing says which new connection is the phone's. So each one gets the subscription, for as long as that lasts.
 
-A missed ``unsubscribe`` shows by itself: the client tries to go on in the channel, from a position before the order.
-That is refused once. Orders that name a client get no notes, because they end with its connection.
+A missed ``unsubscribe`` shows by itself: the client tries to go on in the channel, from a position before the
+directive. That is refused once. Directives that name a client get no notes, because they end with its connection.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from collections.abc import Iterator
 import msgspec
 
 from zzol_relay.hub.client import Client, Member
-from zzol_relay.streams.hub.announcements import Order
+from zzol_relay.streams.hub.announcements import Directive
 from zzol_relay.streams.hub.user_table import UserTable
 
 __all__ = ["NOTE", "Note", "Unconfirmed"]
@@ -41,13 +41,14 @@ _WRITES_AT_ONCE = 500
 
 
 class Note(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An ``order`` that a hub carried out at the Unix time ``at``.
+    """A ``directive`` that a hub carried out at the Unix time ``at``.
 
     The offset of a subscribe is where the client begins, and ``subscription`` is the id of its ``Options``. The offset
     of an unsubscribe is where the channel was when the client was removed.
     """
 
-    order: Order
+    directive: Directive = msgspec.field(name="order")
+    """Hubs of all releases store and read it under this name."""
     at: float
     subscription: str = ""
 
@@ -70,9 +71,9 @@ class _Awaited:
 class Unconfirmed:
     """In the ``table``, a note is under its user and "<client> <channel>"."""
 
-    def __init__(self, table: UserTable, ordered: UserTable) -> None:
+    def __init__(self, table: UserTable, lasting: UserTable) -> None:
         self._table = table
-        self._ordered = ordered
+        self._lasting = lasting
         self._awaited: dict[tuple[str, str], _Awaited] = {}
         """By user and key."""
         self._obsolete: dict[tuple[str, str], None] = {}
@@ -81,27 +82,29 @@ class Unconfirmed:
     # The hub that has the connection
 
     def expect(self, client: Client, note: Note) -> None:
-        """The order is being carried out. Call ``pushed`` or ``needs_no_push`` when that is done."""
-        place = _place(client, note.order)
+        """The directive is being carried out. Call ``pushed`` or ``needs_no_push`` when that is done."""
+        place = _place(client, note.directive)
         earlier = self._awaited.get(place)
         if earlier is None:
             self._awaited[place] = _Awaited(client, note, time.monotonic())
             return
         # A repeated subscribe has a later position, which would leave events out.
-        is_repeated = earlier.note.order.action == note.order.action and earlier.note.subscription == note.subscription
+        is_repeated = (
+            earlier.note.directive.action == note.directive.action and earlier.note.subscription == note.subscription
+        )
         if earlier.confirmed or not is_repeated:
             earlier.note = note
             earlier.began = time.monotonic()
             earlier.ping = math.inf
 
-    def pushed(self, client: Client, order: Order) -> None:
-        awaited = self._awaited.get(_place(client, order))
+    def pushed(self, client: Client, directive: Directive) -> None:
+        awaited = self._awaited.get(_place(client, directive))
         if awaited is not None and not client.closed:
             awaited.ping = client.ping()
 
-    def needs_no_push(self, client: Client, order: Order) -> None:
+    def needs_no_push(self, client: Client, directive: Directive) -> None:
         """The client was refused, or is in the channel already."""
-        awaited = self._awaited.get(_place(client, order))
+        awaited = self._awaited.get(_place(client, directive))
         if awaited is not None and awaited.ping == math.inf:
             awaited.ping = 0
 
@@ -138,7 +141,7 @@ class Unconfirmed:
 
     def subscribes(self, user: str) -> list[Note]:
         """The notes of this user's subscribes, the oldest first."""
-        notes = [note for _, note in self._notes(user) if note.order.action == "subscribe"]
+        notes = [note for _, note in self._notes(user) if note.directive.action == "subscribe"]
         return sorted(notes, key=lambda note: note.at)
 
     def has_missed_unsubscribe(self, member: Member) -> bool:
@@ -148,10 +151,10 @@ class Unconfirmed:
         """
         came_back = []
         for place, note in self._notes(member.user):
-            if note.order.action != "unsubscribe" or note.order.channel != member.channel:
+            if note.directive.action != "unsubscribe" or note.directive.channel != member.channel:
                 continue
             if member.subscribed and member.joined_at < time.monotonic() - (time.time() - note.at):
-                # The order is still on its way to this one.
+                # The directive is still on its way to this one.
                 continue
             if self._goes_on_from_before(member, note):
                 self._obsolete[place] = None
@@ -161,9 +164,9 @@ class Unconfirmed:
         return False
 
     def _goes_on_from_before(self, member: Member, note: Note) -> bool:
-        was_subscribed_again = bool(self._ordered.get(member.user, member.channel))
+        was_subscribed_again = bool(self._lasting.get(member.user, member.channel))
         is_new_connection = member.client.opened_at > note.at
-        return is_new_connection and not was_subscribed_again and member.goes_on_from <= note.order.offset
+        return is_new_connection and not was_subscribed_again and member.goes_on_from <= note.directive.offset
 
     def _notes(self, user: str) -> Iterator[tuple[tuple[str, str], Note]]:
         for key, value in self._table.of_user(user).items():
@@ -171,10 +174,10 @@ class Unconfirmed:
                 yield (user, key), msgspec.json.decode(value, type=Note)
 
 
-def _place(client: Client, order: Order) -> tuple[str, str]:
-    return order.user, f"{client.id} {order.channel}"
+def _place(client: Client, directive: Directive) -> tuple[str, str]:
+    return directive.user, f"{client.id} {directive.channel}"
 
 
-def _announcement(place: tuple[str, str]) -> Order:
+def _announcement(place: tuple[str, str]) -> Directive:
     user, key = place
-    return Order(NOTE, user=user, channel=key)
+    return Directive(NOTE, user=user, channel=key)

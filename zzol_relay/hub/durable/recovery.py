@@ -31,14 +31,14 @@ _MARKING = (0.0, 0.02, 0.05, 0.1, 0.25, 0.5)
 
 
 async def missed_since(
-    room: DurableRoom, offset: int, epoch: str, *, ordered: bool = False
+    room: DurableRoom, offset: int, epoch: str, *, by_directive: bool = False
 ) -> LogPage | Literal["epoch", "future", "deleted", "far"]:
     """The first page of what a client has missed, or why it cannot get all of it. See ``recovery.missed_since``."""
     if epoch not in ("", room.epoch):
         return "epoch"
     if not await _exists(room, offset):
         return "future"
-    if not ordered and offset < _first_position(room):
+    if not by_directive and offset < _first_position(room):
         return "far"
     page = await room.log.after(offset)
     if page.hole is not None:

@@ -160,9 +160,9 @@ class DurableRoom(Room):
         if joining.from_the_start:
             return {}, await durable_recovery.oldest_position(self)
         head = self.log.head
-        if joining.has_ordered_position:
+        if joining.has_directive_position:
             request = joining.request
-            since = await durable_recovery.missed_since(self, request.offset, request.epoch, ordered=True)
+            since = await durable_recovery.missed_since(self, request.offset, request.epoch, by_directive=True)
             if isinstance(since, LogPage):
                 return {}, request.offset
         return {}, head

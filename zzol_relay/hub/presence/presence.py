@@ -20,7 +20,7 @@ from zzol_relay.hub.rooms.rooms import Room, Rooms
 from zzol_relay.hub.rooms.shared_read import SharedRead
 from zzol_relay.hub.wire.connection import Frames
 from zzol_relay.hub.wire.protocol import Reply
-from zzol_relay.streams.hub.announcements import Disconnect, Order, PresenceChange
+from zzol_relay.streams.hub.announcements import Directive, Disconnect, PresenceChange
 from zzol_relay.streams.hub.member_table import ClientInfo, MemberPlace
 from zzol_relay.streams.hub.registry import HubRegistry, HubReport
 
@@ -155,12 +155,12 @@ class Presence:
         """Write all changes, and a heartbeat. Raises ``BrokerError``; the next call then makes up for it."""
         await self._registry.write(self._rooms.shard_counts, self._report_if_due)
 
-    async def follow(self, on_orders: Callable[[Sequence[Disconnect | Order]], None]) -> None:
+    async def follow(self, on_directives: Callable[[Sequence[Disconnect | Directive]], None]) -> None:
         """Wait for announcements for a moment, and act on them."""
         news = await self._registry.news(everywhere=bool(self.listeners))
         if self._registry.owes_copies:
             self._wake.set()
-        on_orders([each for each in news if not isinstance(each, PresenceChange)])
+        on_directives([each for each in news if not isinstance(each, PresenceChange)])
         changes = [each for each in news if self.public and isinstance(each, PresenceChange)]
         by_room: dict[Room, list[PresenceChange]] = {}
         for change in changes:

@@ -92,11 +92,11 @@ class Missed(NamedTuple):
 
 
 async def missed_since(
-    room: StreamRoom, offset: int, epoch: str, max_bytes: int, state: State, *, ordered: bool = False
+    room: StreamRoom, offset: int, epoch: str, max_bytes: int, state: State, *, by_directive: bool = False
 ) -> Missed:
     """All that a client has missed since its position, or nothing. ``state`` counts unless the epoch has a sequence.
 
-    ``ordered``: the position is that of an order, which ``Rules.history`` does not limit.
+    ``by_directive``: the position is that of a directive, which ``Rules.history`` does not limit.
     """
     if not epoch and not offset:
         epoch = await room.shard.first_epoch()
@@ -112,16 +112,16 @@ async def missed_since(
     if room.shard.may_have_gap_before(after):
         return Missed("trimmed")
     # A whole room may come back from the same position. It is measured for the first one only.
-    if not ordered and _is_too_far(room, after, sequence):
+    if not by_directive and _is_too_far(room, after, sequence):
         return Missed("far")
     missed = await _read_after(room, after)
     if not missed.complete:
         return missed
-    if not ordered and _is_too_far(room, after, sequence):
+    if not by_directive and _is_too_far(room, after, sequence):
         return Missed("far")
     publications = missed.publications
     missed = _shorten(missed._replace(sequence=sequence, state=state), max_bytes)
-    if not ordered and room.history_size is not None and len(missed.publications) > room.history_size:
+    if not by_directive and room.history_size is not None and len(missed.publications) > room.history_size:
         missed = Missed("far")
     if missed.how == "far" and not any(each.former for each in publications):
         room.too_far = entry_order(after), sequence

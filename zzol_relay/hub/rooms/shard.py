@@ -21,7 +21,7 @@ from zzol_relay.hub.turns import Turns
 from zzol_relay.hub.wire.codes import try_again
 from zzol_relay.settings import Settings
 from zzol_relay.streams.entry import Entry
-from zzol_relay.streams.hub.history import History, HistoryReader
+from zzol_relay.streams.hub.history import HistoryReader, PastEntries
 from zzol_relay.streams.live.subscription import Loss, Subscription
 
 __all__ = ["NotedEpoch", "Shard"]
@@ -154,7 +154,7 @@ class Shard:
         """Wait until the hub has read all that the shard has now."""
         await self.wait_for(await self._history.end())
 
-    async def history(self, room: str, after: str, until: str, *, partial: bool) -> History[Publication]:
+    async def history(self, room: str, after: str, until: str, *, partial: bool) -> PastEntries[Publication]:
         """See ``HistoryReader.read``. The answer begins behind the last entry that is not recoverable."""
         history = await self._history.read(room, after, until, partial=partial)
         # All who have shared the read go on from here at once.

@@ -37,8 +37,8 @@ class Joining:
     """Waits until the client may get so many bytes."""
 
     @property
-    def has_ordered_position(self) -> bool:
-        """``Hub.subscribe`` names a position, so that no event gets lost while its order is on the way."""
+    def has_directive_position(self) -> bool:
+        """``Hub.subscribe`` names a position, so that no event gets lost while its directive is on the way."""
         return self.member.by_server and bool(self.request.epoch) and not self.request.recover
 
     @property

@@ -120,10 +120,10 @@ class StreamRoom(Room):
             # After a loss, the client lacks the repaired events too.
             state = State.COUNTED if missed.how == "epoch" else State.OWN
             return {}, await recovery.all_that_is_left(self, self._max_missed, state)
-        if joining.has_ordered_position:
+        if joining.has_directive_position:
             request = joining.request
             since = await recovery.missed_since(
-                self, request.offset, request.epoch, self._max_missed, State.OWN, ordered=True
+                self, request.offset, request.epoch, self._max_missed, State.OWN, by_directive=True
             )
             if since.complete:
                 return {}, since

@@ -25,12 +25,12 @@ _OUTLINE = re.compile(
 )
 
 
-class _Position(Struct):
+class _Since(Struct):
     offset: _Offset = 0
     epoch: str = ""
 
 
-class _Recovery(_Position):
+class _Recovery(_Since):
     recover: bool = False
 
 
@@ -49,7 +49,7 @@ class Request(Struct):
     type: int = 0
     tf: Any = None
     limit: int = 0
-    since: _Position | None = None
+    since: _Since | None = None
     reverse: bool = False
     name: Any = None
     version: Any = None

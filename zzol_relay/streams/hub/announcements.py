@@ -1,4 +1,4 @@
-"""What hubs tell each other: joins and leaves in their shard's table, and orders in the main table."""
+"""What hubs tell each other: joins and leaves in their shard's table, and directives in the main table."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from zzol_relay.streams.servers.errors import error_code
 from zzol_relay.streams.servers.node_clients import NodeClients, NodeTasks
 from zzol_relay.streams.servers.url import Address
 
-__all__ = ["Disconnect", "News", "NewsReader", "Order", "PresenceChange", "TableChange", "announcement"]
+__all__ = ["Directive", "Disconnect", "News", "NewsReader", "PresenceChange", "TableChange", "announcement"]
 
 _log = get_logger("zzol_relay.hub")
 
@@ -80,7 +80,7 @@ class TableChange(Struct, frozen=True):
     mark: bytes
 
 
-class Order(Struct, frozen=True, omit_defaults=True):
+class Directive(Struct, frozen=True, omit_defaults=True):
     """Asks all hubs to do something with the connections of a user, or with one. Earlier releases ignore it.
 
     ``name`` is what the client is to call the channel. ``data`` is JSON. ``keep`` are clients to leave alone.
@@ -103,12 +103,12 @@ class Order(Struct, frozen=True, omit_defaults=True):
     change: TableChange | None = None
 
 
-News = PresenceChange | Disconnect | Order
+News = PresenceChange | Disconnect | Directive
 
 
-def announcement(prefix: str, order: Disconnect | Order) -> Command:
-    news, kind = f"{main_table(prefix)}:news", "order" if isinstance(order, Order) else "disconnect"
-    return ("XADD", news, "MAXLEN", "~", 20_000, "*", kind, msgspec.json.encode(order))
+def announcement(prefix: str, directive: Disconnect | Directive) -> Command:
+    news, kind = f"{main_table(prefix)}:news", "order" if isinstance(directive, Directive) else "disconnect"
+    return ("XADD", news, "MAXLEN", "~", 20_000, "*", kind, msgspec.json.encode(directive))
 
 
 @dataclasses.dataclass(slots=True)
@@ -221,8 +221,12 @@ class NewsReader:
 
     def _decode(self, table: str, added_by: float, kind: bytes, value: bytes, *rest: bytes) -> News | None:
         if kind == b"order":
-            order = msgspec.json.decode(value, type=Order)
-            return msgspec.structs.replace(order, change=TableChange(rest[1].decode(), *rest[3:8:2])) if rest else order
+            directive = msgspec.json.decode(value, type=Directive)
+            return (
+                msgspec.structs.replace(directive, change=TableChange(rest[1].decode(), *rest[3:8:2]))
+                if rest
+                else directive
+            )
         if kind == b"disconnect":
             written = msgspec.json.decode(value, type=_WrittenDisconnect)
             user = None if written.user is None else str(written.user)

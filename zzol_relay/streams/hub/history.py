@@ -23,13 +23,13 @@ from zzol_relay.streams.keys import ShardKeys
 from zzol_relay.streams.servers.async_client import AsyncClient
 from zzol_relay.streams.servers.errors import describe
 
-__all__ = ["History", "HistoryReader", "Verdict", "handled_until"]
+__all__ = ["HistoryReader", "PastEntries", "Verdict", "handled_until"]
 
 T = TypeVar("T")
 
 Verdict = Literal["complete", "trimmed", "future", "far"]
 
-_Order = tuple[int, int]
+_Id = tuple[int, int]
 
 _FIRST_CHUNK = 100
 _LARGEST_CHUNK = 2000
@@ -41,7 +41,7 @@ _BYTES_PER_SECOND = 40 * 1024 * 1024
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class History(Generic[T]):
+class PastEntries(Generic[T]):
     """The entries of one room behind the id ``since``.
 
     ``verdict`` is "complete", or says why entries may be missing before ``items``. "trimmed": older entries were
@@ -58,12 +58,12 @@ class History(Generic[T]):
 @dataclasses.dataclass(eq=False, slots=True)
 class _Request(Generic[T]):
     room: str
-    after: _Order
-    until: _Order | None
+    after: _Id
+    until: _Id | None
     partial: bool
-    answer: asyncio.Future[History[T]]
+    answer: asyncio.Future[PastEntries[T]]
 
-    def settle(self, history: History[T]) -> None:
+    def settle(self, history: PastEntries[T]) -> None:
         if not self.answer.done():
             self.answer.set_result(history)
 
@@ -102,13 +102,13 @@ class HistoryReader(Generic[T]):
         self._task: asyncio.Task[None] | None = None
         self._rest = 0.0
 
-    async def read(self, room: str, after: str, until: str = "", *, partial: bool = False) -> History[T]:
+    async def read(self, room: str, after: str, until: str = "", *, partial: bool = False) -> PastEntries[T]:
         """Read what ``room`` (a channel's key) got behind the entry id ``after``, up to ``until`` ('': up to now).
 
         If entries behind ``after`` were trimmed, the answer has no items, or with ``partial`` those that are left.
         Raises ``BrokerUnavailableError``.
         """
-        answer: asyncio.Future[History[T]] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[PastEntries[T]] = asyncio.get_running_loop().create_future()
         request = _Request(room, entry_order(after), entry_order(until) if until else None, partial, answer)
         self._waiting.append(request)
         if self._task is None:
@@ -185,7 +185,7 @@ class HistoryReader(Generic[T]):
                 reading.append(request)
             else:
                 # Answered without a read, because any client can ask for an ancient id again and again.
-                request.settle(History(epoch, verdict, _text(state.last)))
+                request.settle(PastEntries(epoch, verdict, _text(state.last)))
         last = state.last
         found, reached = await self._read_back(reading, last)
         if found:
@@ -199,16 +199,14 @@ class HistoryReader(Generic[T]):
             verdict = "complete" if since == request.after else "far" if since == reached else "trimmed"
             begin, end = (bisect.bisect(orders.get(request.room, ()), at) for at in (since, request.until or last))
             items = items_of.get(request.room, [])[begin:end]
-            request.settle(History(epoch, verdict, _text(since), items))
+            request.settle(PastEntries(epoch, verdict, _text(since), items))
 
-    async def _read_back(
-        self, reading: Sequence[_Request[T]], last: _Order
-    ) -> tuple[dict[str, list[tuple[_Order, T]]], _Order]:
+    async def _read_back(self, reading: Sequence[_Request[T]], last: _Id) -> tuple[dict[str, list[tuple[_Id, T]]], _Id]:
         """Read backwards. Returns the items of each room in order, and the id behind which they are complete.
 
         If a limit ends the read, requests that do not go back that far still get everything.
         """
-        found: dict[str, list[tuple[_Order, T]]] = {}
+        found: dict[str, list[tuple[_Id, T]]] = {}
         oldest = min((request.after for request in reading), default=last)
         reached = max((min(request.until or last, last) for request in reading), default=last)
         entries, size, count = 0, 0, _FIRST_CHUNK
@@ -272,15 +270,15 @@ class _State:
     stream that was deleted as a whole.
     """
 
-    last: _Order
-    kept_behind: _Order
-    start: _Order | None = None
+    last: _Id
+    kept_behind: _Id
+    start: _Id | None = None
 
-    def complete_behind(self, after: _Order) -> _Order:
+    def complete_behind(self, after: _Id) -> _Id:
         """The lowest id, from ``after`` on, behind which no entry is missing."""
         return after if after == self.start else max(after, self.kept_behind)
 
-    def verdict(self, after: _Order) -> Verdict:
+    def verdict(self, after: _Id) -> Verdict:
         if after > self.last:
             return "future"
         return "complete" if self.complete_behind(after) == after else "trimmed"
@@ -299,11 +297,11 @@ async def handled_until(settings: Settings, key: str, consumer: str) -> str:
         client.close()
 
 
-def _before(order: _Order) -> _Order:
+def _before(order: _Id) -> _Id:
     """The highest id below this one."""
     ms, number = order
     return (ms, number - 1) if number else (max(0, ms - 1), _LARGEST_NUMBER if ms else 0)
 
 
-def _text(order: _Order) -> str:
+def _text(order: _Id) -> str:
     return f"{order[0]}-{order[1]}"

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from zzol_relay.core.errors import BrokerError
-from zzol_relay.streams.hub.member_table import Layout, main_table, removal
+from zzol_relay.streams.hub.member_table import PresenceLayout, main_table, removal
 from zzol_relay.streams.servers.node_clients import NodeClients, NodeTasks
 from zzol_relay.streams.servers.url import Address
 
@@ -26,7 +26,7 @@ class MemberSweeper:
         self._oldest: dict[str, tuple[list[Any], int]] = {}
         """For each table its oldest heartbeat, if any, and how often that was seen."""
 
-    async def sweep(self, layouts: Mapping[Layout, bool]) -> None:
+    async def sweep(self, layouts: Mapping[PresenceLayout, bool]) -> None:
         """Start a look at all tables of ``layouts``. Call it with each heartbeat. Raises ``BrokerError``.
 
         A layout that is not in use is taken off the list when its tables are empty.

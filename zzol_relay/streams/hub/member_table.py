@@ -27,9 +27,9 @@ from zzol_relay.streams.servers.async_client import Command
 __all__ = [
     "LIFETIME",
     "ClientInfo",
-    "Layout",
     "MemberPlace",
     "MemberTable",
+    "PresenceLayout",
     "alive_hubs",
     "is_earlier_release",
     "listed_layouts",
@@ -59,7 +59,7 @@ _MARK = "s"
 _versions = itertools.count(1)
 
 
-class Layout(NamedTuple):
+class PresenceLayout(NamedTuple):
     """A stream with a number of shards. Each has its own tables, so two can be in use while the number changes."""
 
     stream: str
@@ -84,7 +84,7 @@ class MemberTable:
     While Redis is away, at most the present members wait, those that Redis had before, and a few that have passed.
     """
 
-    def __init__(self, key: str, hub: str, layout: Layout | None, *, announces: bool) -> None:
+    def __init__(self, key: str, hub: str, layout: PresenceLayout | None, *, announces: bool) -> None:
         self.key = key
         self.layout = layout
         """None for the main table."""
@@ -142,7 +142,7 @@ class MemberTable:
         self._sent = set(found)
         self.doubtful = False
 
-    def write(self, limit: int, report: bytes = b"", layouts: Iterable[Layout] = ()) -> tuple[Command, bool]:
+    def write(self, limit: int, report: bytes = b"", layouts: Iterable[PresenceLayout] = ()) -> tuple[Command, bool]:
         """A heartbeat with up to ``limit`` changes, and whether more wait. Give its reply to ``written``.
 
         With its last member, the hub leaves the table of a shard.
@@ -224,12 +224,12 @@ def read_layouts(prefix: str) -> Command:
     return ("ZRANGE", f"{main_table(prefix)}:layouts", 0, -1, "WITHSCORES")
 
 
-def listed_layouts(now: Sequence[Any], listed: Sequence[Any]) -> dict[Layout, bool]:
+def listed_layouts(now: Sequence[Any], listed: Sequence[Any]) -> dict[PresenceLayout, bool]:
     """The layouts that may have members, with whether they are in use. The one that was named last comes last."""
     found = {}
     for name, named_at in pairs(listed):
         stream, _, shards = name.rpartition(":")
-        found[Layout(stream, int(shards))] = float(named_at) / 1000 > int(now[0]) - _LAYOUT_LIFETIME
+        found[PresenceLayout(stream, int(shards))] = float(named_at) / 1000 > int(now[0]) - _LAYOUT_LIFETIME
     return found
 
 

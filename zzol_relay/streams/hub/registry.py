@@ -18,14 +18,14 @@ import msgspec
 from msgspec import Struct
 
 from zzol_relay.settings import Settings
-from zzol_relay.streams.hub.announcements import Disconnect, News, NewsReader, Order, PresenceChange, announcement
+from zzol_relay.streams.hub.announcements import Directive, Disconnect, News, NewsReader, PresenceChange, announcement
 from zzol_relay.streams.hub.member_sweeper import MemberSweeper
 from zzol_relay.streams.hub.member_table import (
     LIFETIME,
     ClientInfo,
-    Layout,
     MemberPlace,
     MemberTable,
+    PresenceLayout,
     alive_hubs,
     is_earlier_release,
     listed_layouts,
@@ -102,9 +102,9 @@ class HubRegistry:
         self.blocks = UserTable(self._prefix, "blocks", self._run_at_main, evicts=False)
         """The users that are blocked, in one channel or everywhere."""
         self.subscriptions = UserTable(self._prefix, "subscriptions", self._run_at_main, evicts=True)
-        """The subscriptions that were ordered."""
+        """The subscriptions that directives have made."""
         self.unconfirmed = UserTable(self._prefix, "unconfirmed", self._run_at_main, evicts=True)
-        """The orders that may not have reached their clients."""
+        """The directives that may not have reached their clients."""
         self.begin()
 
     def begin(self) -> None:
@@ -116,15 +116,15 @@ class HubRegistry:
         self._tables = {self._main.key: self._main}
         self._writing: set[str] = set()
         # The layouts of this hub, with the time since when, and those in which it announces.
-        self._own: dict[Layout, float] = {}
-        self._announcing: set[Layout] = set()
+        self._own: dict[PresenceLayout, float] = {}
+        self._announcing: set[PresenceLayout] = set()
         # What the last heartbeat has found.
-        self._listed: dict[Layout, bool] = {}
+        self._listed: dict[PresenceLayout, bool] = {}
         self._sweeps = False
         self._earlier_release_seen_at = -math.inf
         self._earlier_release = False
         # Where the members are: in these layouts of each stream, and perhaps in the main table.
-        self._layouts: dict[str, list[Layout]] = {}
+        self._layouts: dict[str, list[PresenceLayout]] = {}
         self._copies_to_main = False
         self._all_tables: list[str] = []
         self._recent: set[MemberPlace] = set()
@@ -242,14 +242,14 @@ class HubRegistry:
     def _arrange(self, shards: Mapping[str, int]) -> bool:
         """Copy the members to where hubs look for them, and remove the other copies. Returns whether it had to."""
         now = time.monotonic()
-        self._own = {layout: self._own.get(layout, now) for layout in map(Layout._make, shards.items())}
+        self._own = {layout: self._own.get(layout, now) for layout in map(PresenceLayout._make, shards.items())}
         former = {layout.stream: layout for layout in self._announcing}
         announcing = {
             layout if now - since >= _SETTLE else former.get(layout.stream, layout)
             for layout, since in self._own.items()
         }
         used = {*self._own, *announcing, *(layout for layout, in_use in self._listed.items() if in_use)}
-        layouts: dict[str, list[Layout]] = {}
+        layouts: dict[str, list[PresenceLayout]] = {}
         for layout in sorted(used):
             layouts.setdefault(layout.stream, []).append(layout)
         self._tables = {key: table for key, table in self._tables.items() if table is self._main or not table.unused}
@@ -271,7 +271,7 @@ class HubRegistry:
                     table.occupied_since = min(table.occupied_since, now - _LOOK_BACK)
         return True
 
-    def _announces_in(self, layout: Layout | None) -> bool:
+    def _announces_in(self, layout: PresenceLayout | None) -> bool:
         return self.announces and (layout is None or (layout in self._announcing and layout.stream not in self._silent))
 
     def _tables_to_write(self, channel: str) -> list[MemberTable]:
@@ -307,8 +307,8 @@ class HubRegistry:
             found += [each for each in present(*replies) if self._counts(table, each.hub)]
         return found
 
-    async def announce(self, order: Disconnect | Order) -> None:
-        await self._run_at_main(announcement(self._prefix, order))
+    async def announce(self, directive: Disconnect | Directive) -> None:
+        await self._run_at_main(announcement(self._prefix, directive))
 
     async def news(self, *, everywhere: bool) -> list[News]:
         """The next announcements of the shards in which this hub has members, or of all. Waits a moment for some."""

@@ -1,4 +1,4 @@
--- Changes a table of user_table.py, and announces the order that belongs to the change.
+-- Changes a table of user_table.py, and announces the directive that belongs to the change.
 --
 -- KEYS  1 the main table of the hubs. All other keys begin with its name:
 --         :<name>       hash: the record of each key, and under '' the mark of the last change
@@ -8,7 +8,7 @@
 --       2 the most records
 --       3 the mark of this change
 --       4 'restore': 5 and more are records, which are stored unless the table is full or has newer ones
---         'refuse' or 'evict', which is what to do if it is full: 5 the key, 6 the value, 7 the end, 8 the order
+--         'refuse' or 'evict', which is what to do if it is full: 5 the key, 6 the value, 7 the end, 8 the directive
 --
 -- A record is "<end in ms> <time of the change in microseconds> <key>\t<value>". An empty value stands for a removal.
 -- Replies 0 if the table is full, or else 1.

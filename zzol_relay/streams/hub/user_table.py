@@ -16,7 +16,7 @@ import msgspec
 
 from zzol_relay.core.log import get_logger
 from zzol_relay.streams import scripts
-from zzol_relay.streams.hub.announcements import Order, TableChange
+from zzol_relay.streams.hub.announcements import Directive, TableChange
 from zzol_relay.streams.hub.member_table import main_table
 from zzol_relay.streams.servers.async_client import Command
 
@@ -85,14 +85,14 @@ class UserTable:
             removal = self._records[key]._replace(at=stored_before, value=b"")
             self._records[key] = self._ended_here[key] = removal
 
-    async def put(self, order: Order, value: bytes, until: float) -> bool:
-        """Store a value for the order's user and channel, and announce the order. False if the table is full."""
-        key, mode = msgspec.json.encode((order.user, order.channel)), "evict" if self._evicts else "refuse"
-        (stored,) = await self._run(self._script(mode, key, value, int(until * 1000), msgspec.json.encode(order)))
+    async def put(self, directive: Directive, value: bytes, until: float) -> bool:
+        """Store a value for the directive's user and channel, and announce it. False if the table is full."""
+        key, mode = msgspec.json.encode((directive.user, directive.channel)), "evict" if self._evicts else "refuse"
+        (stored,) = await self._run(self._script(mode, key, value, int(until * 1000), msgspec.json.encode(directive)))
         return bool(stored)
 
-    async def remove(self, order: Order) -> None:
-        await self.put(order, b"", time.time() + _REMOVAL_LIFETIME)
+    async def remove(self, directive: Directive) -> None:
+        await self.put(directive, b"", time.time() + _REMOVAL_LIFETIME)
 
     def heard(self, change: TableChange) -> None:
         for key, record in self._readable([change.record]):

@@ -14,7 +14,7 @@ from zzol_relay.settings import Settings
 from zzol_relay.streams.hub.announcements import Disconnect, announcement
 from zzol_relay.streams.hub.member_table import (
     ClientInfo,
-    Layout,
+    PresenceLayout,
     alive_hubs,
     is_earlier_release,
     listed_layouts,
@@ -74,7 +74,7 @@ class HubDirectory:
     def announce(self, disconnect: Disconnect) -> None:
         self._run({self._main: (announcement(self._prefix, disconnect),)})
 
-    def _in_use(self) -> tuple[list[Layout], bool]:
+    def _in_use(self) -> tuple[list[PresenceLayout], bool]:
         """The layouts that hubs use, and whether a hub of an earlier release is alive."""
         ((now, hubs, listed),) = self._run({self._main: (*read_hubs(self._main), read_layouts(self._prefix))})
         layouts = [layout for layout, used in listed_layouts(now, listed).items() if used]

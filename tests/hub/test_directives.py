@@ -1,4 +1,4 @@
-"""Orders reach the right users, hold, and survive bad neighbours."""
+"""Directives reach the right users, hold, and survive bad neighbours."""
 
 import contextlib
 import json
@@ -7,18 +7,18 @@ import uuid
 
 import pytest
 
-from tests.support.orders import Backend, player
+from tests.support.directives import Backend, player
 from tests.support.waiting import until
-from zzol_relay.hub.control import orders
-from zzol_relay.streams.hub.announcements import Order
+from zzol_relay.hub.control import directives
+from zzol_relay.streams.hub.announcements import Directive
 
 NEWS = "zzol:{hubs}:news"
 
 
 @pytest.fixture
 async def backend(sqlite_engine, make_relay, serve, monkeypatch):
-    monkeypatch.setattr(orders, "CHECK_INTERVAL", 0.05)
-    monkeypatch.setattr(orders, "_OWN_WAIT", 30)
+    monkeypatch.setattr(directives, "CHECK_INTERVAL", 0.05)
+    monkeypatch.setattr(directives, "_OWN_WAIT", 30)
     async with contextlib.AsyncExitStack() as exits:
         yield Backend(sqlite_engine, make_relay, serve, exits)
 
@@ -49,7 +49,7 @@ async def test_also_if_the_hub_that_blocks_does_nothing_else(backend, redis_clie
     await guest.push()
     await guest.cut()
     blocks = served.hub._registry.blocks
-    await blocks.put(Order("block", user="guest", channel="log:A"), b"1", time.time() + 60)
+    await blocks.put(Directive("block", user="guest", channel="log:A"), b"1", time.time() + 60)
     await served.hub.unblock("guest", "log:A")
     assert (await player(served, "guest", like=guest)).subs == {}
     await until(lambda: redis_client.hget("zzol:{hubs}:subscriptions", '["guest","log:A"]').endswith("\t"))
@@ -69,8 +69,8 @@ async def test_a_guest_that_is_removed_by_its_client_id_cannot_name_the_channel_
     assert (await player(served, "guest", like=guest)).subs == {}
 
 
-async def test_an_order_that_waits_for_a_full_room_ends_at_its_time(backend, monkeypatch):
-    monkeypatch.setattr(orders, "_OWN_WAIT", 0)
+async def test_a_directive_that_waits_for_a_full_room_ends_at_its_time(backend, monkeypatch):
+    monkeypatch.setattr(directives, "_OWN_WAIT", 0)
     served = await backend.serve(room_connections=1, command_timeout=1)
     owner = await player(served, channels=["log:A"])
     guest = await player(served, "guest")
@@ -79,7 +79,7 @@ async def test_an_order_that_waits_for_a_full_room_ends_at_its_time(backend, mon
     await until(lambda: time.time() > ends)
     backend.record("log:A", "secret")
     await owner.cut()
-    await until(lambda: not served.hub._orders._lines)
+    await until(lambda: not served.hub._directives._lines)
     assert "guest" not in [member.user for member in served.hub.members("log:A")]
     assert guest.got == {}
 
@@ -104,7 +104,7 @@ async def test_every_user_that_can_connect_can_be_named(backend, user):
     assert (await player(served, str(user))).id
 
 
-async def test_an_order_that_no_hub_could_read_is_refused(backend, redis_client):
+async def test_an_directive_that_no_hub_could_read_is_refused(backend, redis_client):
     hub = (await backend.serve()).hub
     for call in (
         lambda: hub.disconnect(True),

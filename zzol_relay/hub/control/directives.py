@@ -1,4 +1,4 @@
-"""Orders to all hubs: subscribe, unsubscribe, disconnect, refresh, block. ``Hub`` explains them.
+"""Directives to all hubs: subscribe, unsubscribe, disconnect, refresh, block. ``Hub`` explains them.
 
 Each hub hears them in the same order, also its own, and carries them out for its clients.
 """
@@ -30,11 +30,11 @@ from zzol_relay.hub.rooms.rooms import Rooms
 from zzol_relay.hub.rules import Rules
 from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError
 from zzol_relay.hub.wire.protocol import as_json
-from zzol_relay.streams.hub.announcements import Disconnect, Order
+from zzol_relay.streams.hub.announcements import Directive, Disconnect
 from zzol_relay.streams.hub.registry import HubRegistry
 from zzol_relay.streams.hub.user_table import MAX_RECORDS
 
-__all__ = ["CHECK_INTERVAL", "Orders", "User"]
+__all__ = ["CHECK_INTERVAL", "Directives", "User"]
 
 _log = get_logger("zzol_relay.hub")
 
@@ -49,7 +49,7 @@ _MAX_CLIENT = 512
 _MAX_INFO = 1024
 """Every hub keeps it in memory for a day."""
 _OWN_WAIT = 1.0
-"""Seconds that a caller waits for its own hub to carry an order out."""
+"""Seconds that a caller waits for its own hub to carry a directive out."""
 _BLOCKED = "blocked"
 _FORGET = "forget"
 """An action that changes only the table of subscriptions. Hubs of earlier releases follow that too."""
@@ -57,13 +57,13 @@ _FORGET = "forget"
 
 @dataclasses.dataclass(slots=True)
 class _Line:
-    """The orders for one client and channel that have not begun: at most an unsubscribe, and then a subscribe."""
+    """The directives for one client and channel that have not begun: at most an unsubscribe, and then a subscribe."""
 
-    waiting: list[Order]
+    waiting: list[Directive]
     task: asyncio.Task[None]
 
 
-class Orders:
+class Directives:
     """The async methods raise ``BrokerError``, ``RefusedError``, and ``ValueError`` for an invalid argument."""
 
     def __init__(
@@ -83,8 +83,8 @@ class Orders:
         self._membership = membership
         self._subscriptions = subscriptions
         self._blocks = registry.blocks
-        self._ordered = registry.subscriptions
-        self._tables = {table.name: table for table in (self._blocks, self._ordered, registry.unconfirmed)}
+        self._lasting = registry.subscriptions
+        self._tables = {table.name: table for table in (self._blocks, self._lasting, registry.unconfirmed)}
         self._unconfirmed = unconfirmed
         subscriptions.on_admitted = self._make_up_subscribes
         self._limits = limits
@@ -98,10 +98,10 @@ class Orders:
         """See ``UserTable.check`` and ``Unconfirmed.write``."""
 
         def blocked(user: str, channel: str) -> None:
-            self._carry_out(Order("block", user=user, channel=channel))
+            self._carry_out(Directive("block", user=user, channel=channel))
 
         await self._blocks.check(blocked)
-        await self._ordered.check(self._end_if_blocked)
+        await self._lasting.check(self._end_if_blocked)
         await self._registry.unconfirmed.check(self._make_up)
         await self._unconfirmed.write()
 
@@ -112,7 +112,7 @@ class Orders:
         for table in self._tables.values():
             table.doubt()
 
-    # Giving orders
+    # Giving directives
 
     async def subscribe(
         self,
@@ -122,14 +122,14 @@ class Orders:
         options: Options,
         position: Callable[[], Awaitable[tuple[int, str]]],
     ) -> None:
-        order = self._order("subscribe", user, client, name)
-        user = order.user
-        rules = self._rooms.rules.of(order.channel)
+        directive = self._directive("subscribe", user, client, name)
+        user = directive.user
+        rules = self._rooms.rules.of(directive.channel)
         if rules.subscribe == "nobody":
             raise RefusedError('permission denied: the stream has subscribe = "nobody"')
-        if user and rules.owner(order.channel) not in (None, user):
+        if user and rules.owner(directive.channel) not in (None, user):
             raise RefusedError("permission denied: this is the personal channel of another user")
-        if self._blocks.get(user, order.channel):
+        if self._blocks.get(user, directive.channel):
             raise RefusedError("permission denied: the user is blocked in this channel; unblock the user first")
         info, data = as_json(options.info), as_json(options.data)
         if len(info) > _MAX_INFO or len(data) > self._limits.max_data:
@@ -140,26 +140,32 @@ class Orders:
         offset, epoch = await position()
         if type(offset) is not int or not 0 <= offset < 1 << 53 or not isinstance(epoch, str):
             raise ValueError("since must be an offset and an epoch, as history() returns them")
-        present = self._subscriptions.ordered(user, order.channel)
-        kept = Options(msgspec.json.decode(info), expires=options.expires, id=present.id if present else order.id)
-        order = msgspec.structs.replace(
-            order, name=name, info=kept.info, data="" if options.data is None else data.decode(), expires=kept.expires,
-            offset=offset, epoch=epoch,
-        )  # fmt: skip
+        present = self._subscriptions.lasting(user, directive.channel)
+        kept = Options(msgspec.json.decode(info), expires=options.expires, id=present.id if present else directive.id)
+
+        directive = msgspec.structs.replace(
+            directive,
+            name=name,
+            info=kept.info,
+            data="" if options.data is None else data.decode(),
+            expires=kept.expires,
+            offset=offset,
+            epoch=epoch,
+        )
         until = min(time.time() + _DAY, options.expires or math.inf)
-        store = functools.partial(self._ordered.put, value=msgspec.json.encode(kept), until=until)
-        await self._give(order, store if user else self._registry.announce)
+        store = functools.partial(self._lasting.put, value=msgspec.json.encode(kept), until=until)
+        await self._give(directive, store if user else self._registry.announce)
 
     async def unsubscribe(self, name: str, user: User | None, client: str | None) -> None:
-        order = self._order("unsubscribe", user, client, name)
-        await self._give(order, self._ordered.remove if order.user else self._registry.announce)
+        directive = self._directive("unsubscribe", user, client, name)
+        await self._give(directive, self._lasting.remove if directive.user else self._registry.announce)
 
     async def disconnect(
         self, user: User | None, client: str | None, code: int, reason: str, keep: Collection[str]
     ) -> None:
         if not _as_text(user) and not client:
             raise ValueError("name the user or the client to disconnect")
-        order = self._order("disconnect", user, client)
+        directive = self._directive("disconnect", user, client)
         if isinstance(keep, str):
             raise ValueError(f"keep must be a list: keep=[{keep!r}]")
         kept = tuple(keep or ())
@@ -167,43 +173,45 @@ class Orders:
             raise ValueError("keep must be a list of clients' ids, which are strings")
         if kept:
             # Not as a Disconnect: a hub of an earlier release would close these clients too.
-            await self._registry.announce(msgspec.structs.replace(order, code=code, reason=reason, keep=kept))
+            await self._registry.announce(msgspec.structs.replace(directive, code=code, reason=reason, keep=kept))
         else:
-            await self._registry.announce(Disconnect(order.user or None, order.client or None, code, reason))
+            await self._registry.announce(Disconnect(directive.user or None, directive.client or None, code, reason))
 
     async def refresh(self, user: User | None, client: str | None, expires: float) -> None:
-        order = self._order("refresh", user, client)
+        directive = self._directive("refresh", user, client)
         if expires:
             _check_future(expires)
-        await self._give(msgspec.structs.replace(order, expires=expires), self._registry.announce)
+        await self._give(msgspec.structs.replace(directive, expires=expires), self._registry.announce)
 
     async def block(self, user: User, name: str | None, until: float | None) -> None:
         until = time.time() + _DAY if until is None else until
         _check_future(until)
 
-        async def store(order: Order) -> None:
-            ended = [channel for channel in self._ordered.of_user(order.user) if order.channel in ("", channel)]
-            if not await self._blocks.put(order, b"1", until):
+        async def store(directive: Directive) -> None:
+            ended = [channel for channel in self._lasting.of_user(directive.user) if directive.channel in ("", channel)]
+            if not await self._blocks.put(directive, b"1", until):
                 text = f"there are {MAX_RECORDS} blocks already; let blocks end sooner"
                 raise RefusedError(text, ErrorCode.LIMIT_EXCEEDED)
             if name is None:
                 # For hubs of earlier releases.
-                await self._registry.announce(Disconnect(order.user, None, CloseCode.FORCE_DISCONNECT.value, _BLOCKED))
+                await self._registry.announce(
+                    Disconnect(directive.user, None, CloseCode.FORCE_DISCONNECT.value, _BLOCKED)
+                )
             await asyncio.gather(
-                *[self._ordered.remove(Order(_FORGET, user=order.user, channel=each)) for each in ended]
+                *[self._lasting.remove(Directive(_FORGET, user=directive.user, channel=each)) for each in ended]
             )
 
-        await self._give(self._order_for_user("block", user, name), store)
+        await self._give(self._directive_for_user("block", user, name), store)
 
     async def unblock(self, user: User, name: str | None) -> None:
-        await self._give(self._order_for_user("unblock", user, name), self._blocks.remove)
+        await self._give(self._directive_for_user("unblock", user, name), self._blocks.remove)
 
-    def _order_for_user(self, action: str, user: User, name: str | None) -> Order:
+    def _directive_for_user(self, action: str, user: User, name: str | None) -> Directive:
         if not _as_text(user):
             raise ValueError("name a user")
-        return self._order(action, user, None, name)
+        return self._directive(action, user, None, name)
 
-    def _order(self, action: str, user: User | None, client: str | None, name: str | None = None) -> Order:
+    def _directive(self, action: str, user: User | None, client: str | None, name: str | None = None) -> Directive:
         user = _as_text(user)
         if not user and not client:
             raise ValueError("name a user or a client")
@@ -212,92 +220,99 @@ class Orders:
         channel = ""
         if name is not None:
             self._rooms.shard_of(channel := self._rooms.rules.channel(name))
-        return Order(action, secrets.token_hex(8), user, client or "", channel)
+        return Directive(action, secrets.token_hex(8), user, client or "", channel)
 
-    async def _give(self, order: Order, announce: Callable[[Order], Awaitable[object]]) -> None:
-        """So with one hub, what the caller does next comes after the order."""
+    async def _give(self, directive: Directive, announce: Callable[[Directive], Awaitable[object]]) -> None:
+        """So with one hub, what the caller does next comes after the directive."""
         loop = asyncio.get_running_loop()
-        heard = self._own[order.id] = loop.create_future()
+        heard = self._own[directive.id] = loop.create_future()
         try:
-            await announce(order)
+            await announce(directive)
             deadline = loop.time() + _OWN_WAIT
             await asyncio.wait((heard,), timeout=_OWN_WAIT)
             if heard.done() and heard.result():
                 await asyncio.wait(heard.result(), timeout=deadline - loop.time())
         finally:
-            del self._own[order.id]
+            del self._own[directive.id]
 
     # Carrying them out
 
-    def heard(self, orders: Sequence[Order | Disconnect]) -> None:
-        for order in orders:
+    def heard(self, directives: Sequence[Directive | Disconnect]) -> None:
+        for directive in directives:
             try:
-                self._hear(order)
+                self._hear(directive)
             except Exception:
-                # It must not cost the orders behind it.
+                # It must not cost the directives behind it.
                 _log.exception("an order failed")
                 self._observe(HubRefused("internal"))
 
-    def _hear(self, order: Order | Disconnect) -> None:
-        if isinstance(order, Disconnect):
-            order = Order("disconnect", "", order.user or "", order.client or "", code=order.code, reason=order.reason)
-        if order.change is not None and order.change.table in self._tables:
-            self._tables[order.change.table].heard(order.change)
-        tasks = self._carry_out(order)
-        own = self._own.get(order.id)
+    def _hear(self, directive: Directive | Disconnect) -> None:
+        if isinstance(directive, Disconnect):
+            directive = Directive(
+                "disconnect",
+                "",
+                directive.user or "",
+                directive.client or "",
+                code=directive.code,
+                reason=directive.reason,
+            )
+        if directive.change is not None and directive.change.table in self._tables:
+            self._tables[directive.change.table].heard(directive.change)
+        tasks = self._carry_out(directive)
+        own = self._own.get(directive.id)
         if own is not None and not own.done():
             own.set_result(tasks)
 
-    def _carry_out(self, order: Order) -> list[asyncio.Task[None]]:
+    def _carry_out(self, directive: Directive) -> list[asyncio.Task[None]]:
         """Returns the tasks that finish it. An action of a later release is ignored."""
         tasks: list[asyncio.Task[None] | None] = []
-        if order.action == "unsubscribe":
-            self._membership.ask_again(order.channel, order.user, order.client)
-        elif order.action == "block":
-            for channel in self._ordered.of_user(order.user):
-                self._end_if_blocked(order.user, channel)
-        elif order.action == NOTE:
-            self._make_up(order.user, order.channel)
-        for client in self._concerned(order):
-            if order.action == "block":
-                _silence(client, order.channel)
-            if order.action == "disconnect":
-                tasks.append(self._close(client, order.code, order.reason))
-            elif order.action == "block" and not order.channel:
+        if directive.action == "unsubscribe":
+            self._membership.ask_again(directive.channel, directive.user, directive.client)
+        elif directive.action == "block":
+            for channel in self._lasting.of_user(directive.user):
+                self._end_if_blocked(directive.user, channel)
+        elif directive.action == NOTE:
+            self._make_up(directive.user, directive.channel)
+        for client in self._concerned(directive):
+            if directive.action == "block":
+                _silence(client, directive.channel)
+            if directive.action == "disconnect":
+                tasks.append(self._close(client, directive.code, directive.reason))
+            elif directive.action == "block" and not directive.channel:
                 tasks.append(self._close(client, CloseCode.FORCE_DISCONNECT, _BLOCKED))
-            elif order.action == "subscribe":
-                tasks.append(self._line_up_subscribe(client, order))
-            elif order.action in ("unsubscribe", "block"):
-                if not order.user:
-                    self._forget_order_of(client, order.channel)
-                tasks.append(self._line_up(client, order))
-            elif order.action == "refresh":
-                client.grant = dataclasses.replace(client.grant, expires=order.expires or math.inf)
+            elif directive.action == "subscribe":
+                tasks.append(self._line_up_subscribe(client, directive))
+            elif directive.action in ("unsubscribe", "block"):
+                if not directive.user:
+                    self._forget_directive_of(client, directive.channel)
+                tasks.append(self._line_up(client, directive))
+            elif directive.action == "refresh":
+                client.grant = dataclasses.replace(client.grant, expires=directive.expires or math.inf)
         return [task for task in tasks if task is not None]
 
     def _end_if_blocked(self, user: str, channel: str) -> None:
-        """A block ends the subscriptions that were ordered before it, also if its own hub has not removed them."""
+        """A block ends the subscriptions that were made before it, also if its own hub has not removed them."""
         blocked_at = max(self._blocks.changed_at(user, channel), self._blocks.changed_at(user, ""))
-        self._ordered.end(user, channel, stored_before=blocked_at)
+        self._lasting.end(user, channel, stored_before=blocked_at)
 
-    def _forget_order_of(self, client: Client, channel: str) -> None:
+    def _forget_directive_of(self, client: Client, channel: str) -> None:
         """The unsubscribe names only the client, so its own hub did not know whose subscription to forget."""
         member = client.members.get(channel)
         if member is not None and member.by_server:
-            self._ordered.end(client.user, channel, stored_before=self._ordered.changed_at(client.user, channel) + 1)
+            self._lasting.end(client.user, channel, stored_before=self._lasting.changed_at(client.user, channel) + 1)
 
-    def _concerned(self, order: Order) -> list[Client]:
+    def _concerned(self, directive: Directive) -> list[Client]:
         by_user = self._subscriptions.by_user
-        if order.client:
-            found = [self._clients[order.client]] if order.client in self._clients else []
-        elif order.action in ("subscribe", "refresh"):
-            found = list(by_user.get(order.user, ()))
+        if directive.client:
+            found = [self._clients[directive.client]] if directive.client in self._clients else []
+        elif directive.action in ("subscribe", "refresh"):
+            found = list(by_user.get(directive.user, ()))
         else:
-            found = [*by_user.get(order.user, ()), *self._membership.anonymous_clients_of(order.user)]
+            found = [*by_user.get(directive.user, ()), *self._membership.anonymous_clients_of(directive.user)]
         return [
             client
             for client in found
-            if client.id not in order.keep and (not order.user or order.user in _users(client))
+            if client.id not in directive.keep and (not directive.user or directive.user in _users(client))
         ]
 
     def _close(self, client: Client, code: int, reason: str) -> asyncio.Task[None] | None:
@@ -317,30 +332,30 @@ class Orders:
             self._closing[client] = self._spawn(close())
         return self._closing[client]
 
-    def _line_up_subscribe(self, client: Client, order: Order) -> asyncio.Task[None] | None:
-        task = self._line_up(client, order)
-        subscription = self._subscriptions.ordered(order.user, order.channel)
-        if task is not None and subscription is not None and not order.client:
-            data = order.data if len(order.data.encode()) <= _MAX_INFO else ""
-            noted = msgspec.structs.replace(order, data=data, info=None, change=None)
+    def _line_up_subscribe(self, client: Client, directive: Directive) -> asyncio.Task[None] | None:
+        task = self._line_up(client, directive)
+        subscription = self._subscriptions.lasting(directive.user, directive.channel)
+        if task is not None and subscription is not None and not directive.client:
+            data = directive.data if len(directive.data.encode()) <= _MAX_INFO else ""
+            noted = msgspec.structs.replace(directive, data=data, info=None, change=None)
             self._unconfirmed.expect(client, Note(noted, time.time(), subscription.id))
         return task
 
-    def _line_up(self, client: Client, order: Order) -> asyncio.Task[None] | None:
-        lines, member = self._lines.get(client, {}), client.members.get(order.channel)
-        if (line := lines.get(order.channel)) is not None:
+    def _line_up(self, client: Client, directive: Directive) -> asyncio.Task[None] | None:
+        lines, member = self._lines.get(client, {}), client.members.get(directive.channel)
+        if (line := lines.get(directive.channel)) is not None:
             leaving = [each for each in line.waiting if each.action != "subscribe"]
-            line.waiting[:] = [*leaving, order] if order.action == "subscribe" else [order]
+            line.waiting[:] = [*leaving, directive] if directive.action == "subscribe" else [directive]
             return line.task
         if client not in self._subscriptions.connecting and not (
-            client.connected if order.action == "subscribe" else member
+            client.connected if directive.action == "subscribe" else member
         ):
             return None
-        if order.action == "subscribe" and len(lines) >= self._limits.subscriptions:
+        if directive.action == "subscribe" and len(lines) >= self._limits.subscriptions:
             self._observe(HubRefused("limit_exceeded"))
             return None
-        line = self._lines.setdefault(client, {})[order.channel] = _Line(
-            [order], self._spawn(self._work(client, order.channel))
+        line = self._lines.setdefault(client, {})[directive.channel] = _Line(
+            [directive], self._spawn(self._work(client, directive.channel))
         )
         return line.task
 
@@ -348,53 +363,53 @@ class Orders:
         lines = self._lines[client]
         try:
             while lines[channel].waiting:
-                order = lines[channel].waiting.pop(0)
-                if order.action == "subscribe":
-                    await self._subscribe(client, order)
+                directive = lines[channel].waiting.pop(0)
+                if directive.action == "subscribe":
+                    await self._subscribe(client, directive)
                 else:
-                    await self._unsubscribe(client, order)
+                    await self._unsubscribe(client, directive)
         finally:
             del lines[channel]
             if not lines:
                 del self._lines[client]
 
-    async def _subscribe(self, client: Client, order: Order) -> None:
+    async def _subscribe(self, client: Client, directive: Directive) -> None:
         if (connected := self._subscriptions.connecting.get(client)) is not None:
             await connected.wait()
-        if not client.connected or order.user not in ("", client.user):
+        if not client.connected or directive.user not in ("", client.user):
             return
-        options = Options(order.info, order.data.encode() or None, order.expires)
+        options = Options(directive.info, directive.data.encode() or None, directive.expires)
         # This hub may have another default stream.
-        name = order.name if self._rooms.rules.channel(order.name) == order.channel else order.channel
-        present = client.members.get(order.channel)
-        line = self._lines[client][order.channel]
-        # The client would not learn that the hub has given up. So it goes on until a later order takes over.
-        while not await self._subscriptions.add(client, name, options, order.offset, order.epoch):
+        name = directive.name if self._rooms.rules.channel(directive.name) == directive.channel else directive.channel
+        present = client.members.get(directive.channel)
+        line = self._lines[client][directive.channel]
+        # The client would not learn that the hub has given up. So it goes on until a later directive takes over.
+        while not await self._subscriptions.add(client, name, options, directive.offset, directive.epoch):
             if line.waiting:
                 return
-        member = client.members.get(order.channel)
+        member = client.members.get(directive.channel)
         if member is not None and member is not present and member.by_server:
-            self._unconfirmed.pushed(client, order)
+            self._unconfirmed.pushed(client, directive)
         elif not client.closed:
-            self._unconfirmed.needs_no_push(client, order)
+            self._unconfirmed.needs_no_push(client, directive)
 
-    async def _unsubscribe(self, client: Client, order: Order) -> None:
-        room = self._rooms.get(order.channel)
-        member: Member | None = client.members.get(order.channel)
+    async def _unsubscribe(self, client: Client, directive: Directive) -> None:
+        room = self._rooms.get(directive.channel)
+        member: Member | None = client.members.get(directive.channel)
         try:
-            await self._send_last_events(client, order.channel)
+            await self._send_last_events(client, directive.channel)
         finally:
-            member = client.members.get(order.channel, member)
+            member = client.members.get(directive.channel, member)
             if member is not None:
-                member.unsubscribe(_BLOCKED if order.action == "block" else "")
+                member.unsubscribe(_BLOCKED if directive.action == "block" else "")
         # A reconnect needs no note to end a subscription of the server, or to meet a block.
-        is_for_user = order.action == "unsubscribe" and not order.client
+        is_for_user = directive.action == "unsubscribe" and not directive.client
         if is_for_user and room is not None and member is not None and not member.by_server:
-            noted = msgspec.structs.replace(order, offset=room.offset(), change=None)
+            noted = msgspec.structs.replace(directive, offset=room.offset(), change=None)
             self._unconfirmed.expect(client, Note(noted, time.time()))
-            self._unconfirmed.pushed(client, order)
+            self._unconfirmed.pushed(client, directive)
         else:
-            self._unconfirmed.needs_no_push(client, order)
+            self._unconfirmed.needs_no_push(client, directive)
 
     async def _send_last_events(self, client: Client, channel: str | None) -> None:
         if (connected := self._subscriptions.connecting.get(client)) is not None:
@@ -416,13 +431,14 @@ class Orders:
 
     def _make_up_subscribes(self, client: Client, only_in: str | None = None) -> None:
         for note in self._unconfirmed.subscribes(client.user):
-            channel = note.order.channel
-            subscription = self._subscriptions.ordered(client.user, channel)
+            channel = note.directive.channel
+            subscription = self._subscriptions.lasting(client.user, channel)
             if only_in not in (None, channel) or subscription is None or subscription.id != note.subscription:
                 continue
             if channel not in client.members and channel not in self._lines.get(client, ()):
                 self._line_up(
-                    client, msgspec.structs.replace(note.order, info=subscription.info, expires=subscription.expires)
+                    client,
+                    msgspec.structs.replace(note.directive, info=subscription.info, expires=subscription.expires),
                 )
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
