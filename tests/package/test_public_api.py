@@ -45,7 +45,7 @@ PACKAGES_WITHOUT_NAMES = {
         "streams",
     )
     for path in (ROOT / name).rglob("__init__.py")
-}
+} | {f"zzol_relay.hub.{path.parent.name}" for path in (ROOT / "hub").glob("*/__init__.py")}
 """Their names are those of their modules."""
 
 
