@@ -41,7 +41,8 @@ class DirectCircuitBreaker:
     def open(self, reason: str) -> None:
         """Open the circuit and start the test writes, unless it is open already."""
         if not self.is_open:
-            self.is_open, self.reason = True, reason
+            self.is_open = True
+            self.reason = reason
             _log.warning("Redis is unavailable; direct events are refused", extra={"reason": reason})
             self._observe(DirectCircuitChanged(True, reason))
         self.keep_testing()
@@ -53,7 +54,8 @@ class DirectCircuitBreaker:
 
     async def close(self) -> None:
         """Stop the test writes. The circuit stays open or closed."""
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         if task is not None and task.get_loop() is asyncio.get_running_loop():
             await end_tasks((task,))
 

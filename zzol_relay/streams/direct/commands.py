@@ -80,7 +80,8 @@ class DirectCommands:
     ) -> None:
         self._settings = settings
         layouts = streams if isinstance(streams, KnownLayouts) else KnownLayouts(settings.key_prefix, streams)
-        self._streams, self.keys = layouts.declared, layouts.direct
+        self._streams = layouts.declared
+        self.keys = layouts.direct
         self._complete = complete
         self._admit = admit
         self._dedup_ms = str(round(settings.dedup_window * 1000))
@@ -107,17 +108,23 @@ class DirectCommands:
             more += tag_fields(event.tags)
         self._admit(stream.name)
         event = self._complete(event)
-        partition, fields = event.partition, entry_fields(event, data, self._settings.source)
+        partition = event.partition
+        fields = entry_fields(event, data, self._settings.source)
         key = key_among(self.keys.by_stream[stream.name], partition)
-        prepared = Prepared(stream, partition, key, fields, len(data), str(event.event_id) if once else "")
-        return event, prepared.add_fields(more) if more else prepared
+        prepared = Prepared(stream, partition, key, fields, len(data))
+        if once:
+            prepared.once = str(event.event_id)
+        if more:
+            prepared.add_fields(more)
+        return event, prepared
 
     def prepare_json(self, channel: str, type: str, data: bytes, more: Fields = ()) -> Prepared:
         """Like ``prepare``, without the cost of an ``Event``. The caller has checked that the channel is valid and has
         a key, that the type is a name, and that the data is JSON. ``more`` are further fields of its entry."""
         settings = self._settings
         if settings.tracing:
-            return self.prepare(Event(channel, type, JsonText(data)))[1].add_fields(more)
+            _, prepared = self.prepare(Event(channel, type, JsonText(data)))
+            return prepared.add_fields(more)
         stream = self._stream(channel.partition(":")[0])
         if len(data) > settings.max_payload_bytes:
             raise PayloadTooLargeError(len(data), settings.max_payload_bytes)
@@ -126,9 +133,12 @@ class DirectCommands:
         fields = attribute_fields(id_, time, channel, type, settings.source)
         fields += more
         fields += ("data", data)
-        # A client and a user are short. What may come behind them is not.
-        size = len(data) if len(more) <= 4 else len(data) + sum(map(len, more))
-        return Prepared(stream, channel, key_among(self.keys.by_stream[stream.name], channel), fields, size)
+        size = len(data)
+        # A client and a user are short: two names and two values. What may come behind them is not.
+        if len(more) > 4:
+            size += sum(map(len, more))
+        key = key_among(self.keys.by_stream[stream.name], channel)
+        return Prepared(stream, channel, key, fields, size)
 
     def locate(self, prepared: Prepared) -> None:
         """Choose its shard again, because their number may have changed."""
@@ -143,7 +153,8 @@ class DirectCommands:
     def add(self, prepared: Prepared, *, trim: bool = True) -> tuple[Any, ...]:
         """The command that adds the entry. ``trim`` also drops entries that are older than the retention."""
         key = prepared.key
-        now, retention = self._redis_time.get(key, 0), prepared.stream.trim_ms
+        now = self._redis_time.get(key, 0)
+        retention = prepared.stream.trim_ms
         if trim and now and retention:
             return ("XADD", key, "MINID", "~", str(max(0, now - retention)), "*", *prepared.fields)
         return ("XADD", key, "*", *prepared.fields)
@@ -155,11 +166,12 @@ class DirectCommands:
         """
         # Mode ONCE adds an event outside the channel's order. So it needs no epoch, and leaves the channel's last
         # sequence alone.
-        key, keys = prepared.key, ShardKeys(prepared.key)
+        keys = ShardKeys(prepared.key)
         seen = keys.seen(prepared.once)
+        script = ("EVAL", scripts.PUBLISH) if with_script else ("EVALSHA", scripts.PUBLISH_SHA)
         return (
-            *(("EVAL", scripts.PUBLISH) if with_script else ("EVALSHA", scripts.PUBLISH_SHA)),
-            "5", key, keys.shard, seen, keys.last_sequence(""), seen,
+            *script,
+            "5", prepared.key, keys.shard, seen, keys.last_sequence(""), seen,
             Mode.ONCE.value, "", "0", "0", self._dedup_ms, self._dedup_ms, *prepared.fields,
         )  # fmt: skip
 

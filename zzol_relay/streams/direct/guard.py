@@ -7,6 +7,7 @@ in your database use a consumer. If the other side accepts an idempotency key, s
 from __future__ import annotations
 
 import asyncio
+import enum
 import math
 import random
 import secrets
@@ -17,6 +18,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
 from redis.exceptions import RedisError
 
+from zzol_relay.background.tasks import TaskSet
 from zzol_relay.core.errors import BrokerUnavailableError, GuardBusyError, InvalidEventError
 from zzol_relay.core.events import validate_name, validate_text
 from zzol_relay.core.log import get_logger
@@ -35,6 +37,25 @@ _FIRST_PAUSE = 0.05
 """Seconds until the lock is tried again. Doubles with each attempt, up to ten times as long."""
 
 
+class _Action(enum.Enum):
+    """What ``guard.lua`` is asked to do."""
+
+    ENTER = "enter"
+    RENEW = "renew"
+    RELEASE = "release"
+    DONE = "done"
+
+
+class _Reply(enum.Enum):
+    """What ``guard.lua`` answers."""
+
+    FIRST = "FIRST"
+    BUSY = "BUSY"
+    DONE = "DONE"
+    HELD = "HELD"
+    LOST = "LOST"
+
+
 class Guards:
     """Makes the guards of one relay."""
 
@@ -49,7 +70,7 @@ class Guards:
         self._nodes = None if self._cluster is None else ClusterNodes(self._cluster, settings.redis_timeout)
         self._clients: dict[str, AsyncClient] = {}
         self._random = random.Random()
-        self._ending: set[asyncio.Task[None]] = set()
+        self._ending = TaskSet()
 
     def guard(
         self, name: str, event_id: uuid.UUID | str, *, wait: float | None = None
@@ -66,7 +87,8 @@ class Guards:
         """Wait until finished effects are marked, for at most ``guard_lease`` seconds and until ``deadline``
         (``time.monotonic()``). Then close every connection."""
         if self._ending:
-            await asyncio.wait(self._ending, timeout=max(0.0, min(self._lease, deadline - time.monotonic())))
+            seconds = min(self._lease, deadline - time.monotonic())
+            await asyncio.wait(list(self._ending), timeout=max(0.0, seconds))
         for client in self._clients.values():
             client.close()
 
@@ -98,19 +120,17 @@ class Guards:
         await asyncio.shield(self._in_background(self._finish(name, keys, token)))
 
     def _in_background(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(work, name="zzol-relay-guard-end")
-        self._ending.add(task)
-        task.add_done_callback(self._ending.discard)
-        return task
+        return self._ending.start(work, name="zzol-relay-guard-end")
 
     async def _enter(self, name: str, keys: str, token: str, wait: float) -> bool:
         """Take the lock and return True, or return False if the effect has run before. Raises ``GuardBusyError``."""
         loop = asyncio.get_running_loop()
-        deadline, pause = loop.time() + wait, _FIRST_PAUSE
+        deadline = loop.time() + wait
+        pause = _FIRST_PAUSE
         while True:
-            answer = await self._run("enter", keys, token)
-            if answer != "BUSY":
-                return answer == "FIRST"
+            answer = await self._run(_Action.ENTER, keys, token)
+            if answer is not _Reply.BUSY:
+                return answer is _Reply.FIRST
             left = deadline - loop.time()
             if left <= 0:
                 self._observe(GuardFinished(name, "busy"))
@@ -122,7 +142,7 @@ class Guards:
         while True:
             await asyncio.sleep(self._lease / 3)
             try:
-                if await self._run("renew", keys, token) == "LOST":
+                if await self._run(_Action.RENEW, keys, token) is _Reply.LOST:
                     _log.warning("a guard's lock expired while its effect runs", extra={"guard": keys})
                     return
             except BrokerUnavailableError as error:
@@ -134,17 +154,18 @@ class Guards:
 
     async def _free(self, keys: str, token: str) -> None:
         try:
-            await self._run("release", keys, token)
+            await self._run(_Action.RELEASE, keys, token)
         except BrokerUnavailableError as error:
             # The lock expires by itself.
             _log.warning("a guard's lock was not released", extra={"guard": keys, "error": str(error)})
 
     async def _finish(self, name: str, keys: str, token: str) -> None:
         loop = asyncio.get_running_loop()
-        deadline, pause = loop.time() + self._lease, _FIRST_PAUSE
+        deadline = loop.time() + self._lease
+        pause = _FIRST_PAUSE
         while True:
             try:
-                answer = await self._run("done", keys, token)
+                answer = await self._run(_Action.DONE, keys, token)
                 break
             except BrokerUnavailableError as error:
                 if loop.time() + pause > deadline:
@@ -154,15 +175,24 @@ class Guards:
                     return
             await asyncio.sleep(pause)
             pause = min(2 * pause, 10 * _FIRST_PAUSE)
-        if answer == "LOST":
+        if answer is _Reply.LOST:
             _log.error("an effect took longer than its guard's lock; it may have run twice", extra={"guard": keys})
-        self._observe(GuardFinished(name, "first" if answer == "HELD" else "lost"))
+        self._observe(GuardFinished(name, "first" if answer is _Reply.HELD else "lost"))
 
-    async def _run(self, action: str, keys: str, token: str) -> str:
+    async def _run(self, action: _Action, keys: str, token: str) -> _Reply:
+        lease_ms = round(self._lease * 1000)
+        retention_ms = round(self._retention * 1000)
         command = (
-            "EVAL", scripts.GUARD, 2, f"{keys}:lock", f"{keys}:done", action, token, round(self._lease * 1000),
-            round(self._retention * 1000),
-        )  # fmt: skip
+            "EVAL",
+            scripts.GUARD,
+            2,
+            f"{keys}:lock",
+            f"{keys}:done",
+            action.value,
+            token,
+            lease_ms,
+            retention_ms,
+        )
         try:
             async with asyncio.timeout(self._timeout):
                 client = await self._client(keys)
@@ -171,7 +201,7 @@ class Guards:
             if self._nodes is not None:
                 self._nodes.refresh()
             raise BrokerUnavailableError(f"Redis does not answer for the guard {keys}: {describe(error)}") from error
-        return str(answer.decode())
+        return _Reply(answer.decode())
 
     async def _client(self, key: str) -> AsyncClient:
         url = self._url

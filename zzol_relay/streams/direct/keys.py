@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
-import threading
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 
+from zzol_relay.background.threads import call_on_thread
 from zzol_relay.core.log import get_logger
 from zzol_relay.streams.keys import stream_keys
 
@@ -27,11 +27,14 @@ class DirectKeys:
         self.by_stream = by_stream
         self._prefix = key_prefix
         self._guess: Callable[[], Mapping[str, int]] = dict
-        self._fresh_for = self._fresh_until = math.inf
+        self._fresh_for = math.inf
+        self._fresh_until = math.inf
 
     def expire(self, after: float, guess: Callable[[], Mapping[str, int]]) -> None:
         """Trust the keys only for so many seconds after a reading. ``guess`` asks Redis for the numbers."""
-        self._guess, self._fresh_for, self._fresh_until = guess, after, -math.inf
+        self._guess = guess
+        self._fresh_for = after
+        self._fresh_until = -math.inf
 
     def confirm(self, read_at: float) -> None:
         """The keys were right at this ``time.monotonic()``."""
@@ -54,16 +57,4 @@ class DirectKeys:
 
     def check_soon(self) -> Future[None]:
         """``check`` on a new thread. Those of an event loop may all be waiting for the database."""
-        done: Future[None] = Future()
-        done.set_running_or_notify_cancel()
-
-        def run() -> None:
-            try:
-                self.check()
-            except Exception as error:
-                done.set_exception(error)
-            else:
-                done.set_result(None)
-
-        threading.Thread(target=run, name="zzol-relay-direct-keys", daemon=True).start()
-        return done
+        return call_on_thread(self.check, name="zzol-relay-direct-keys")

@@ -143,7 +143,10 @@ class DirectPipeline:
         self._admit(prepared.size)
         loop = asyncio.get_running_loop()
         if self._sender is None or self._sender.done():
-            self._loop, self._wake, self._flush_is_due, self._gathering = loop, asyncio.Event(), False, None
+            self._loop = loop
+            self._wake = asyncio.Event()
+            self._flush_is_due = False
+            self._gathering = None
             self._sender = loop.create_task(self._run(), name="zzol-relay-direct")
             self._sender.add_done_callback(self._sender_ended)
         elif loop is not self._loop:
@@ -153,21 +156,27 @@ class DirectPipeline:
         self._budget.add(prepared.size)
         if self._flush_is_due or (gather and self._gathering is not None):
             return
-        if gather and (wait := self._last_sent + _GATHER - prepared.since) >= _SHORTEST_TIMER:
-            self._gathering = loop.call_later(wait, self._flush)
-        else:
-            self._flush_is_due = True
-            loop.call_soon(self._flush)
+        if gather:
+            # If the last pipeline left 1 ms ago, the event waits 3 ms. If it left 3.5 ms ago, no timer is worth it.
+            wait = self._last_sent + _GATHER - prepared.since
+            if wait >= _SHORTEST_TIMER:
+                self._gathering = loop.call_later(wait, self._flush)
+                return
+        self._flush_is_due = True
+        loop.call_soon(self._flush)
 
     def _admit(self, size: int) -> None:
         reason: _Reason
         if self._closed:
-            reason, why = "closed", "the publisher was closed"
+            reason = "closed"
+            why = "the publisher was closed"
         elif self._circuit.is_open:
             self._circuit.keep_testing()
-            reason, why = "circuit", f"Redis is unavailable: {self._circuit.reason}"
+            reason = "circuit"
+            why = f"Redis is unavailable: {self._circuit.reason}"
         elif not self._budget.has_room(size):
-            reason, why = "full", f"{self._budget.events} events wait for Redis already"
+            reason = "full"
+            why = f"{self._budget.events} events wait for Redis already"
         else:
             return
         self._observe(DirectFailed(reason, 1))
@@ -179,13 +188,19 @@ class DirectPipeline:
         """Send what is queued, if that is possible now. Otherwise the next reply or the task goes on."""
         if self._gathering is not None:
             self._gathering.cancel()
-        self._flush_is_due, self._gathering = False, None
-        connection, keys, sent = self._connection, self._commands.keys, self._sent
+        self._flush_is_due = False
+        self._gathering = None
+        connection = self._connection
+        keys = self._commands.keys
+        sent = self._sent
         if connection is None or connection.failed or keys.is_stale() or self._keys is not keys.by_stream:
             self._wake.set()
         elif self._sender is not None and not self._sender.cancelling():
             now = time.monotonic()
-            while self._pending and (not sent or (len(sent) < _MAX_PIPELINES and now - sent[0].at < _STALLED)):
+            while self._pending:
+                is_stalled = sent and now - sent[0].at >= _STALLED
+                if is_stalled or len(sent) >= _MAX_PIPELINES:
+                    break
                 self._send(connection, now)
 
     def _send(self, connection: Connection, now: float) -> None:
@@ -227,8 +242,12 @@ class DirectPipeline:
 
     def _on_replies(self, replies: list[Any]) -> None:
         self._replies += replies
-        while self._sent and len(self._replies) >= (count := len(self._sent[0].events)):
-            own, self._replies = self._replies[:count], self._replies[count:]
+        while self._sent:
+            count = len(self._sent[0].events)
+            if len(self._replies) < count:
+                break
+            own = self._replies[:count]
+            self._replies = self._replies[count:]
             self._settle(self._sent.popleft().events, own)
         if self._replies and not self._sent:
             raise InvalidResponse("Redis sent an unexpected reply.")
@@ -246,15 +265,16 @@ class DirectPipeline:
         self._watchdog = None
         if not self._sent:
             return
-        events, at = self._sent[0]
-        if (left := at + self._timeout - time.monotonic()) > 0:
+        oldest = self._sent[0]
+        left = oldest.at + self._timeout - time.monotonic()
+        if left > 0:
             self._watchdog = asyncio.get_running_loop().call_later(left, self._watch)
-        elif self._sent[0] is not was_overdue:
-            self._watchdog = asyncio.get_running_loop().call_later(LAST_CHANCE, self._watch, self._sent[0])
+        elif oldest is not was_overdue:
+            self._watchdog = asyncio.get_running_loop().call_later(LAST_CHANCE, self._watch, oldest)
         else:
             reason = self._describe(TimeoutError())
             self._disconnect(reason)
-            self._give_up(events[0].key, reason)
+            self._give_up(oldest.events[0].key, reason)
             self._go_on()
 
     def _go_on(self) -> None:
@@ -293,7 +313,8 @@ class DirectPipeline:
                 self._budget.remove(self._pending.popleft().size)
             if not self._pending or self._sent:
                 return
-            key, connection = self._pending[0].key, self._connection
+            key = self._pending[0].key
+            connection = self._connection
             if connection is None or connection.failed:
                 # Counted from the first call, which may have waited for an earlier pipeline that failed.
                 async with asyncio.timeout(self._pending[0].since + self._timeout - time.monotonic()):
@@ -314,7 +335,8 @@ class DirectPipeline:
         for _ in range(len(self._pending)):
             prepared = self._pending.popleft()
             self._commands.locate(prepared)
-            if (pipeline := self._pipeline_of(prepared)) is self:
+            pipeline = self._pipeline_of(prepared)
+            if pipeline is self:
                 self._pending.append(prepared)
                 continue
             self._budget.remove(prepared.size)
@@ -331,20 +353,24 @@ class DirectPipeline:
 
     async def _reconnect(self) -> Connection:
         self._disconnect("the connection was replaced")
-        connection = self._connection = await self._connector.open()
+        connection = await self._connector.open()
+        self._connection = connection
         connection.listen(self._on_replies, self._on_failure)
         return connection
 
     def _disconnect(self, reason: str) -> None:
         """Every event that was sent has its answer afterwards."""
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             connection.close()
         if self._watchdog is not None:
             self._watchdog.cancel()
-        events, replies = [prepared for each in self._sent for prepared in each.events], self._replies
+            self._watchdog = None
+        events = [prepared for each in self._sent for prepared in each.events]
+        replies = self._replies
         self._sent.clear()
-        self._replies, self._watchdog = [], None
+        self._replies = []
         self._settle(events, replies)
         self._fail(events[len(replies) :], "uncertain", reason)
 
@@ -375,7 +401,8 @@ class DirectPipeline:
         self._refuse_pending("unavailable", reason)
 
     def _settle(self, events: Sequence[Prepared], replies: Sequence[Any]) -> None:
-        published = duplicates = 0
+        published = 0
+        duplicates = 0
         outage: tuple[str, str] | None = None
         newest: dict[str, str] = {}
         for prepared, reply in zip(events, replies, strict=False):
@@ -388,7 +415,10 @@ class DirectPipeline:
                     outage = prepared.key, describe(reply)
                 continue
             entry, new = DirectCommands.entry_of(prepared, reply.decode())
-            published, duplicates = published + new, duplicates + (not new)
+            if new:
+                published += 1
+            else:
+                duplicates += 1
             newest[prepared.key] = entry
             if prepared.answer is not None and not prepared.answer.done():
                 prepared.answer.set_result(entry)
@@ -413,7 +443,8 @@ class DirectPipeline:
             self._tell(unanswered, reason, error)
 
     def _tell(self, waiting: Iterable[Prepared], reason: _Reason, error: BrokerError) -> None:
-        count = dropped = 0
+        count = 0
+        dropped = 0
         for each in waiting:
             if each.answer is None:
                 dropped += 1

@@ -62,7 +62,8 @@ class DirectPublisher:
     async def publish(self, event: Event, *, once: bool = False) -> str:
         """Publish one event and return its entry id. See ``Relay.publish``."""
         _, prepared = self._commands.prepare(event, once)
-        answer = prepared.answer = asyncio.get_running_loop().create_future()
+        answer = asyncio.get_running_loop().create_future()
+        prepared.answer = answer
         self._pipeline(prepared).put(prepared)
         entry: str = await answer
         return entry
@@ -96,12 +97,12 @@ class DirectPublisher:
         pipeline = self._pipelines.get(name)
         if pipeline is None:
             pipeline = DirectPipeline(
-                self._settings,
-                self._commands,
-                self._budget,
-                self._observe,
-                prepared.key,
-                self._pipeline,
+                settings=self._settings,
+                commands=self._commands,
+                budget=self._budget,
+                observe=self._observe,
+                key=prepared.key,
+                pipeline_of=self._pipeline,
                 closed=self._closed,
             )
             self._pipelines[name] = pipeline

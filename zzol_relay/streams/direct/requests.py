@@ -7,12 +7,12 @@ recognises it by its ``causation_id``. This needs no extra keys in Redis.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import random
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import Any
 
+from zzol_relay.background.tasks import wait_for_event
 from zzol_relay.core.delivery.retry_policy import backoff
 from zzol_relay.core.errors import (
     BrokerUnavailableError,
@@ -134,14 +134,13 @@ class Requests:
     async def _subscribe(self, event_id: str, stream: str) -> None:
         # This comes before the request is sent, so that its answer cannot be missed.
         start = self._starts.get(stream)
-        if start is None or (start.done() and (start.cancelled() or start.exception() is not None)):
+        if start is None or _has_failed(start):
             subscription = self._subscriptions.get(stream)
             if subscription is None:
                 subscription = self._new_subscription(stream, [self._on_entries], self._on_loss)
                 self._subscriptions[stream] = subscription
-            start = self._starts[stream] = asyncio.create_task(
-                subscription.start(), name=f"zzol-relay-requests-{stream}"
-            )
+            start = asyncio.create_task(subscription.start(), name=f"zzol-relay-requests-{stream}")
+            self._starts[stream] = start
         if not start.done():
             try:
                 await asyncio.shield(start)
@@ -151,7 +150,8 @@ class Requests:
                 raise
 
     async def _send_and_wait(self, event: Event, request: _Request) -> Entry:
-        failures, sent_as = 0, None
+        failures = 0
+        sent_as = None
         while request.answer is None:
             if isinstance(request.problem, RequestError):
                 raise request.problem
@@ -159,7 +159,8 @@ class Requests:
             pause = None
             if request.entry_id is None:
                 try:
-                    request.entry_id = sent_as = await self._publish(event)
+                    sent_as = await self._publish(event)
+                    request.entry_id = sent_as
                     request.shards = self._shards_of(request.stream)
                     if not self._closed:
                         request.problem = None
@@ -176,9 +177,7 @@ class Requests:
                     pause = backoff(failures, self._random.random(), base=self._base, cap=self._cap)
                     if not self._closed:
                         request.problem = error
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause):
-                    await request.changed.wait()
+            await wait_for_event(request.changed, pause)
         return request.answer
 
     def _give_up(self, event_id: str, request: _Request) -> None:
@@ -207,7 +206,13 @@ class Requests:
     def _on_loss(self, loss: Loss) -> None:
         # The requests may be lost, too, so send them again. If Redis still has one, it recognises the event's id.
         for request in self._waiting.values():
-            # After a change of shards it would not: the id is remembered in the old shard.
-            if not is_doubt(loss) or request.entry_id is None or request.shards == self._shards_of(request.stream):
-                request.entry_id = None
-                request.changed.set()
+            is_probably_there = is_doubt(loss) and request.entry_id is not None
+            if is_probably_there and request.shards != self._shards_of(request.stream):
+                # After a change of shards it would not: the id is remembered in the old shard.
+                continue
+            request.entry_id = None
+            request.changed.set()
+
+
+def _has_failed(task: asyncio.Task[Any]) -> bool:
+    return task.done() and (task.cancelled() or task.exception() is not None)
