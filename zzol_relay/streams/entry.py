@@ -22,6 +22,7 @@ __all__ = [
     "has_tags_or_bytes",
     "is_first_sending",
     "is_repeat",
+    "mark_as_repeat",
     "origin_of",
     "previous_sequence",
 ]
@@ -44,7 +45,8 @@ class Entry:
     def __init__(self, id: str, raw: Sequence[bytes]) -> None:
         # The names stay bytes, because decoding all of them for each entry is slow.
         pairs = iter(raw)
-        by_name = self._by_name = dict(zip(pairs, pairs, strict=False))
+        by_name = dict(zip(pairs, pairs, strict=False))
+        self._by_name = by_name
         if by_name.get(b"zzolformat", b"1") != b"1":
             check_format(by_name[b"zzolformat"], entry_id=id)
         self._repeat = False
@@ -167,14 +169,20 @@ class Entry:
             return None
 
 
+# Only the library uses the functions below. As methods they would be public, like ``Entry`` itself.
+
+
 def former_ids(entry: Entry) -> list[str]:
     """The entries of this event that Redis has lost, the newest first. Empty unless a repair has added the entry."""
-    return _ENTRY_ID.findall(entry._text(b"formerids")) if b"formerids" in entry._by_name else []
+    if b"formerids" not in entry._by_name:
+        return []
+    return _ENTRY_ID.findall(entry._text(b"formerids"))
 
 
 def has_tags_or_bytes(entry: Entry) -> bool:
     """Much quicker than reading them."""
-    return b"publicationtags" in entry._by_name or b"dataencoding" in entry._by_name
+    fields = entry._by_name
+    return b"publicationtags" in fields or b"dataencoding" in fields
 
 
 def previous_sequence(entry: Entry) -> int | None:
@@ -194,9 +202,15 @@ def has_reused_sequence(entry: Entry) -> bool:
 
 def is_first_sending(entry: Entry) -> bool:
     """Whether the outbox has sent this event in the order of its channel, and neither for a repair nor an operator."""
-    return b"prevsequence" in entry._by_name and b"formerids" not in entry._by_name and not entry.replayed
+    fields = entry._by_name
+    return b"prevsequence" in fields and b"formerids" not in fields and not entry.replayed
 
 
 def is_repeat(entry: Entry) -> bool:
     """Whether a repair has added an event that the live reader has had, or that is older than the reader."""
     return entry._repeat
+
+
+def mark_as_repeat(entry: Entry) -> None:
+    """Make ``is_repeat`` true for this entry."""
+    entry._repeat = True

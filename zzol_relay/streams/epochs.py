@@ -2,22 +2,38 @@
 
 from __future__ import annotations
 
+import enum
 import secrets
 
 from zzol_relay.streams import scripts
 from zzol_relay.streams.keys import ShardKeys
 
-__all__ = ["LOSS_REASONS", "epoch_command"]
+__all__ = ["LOSS_REASONS", "EpochCause", "epoch_command"]
 
-LOSS_REASONS = {
-    "behind": "the stream is older than an acknowledged entry",
-    "hole": "an acknowledged entry is gone, while older ones are there",
-    "new": "Redis came back empty",
-    "restart": "Redis was restarted or replaced, and may lack its newest entries",
-    "undone": "the database went back, and may have undone events that were sent",
-    "other": "another process noticed it",
+
+class EpochCause(enum.StrEnum):
+    """Why an epoch began, in the words of ``epochs.lua``.
+
+    Compare a reply with these, and do not convert it: a later release may have stored a word that this one lacks.
+    """
+
+    BEHIND = "behind"
+    HOLE = "hole"
+    NEW = "new"
+    RESTART = "restart"
+    UNDONE = "undone"
+    OTHER = "other"
+
+
+LOSS_REASONS: dict[str, str] = {
+    EpochCause.BEHIND: "the stream is older than an acknowledged entry",
+    EpochCause.HOLE: "an acknowledged entry is gone, while older ones are there",
+    EpochCause.NEW: "Redis came back empty",
+    EpochCause.RESTART: "Redis was restarted or replaced, and may lack its newest entries",
+    EpochCause.UNDONE: "the database went back, and may have undone events that were sent",
+    EpochCause.OTHER: "another process noticed it",
 }
-"""What the causes in ``epochs.lua`` mean."""
+"""What logs and observers say for each cause."""
 
 
 def epoch_command(

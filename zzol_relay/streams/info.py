@@ -37,8 +37,10 @@ def stream_info(reply: Sequence[Any] | None) -> StreamInfo:
     if reply is None:
         return StreamInfo("0-0", 0, 0, "")
     fields = dict(zip(reply[::2], reply[1::2], strict=True))
-    last, first = fields[b"last-generated-id"].decode(), fields.get(b"first-entry")
-    return StreamInfo(last, fields.get(b"entries-added"), fields[b"length"], first[0].decode() if first else "")
+    last = fields[b"last-generated-id"].decode()
+    first_entry = fields.get(b"first-entry")
+    first = first_entry[0].decode() if first_entry else ""
+    return StreamInfo(last, fields.get(b"entries-added"), fields[b"length"], first)
 
 
 def group_infos(reply: Sequence[Any] | None) -> dict[str, GroupInfo]:

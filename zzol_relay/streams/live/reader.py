@@ -22,7 +22,7 @@ from typing import Any
 from redis.exceptions import RedisError
 
 from zzol_relay.background.loops import LoopHealth
-from zzol_relay.background.tasks import end_tasks
+from zzol_relay.background.tasks import TaskSet, end_tasks
 from zzol_relay.core.log import get_logger
 from zzol_relay.settings import Settings
 from zzol_relay.streams.formats import REFUSED
@@ -63,7 +63,7 @@ class LiveReaders:
         self._cluster = cluster_url(settings.redis_url) is not None
         self._readers: dict[LiveShard, _Reader] = {}
         self._shared: dict[asyncio.AbstractEventLoop, _Reader] = {}
-        self._ending: set[asyncio.Task[None]] = set()
+        self._ending = TaskSet()
 
     @property
     def spread(self) -> float:
@@ -76,7 +76,8 @@ class LiveReaders:
         if self._cluster:
             reader = _Reader(self, shard.key)
         else:
-            reader = self._shared[loop] = self._shared.get(loop) or _Reader(self, "")
+            reader = self._shared.get(loop) or _Reader(self, "")
+            self._shared[loop] = reader
         self._readers[shard] = reader
         reader.add(shard)
 
@@ -88,7 +89,6 @@ class LiveReaders:
             self._shared.pop(asyncio.get_running_loop(), None)
             for task in reader.stop():
                 self._ending.add(task)
-                task.add_done_callback(self._ending.discard)
 
     def check_soon(self, shard: LiveShard) -> None:
         """Do not wait for the regular check. A connection of a cluster ends its blocking read first."""
@@ -113,10 +113,11 @@ class LiveReaders:
 
     def states(self) -> tuple[SubscriptionState, ...]:
         """How each shard is doing. Any thread may ask."""
-        return tuple(
-            shard.state(0.0 if shard in reader.refused else reader.read_at, self.settings.subscription_timeout)
-            for shard, reader in self._readers.copy().items()
-        )
+        states = []
+        for shard, reader in self._readers.copy().items():
+            read_at = 0.0 if shard in reader.refused else reader.read_at
+            states.append(shard.state(read_at, self.settings.subscription_timeout))
+        return tuple(states)
 
 
 class _Reader:
@@ -132,11 +133,10 @@ class _Reader:
         self._timeout = readers.settings.redis_timeout
         self._connector = Connector(readers.settings.redis_url, timeout=self._timeout, key=key)
         self._connection: Connection | None = None
-        first, longest = readers.settings.reconnect_delay, readers.settings.reconnect_delay_max
+        first_pause = readers.settings.reconnect_delay
+        longest_pause = min(readers.settings.reconnect_delay_max, _MAX_RECONNECT_DELAY)
         # Each shard reports to observers under a name of its own.
-        self._health = LoopHealth(
-            "subscription", _log, lambda event: None, pauses=(first, min(longest, _MAX_RECONNECT_DELAY))
-        )
+        self._health = LoopHealth("subscription", _log, lambda event: None, pauses=(first_pause, longest_pause))
         # Shards that must be checked before the next read, and those whose regular check is due.
         self._unchecked: list[LiveShard] = []
         self._due: list[LiveShard] = []
@@ -154,7 +154,8 @@ class _Reader:
         self._unchecked.append(shard)
         if self._reads is not None:
             self._reads.until = 0.0
-            if not self._key and (self._waking is None or self._waking.done()):
+            is_waking = self._waking is not None and not self._waking.done()
+            if not self._key and not is_waking:
                 self._waking = asyncio.create_task(self._wake(), name="zzol-relay-subscription-wake")
 
     def remove(self, shard: LiveShard) -> None:
@@ -181,9 +182,11 @@ class _Reader:
         await asyncio.sleep(0)  # An eager task begins before the first shard is added.
         while self.shards:
             try:
-                self._unchecked, self._due = list(self.shards), []
+                self._unchecked = list(self.shards)
+                self._due = []
                 self._next_checks = time.monotonic() + _CHECK_INTERVAL
-                connection = self._connection = await self._connector.open()
+                connection = await self._connector.open()
+                self._connection = connection
                 while self.shards:
                     await self._check(connection, self._due)
                     while self._unchecked:
@@ -223,23 +226,32 @@ class _Reader:
         if not shards:
             raise RedisError(next((shard.error for shard in self.shards), "no shard is left"))
         until = 0.0 if self._due else self._next_checks
-        reads = self._reads = _Reads(connection, shards, until, self._sent_at, self._answered, wakeable=not self._key)
+        reads = _Reads(
+            connection, shards, until=until, sent_at=self._sent_at, answered=self._answered, wakeable=not self._key
+        )
+        self._reads = reads
         try:
             # A server that hangs, or a half-open connection, is given up soon after the block ends.
             await connection.follow(reads.commands(), reads.on_replies, _BLOCK + self._timeout)
         finally:
-            self._reads, self._sent_at = None, reads.sent_at
+            self._reads = None
+            self._sent_at = reads.sent_at
         self._unchecked += reads.to_check
-        if not self._due and (reads.idle or self.read_at >= self._next_checks):
+        is_time_to_check = reads.idle or self.read_at >= self._next_checks
+        if is_time_to_check and not self._due:
             # If a stream was emptied, its new entries may be below our position. Only a check finds that.
-            self._due, self._next_checks = list(self.shards), self.read_at + _CHECK_INTERVAL
+            self._due = list(self.shards)
+            self._next_checks = self.read_at + _CHECK_INTERVAL
             for shard in shards:
                 shard.succeeded()
 
     async def _wake(self) -> None:
         """End the blocking read, so that a new shard need not wait for it. If this fails, the shard does wait."""
         woken = None
-        while self._unchecked and (reads := self._reads) is not None and reads is not woken:
+        while self._unchecked:
+            reads = self._reads
+            if reads is None or reads is woken:
+                return
             woken = reads
             try:
                 await self._ask_aside([("EVAL", _WAKE, 1, reads.wake_key)])
@@ -269,7 +281,8 @@ class _Reader:
         return {"key": next((shard.key for shard in self.shards), ""), "shards": len(self.shards)}
 
     def _disconnect(self) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             connection.close()
 
@@ -285,14 +298,15 @@ class _Reads:
         self,
         connection: Connection,
         shards: Sequence[LiveShard],
+        *,
         until: float,
         sent_at: float,
         answered: Callable[[], None],
-        *,
         wakeable: bool,
     ) -> None:
         self.until = until
-        self.sent_at = self._sending_at = sent_at
+        self.sent_at = sent_at
+        self._sending_at = sent_at
         self._patience = min(shard.patience for shard in shards)
         self.wake_key = f"{shards[0].key}:wake:{secrets.token_hex(8)}"
         self.idle = False
@@ -307,7 +321,9 @@ class _Reads:
         block = ("BLOCK", round(_BLOCK * 1000)) if until else ()
         self._count = _BATCH if few else _SMALL_BATCH
         self._xread = ("XREAD", "COUNT", self._count, *block, "STREAMS", *self._positions)
-        self._ask_epochs = {key: shard.ask_epoch for key, shard in self._shards.items()} if few else {}
+        self._ask_epochs: dict[bytes, Command] = {}
+        if few:
+            self._ask_epochs = {key: shard.ask_epoch for key, shard in self._shards.items()}
         # What was read and waits for its epochs, by key.
         self._rows: dict[bytes, Any] = {}
         self._behind: list[bytes] = []
@@ -329,7 +345,9 @@ class _Reads:
             raise RedisError("another server has become the primary")
         self._answered()
         if self._rows:
-            infos, epochs = replies[: len(self._behind)], replies[len(self._behind) :]
+            # This is the second round trip of a read.
+            infos = replies[: len(self._behind)]
+            epochs = replies[len(self._behind) :]
             return self._deliver(
                 dict(zip(self._rows, epochs, strict=True)), dict(zip(self._behind, infos, strict=True))
             )
@@ -360,10 +378,12 @@ class _Reads:
             shard.read_was_full = True
 
     def _deliver(self, epochs: dict[bytes, Any], infos: dict[bytes, Any]) -> bool:
-        read, self._rows = self._rows, {}
+        read = self._rows
+        self._rows = {}
         for key, rows in read.items():
             self._positions[key] = rows[-1][0]
-            if (shard := self._shards.get(key)) and not shard.is_in(epochs[key]):
+            shard = self._shards.get(key)
+            if shard is not None and not shard.is_in(epochs[key]):
                 # Redis has lost entries. The check reports that; these entries are read again afterwards.
                 self.to_check.append(shard)
                 self.drop(shard)
@@ -372,7 +392,8 @@ class _Reads:
             # Sent before the entries are delivered, so that Redis works meanwhile.
             self._connection.send(self.commands())
         for key, rows in read.items():
-            if shard := self._shards.get(key):
+            shard = self._shards.get(key)
+            if shard is not None:
                 kept = shard.after_gap(rows, infos[key]) if key in infos else rows
                 shard.behind = shard.behind or len(rows) == self._count
                 if kept and not shard.deliver(kept):

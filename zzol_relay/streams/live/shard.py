@@ -6,6 +6,16 @@ means nothing. Then we read the shard again from its beginning and leave out wha
 Each such loss begins a new epoch of the shard (``epochs.lua``), even if another process notices it first.
 ``reader`` asks for the epoch after every read. So we report a loss before we deliver anything that came after it.
 The same holds for entries that were trimmed before we read them.
+
+An example, with entry ids as plain numbers. We have read up to 50, and a check finds a new epoch (``_enter_epoch``):
+
+- Redis was restarted and still has 50. We go on behind 50. Listeners are told that later entries may be lost.
+- Redis is a copy that ends at 40. We read from the beginning, leave out all up to 40, and deliver what is added.
+- Redis is empty. We read from the beginning, and deliver what is added, even if it gets an id below 50.
+- The stream has other shards now, and the entries up to 60 were moved here. We go on behind 60.
+
+Trimming is found by counting, because ids have gaps. We have ``counted`` 700 entries. Redis says that 1,000 were ever
+added and 200 are left. So the oldest 800 are trimmed, and we have missed 100.
 """
 
 from __future__ import annotations
@@ -28,8 +38,8 @@ from zzol_relay.core.telemetry import (
     Observer,
     SubscriptionRead,
 )
-from zzol_relay.streams.entry import Entry
-from zzol_relay.streams.epochs import LOSS_REASONS, epoch_command
+from zzol_relay.streams.entry import Entry, mark_as_repeat
+from zzol_relay.streams.epochs import LOSS_REASONS, EpochCause, epoch_command
 from zzol_relay.streams.formats import UnknownFormatError, format_command
 from zzol_relay.streams.info import stream_info
 from zzol_relay.streams.keys import ShardKeys
@@ -68,7 +78,7 @@ class SubscriptionState:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Check:
-    """A check of a shard. ``verdict`` is that of ``epochs.lua``. ``birth`` is the shard's first epoch.
+    """A check of a shard. ``cause`` says why the epoch began: see ``EpochCause``. ``birth`` is the shard's first epoch.
 
     ``last`` is the id at the end of the stream. ``added`` counts all entries that the stream ever had (None if
     unknown), ``length`` those it has now, from ``first`` on. The rest are fields of the shard's hash; ``reshard.lua``
@@ -76,7 +86,7 @@ class _Check:
     """
 
     epoch: bytes = b""
-    verdict: str = "new"
+    cause: str = EpochCause.NEW
     birth: bytes = b""
     last: str = "0-0"
     added: int | None = 0
@@ -88,6 +98,28 @@ class _Check:
     moved: str = ""
     moved_count: int | None = None
     ended: str = ""
+
+    @classmethod
+    def from_replies(cls, replies: Sequence[Any]) -> _Check:
+        """Read the replies to ``LiveShard.check_commands``."""
+        (epoch, _, cause), fields, info = replies[:3]
+        lost_to, retention_ms, shards, moved, moved_count, ended = ((each or b"").decode() for each in fields[1:])
+        stream = stream_info(info)
+        return cls(
+            epoch=epoch,
+            cause=cause.decode(),
+            birth=fields[0],
+            last=stream.last,
+            added=stream.added,
+            length=stream.length,
+            first=stream.first,
+            lost_to=lost_to,
+            retention_ms=int(retention_ms or 0),
+            shards=int(shards or 0),
+            moved=moved,
+            moved_count=int(moved_count) if moved_count else None,
+            ended=ended,
+        )
 
     @property
     def layout(self) -> tuple[object, ...]:
@@ -104,6 +136,10 @@ class DeliveredEntries:
 
     Every entry up to ``floor`` was delivered or was there before the start. Above it, the entries remembered here were
     delivered. They are remembered by id and event, because a Redis that lost its newest entries may give an id again.
+
+    With a limit of 3, after the entries 1 to 5, the floor is 2, and 3 to 5 are remembered. Redis comes back as a copy
+    that ends at 4, and gives the id 5 to another event. We leave out 1 and 2 because of the floor, and 3 and 4 because
+    they have the same events as before. The new 5 is delivered.
     """
 
     def __init__(self, limit: int = _REMEMBERED) -> None:
@@ -115,7 +151,9 @@ class DeliveredEntries:
 
     def start(self, position: str) -> None:
         """Begin behind ``position``; nothing was delivered yet."""
-        self.floor, self._read_again_until, self._skip_until = position, "", ""
+        self.floor = position
+        self._read_again_until = ""
+        self._skip_until = ""
         self._marks.clear()
 
     def read_again(self, position: str, *, restored: bool, older_than: str = "") -> None:
@@ -196,7 +234,8 @@ class LiveShard:
         # The last entry that Redis is known to have had.
         self._acknowledged = ""
         # The epoch and birth of the shard whose entries are delivered now.
-        self._epoch = self._birth = b""
+        self._epoch = b""
+        self._birth = b""
         self._delivered = DeliveredEntries()
         self._seen = SeenEvents.up_to("0-0")
         # Entries up to this id are older than our start.
@@ -217,14 +256,31 @@ class LiveShard:
     @property
     def patience(self) -> float:
         """For so many seconds after a read that reached the end, no unread entry can be trimmed."""
-        return min(_PATIENCE, (self._retention or math.inf) / 2, (self.check.retention_ms or math.inf) / 2000)
+        own_retention = self._retention or math.inf
+        stored_retention = (self.check.retention_ms or math.inf) / 1000
+        return min(_PATIENCE, own_retention / 2, stored_retention / 2)
 
     def state(self, read_at: float, deaf_after: float) -> SubscriptionState:
         """How we are doing. ``read_at`` is when Redis last answered a read of this shard. Any thread may ask."""
-        shard, position, silent = self.check, self.position, time.monotonic() - max(read_at, self._answered)
-        lag = None if shard.added is None or self.counted is None else max(0, shard.added - self.counted)
-        behind = max(0, entry_order(shard.last)[0] - entry_order(position)[0]) if entry_order(position)[0] else 0
-        return SubscriptionState(self.key, position, lag, behind, silent, silent > deaf_after)
+        shard = self.check
+        position = self.position
+        counted = self.counted
+        silent_for = time.monotonic() - max(read_at, self._answered)
+        lag_entries = None
+        if shard.added is not None and counted is not None:
+            lag_entries = max(0, shard.added - counted)
+        position_ms = entry_order(position)[0]
+        lag_ms = 0
+        if position_ms:
+            lag_ms = max(0, entry_order(shard.last)[0] - position_ms)
+        return SubscriptionState(
+            stream_key=self.key,
+            position=position,
+            lag_entries=lag_entries,
+            lag_ms=lag_ms,
+            silent_for=silent_for,
+            deaf=silent_for > deaf_after,
+        )
 
     def next_attempt(self) -> Awaitable[object]:
         """Ends when the next check of the shard has succeeded or failed."""
@@ -233,23 +289,21 @@ class LiveShard:
     def check_commands(self) -> tuple[Command, ...]:
         """The commands whose replies ``checked`` takes."""
         # The script writes. So it fails on a former primary, which still answers but gets no new entries.
-        return (
+        commands: tuple[Command, ...] = (
             epoch_command(self.key, self._acknowledged, seen_in=self.epoch),
             ("HMGET", ShardKeys(self.key).shard, *_FIELDS),
             ("XINFO", "STREAM", self.key),
-            *([format_command(self.key, self._unreadable)] if self._unreadable else ()),
         )
+        if self._unreadable:
+            commands += (format_command(self.key, self._unreadable),)
+        return commands
 
     async def checked(self, replies: Sequence[Any], ask: Ask) -> None:
         """Find our position, or find out whether it is still valid. ``ask`` sends a command to the same server."""
-        (epoch, _, verdict), fields, info = replies[:3]
         self._unreadable = ""
-        lost_to, retention_ms, shards, moved, moved_count, ended = ((each or b"").decode() for each in fields[1:])
         before = self.check
-        shard = self.check = _Check(
-            epoch, verdict.decode(), fields[0], *stream_info(info), lost_to, int(retention_ms or 0), int(shards or 0),
-            moved, int(moved_count) if moved_count else None, ended,
-        )  # fmt: skip
+        shard = _Check.from_replies(replies)
+        self.check = shard
         self._answered = time.monotonic()
         if not self.position:
             await self._begin(shard, ask)
@@ -278,29 +332,41 @@ class LiveShard:
     def may_have_gap(self, rows: int, full: int) -> bool:
         """Whether a read of so many ``rows`` must pass ``after_gap``. A read has ``full`` rows at most."""
         # Trimming by length overtakes a quick reader only if a full read is left, or the stream is shorter than that.
-        length = self.check.length if self.check.trimmed or self.counted is None else self.counted
+        length = self.check.length
+        if not self.check.trimmed and self.counted is not None:
+            # Nothing was trimmed at the last check, so our count is the newer figure.
+            length = self.counted
         return self.behind or rows == full or length < full
 
     def after_gap(self, rows: Sequence[Any], info: Any) -> Sequence[Any]:
-        """Report entries that were trimmed unread. Returns the rows behind them. ``info`` is XINFO after the read."""
+        """Report entries that were trimmed unread. Returns the rows behind them. ``info`` is XINFO after the read.
+
+        We have counted 700, the read has brought 100 rows, and 30 of them have been trimmed since. If 730 entries are
+        trimmed in all, those rows explain it, and we deliver all 100. If 750 are, 20 are gone that we never saw. Then
+        we report 50 as missed, and deliver the 70 rows that Redis still has.
+        """
         last, added, length, first = stream_info(info)
         self.behind = False
         if added is None:
             return rows
         if self.counted is None:
+            # We can begin to count only at the end of the stream.
             self.behind = rows[-1][0].decode() != last
             self.counted = None if self.behind else added - len(rows)
             return rows
-        if added - length <= self.counted:
+        trimmed = added - length
+        if trimmed <= self.counted:
             return rows
         kept = [row for row in rows if length and entry_order(row[0].decode()) >= entry_order(first)]
-        if added - length <= self.counted + len(rows) - len(kept):
+        trimmed_since_read = len(rows) - len(kept)
+        if trimmed <= self.counted + trimmed_since_read:
             return rows
         # Rows that have been trimmed since the read count as missed, because the gap may be on either side of them.
-        self._missed(added - length - self.counted)
-        self.counted = added - length
+        self._missed(trimmed - self.counted)
+        self.counted = trimmed
         if not kept:
-            self.position, self.behind = rows[-1][0].decode(), True
+            self.position = rows[-1][0].decode()
+            self.behind = True
         return kept
 
     def deliver(self, rows: Sequence[Any]) -> bool:
@@ -312,18 +378,22 @@ class LiveShard:
         try:
             entries = [Entry(id_.decode(), raw or ()) for id_, raw in rows]
         except UnknownFormatError as error:
-            if before := rows[: [row[0].decode() for row in rows].index(error.entry_id)]:
-                self.deliver(before)
+            ids = [row[0].decode() for row in rows]
+            readable = rows[: ids.index(error.entry_id)]
+            if readable:
+                self.deliver(readable)
             self._unreadable = error.entry_id
             return False
-        self.position = self._acknowledged = rows[-1][0].decode()
+        self.position = rows[-1][0].decode()
+        self._acknowledged = self.position
         if self.counted is not None:
             self.counted += len(rows)
         new = self._delivered.new(entries)
         self.has_repeats = False
         for entry in new:
             if self._seen.is_repeat(entry):
-                entry._repeat = self.has_repeats = True
+                mark_as_repeat(entry)
+                self.has_repeats = True
         if new:
             self._deliver(self.key, new)
         self._observe(SubscriptionRead(self.key, len(new), self.position))
@@ -346,7 +416,8 @@ class LiveShard:
         if missed > 0:
             self._missed(missed)
         if self.position == shard.last:
-            self.counted, self.behind = shard.added, False
+            self.counted = shard.added
+            self.behind = False
         elif missed > 0 and self.counted is not None:
             self.counted += missed
 
@@ -364,37 +435,51 @@ class LiveShard:
             # Redis's clock.
             ((seconds, microseconds),) = await ask(("TIME",))
             waited = time.monotonic() - self._wanted_since
-            began = f"{max(0, int(seconds) * 1000 + int(microseconds) // 1000 - round(waited * 1000))}-0"
-            position = min(shard.last, max(began, shard.moved, key=entry_order), key=entry_order)
-            counted = {shard.moved: shard.moved_count, shard.last: shard.added}.get(position)
-            self._begin_at(shard, position, counted, began)
+            now_ms = int(seconds) * 1000 + int(microseconds) // 1000
+            began_ms = max(0, now_ms - round(waited * 1000))
+            began = f"{began_ms}-0"
+            # What a change of shards has moved here is history.
+            position = max(began, shard.moved, key=entry_order)
+            position = min(shard.last, position, key=entry_order)
+            if position == shard.last:
+                counted = shard.added
+            elif position == shard.moved:
+                counted = shard.moved_count
+            else:
+                counted = None
+            self._begin_at(shard, position=position, counted=counted, began=began)
         else:
             # Redis may have lost events just before, which are still to come again.
-            self._begin_at(shard, shard.last, shard.added, f"{entry_order(shard.lost_to)[0]}-0")
+            lost_to_ms = entry_order(shard.lost_to)[0]
+            self._begin_at(shard, position=shard.last, counted=shard.added, began=f"{lost_to_ms}-0")
 
-    def _begin_at(self, shard: _Check, position: str, counted: int | None, began: str = "") -> None:
-        self.position, self.counted = position, counted
+    def _begin_at(self, shard: _Check, *, position: str, counted: int | None, began: str = "") -> None:
+        self.position = position
+        self.counted = counted
         # No entry has another id.
         self._acknowledged = position if position == shard.last else ""
         self.behind = position != shard.last
-        self._epoch, self._birth = shard.epoch, shard.birth
+        self._epoch = shard.epoch
+        self._birth = shard.birth
         self._delivered.start(position)
         self._began = max(position, began, key=entry_order)
         self._seen = SeenEvents.up_to(self._began)
 
     async def _enter_epoch(self, shard: _Check, before: _Check, ask: Ask) -> None:
-        doubt = DataLossDetected(self.key, LOSS_REASONS["restart"])
-        moved = shard.moved and shard.layout != before.layout
-        if moved and shard.birth == self._birth and entry_order(shard.moved) >= entry_order(self.position):
+        doubt = DataLossDetected(self.key, LOSS_REASONS[EpochCause.RESTART])
+        same_birth = shard.birth == self._birth
+        was_resharded = bool(shard.moved) and shard.layout != before.layout
+        if was_resharded and same_birth and entry_order(shard.moved) >= entry_order(self.position):
             # The stream has another number of shards now. All that was moved here is history.
-            unread = entry_order(self.position) < entry_order(shard.ended)
-            self._begin_at(shard, shard.moved, shard.moved_count)
+            had_unread_entries = entry_order(self.position) < entry_order(shard.ended)
+            self._begin_at(shard, position=shard.moved, counted=shard.moved_count)
             self._lost(doubt)
-            if unread:
+            if had_unread_entries:
                 self._missed(1)
-        elif shard.verdict == "restart" and shard.birth == self._birth and self._acknowledged:
+        elif shard.cause == EpochCause.RESTART and same_birth and self._acknowledged:
             # Redis still has all that we have read. It may lack later entries, but nothing proves that.
-            self._epoch, self.behind = shard.epoch, True
+            self._epoch = shard.epoch
+            self.behind = True
             self._seen.lost(shard.lost_to)
             self._lost(doubt)
         else:
@@ -403,21 +488,28 @@ class LiveShard:
     async def _read_again(self, shard: _Check, ask: Ask) -> None:
         # Is the stream an older copy of itself, or did it begin empty? In an older copy, everything up to the floor is
         # known. In a new stream, nothing is. A copy may also be from before Redis was last emptied.
-        same = shard.birth == self._birth
-        restored = same or shard.birth != shard.epoch
+        same_birth = shard.birth == self._birth
+        born_in_this_epoch = shard.birth == shard.epoch
+        restored = same_birth or not born_in_this_epoch
         floor = self._delivered.floor
         if not restored and floor not in ("", "0-0"):
             (found,) = await ask(("XRANGE", self.key, floor, floor))
             restored = bool(found)
         unread = self._trimmed_unread(shard) if restored else shard.trimmed
-        history = max(shard.moved, "" if same else self._began, key=entry_order)
+        history = shard.moved
+        if not same_birth:
+            history = max(history, self._began, key=entry_order)
         self._delivered.read_again(self.position, restored=restored, older_than=history)
         self._seen.lost(shard.lost_to)
-        self.position, self._acknowledged, self.behind = "0-0", "", True
-        self._epoch, self._birth = shard.epoch, shard.birth
+        self.position = "0-0"
+        self._acknowledged = ""
+        self.behind = True
+        self._epoch = shard.epoch
+        self._birth = shard.birth
         self.counted = None if shard.added is None else shard.trimmed
-        loss = DataLossDetected(self.key, LOSS_REASONS[shard.verdict])
-        if shard.verdict in ("restart", "undone"):
+        loss = DataLossDetected(self.key, LOSS_REASONS[shard.cause])
+        if shard.cause in (EpochCause.RESTART, EpochCause.UNDONE):
+            # Nothing proves that Redis has lost entries, so only the listeners are told.
             self._lost(loss)
         else:
             _log.warning("Redis lost entries; reading the shard again", extra={"key": self.key, "reason": loss.reason})
@@ -426,9 +518,21 @@ class LiveShard:
             self._missed(unread)
 
     def _trimmed_unread(self, shard: _Check) -> int:
-        """At least so many unread entries were trimmed since the shard came back as an older copy."""
-        first, lost_to = entry_order(shard.first or shard.last)[0], entry_order(shard.lost_to)[0]
+        """At least so many unread entries were trimmed since the shard came back as an older copy.
+
+        The count can hide them: we have counted 900, the copy had 500, and 600 are trimmed by now. So we look at the
+        times too. The loss was at second 10, the stream now reaches from second 40 to 100, and the retention is 60 s.
+        What was added between 10 and 40 is gone. We cannot know how much that was, and say 1.
+        """
+        unread = 0
+        if shard.birth == self._birth and self.counted is not None:
+            unread = max(0, shard.trimmed - self.counted)
+        first_ms = entry_order(shard.first or shard.last)[0]
+        last_ms = entry_order(shard.last)[0]
+        lost_to_ms = entry_order(shard.lost_to)[0]
         retention_ms = shard.retention_ms or self._retention * 1000
-        late = shard.trimmed and lost_to < first and 0 < retention_ms < entry_order(shard.last)[0] - lost_to
-        comparable = shard.birth == self._birth and self.counted is not None
-        return max(shard.trimmed - (self.counted or 0) if comparable else 0, 1 if late else 0)
+        begins_after_loss = lost_to_ms < first_ms
+        loss_is_past_retention = 0 < retention_ms < last_ms - lost_to_ms
+        if shard.trimmed and begins_after_loss and loss_is_past_retention:
+            return max(unread, 1)
+        return unread

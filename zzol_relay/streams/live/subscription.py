@@ -11,7 +11,7 @@ import inspect
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Self
+from typing import NamedTuple, Self
 
 from zzol_relay.background.tasks import end_tasks
 from zzol_relay.core.entries.entry_ids import entry_order
@@ -20,7 +20,7 @@ from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed, ListenerFailed, Observer
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams.entry import Entry, is_repeat
-from zzol_relay.streams.epochs import LOSS_REASONS
+from zzol_relay.streams.epochs import LOSS_REASONS, EpochCause
 from zzol_relay.streams.keys import stream_keys
 from zzol_relay.streams.live.reader import LiveReaders
 from zzol_relay.streams.live.shard import LiveShard, SubscriptionState
@@ -51,7 +51,12 @@ Loss = DataLossDetected | EntriesMissed
 
 def is_doubt(loss: Loss) -> bool:
     """Whether Redis was restarted or the shards were changed, and all that was read is still there."""
-    return isinstance(loss, DataLossDetected) and loss.reason == LOSS_REASONS["restart"]
+    return isinstance(loss, DataLossDetected) and loss.reason == LOSS_REASONS[EpochCause.RESTART]
+
+
+class _Follower(NamedTuple):
+    follow: Callable[[], None]
+    on_demand: bool
 
 
 class Feed:
@@ -74,6 +79,17 @@ class Feed:
         """A projection may apply repeats, so the memory of this process may change with them."""
         self._retention = stream.retention
         self._holds: Counter[str] = Counter()
+        self._followers: dict[Subscription, _Follower] = {}
+
+    def join(self, subscription: Subscription, *, follow: Callable[[], None], on_demand: bool) -> None:
+        """Pass entries and losses to ``subscription``, and call ``follow`` after a change of shards."""
+        self.subscriptions += (subscription,)
+        self._followers[subscription] = _Follower(follow, on_demand)
+
+    def leave(self, subscription: Subscription) -> None:
+        """Undo ``join``."""
+        self.subscriptions = tuple(kept for kept in self.subscriptions if kept is not subscription)
+        del self._followers[subscription]
 
     def reshard(self, shards: int) -> None:
         """The stream has so many shards now. Any thread may call this."""
@@ -101,8 +117,8 @@ class Feed:
 
     def _follow(self) -> None:
         # Those first that need new shards from their beginning: the others would open them at their end.
-        for subscription in sorted(self.subscriptions, key=lambda each: each._on_demand):
-            subscription._follow()
+        for follower in sorted(self._followers.values(), key=lambda each: each.on_demand):
+            follower.follow()
         for shard in self.shards.values():
             self.readers.check_soon(shard)
 
@@ -190,7 +206,9 @@ class Subscription:
     def position(self, key: str) -> str:
         """The id of the last entry read of one shard; '' if it is not open, or Redis was never reached."""
         read = self._open[key].position if key in self._open else ""
-        return max(self._begins[key], read, key=entry_order) if key in self._begins else read
+        if key in self._begins:
+            return max(self._begins[key], read, key=entry_order)
+        return read
 
     def epoch(self, key: str) -> str:
         """The epoch of one shard; '' if it is not open, or Redis was never reached."""
@@ -236,12 +254,13 @@ class Subscription:
         too. The subscription then begins at the time of this call, by Redis's clock, as soon as Redis is back.
         """
         if not self._started:
-            self._started, self._started_at = True, time.monotonic()
+            self._started = True
+            self._started_at = time.monotonic()
             _running.add(self)
             self._begins = {}
             self._feed.loop = asyncio.get_running_loop()
             self._keys = self._feed.keys
-            self._feed.subscriptions += (self,)
+            self._feed.join(self, follow=self._follow, on_demand=self._on_demand)
             try:
                 if not self._on_demand:
                     await self._open_all()
@@ -255,13 +274,14 @@ class Subscription:
         _running.discard(self)
         if self._started:
             self._started = False
-            self._feed.subscriptions = tuple(kept for kept in self._feed.subscriptions if kept is not self)
+            self._feed.leave(self)
             ended = {} if self._on_demand else self.positions
             for key in tuple(self._open):
                 self.close(key)
             self._begins = ended
-            retiring, self._retiring = self._retiring, {}
-            await end_tasks(list(retiring.values()))
+            retiring = list(self._retiring.values())
+            self._retiring = {}
+            await end_tasks(retiring)
             await self._feed.readers.wait_closed()
 
     async def __aenter__(self) -> Self:
@@ -314,7 +334,8 @@ class Subscription:
         A running reader may be behind the end of its shard. What it has yet to read is older than this subscription,
         which must not get it. If Redis cannot be asked for the end, the subscription begins where the reader is.
         """
-        feed, keys = self._feed, self._keys
+        feed = self._feed
+        keys = self._keys
         running = list(feed.shards.values())
         shards = [feed.hold(key) for key in keys]
         try:
@@ -336,7 +357,8 @@ class Subscription:
             self._open[key] = self._feed.hold(key, since=since)
 
     def _follow(self) -> None:
-        old, self._keys = self._keys, self._feed.keys
+        old = self._keys
+        self._keys = self._feed.keys
         if old == self._keys:
             return
         if not self._on_demand:
