@@ -12,6 +12,7 @@ from tests.support.databases import ON_ONE_DATABASE, TABLES
 from tests.support.outbox import execute
 from tests.support.streams import statuses
 from tests.support.waiting import wait_until
+from zzol_relay import Stream, stream_keys
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables")]
 
@@ -190,3 +191,26 @@ def test_a_webhook_gets_its_lost_events_again_with_their_ids(engine, shop, make_
         wait_until(lambda: len(backend.accepted) == 4)
     assert backend.of("orders:A") == [1, -2, 1, 2]
     assert backend.accepted[0]["id"] == backend.accepted[2]["id"]
+
+
+def test_an_undone_entry_whose_id_a_change_of_shards_has_raised(engine, make_relay, effects, redis_client):
+    streams = [Stream(name="orders", groups=True, shards=2)]
+    shop = make_relay(engine, streams, worker=False)
+    # Entries of both shards get the same ids.
+    ahead = f"{(redis_client.time()[0] + 1) * 1000}-0"
+    shop.run_once()
+    restore = back_up(engine)
+    for key in stream_keys("zzol", "orders", 2):
+        redis_client.xadd(key, {"type": "other"}, id=ahead)
+        redis_client.xdel(key, ahead)
+    record(shop, engine, [order(channel, -1) for channel in "ABCDEF"])
+    wait_until(lambda: statuses(engine) == {"PUBLISHED": 6})
+    restore()
+    wait_until(lambda: shop.run_once() == 0 and len(undone(engine)) == 6)
+    shop.reshard("orders", 1)
+
+    late = make_relay(engine, streams, start=False, **FAST)
+    late.consumer("billing", stream="orders")(write)
+    late.start()
+    wait_until(lambda: group_is_done(redis_client))
+    assert effects.all() == []

@@ -224,6 +224,23 @@ def test_redis_returns_with_a_copy_from_before_the_setback(engine, make_relay, o
 
 
 @ON_ONE_DATABASE
+def test_a_backup_from_before_a_change_of_shards(engine, relay, redis_client):
+    send(relay, engine, "a")
+    settle(relay, engine)
+    restore = back_up(engine)
+    send(relay, engine, "before the change")
+    settle(relay, engine)
+    relay.reshard("room", 2)
+    send(relay, engine, "after it")
+    settle(relay, engine)
+    restore()
+    send(relay, engine, "x")
+    settle(relay, engine)
+    assert sorted(data for _, _, data in undone(engine)) == ["after it", "before the change"]
+    assert stream(redis_client)[-1] == (2, "x")
+
+
+@ON_ONE_DATABASE
 def test_a_deleted_counter_concerns_only_its_stream(engine, relay, epoch, redis_client):
     send(relay, engine, "a", "b", channel="news:A")
     first = epoch()

@@ -12,6 +12,7 @@ from sqlalchemy import Connection
 
 from zzol_relay.consumers.bookmark import Bookmark
 from zzol_relay.core.delivery.timeline import ABSENCE_MS, Identity
+from zzol_relay.core.delivery.undone import is_listed
 from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.database.consumers.bookmarks import BookmarkStore, Traces
 from zzol_relay.streams.consumers.group import Received
@@ -71,7 +72,7 @@ class UndoneCheck:
                 ready = min([ready, *map(entries.index, unjudged)])
                 # The worker lists an entry before it moves the timeline. So read them in the other order.
                 traces = self._store.traces(connection, key, (), list(recorded.values()))
-            undone.update((key, one.id) for one, id_ in recorded.items() if (id_, one.id) in traces.listed)
+            undone.update((key, one.id) for one, id_ in recorded.items() if _is_listed(one, id_, traces))
         return Screened(ready, frozenset(undone))
 
     def note(self, received: Received, event_id: uuid.UUID, *, is_new: bool = True) -> None:
@@ -118,6 +119,13 @@ def _recorded(entries: Sequence[Received]) -> dict[Received, uuid.UUID]:
 
 
 def _is_explained(received: Received, event_id: uuid.UUID, traces: Traces) -> bool:
+    return _has_row(received, event_id, traces) or _is_listed(received, event_id, traces)
+
+
+def _has_row(received: Received, event_id: uuid.UUID, traces: Traces) -> bool:
     assert received.entry is not None
-    has_row = event_id in traces.rows and traces.rows[event_id] == received.entry.sequence
-    return has_row or (event_id, received.id) in traces.listed
+    return event_id in traces.rows and traces.rows[event_id] == received.entry.sequence
+
+
+def _is_listed(received: Received, event_id: uuid.UUID, traces: Traces) -> bool:
+    return is_listed(received.id, traces.listed.get(event_id, ()), has_row=_has_row(received, event_id, traces))

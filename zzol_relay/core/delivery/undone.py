@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Collection
 from datetime import datetime
 from enum import Enum, auto
 from typing import NamedTuple
 
 from zzol_relay.core.delivery.lifecycle import Status
+from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.entries.inbound_event import InboundEvent
 
-__all__ = ["ORIGIN", "REUSED", "ChannelFacts", "Fate", "RecordedRow", "SentEntry", "fate_of", "is_lost"]
+__all__ = ["ORIGIN", "REUSED", "ChannelFacts", "Fate", "RecordedRow", "SentEntry", "fate_of", "is_listed", "is_lost"]
 
 ORIGIN = "zzolorigin"
 """The field in which a recorded entry names its database."""
@@ -64,6 +66,18 @@ def is_lost(sequence: int | None, channel: ChannelFacts, *, may_be_cleaned_up: b
     if channel.last < sequence:
         return True
     return channel.next_follows is not None and channel.next_follows < sequence
+
+
+def is_listed(entry_id: str, listed: Collection[str], *, has_row: bool) -> bool:
+    """Whether this entry is among those of its event that are ``listed``.
+
+    A change of shards may turn the entry 1700-2 into 1700-5. But if the event has a row, 1700-5 may be the entry that
+    has replaced the listed one: while Redis's clock is set back, its milliseconds stand still.
+    """
+    if has_row:
+        return entry_id in listed
+    milliseconds = entry_order(entry_id)[0]
+    return any(entry_order(each)[0] == milliseconds for each in listed)
 
 
 class Fate(Enum):

@@ -43,13 +43,13 @@ class SavedBookmark(NamedTuple):
 class Traces:
     """What a transaction finds of some events.
 
-    ``handled`` are in the inbox. ``rows`` has the sequence of each that the outbox has. ``listed`` are the event id and
-    the entry id of undone entries. ``saved_at`` is the time of the bookmark that was asked for.
+    ``handled`` are in the inbox. ``rows`` has the sequence of each that the outbox has. ``listed`` has the ids of each
+    one's undone entries. ``saved_at`` is the time of the bookmark that was asked for.
     """
 
     handled: set[uuid.UUID] = dataclasses.field(default_factory=set)
     rows: dict[uuid.UUID, int | None] = dataclasses.field(default_factory=dict)
-    listed: set[tuple[uuid.UUID, str]] = dataclasses.field(default_factory=set)
+    listed: dict[uuid.UUID, set[str]] = dataclasses.field(default_factory=dict)
     saved_at: datetime | None = None
 
 
@@ -127,7 +127,7 @@ class BookmarkStore:
             elif kind == "row":
                 found.rows[uuid.UUID(bytes=bytes(event_id))] = sequence
             else:
-                found.listed.add((uuid.UUID(bytes=bytes(event_id)), entry_id))
+                found.listed.setdefault(uuid.UUID(bytes=bytes(event_id)), set()).add(entry_id)
         return found
 
     def timeline(self, connection: Connection) -> Timeline | None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Collection, Iterator
 
-from zzol_relay.core.delivery.shard_state import behind, later
 from zzol_relay.core.delivery.undone import Fate, SentEntry
 from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.entries.inbound_event import InboundEvent
@@ -29,8 +28,7 @@ class ShardLook:
 
     @property
     def first_id(self) -> str:
-        # A change of shards moves only what was compared long before.
-        return later(f"{self.since}-0", behind(self.contents.moved))
+        return f"{self.since}-0"
 
     def lacks_entries_from(self, entry_id: str) -> bool:
         """Whether entries from this id on may have been trimmed."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import uuid
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any
@@ -11,7 +12,7 @@ from typing import Any
 from sqlalchemy import Connection, case, func, select, update
 
 from zzol_relay.core.delivery.lifecycle import Status
-from zzol_relay.core.delivery.undone import ChannelFacts, Fate, RecordedRow, SentEntry, fate_of, is_lost
+from zzol_relay.core.delivery.undone import ChannelFacts, Fate, RecordedRow, SentEntry, fate_of, is_listed, is_lost
 from zzol_relay.core.entries.entry_ids import added_at
 from zzol_relay.core.entries.inbound_event import InboundEvent
 from zzol_relay.database.dialect import utc_now
@@ -31,11 +32,14 @@ class Judged:
     is_listed: bool = False
 
 
-def listed_entries(connection: Connection, tables: Tables, ids: Collection[bytes]) -> set[tuple[bytes, str]]:
-    """The event id and the entry id of each listed entry of these events."""
+def listed_entries(connection: Connection, tables: Tables, ids: Collection[bytes]) -> defaultdict[bytes, set[str]]:
+    """The ids of the listed entries of each of these events."""
     c = tables.undone.c
     rows = connection.execute(select(c.event_id, c.entry_id).where(c.event_id.in_(ids)))
-    return {(bytes(event_id), entry_id) for event_id, entry_id in rows}
+    listed: defaultdict[bytes, set[str]] = defaultdict(set)
+    for event_id, entry_id in rows:
+        listed[bytes(event_id)].add(entry_id)
+    return listed
 
 
 class UndoneStore:
@@ -56,7 +60,7 @@ class UndoneStore:
         def work(connection: Connection) -> None:
             # Another worker may be at it too.
             listed = listed_entries(connection, self._tables, [_id(each.event) for each in judged])
-            new = [each for each in judged if (_id(each.event), each.event.entry_id) not in listed]
+            new = [each for each in judged if each.event.entry_id not in listed[_id(each.event)]]
             if not new:
                 return
             insert = self._tables.undone.insert().values(
@@ -85,10 +89,11 @@ class UndoneStore:
         judged = []
         for entry in entries:
             event = entry.event
-            if (_id(event), event.entry_id) in listed:
+            row = rows.get(_id(event))
+            has_row = row is not None and row.is_row_of(event)
+            if is_listed(event.entry_id, listed[_id(event)], has_row=has_row):
                 judged.append(Judged(event, Fate.UNDONE, is_listed=True))
                 continue
-            row = rows.get(_id(event))
             lost = row is None and was_lost(event)
             fate = fate_of(entry, row, was_lost=lost, follows_undone=event.channel in broken)
             judged.append(Judged(event, fate))

@@ -2,10 +2,10 @@
 -- The steps of a setback in one shard. See channel_state.lua.
 --
 -- KEYS  1 the stream
---       2 hash of the shard (closed, setback, epoch, cause, undone_in, lost_to, moved)
+--       2 hash of the shard (closed, setback, epoch, cause, undone_in, lost_to)
 --       3 and more: see the actions
 -- ARGV  1 action  2 and more: arguments
---   describe                          replies {closed, moved, first entry id, last id, 1 if entries were trimmed}
+--   describe                          replies {closed, first entry id, last id, 1 if entries were trimmed}
 --   read     from, to, count, '1' for the data too, origins
 --                                     replies {id of the last entry read or '', {entry id, fields} of these origins, ...}
 --   close    origin, new epoch        holds the origin's events back, and tells the readers
@@ -36,10 +36,11 @@ end
 local actions = {}
 
 function actions.describe()
-  local info, shard = stream_info(), redis.call('HMGET', KEYS[2], 'closed', 'moved')
+  local info = stream_info()
+  local closed = redis.call('HGET', KEYS[2], 'closed') or ''
   local first = info['first-entry'] and info['first-entry'][1] or ''
   local was_trimmed = info['entries-added'] ~= info['length']
-  return {shard[1] or '', shard[2] or '', first, info['last-generated-id'] or '0-0', was_trimmed and 1 or 0}
+  return {closed, first, info['last-generated-id'] or '0-0', was_trimmed and 1 or 0}
 end
 
 function actions.read()

@@ -25,13 +25,12 @@ _PAGE = 100
 
 
 class ShardContents(NamedTuple):
-    """``closed`` is the origin whose events are held back, or ''. Entries up to ``moved`` are from a change of shards.
+    """``closed`` is the origin whose events are held back, or ''.
 
     ``first`` is the oldest entry ('' if there is none), and ``last_id`` the highest id that the shard has given.
     """
 
     closed: str
-    moved: str
     first: str
     last_id: str
     was_trimmed: bool
@@ -47,12 +46,12 @@ class SetbackShards:
     def describe(self, key: str) -> ShardContents | None:
         """None if Redis refuses this shard alone, for example because it has an unknown format."""
         try:
-            closed, moved, first, last_id, was_trimmed = self._run(key, "describe")
+            closed, first, last_id, was_trimmed = self._run(key, "describe")
         except BrokerUnavailableError as error:
             if _is_of_shard(error):
                 return None
             raise
-        return ShardContents(closed=closed, moved=moved, first=first, last_id=last_id, was_trimmed=bool(was_trimmed))
+        return ShardContents(closed=closed, first=first, last_id=last_id, was_trimmed=bool(was_trimmed))
 
     def pages(
         self, key: str, origins: Collection[str], first: str, last: str, *, with_data: bool
