@@ -41,7 +41,7 @@ async def outcome(sender, number, data, *, is_input):
     return "stuck"
 
 
-@pytest.mark.parametrize("status", [403, 500, 502])
+@pytest.mark.parametrize("status", [403, 500, 502, 503])
 @pytest.mark.parametrize(("servers", "sick"), [(2, 1), (3, 1), (4, 1), (4, 2), (7, 1), (12, 1)])
 async def test_in_turns(servers, sick, status):
     sender = WebhookSender(Replicas(itertools.cycle([status] * sick + [200] * (servers - sick))), timeout=60)
@@ -51,7 +51,7 @@ async def test_in_turns(servers, sick, status):
         assert await outcome(sender, 1000 + number, b'"poison"', is_input=is_input) == "dead"
 
 
-@pytest.mark.parametrize("status", [403, 500, 502])
+@pytest.mark.parametrize("status", [403, 500, 502, 503])
 @pytest.mark.parametrize("share", [0.1, 0.5, 0.9])
 async def test_at_random(share, status):
     chance = random.Random(1)

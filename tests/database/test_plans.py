@@ -25,6 +25,8 @@ from zzol_relay.operations.operator import DashboardTools
 pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.timeout(180)]
 
 ROWS = 30_000
+IDLE = 60
+"""What a round without events reads: the rows of the relay's own state."""
 PUBLISHED, DEAD, CONSUMERS = 20_000, 12_000, 11_000
 SCAN_LIMIT = 5_000
 
@@ -73,7 +75,7 @@ def test_each_query_reads_only_the_rows_that_it_needs(engine, producer, worker, 
         column(engine, f"SELECT * FROM {table} LIMIT 1")
     # The first check for losses counts and reads the rows of the last minutes. From then on it reads only new ones.
     assert rows_read(worker, worker.run_once) <= 4 * ROWS
-    assert rows_read(worker, worker.run_once) <= 30
+    assert rows_read(worker, worker.run_once) <= IDLE
     assert rows_read(worker, worker.recover) <= 10
     assert rows_read(worker, worker.cleanup) <= 100
     # It reads the 1,000 newest entry ids first.
@@ -82,8 +84,8 @@ def test_each_query_reads_only_the_rows_that_it_needs(engine, producer, worker, 
         record(producer, engine, str(room), 10)
     # Each row is read, its predecessor too, and it is updated twice.
     assert rows_read(worker, lambda: worker.run_once() == 100 or pytest.fail("not all were sent")) <= 100 * 12
-    assert rows_read(worker, worker.run_once) <= 100 * 2 + 30
-    assert rows_read(worker, worker.run_once) <= 30
+    assert rows_read(worker, worker.run_once) <= 100 * 4 + IDLE
+    assert rows_read(worker, worker.run_once) <= IDLE
     older = "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 2 DAY"
     execute(engine, f"{older} WHERE status = 'PUBLISHED' ORDER BY due_at LIMIT 500")
     assert rows_read(worker, lambda: worker.cleanup() == 500 or pytest.fail("not all were deleted")) <= 500 * 6

@@ -1,7 +1,9 @@
 """``serve --check`` asks the servers that the file names, and causes nothing there."""
 
+import itertools
 import json
 import threading
+from contextlib import closing
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import jwt
@@ -57,6 +59,14 @@ def site():
 
 def webhook(url):
     return f'{ROOM}[webhooks.shop]\nstream = "room"\nurl = "{url}?key=hunter2"\n'
+
+
+def test_a_sick_server_behind_the_address_is_named(check):
+    turns = itertools.cycle([500, 200])
+    with closing(Backend(lambda events: next(turns)).start()) as backend:
+        code, lines = check(webhook(backend.url))
+    verdict, text = lines["webhook shop"]
+    assert (code, verdict, "accepts 2 of 4" in text) == (0, "warn", True)
 
 
 def test_servers_that_are_down_fail(check):

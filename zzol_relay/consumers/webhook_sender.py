@@ -118,7 +118,10 @@ class WebhookSender:
                 self._note_accepted(request)
                 return []
             errors.append(error)
-            if not error.allows_more or all(each.is_overload for each in errors):
+            # A server that starts or stops answers 503. We know that it has a neighbour which works.
+            is_one_server_away = error.status == 503 and self._is_unsteady()
+            is_overloaded = all(each.is_overload for each in errors) and not is_one_server_away
+            if is_overloaded or not error.allows_more:
                 return errors
             self._note_failed(request)
             if len(errors) >= self._tries(errors, stake) or time.monotonic() >= deadline:
@@ -135,9 +138,10 @@ class WebhookSender:
 
     def _series_for(self, error: WebhookError, stake: Stake) -> int:
         """How many empty lists must follow this failure."""
-        if stake is Stake.NOTHING or error.status == 503:
+        if stake is Stake.NOTHING:
             return 1
-        if stake.is_dead_letter(error) and time.monotonic() >= self._proven_until:
+        may_die = stake.is_dead_letter(error) and error.status != 503
+        if may_die and time.monotonic() >= self._proven_until:
             return _EMPTY_LISTS_BEFORE_DEAD_LETTER
         return next(self._short_series)
 

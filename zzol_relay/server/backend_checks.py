@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from http import HTTPStatus
 
-from zzol_relay.consumers.webhook import Request, Webhook, WebhookClient
+from zzol_relay.consumers.webhook import Request, Webhook, WebhookClient, WebhookError
 from zzol_relay.core.servers.server_requirements import Check
 from zzol_relay.http_client import Endpoint, NoAnswerError
 from zzol_relay.hub.auth.jwks import KeySet, KeysUnavailableError
@@ -15,6 +15,8 @@ from zzol_relay.settings import Settings
 
 __all__ = ["check_backends"]
 
+_EMPTY_LISTS = 4
+"""A load balancer may give each to another server."""
 _START_IT = "start it, or correct its URL"
 _NO_REDIRECTS = "write the final URL, because redirects are not followed"
 _OF_A_PROXY = (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
@@ -40,18 +42,38 @@ async def _check_webhook(name: str, webhook: Webhook, stream: str) -> Check:
     line = f"webhook {name}"
     client = WebhookClient(name, webhook, connections=1)
     try:
-        error = await client.post(Request.of([]))
+        accepted, error = await _send_empty_lists(client)
     finally:
         await client.close()
     if error is None:
         return Check(line, "ok", f"sends {stream}; the backend accepts an empty list")
+    if accepted and error.status != HTTPStatus.TOO_MANY_REQUESTS:
+        found = f"{error}, but it accepts {accepted} of {_EMPTY_LISTS} empty lists"
+        return Check(line, "warn", found, "one of the servers behind this address is sick")
     if error.status is None:
         return Check(line, "fail", str(error), _START_IT)
     if error.status == HTTPStatus.TOO_MANY_REQUESTS:
         return Check(line, "warn", str(error), "check again later")
     if _is_redirect(error.status):
         return Check(line, "fail", str(error), _NO_REDIRECTS)
+    if error.status in _OF_A_PROXY:
+        return Check(line, "fail", str(error), "start the backend behind this address")
     return Check(line, "fail", str(error), "check the URL and the secret; it must answer an empty list with 2xx")
+
+
+async def _send_empty_lists(client: WebhookClient) -> tuple[int, WebhookError | None]:
+    """How many were accepted, and the last error."""
+    accepted = 0
+    last_error = None
+    for _ in range(_EMPTY_LISTS):
+        error = await client.post(Request.of([]))
+        if error is None:
+            accepted += 1
+            continue
+        last_error = error
+        if not error.allows_more:
+            break
+    return accepted, last_error
 
 
 async def _check_call(call: str, url: str, timeout: float) -> Check:

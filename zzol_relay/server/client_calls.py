@@ -37,10 +37,13 @@ class GivenPosition(Struct):
 
 class Close(Struct):
     code: int | None = None
-    # A close frame has room for 123 bytes.
-    reason: Annotated[str, Meta(pattern=r"\A[ -~]{0,123}\Z")] | None = None
+    reason: str | None = None
 
     def __post_init__(self) -> None:
+        reason = self.reason or ""
+        # A close frame has room for 123 bytes.
+        if len(reason) > 123 or not reason.isascii() or not reason.isprintable():
+            raise ValueError("reason may have up to 123 printable ASCII characters")
         # Libraries send 0 if they are given only a reason.
         if self.code and not 3000 <= self.code <= 4999:
             raise ValueError("Expected a `code` from 3000 to 4999")
