@@ -2,5 +2,5 @@
 
 ``producer.py``, ``worker.py``, ``subscriber.py``, ``hub.py`` and ``clients.py`` are the processes under test.
 ``plan.py`` decides what fails when, ``session.py`` runs it, ``evidence.py`` collects what is left, and ``verdict.py``
-judges it.
+judges it. ``setbacks.py`` lets the database go back, and ``undone_verdict.py`` has the rules for that.
 """

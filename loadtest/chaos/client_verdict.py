@@ -1,8 +1,8 @@
 """Judges what a WebSocket client got.
 
-A client of a durable stream loads its room once, and then gets every recorded event. One of an ordinary stream may be
-told to load it again. Between two such moments it misses nothing, and afterwards it gets nothing old. The same holds
-for a player and the taps of its room.
+A client of a durable stream loads its room once, and then gets every recorded event, unless the database goes back.
+One of an ordinary stream may be told to load it again. Between two such moments it misses nothing, and afterwards it
+gets nothing old. The same holds for a player and the taps of its room.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ def judge_client(evidence: Evidence, client: Client) -> Iterator[Finding]:
     path = "durable_client" if client.durable else "ordinary_client"
     if not client.subscribed:
         yield Finding(path, "stuck", "", f"{client.name} is not subscribed to {client.channel}")
-    if client.durable and len(client.spans) > 1:
+    first_setback = min((one.began for one in evidence.setbacks), default=math.inf)
+    if client.durable and any(span.began < first_setback for span in client.spans[1:]):
         yield Finding(path, "lost", "", f"{client.name} had to load {client.channel} {len(client.spans)} times")
     got = [event_id for span in client.spans for event_id, _ in span.events]
     faults = list(once_in_order(evidence, path, client.name, got))

@@ -52,6 +52,7 @@ _BY_SERVER = (6, 9)
 class _Listener(centrifuge.SubscriptionEventHandler):
     def __init__(self, log: ActionLog, name: str, channel: str) -> None:
         self._log, self._prefix, self._channel = log, f"{name} {channel}", channel
+        self.has_loaded = False
         self._write("waits")
 
     async def on_subscribing(self, context: centrifuge.SubscribingContext) -> None:
@@ -77,6 +78,7 @@ class _Listener(centrifuge.SubscriptionEventHandler):
         self._write(f"got {id_} {context.pub.offset}")
 
     def loaded(self, position: centrifuge.StreamPosition) -> centrifuge.StreamPosition:
+        self.has_loaded = True
         self._write(f"loads {position.offset}")
         return position
 
@@ -122,6 +124,9 @@ async def _run_client(number: int, log: ActionLog, engine: Engine, rng: random.R
             await asyncio.sleep(0.1)
 
     async def get_state(channel: str) -> centrifuge.StreamPosition:
+        if listeners[channel].has_loaded:
+            # The hub has refused its position, as it does when the database has gone back.
+            return listeners[channel].loaded(await asyncio.to_thread(_position, engine, channel))
         # It must not wait: the SDK calls it again if the connection ends meanwhile, which would look like a loss.
         return listeners[channel].loaded(position if number % 3 == 1 else centrifuge.StreamPosition(0, position.epoch))
 

@@ -46,6 +46,9 @@ def chaos(
     db_replica: Annotated[
         bool, typer.Option("--db-replica", help="Give the database a replica, with switchovers and a failover.")
     ] = False,
+    setbacks: Annotated[
+        bool, typer.Option("--setbacks", help="Let the database lose commits, and move to another Redis.")
+    ] = False,
     redis: Annotated[_Redis, typer.Option(help="One Redis, or several with failovers.")] = _Redis.SINGLE,
     json: Annotated[Path | None, typer.Option(help="Write the result to this file; - for standard output.")] = None,
 ) -> None:
@@ -62,6 +65,7 @@ def chaos(
             patience=patience,
             db=db.value,
             db_replica=db_replica,
+            setbacks=setbacks,
             redis=redis.value,
             without=frozenset(without or ()),
         )
@@ -89,6 +93,8 @@ def _show(console: Console, outcome: Outcome, directory: Path) -> None:
     )
     if outcome.restored or outcome.gone:
         console.print(f"Redis lost {outcome.restored} recorded events (sent again) and {outcome.gone} direct ones")
+    if outcome.undone:
+        console.print(f"the database lost {outcome.undone} events, and {outcome.listed} of them are listed as undone")
     console.print(", ".join(f"{count} {what}" for what, count in outcome.did.most_common()), soft_wrap=True)
     counts = Counter((finding.path, finding.kind) for finding in outcome.findings)
     table = Table(box=None, pad_edge=False)
@@ -131,6 +137,8 @@ def _as_json(plan: Plan, outcome: Outcome, directory: Path) -> dict[str, Any]:
         "handled": outcome.handled,
         "restored": outcome.restored,
         "gone": outcome.gone,
+        "undone": outcome.undone,
+        "listed": outcome.listed,
         "did": dict(outcome.did),
         "settled": outcome.settled,
         "seed": plan.seed,

@@ -14,13 +14,22 @@ from typing import cast
 import redis
 from sqlalchemy import Connection, Engine, text
 
-from loadtest.chaos.facts import Client, Direct, Entry, Evidence, Handled, Row, Span
+from loadtest.chaos.facts import Client, Direct, Entry, Evidence, Handled, Listed, Row, Span
 from loadtest.chaos.projection import read_states
 from loadtest.chaos.shared import ALL_KEYS, DURABLE, HEARD, RECEIVED, TAPPED, TOLD
 from loadtest.chaos.webhook import POSTED
 from zzol_relay.streams.servers.cluster import Servers
 
-__all__ = ["collect", "count_actions", "find_in_logs", "read_entries", "read_outbox"]
+__all__ = [
+    "collect",
+    "count_actions",
+    "find_in_logs",
+    "read_entries",
+    "read_handled",
+    "read_listed",
+    "read_outbox",
+    "read_rows",
+]
 
 _PAGE = 5_000
 
@@ -30,11 +39,14 @@ def collect(engine: Engine, redis_url: str, directory: Path) -> Evidence:
     with engine.connect() as connection:
         committed = connection.execute(text("SELECT event_id FROM chaos_committed")).scalars().all()
         cancelled = connection.execute(text("SELECT event_id FROM chaos_cancelled")).scalars().all()
-        handled = connection.execute(text("SELECT event_id, entry_id FROM chaos_handled ORDER BY id")).all()
+        handled = read_handled(connection)
         ours = "WHERE consumer = 'chaos'"
         outcomes = connection.execute(text(f"SELECT event_id, outcome FROM zzol_inbox_event {ours}")).all()
         dead = connection.execute(text(f"SELECT event_id, last_error FROM zzol_inbox_dead_letter {ours}")).all()
-        rows = _rows(connection)
+        rows = read_rows(connection)
+        listed = read_listed(connection)
+    heard = _heard(directory, listed)
+    posted = list(_lines(directory / POSTED))
     return Evidence(
         committed=set(map(_id, committed)) - set(map(_id, cancelled)),
         outbox=read_outbox(engine, "zzol_outbox_event"),
@@ -43,12 +55,15 @@ def collect(engine: Engine, redis_url: str, directory: Path) -> Evidence:
         direct=[_sent(log) for log in sorted(directory.glob("*.actions"))],
         handled=Handled(
             "room",
-            events=[(entry_id, _id(event_id)) for event_id, entry_id in handled],
+            events=handled,
             outcomes={_id(event_id): outcome for event_id, outcome in outcomes},
             dead={_id(event_id): error for event_id, error in dead},
         ),
-        heard=[(words[0], words[1]) for _, words in _lines(directory / HEARD)],
-        posted=[words[0] for _, words in _lines(directory / POSTED)],
+        heard=[(entry.id, entry.event_id) for entry in heard],
+        heard_entries=heard,
+        posted=[words[0] for _, words in posted],
+        last_posted={words[0]: at for at, words in posted},
+        listed=listed,
         told=[at for at, _ in _lines(directory / TOLD)],
         projected="room",
         states=read_states(directory),
@@ -99,19 +114,63 @@ def find_in_logs(directory: Path, event_id: str, most: int = 8) -> list[str]:
     """The lines about an event in all logs."""
     return [
         f"{file.stem}: {line}"
-        for file in (*sorted(directory.glob("*.actions")), *sorted(directory.glob("*.log")), directory / HEARD)
+        for kind in ("actions", "log", HEARD)
+        for file in sorted(directory.glob(f"*.{kind}"))
         for line in file.read_text(errors="replace").splitlines()
         if event_id in line
     ][:most]
 
 
-def _rows(connection: Connection) -> dict[str, Row]:
-    columns = "event_id, channel, sequence, created_at, stream_entry_id, former_entry_ids"
-    found = connection.execute(text(f"SELECT {columns} FROM zzol_outbox_event ORDER BY id"))
-    return {
-        _id(event_id): Row(channel, sequence, at.replace(tzinfo=UTC).timestamp(), entry, *(lost or "").split()[-1:])
-        for event_id, channel, sequence, at, entry, lost in found
-    }
+def read_rows(connection: Connection) -> dict[str, Row]:
+    """The rows of the outbox by event id."""
+    columns = "event_id, channel, sequence, created_at, stream_entry_id, former_entry_ids, payload"
+    rows = {}
+    for row in connection.execute(text(f"SELECT {columns} FROM zzol_outbox_event ORDER BY id")):
+        former = (row.former_entry_ids or "").split()
+        rows[_id(row.event_id)] = Row(
+            channel=row.channel,
+            sequence=row.sequence,
+            created=row.created_at.replace(tzinfo=UTC).timestamp(),
+            entry_id=row.stream_entry_id,
+            first_entry_id=former[-1] if former else "",
+            payload=bytes(row.payload),
+        )
+    return rows
+
+
+def read_handled(connection: Connection) -> list[tuple[str, str]]:
+    """(entry id, event id) in the order in which the consumer has handled them."""
+    found = connection.execute(text("SELECT event_id, entry_id FROM chaos_handled ORDER BY id"))
+    return [(entry_id, _id(event_id)) for event_id, entry_id in found]
+
+
+def read_listed(connection: Connection) -> list[Listed]:
+    """The relay's list of undone events."""
+    columns = "event_id, entry_id, channel, sequence, status, payload"
+    return [
+        Listed(
+            event_id=_id(row.event_id),
+            entry_id=row.entry_id,
+            channel=row.channel,
+            sequence=row.sequence,
+            status=row.status,
+            payload=bytes(row.payload),
+        )
+        for row in connection.execute(text(f"SELECT {columns} FROM zzol_outbox_undone ORDER BY id"))
+    ]
+
+
+def _heard(directory: Path, listed: Iterable[Listed]) -> list[Entry]:
+    """What the subscriber got. After a move, its successor on the new Redis adds the events that it had not got."""
+    void = {(one.entry_id, one.event_id) for one in listed}
+    heard: list[Entry] = []
+    for log in sorted(directory.glob(f"*.{HEARD}")):
+        known = {(entry.event_id, entry.sequence) for entry in heard if (entry.id, entry.event_id) not in void}
+        for _, (entry_id, event_id, channel, sequence) in _lines(log):
+            entry = Entry("", entry_id, event_id, channel, int(sequence) or None)
+            if (entry.event_id, entry.sequence) not in known:
+                heard.append(entry)
+    return heard
 
 
 def _lines(log: Path) -> Iterator[tuple[float, list[str]]]:

@@ -4,11 +4,39 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
-__all__ = ["Client", "Direct", "Entry", "Evidence", "Finding", "Handled", "Period", "Row", "Span", "during", "time_of"]
+__all__ = [
+    "MARK",
+    "Applied",
+    "Client",
+    "Direct",
+    "Entry",
+    "Evidence",
+    "Finding",
+    "Handled",
+    "Listed",
+    "Period",
+    "Row",
+    "Setback",
+    "Span",
+    "during",
+    "mark_of",
+    "time_of",
+]
 
 Period = tuple[float, float]
+MARK = 4
+"""A projection keeps so many characters of each event's id."""
+
+
+class Applied(NamedTuple):
+    """A recorded event in the state of a projection. The ``mark`` tells two events with one sequence apart."""
+
+    sequence: int
+    mark: str
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -31,9 +59,42 @@ class Row:
     created: float = 0.0
     entry_id: str = ""
     first_entry_id: str = ""
+    payload: bytes = b""
 
     def __str__(self) -> str:
         return f"{self.channel}#{self.sequence}"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Listed:
+    """A row of the relay's list of undone events. ``status`` is UNDONE or REPLACED."""
+
+    event_id: str
+    entry_id: str
+    channel: str
+    sequence: int
+    status: str
+    payload: bytes = b""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Setback:
+    """The database went back to a moment after ``since``. It was away from ``began`` until ``over``.
+
+    ``lost`` are the rows of the outbox that it has lost, and ``unhandled`` the events whose handling it has lost.
+    ``listed`` was the list of undone events before. By ``judged``, the relay had compared Redis with the database.
+    """
+
+    since: float
+    began: float
+    over: float
+    lost: Mapping[str, Row]
+    unhandled: Collection[str] = ()
+    listed: Sequence[Listed] = ()
+    judged: float = math.inf
+
+    def has_lost_events_of(self, channel: str) -> bool:
+        return any(row.channel == channel for row in self.lost.values())
 
 
 @dataclasses.dataclass(slots=True)
@@ -101,9 +162,13 @@ class Evidence:
     - ``taps``: what the players sent, in order. The id of a tap is its player's name, a slash and a number.
     - ``heard``: (entry id, event id) as a subscription of all streams got them. ``told``: when it was told of losses.
     - ``posted``: the event ids as the backend of a webhook of ``room`` got them, with repeats.
-    - ``states``: for each process with the projection of ``projected``, the sequences that it applied, by channel.
+    - ``states``: for each process with the projection of ``projected``, the events that it applied, by channel.
     - ``alerts``: what the operator is asked to do. ``notices``: the names of what the operator is only told.
     - ``lossy``: the faults in which Redis may have lost entries. ``split``: those with two primaries at the same time.
+    - ``setbacks``: when the database went back. ``listed``: the relay's list. ``undone_alert``: the status names it.
+    - ``heard_entries``: ``heard`` with all fields. ``last_posted``: when the backend last got each event.
+    - ``retention``: by stream, the seconds for which it keeps its entries.
+    - ``projected_from``: projections may lack what was recorded earlier, because no process and no Redis kept it.
     """
 
     committed: Collection[str]
@@ -118,13 +183,20 @@ class Evidence:
     posted: Sequence[str] | None = None
     told: Sequence[float] = ()
     projected: str = ""
-    states: Mapping[str, Mapping[str, Sequence[int]]] = dataclasses.field(default_factory=dict)
+    states: Mapping[str, Mapping[str, Sequence[Applied]]] = dataclasses.field(default_factory=dict)
     clients: Sequence[Client] = ()
     taps: Sequence[Direct] = ()
     alerts: Sequence[str] = ()
     notices: Collection[str] = ()
     lossy: Sequence[Period] = ()
     split: Sequence[Period] = ()
+    setbacks: Sequence[Setback] = ()
+    listed: Sequence[Listed] = ()
+    undone_alert: bool = False
+    heard_entries: Sequence[Entry] = ()
+    last_posted: Mapping[str, float] = dataclasses.field(default_factory=dict)
+    retention: Mapping[str, float] = dataclasses.field(default_factory=dict)
+    projected_from: float = 0.0
 
     @functools.cached_property
     def sent(self) -> dict[str, Direct]:
@@ -134,6 +206,21 @@ class Evidence:
     def may_be_trimmed(self, channel: str, entry_id: str) -> bool:
         """Whether this entry is too old to be kept, or to be sent again after a loss."""
         return bool(entry_id) and time_of(entry_id) < self.kept_from.get(channel.partition(":")[0], 0.0)
+
+    def settled_at(self, setback: Setback) -> float:
+        """When the relay had judged this setback for good. A later setback may have undone that work."""
+        at = setback.judged
+        for later in self.setbacks:
+            if later.began > setback.began and later.since < at:
+                at = later.judged
+        return at
+
+    def may_be_gone(self, channel: str, entry_id: str, setback: Setback) -> bool:
+        """Whether Redis may have lost or trimmed this entry before the relay could judge the setback."""
+        sent = time_of(entry_id)
+        until = self.settled_at(setback)
+        retention = self.retention.get(channel.partition(":")[0], math.inf)
+        return until - sent > retention or bool(during(self.lossy, sent, until))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -149,6 +236,11 @@ class Finding:
 def time_of(entry_id: str) -> float:
     """When Redis added this entry."""
     return int(entry_id.partition("-")[0]) / 1000
+
+
+def mark_of(event_id: str) -> str:
+    """What a projection keeps of this id."""
+    return event_id[-MARK:]
 
 
 def during(periods: Iterable[Period], since: float, until: float) -> list[Period]:

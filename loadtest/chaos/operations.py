@@ -9,6 +9,7 @@ import random
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 
+import msgspec
 from sqlalchemy.exc import SQLAlchemyError
 
 from loadtest.chaos.shared import DURABLE, MAX_SHARDS, ActionLog
@@ -16,8 +17,10 @@ from zzol_relay import Relay, RelayError, Settings, Stream
 from zzol_relay.core.delivery.pauses import PauseKind
 from zzol_relay.database.operations.statistics import MAX_RETRIES
 
-__all__ = ["Operator"]
+__all__ = ["UNDONE", "Operator"]
 
+UNDONE = "undone"
+"""The name of the alert about undone events."""
 _ABOUT_PROCESSES = ("health", "circuit", "stalled", "overload")
 """For half a minute, these findings repeat the last heartbeat of a process that was killed."""
 
@@ -47,8 +50,19 @@ class Operator:
         """A command that still fails after these seconds raises its error."""
         self._deadline = time.monotonic() + seconds
 
+    def move_to(self, redis_url: str) -> None:
+        """Use this Redis from now on."""
+        self._settings = msgspec.structs.replace(self._settings, redis_url=redis_url)
+
+    def repeat_last_commands(self) -> None:
+        """A database that went back may have lost a resume, or the end of a change of shards."""
+        self._insist("resume chaos", lambda relay: relay.pauses.resume("consumer", "chaos"))
+        for stream in self._shards:
+            self._resume_stream(stream)
+            self._change_shards(stream)
+
     def status(self, lost: Collection[str]) -> tuple[list[str], set[str]]:
-        """The texts of the alerts, and the names of the notices.
+        """The texts of the alerts, and the names of the notices. The alert ``UNDONE`` counts as a notice.
 
         ``lost`` are the ids of direct events that Redis has lost. If they had failed, they stay in the list of retries.
         """
@@ -56,8 +70,11 @@ class Operator:
             found = [one for one in relay.diagnose() if one.name.partition(":")[0] not in _ABOUT_PROCESSES]
             if all(str(one.event_id) in lost for one in relay.retries.list(limit=MAX_RETRIES)):
                 found = [one for one in found if one.name != "retries"]
-        alerts = [f"{one.problem} {one.advice}" for one in found if one.level != "notice"]
-        return alerts, {one.name for one in found if one.level == "notice"}
+        alerts = [f"{one.problem} {one.advice}" for one in found if one.level != "notice" and one.name != UNDONE]
+        return alerts, {one.name for one in found if (one.level == "notice") != (one.name == UNDONE)}
+
+    def _resume_stream(self, stream: str) -> None:
+        self._insist(f"resume {stream}", lambda relay: relay.pauses.resume("stream", stream))
 
     def _pause(self, kind: PauseKind, name: str, seconds: float) -> None:
         self._insist(f"pause {name}", lambda relay: relay.pauses.pause(kind, name, reason="chaos", force=True))
@@ -67,6 +84,10 @@ class Operator:
     def _reshard(self, stream: str) -> None:
         shards = self._rng.choice([number for number in range(1, MAX_SHARDS + 1) if number != self._shards[stream]])
         self._shards[stream] = shards
+        self._change_shards(stream)
+
+    def _change_shards(self, stream: str) -> None:
+        shards = self._shards[stream]
         # On a busy machine the consumer is far behind, and needs a longer pause.
         timeouts = itertools.chain((8.0, 16.0), itertools.repeat(30.0))
         moving: list[float] = []

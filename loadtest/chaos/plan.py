@@ -62,7 +62,16 @@ FAILOVERS = {
     "move-redis-slot": "a shard moves to another primary of the cluster",
 }
 """What is done to servers that have replicas."""
-PARTS = ACTIVITIES | OPERATIONS | FAULTS | LOSSES | FAILOVERS
+SETBACKS = {
+    "mysql-lagging-failover": "the primary is killed, and a replica that is behind takes over",
+    "mysql-restore": "a backup is loaded into the running database",
+    "move-redis": "one process after the other is replaced by one that uses a new, empty Redis",
+}
+"""What is done with ``Plan.setbacks``."""
+PARTS = ACTIVITIES | OPERATIONS | FAULTS | LOSSES | FAILOVERS | SETBACKS
+
+_TIME_TO_JUDGE = 10.0
+"""Losses in Redis wait until the relay has judged the first setback. The schedule leaves so many seconds for that."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -80,6 +89,7 @@ class Plan:
     patience: float = 20.0
     db: Literal["mariadb", "mysql"] = "mariadb"
     db_replica: bool = False
+    setbacks: bool = False
     redis: Literal["single", "sentinel", "cluster"] = "single"
     without: frozenset[str] = frozenset()
 
@@ -105,18 +115,19 @@ class Plan:
 
     def has_two_primaries(self, kind: str) -> bool:
         """Whether a primary that was replaced may still acknowledge entries during such a fault."""
-        return kind == "freeze-redis" or (kind, self.redis) == ("redis-switchover", "sentinel")
+        return kind in ("freeze-redis", "move-redis") or (kind, self.redis) == ("redis-switchover", "sentinel")
 
 
 def schedule(plan: Plan) -> list[Fault]:
     """The faults in order. Faults of the same server do not overlap, and all end a little before the run does."""
     rng = random.Random(plan.seed)
     last = plan.seconds * 0.9
-    faults = [
-        *(_redis(rng, last) if plan.redis == "single" else _replicated_redis(rng, last, plan.redis)),
-        *(_database_pair if plan.db_replica else _database)(rng, last),
-        *_processes(rng, last),
-    ]
+    faults = list(_redis(rng, last) if plan.redis == "single" else _replicated_redis(rng, last, plan.redis))
+    if plan.setbacks:
+        faults = _with_setbacks(plan, rng, last, faults)
+    else:
+        faults += (_database_pair if plan.db_replica else _database)(rng, last)
+    faults += _processes(rng, last)
     return sorted((fault for fault in faults if fault.kind not in plan.without), key=lambda fault: fault.at)
 
 
@@ -186,6 +197,27 @@ def _database_pair(rng: random.Random, last: float) -> Iterator[Fault]:
         yield Fault("mysql-switchover", round(at, 1))
         at += rng.uniform(4.0, 12.0)
     yield Fault("mysql-failover", round(failover, 1))
+
+
+def _with_setbacks(plan: Plan, rng: random.Random, last: float, of_redis: Sequence[Fault]) -> list[Fault]:
+    """Even a short run has both kinds of setback and the move. Odd seeds begin with the failover."""
+    kinds = ["mysql-lagging-failover", "mysql-restore"]
+    if plan.seed % 2 == 0:
+        kinds.reverse()
+    first = Fault(kinds[0], round(rng.uniform(0.05, 0.15) * last, 1), round(rng.uniform(0.5, 3.0), 1))
+    calm_until = first.at + first.seconds + min(_TIME_TO_JUDGE, last / 3)
+    faults = [first, *(one for one in of_redis if one.at > calm_until or not plan.loses_entries(one.kind))]
+
+    at = calm_until
+    for kind in itertools.chain(kinds[1:], _in_turns(rng, (*kinds, "mysql-switchover"))):
+        seconds = 0.0 if kind == "mysql-switchover" else round(rng.uniform(0.5, 3.0), 1)
+        faults.append(Fault(kind, round(at, 1), seconds))
+        at += seconds + rng.uniform(3.0, 12.0)
+        if at > last:
+            break
+    if plan.redis == "single":
+        faults.append(Fault("move-redis", round(rng.uniform(calm_until, max(calm_until, last * 0.8)), 1)))
+    return faults
 
 
 def _processes(rng: random.Random, last: float) -> Iterator[Fault]:

@@ -7,6 +7,7 @@ import json
 import threading
 from pathlib import Path
 
+from loadtest.chaos.facts import MARK, Applied, mark_of
 from zzol_relay import Entry, Relay
 from zzol_relay.projections import Projection
 
@@ -14,42 +15,49 @@ __all__ = ["project", "read_states", "report_states", "write_states"]
 
 Runs = tuple[tuple[int, int], ...]
 """The first and the last sequence of each run of consecutive ones. A correct state has one run, which begins at 1."""
+State = tuple[Runs, str]
+"""The sequences, and the marks of their events in a row."""
 
 
-def project(relay: Relay) -> Projection[Runs]:
+def project(relay: Relay) -> Projection[State]:
     """Unlike a careful application, it does not ignore events that it has seen."""
-    return relay.projection("chaos", stream="room", state=Runs, apply=_apply)
+    return relay.projection("chaos", stream="room", state=tuple[Runs, str], apply=_apply)
 
 
-def write_states(projection: Projection[Runs], directory: Path, name: str) -> None:
+def write_states(projection: Projection[State], directory: Path, name: str) -> None:
     """Replace the file with the states of the process ``name``."""
     draft = directory / f"{name}.draft"
     draft.write_text(json.dumps(dict(projection)))
     draft.replace(directory / f"{name}.states")
 
 
-async def report_states(projection: Projection[Runs], directory: Path, name: str, stop: threading.Event) -> None:
+async def report_states(projection: Projection[State], directory: Path, name: str, stop: threading.Event) -> None:
     """Keep that file up to date until ``stop`` is set."""
     while not stop.is_set():
         await asyncio.sleep(0.25)
         write_states(projection, directory, name)
 
 
-def read_states(directory: Path) -> dict[str, dict[str, list[int]]]:
-    """For each process, the sequences that it has applied, by channel."""
+def read_states(directory: Path) -> dict[str, dict[str, list[Applied]]]:
+    """For each process, the events that it has applied, by channel."""
     return {
-        file.stem: {
-            f"room:{key}": [sequence for first, last in runs for sequence in range(first, last + 1)]
-            for key, runs in json.loads(file.read_text()).items()
-        }
+        file.stem: {f"room:{key}": _applied(*state) for key, state in json.loads(file.read_text()).items()}
         for file in sorted(directory.glob("*.states"))
     }
 
 
-def _apply(runs: Runs | None, entry: Entry) -> tuple[Runs | None, None]:
+def _applied(runs: Runs, marks: str) -> list[Applied]:
+    sequences = [sequence for first, last in runs for sequence in range(first, last + 1)]
+    return [Applied(sequence, marks[place * MARK : (place + 1) * MARK]) for place, sequence in enumerate(sequences)]
+
+
+def _apply(state: State | None, entry: Entry) -> tuple[State | None, None]:
     sequence = entry.sequence
     if sequence is None:
-        return runs, None
+        return state, None
+    runs, marks = state or ((), "")
     if runs and runs[-1][1] + 1 == sequence:
-        return (*runs[:-1], (runs[-1][0], sequence)), None
-    return (*(runs or ()), (sequence, sequence)), None
+        runs = (*runs[:-1], (runs[-1][0], sequence))
+    else:
+        runs = (*runs, (sequence, sequence))
+    return (runs, marks + mark_of(entry.event_id)), None

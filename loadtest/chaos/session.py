@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import sys
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -15,8 +16,8 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from loadtest.chaos.evidence import collect, count_actions
 from loadtest.chaos.facts import Entry, Evidence, Finding, during
-from loadtest.chaos.operations import Operator
-from loadtest.chaos.plan import Plan, operations, schedule
+from loadtest.chaos.operations import UNDONE, Operator
+from loadtest.chaos.plan import SETBACKS, Plan, operations, schedule
 from loadtest.chaos.shared import CALM, DURABLE, GENTLE, ActionLog, streams
 from loadtest.chaos.stack import Stack, stop_all
 from loadtest.chaos.verdict import judge
@@ -35,7 +36,8 @@ _LONGEST_WAIT = 10
 class Outcome:
     """``did`` counts the actions of producers and clients. ``settled`` are the seconds until everything was published
     and handled, or None if something got stuck. ``restored`` events were lost by Redis and sent again; ``gone`` are
-    direct events that it lost before the subscription had them."""
+    direct events that it lost before the subscription had them. ``undone`` events were lost by the database, and
+    ``listed`` of them are in the relay's list."""
 
     began: float
     faults: Sequence[Occurrence]
@@ -45,6 +47,8 @@ class Outcome:
     handled: int
     restored: int
     gone: int
+    undone: int
+    listed: int
     settled: float | None
     findings: Sequence[Finding]
 
@@ -58,6 +62,7 @@ class _Faults(FaultRunner):
         # Hubs are killed more often than the others.
         targets = Targets(stack.redis, stack.database, [*stack.servers, *stack.hubs], stack.workers)
         super().__init__(targets, faults, began, seed, proxy=stack.proxy)
+        self._stack = stack
         self._own = own
 
     def cancel(self) -> None:
@@ -70,10 +75,25 @@ class _Faults(FaultRunner):
         for thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))
 
+    def _run(
+        self,
+        fault: Fault,
+        killed: Sequence[Killable],
+        at: float,
+        earlier: Sequence[threading.Event],
+        over: threading.Event,
+    ) -> None:
+        deadline = time.monotonic() + 150.0
+        while self._stack.must_wait(fault.kind) and time.monotonic() < deadline and not self._stopping.is_set():
+            time.sleep(0.2)
+        super()._run(fault, killed, at, earlier, over)
+
     def _do(self, fault: Fault, killed: Sequence[Killable]) -> None:
         if fault.kind in self._own:
             self._own[fault.kind](fault.seconds)
         else:
+            # After a move, it is another server.
+            self._targets = dataclasses.replace(self._targets, redis=self._stack.redis)
             super()._do(fault, killed)
 
 
@@ -85,8 +105,9 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
     with Stack(plan, directory) as stack:
         log = ActionLog(directory / "operator.log")
         operator = Operator(Settings.load(stack.environment), streams(plan.activities), log, plan.seed)
+        stack.on_move = operator.move_to
         began = time.time()
-        with watch_streams(stack.redis_url) as views:
+        with watch_streams(lambda: stack.redis_url) as views:
             first = _reshard_first(plan, stack, operator, progress)
             (directory / GENTLE).unlink(missing_ok=True)
             happened, troubles = _break_things(plan, stack, operator, directory, progress)
@@ -130,6 +151,8 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
         handled=len(evidence.handled.events) if evidence.handled else 0,
         restored=sum(bool(row.first_entry_id) for row in evidence.rows.values()),
         gone=sum(bool(event.entry_id) and event_id not in heard for event_id, event in evidence.sent.items()),
+        undone=sum(len(setback.lost) for setback in evidence.setbacks),
+        listed=sum(one.status == "UNDONE" for one in evidence.listed),
         settled=settled,
         findings=[*(Finding("process", "stuck", "", trouble) for trouble in troubles), *findings],
     )
@@ -165,6 +188,8 @@ def _break_things(
     while (left := began + plan.seconds - time.time()) > 0:
         progress(f"{plan.seconds - left:.0f} of {plan.seconds:g} s")
         time.sleep(min(0.5, left))
+    if plan.setbacks:
+        _wait_for_each_kind(faults, {fault.kind for fault in schedule(plan)} & SETBACKS.keys())
     progress("waiting until everything is published and handled")
     for runner in commands:
         runner.cancel()
@@ -177,8 +202,25 @@ def _break_things(
     operator.give_up_in(_LONGEST_WAIT * plan.patience)
     for runner in commands:
         runner.wait(_LONGEST_WAIT * plan.patience + 90.0)
+    if plan.setbacks:
+        troubles += _repeat_last_commands(operator)
     happened = (one for runner in (faults, *commands) for one in runner.occurrences)
     return sorted(happened, key=lambda one: one.began), troubles
+
+
+def _wait_for_each_kind(faults: _Faults, kinds: set[str]) -> None:
+    """On a slow machine the faults are late. A run must not end before each of these has happened."""
+    deadline = time.monotonic() + 300.0
+    while kinds - {one.fault.kind for one in faults.occurrences if one.over} and time.monotonic() < deadline:
+        time.sleep(0.2)
+
+
+def _repeat_last_commands(operator: Operator) -> list[str]:
+    try:
+        operator.repeat_last_commands()
+    except (RelayError, SQLAlchemyError) as error:
+        return [f"the operator's last commands fail: {error!r}"]
+    return []
 
 
 def _gather(
@@ -194,13 +236,20 @@ def _gather(
     lossy = [(one.began, one.over) for one in happened if plan.loses_entries(one.fault.kind)]
     before_a_loss = {id_ for id_, event in evidence.sent.items() if any(event.sent <= over for _, over in lossy)}
     alerts, notices = operator.status(lost=before_a_loss - {entry.event_id for entry in evidence.entries})
-    kept_from = {stream.name: now - stream.retention for stream in streams(plan.activities)}
+    retention = {stream.name: stream.retention for stream in streams(plan.activities)}
+    kept_from = {name: now - seconds for name, seconds in retention.items()}
     for name, moving, done in operator.moves:
         # All readers have handled these entries. A loss while they are moved does not bring them back.
         if during(lossy, moving, done):
             kept_from[name] = max(kept_from[name], done)
+    # No process lives through a move. The new ones build their states from what the new Redis has to keep.
+    moved = max((one.over for one in happened if one.fault.kind == "move-redis"), default=0.0)
     return dataclasses.replace(
         evidence,
+        setbacks=stack.setbacks.happened if stack.setbacks else (),
+        undone_alert=UNDONE in notices,
+        retention=retention,
+        projected_from=moved - retention[evidence.projected],
         earlier=views,
         kept_from=kept_from,
         alerts=alerts,

@@ -51,7 +51,7 @@ CONSUMED = stream_keys("zzol", "room", _SHARDS)
 """The shards that the consumer reads at the beginning."""
 ALL_KEYS = (*stream_keys("zzol", "room", MAX_SHARDS), *stream_keys("zzol", DURABLE, MAX_SHARDS))
 HEARD = "heard"
-"""The file with what the subscriptions got."""
+"""The ending of the files with what the subscriptions got."""
 TOLD = "told"
 """The file with the losses that they were told of."""
 RECEIVED = "received"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import sys
 import time
@@ -12,19 +13,21 @@ from pathlib import Path
 from typing import Self
 
 from sqlalchemy import Engine, create_engine, text
+from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.pool import NullPool
 
-from loadtest.chaos.databases import DatabasePair, replication_options
 from loadtest.chaos.losses import RedisLosses
 from loadtest.chaos.plan import Plan
 from loadtest.chaos.redises import ClusterRedis, SentinelRedis
+from loadtest.chaos.setbacks import DatabaseSetbacks
 from loadtest.chaos.shared import TABLES, streams
 from loadtest.harness.program import Program
 from loadtest.harness.proxy import TcpProxy
+from loadtest.harness.replication import ReplicatedDatabase
 from loadtest.harness.servers import start_database, through
 from loadtest.harness.waiting import wait_until
 from zzol_relay import Settings, migrate, sql_api
-from zzol_relay.embedded import RedisServer, free_port
+from zzol_relay.embedded import DatabaseServer, RedisServer, free_port
 from zzol_relay.embedded.process import HOST
 from zzol_relay.loadtest.faults import DURABLE
 
@@ -46,22 +49,20 @@ class Stack:
     ``servers`` are killed one at a time, and the ``workers`` among them also together. ``engine`` reaches the database
     without the ``proxy``, so it works during the faults. ``faults`` has those that ``loadtest run`` lacks; each
     takes the fault's seconds. ``environment`` has the settings of all processes.
+    ``on_move`` gets the URL of a new Redis.
     """
 
     def __init__(self, plan: Plan, directory: Path) -> None:
         self._exits = contextlib.ExitStack()
         self.faults: dict[str, Callable[[float], None]] = {}
-        self._pair: DatabasePair | None = None
+        self._plan = plan
+        self._directory = directory
+        self._pair: ReplicatedDatabase | None = None
+        self.setbacks: DatabaseSetbacks | None = None
+        self.on_move: Callable[[str], None] = lambda redis_url: None
         with self._exits:
             self.redis, self.redis_url = self._start_redis(plan)
-            options = replication_options(plan.db, 1) if plan.db_replica else ()
-            self.database = self._exits.enter_context(start_database(plan.db, *options))
-            self.proxy = self._exits.enter_context(TcpProxy(HOST, self.database.port))
-            if plan.db_replica:
-                replica = self._exits.enter_context(start_database(plan.db, *replication_options(plan.db, 2)))
-                pair = self._pair = DatabasePair(self.database, replica, self.proxy)
-                self.faults["mysql-switchover"] = lambda _: pair.switch_over()
-                self.faults["mysql-failover"] = lambda _: pair.fail_over()
+            self.database, self.proxy = self._start_database(plan)
             migrate(self.engine, settings=Settings.load({}))
             sql_api.install(self.engine, streams(plan.activities), settings=Settings.load({}))
             with self.engine.begin() as connection:
@@ -85,12 +86,21 @@ class Stack:
                 list(pool.map(Program.start, [*self.servers, self.clients]))
             # The relay repairs a shard only if a worker has seen it before. Otherwise it alerts the operator.
             wait_until(lambda: self._seen_shards() >= sum(one.shards for one in streams(plan.activities)), 60)
+            if self.setbacks is not None:
+                self._exits.enter_context(self.setbacks.watching())
             self._exits = self._exits.pop_all()
 
     @property
     def engine(self) -> Engine:
         """An engine for the server that is the primary now."""
-        return create_engine((self._pair.primary if self._pair else self.database).url, poolclass=NullPool)
+        url = self._pair.url_of(self._pair.primary) if self._pair else self.database.url
+        return create_engine(url, poolclass=NullPool)
+
+    def must_wait(self, fault: str) -> bool:
+        """Redis loses nothing until the relay has judged a setback. So that one's undone events have to be listed."""
+        if self.setbacks is None or {"mysql-lagging-failover", "mysql-restore"} <= self._plan.without:
+            return False
+        return self._plan.loses_entries(fault) and not self.setbacks.has_judged_one
 
     def __enter__(self) -> Self:
         return self
@@ -103,17 +113,73 @@ class Stack:
         with self.engine.connect() as connection:
             return int(connection.scalar(text("SELECT COUNT(*) FROM zzol_relay_shard WHERE kept_from <> ''")))
 
+    def _start_database(self, plan: Plan) -> tuple[DatabaseServer, TcpProxy]:
+        if not plan.db_replica and not plan.setbacks:
+            server = self._exits.enter_context(start_database(plan.db))
+            return server, self._exits.enter_context(TcpProxy(HOST, server.port))
+        pair = self._exits.enter_context(ReplicatedDatabase(plan.db, lossless=True))
+        self._pair = pair
+        self.faults["mysql-switchover"] = lambda _: pair.switch_over()
+        self.faults["mysql-failover"] = lambda _: pair.fail_over()
+        if plan.setbacks:
+            self.setbacks = DatabaseSetbacks(pair)
+            self.faults["mysql-lagging-failover"] = self.setbacks.fail_over
+            self.faults["mysql-restore"] = self.setbacks.restore
+        return pair.primary, pair.proxy
+
+    def _start_single_redis(self) -> RedisServer:
+        """The faults hit this server from now on."""
+        server = self._exits.enter_context(RedisServer(config=DURABLE))
+        losses = RedisLosses(server)
+        self.faults |= {
+            "save-redis": lambda _: losses.save(),
+            "flush-redis": lambda _: losses.flush(),
+            "empty-redis": losses.empty,
+            "restore-redis": losses.restore,
+            "restore-redis-twice": losses.restore_twice,
+            "move-redis": lambda _: self._move_redis(),
+        }
+        return server
+
+    def _move_redis(self) -> None:
+        """A rolling deploy with another ``redis_url``. It ends when the new Redis is current. The old one lives on."""
+        former = self._current_redis()
+        self.redis = self._start_single_redis()
+        self.environment["ZZOL_REDIS_URL"] = self.redis.url
+        old_subscriber = self.subscriber
+        self.subscriber = self._program(self._plan, self._directory, "subscriber", 1)
+        self.subscriber.start()
+
+        def replace(program: Program) -> int:
+            return program.replace({**os.environ, **self.environment})
+
+        codes: list[int] = []
+        for wave in (self.servers[::2], self.servers[1::2]):
+            with ThreadPoolExecutor(len(wave)) as pool:
+                codes += pool.map(replace, wave)
+        codes.append(old_subscriber.stop(30.0))
+        (self._directory / f"{old_subscriber.name}.states").unlink()
+        self.redis_url = self.redis.url
+        self.on_move(self.redis_url)
+        wait_until(lambda: self._current_redis() != former, 90)
+        if any(codes):
+            raise RuntimeError(f"the old processes ended with the exit codes {codes}")
+
+    def _current_redis(self) -> str:
+        """The id of the Redis that the database names. Waits while the database is away."""
+        deadline = time.monotonic() + 60
+        while True:
+            time.sleep(0.2)
+            with contextlib.suppress(SQLAlchemyError), self.engine.connect() as connection:
+                named = connection.scalar(text("SELECT progress FROM zzol_relay_duty WHERE name = 'redis'"))
+                if named:
+                    return str(json.loads(named)["id"])
+            if time.monotonic() > deadline:
+                raise RuntimeError("the database names no Redis")
+
     def _start_redis(self, plan: Plan) -> tuple[RedisServer, str]:
         if plan.redis == "single":
-            server = self._exits.enter_context(RedisServer(config=DURABLE))
-            losses = RedisLosses(server)
-            self.faults |= {
-                "save-redis": lambda _: losses.save(),
-                "flush-redis": lambda _: losses.flush(),
-                "empty-redis": losses.empty,
-                "restore-redis": losses.restore,
-                "restore-redis-twice": losses.restore_twice,
-            }
+            server = self._start_single_redis()
             return server, server.url
         servers = SentinelRedis(self._exits) if plan.redis == "sentinel" else ClusterRedis(self._exits, plan.seed)
         self.faults |= {

@@ -3,7 +3,7 @@
 ``python -m loadtest.chaos.subscriber DIRECTORY NAME SEED [ACTIVITY ...]``
 
 It is never killed. A subscription reads only while its process runs, and states outlive a loss in Redis only if one
-process does.
+process does. In a move to another Redis, its successor starts before it stops.
 """
 
 from __future__ import annotations
@@ -25,11 +25,12 @@ __all__: list[str] = []
 async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
     configure("info", json=False)
     stop = stop_event()
-    heard, told = ActionLog(Path(directory, HEARD)), ActionLog(Path(directory, TOLD))
+    heard = ActionLog(Path(directory, f"{name}.{HEARD}"))
+    told = ActionLog(Path(directory, TOLD))
 
     def listen(stream: str, entries: Sequence[Entry]) -> None:
         for entry in entries:
-            heard.write(f"{entry.id} {entry.event_id}")
+            heard.write(f"{entry.id} {entry.event_id} {entry.channel} {entry.sequence or 0}")
 
     def on_loss(loss: object) -> None:
         told.write(repr(loss))

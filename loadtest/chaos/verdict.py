@@ -10,13 +10,14 @@ from collections.abc import Iterator, Sequence
 
 from loadtest.chaos.client_verdict import judge_client
 from loadtest.chaos.delivery import direct_in_order, missed_direct, once_in_order
-from loadtest.chaos.facts import Entry, Evidence, Finding, Handled
+from loadtest.chaos.facts import Direct, Entry, Evidence, Finding, Handled, mark_of
+from loadtest.chaos.undone_verdict import judge_undone, without_undone
 
 __all__ = ["KINDS", "PATHS", "Evidence", "judge"]
 
 PATHS = (
     "outbox", "direct", "consumer", "webhook", "subscription", "projection", "durable_client", "ordinary_client",
-    "operator", "process",
+    "undone", "operator", "process",
 )  # fmt: skip
 KINDS = ("lost", "invented", "duplicated", "out_of_order", "dead", "stuck")
 _UNFINISHED = ("PENDING", "IN_PROGRESS")
@@ -24,6 +25,10 @@ _UNFINISHED = ("PENDING", "IN_PROGRESS")
 
 def judge(evidence: Evidence) -> list[Finding]:
     """All faults. The list is empty if every promise was kept."""
+    return [*judge_undone(evidence), *_judge_survivors(without_undone(evidence))]
+
+
+def _judge_survivors(evidence: Evidence) -> list[Finding]:
     in_streams = (one for view in (*evidence.earlier, evidence.entries) for one in _judge_entries(evidence, view))
     return [
         *dict.fromkeys(in_streams),
@@ -92,7 +97,8 @@ def _judge_consumer(evidence: Evidence, handled: Handled) -> Iterator[Finding]:
     yield from direct_in_order(evidence, "consumer", "the handler", handled.events)
     missing = {event_id: str(evidence.rows[event_id]) for event_id in evidence.rows.keys() - set(done)}
     for direct, losses in missed_direct(evidence, handled.events):
-        if not losses or direct.event_id in handled.dead or direct.event_id in handled.outcomes:
+        is_excused = losses or _cannot_be_handled_again(evidence, direct)
+        if not is_excused or direct.event_id in handled.dead or direct.event_id in handled.outcomes:
             missing[direct.event_id] = f"{direct.channel} ({direct.entry_id})"
     for event_id, what in sorted(missing.items(), key=lambda pair: pair[1]):
         if what.partition(":")[0] != handled.stream:
@@ -103,6 +109,12 @@ def _judge_consumer(evidence: Evidence, handled: Handled) -> Iterator[Finding]:
             yield Finding("consumer", "lost", event_id, f"{what}: its inbox says {handled.outcomes[event_id]}")
         else:
             yield Finding("consumer", "stuck", event_id, f"{what} is not handled yet")
+
+
+def _cannot_be_handled_again(evidence: Evidence, direct: Direct) -> bool:
+    """The database has lost the handling of this direct event, and Redis may not have had it any more."""
+    setbacks = [one for one in evidence.setbacks if direct.event_id in one.unhandled]
+    return any(evidence.may_be_gone(direct.channel, direct.entry_id, one) for one in setbacks)
 
 
 def _judge_webhook(evidence: Evidence, posted: Sequence[str]) -> Iterator[Finding]:
@@ -134,14 +146,19 @@ def _judge_subscription(evidence: Evidence, heard: Sequence[tuple[str, str]]) ->
 
 
 def _judge_projection(evidence: Evidence) -> Iterator[Finding]:
-    rows = evidence.rows.items()
-    ids = {(row.channel, row.sequence): id_ for id_, row in rows if row.channel.partition(":")[0] == evidence.projected}
+    ids = {
+        (row.channel, row.sequence, mark_of(event_id)): event_id
+        for event_id, row in evidence.rows.items()
+        if row.channel.partition(":")[0] == evidence.projected
+    }
     for process, states in evidence.states.items():
-        applied = [(channel, sequence) for channel, sequences in states.items() for sequence in sequences]
-        got = (ids.get(each, f"{each[0]}#{each[1]}") for each in applied)
+        applied = [(channel, one.sequence, one.mark) for channel, events in states.items() for one in events]
+        got = [ids.get(each, f"{each[0]}#{each[1]}") for each in applied]
         yield from once_in_order(evidence, "projection", process, got)
-        for channel, sequence in sorted(ids.keys() - set(applied)):
-            yield Finding("projection", "lost", ids[channel, sequence], f"{process} lacks {channel}#{sequence}")
+        for missing in sorted(ids.keys() - set(applied)):
+            row = evidence.rows[ids[missing]]
+            if row.created >= evidence.projected_from:
+                yield Finding("projection", "lost", ids[missing], f"{process} lacks {row}")
 
 
 def _judge_operator(evidence: Evidence) -> Iterator[Finding]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import redis
 
@@ -19,8 +19,11 @@ _EVERY = 1.5
 
 
 @contextlib.contextmanager
-def watch_streams(redis_url: str) -> Iterator[list[list[Entry]]]:
-    """Yields a list that grows while the block runs. Each item is what one shard had at one moment."""
+def watch_streams(redis_url: Callable[[], str]) -> Iterator[list[list[Entry]]]:
+    """Yields a list that grows while the block runs. Each item is what one shard had at one moment.
+
+    ``redis_url`` says where Redis is now.
+    """
     views: list[list[Entry]] = []
     stop = threading.Event()
 
@@ -29,7 +32,7 @@ def watch_streams(redis_url: str) -> Iterator[list[list[Entry]]]:
         while not stop.wait(_EVERY):
             for key in ALL_KEYS:
                 try:
-                    entries = read_entries(redis_url, [key], timeout=1.0)
+                    entries = read_entries(redis_url(), [key], timeout=1.0)
                 except (redis.RedisError, RelayError, OSError):
                     break
                 if key in newest and entries[: len(newest[key])] == newest[key]:

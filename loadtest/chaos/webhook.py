@@ -59,7 +59,7 @@ async def backend(directory: Path, seed: str) -> AsyncIterator[None]:
     runner = web.ServerRunner(web.Server(answer, access_log=None), shutdown_timeout=1.0)
     await runner.setup()
     try:
-        await web.TCPSite(runner, HOST, int(os.environ["CHAOS_BACKEND_PORT"])).start()
+        await web.TCPSite(runner, HOST, int(os.environ["CHAOS_BACKEND_PORT"]), reuse_port=True).start()
         yield
     finally:
         await runner.cleanup()

@@ -139,6 +139,7 @@ class Program:
         self._says = says
         self._log = log
         self._process: RunningProgram | None = None
+        self._turn = threading.RLock()
         self.starts = 0
 
     @property
@@ -149,13 +150,24 @@ class Program:
 
     def start(self) -> None:
         """Start it and wait until it is ready. Raises ``RuntimeError`` with its log."""
-        self._process = RunningProgram(self._argv, self._environment, self._log)
-        self.starts += 1
-        if self._says:
-            try:
-                self._process.wait_for_line(self._says, _START_TIMEOUT)
-            except AssertionError as error:
-                raise RuntimeError(f"{self.name} did not start: {error}") from None
+        with self._turn:
+            self._process = RunningProgram(self._argv, self._environment, self._log)
+            self.starts += 1
+            if self._says:
+                try:
+                    self._process.wait_for_line(self._says, _START_TIMEOUT)
+                except AssertionError as error:
+                    raise RuntimeError(f"{self.name} did not start: {error}") from None
+
+    def replace(self, environment: dict[str, str]) -> int:
+        """Stop it and start it with this environment. Returns the exit code. If it is stopped already, it stays so."""
+        with self._turn:
+            self._environment = environment
+            if self._process is None:
+                return 0
+            code = self.stop(30.0)
+            self.start()
+            return code
 
     def kill(self) -> None:
         """SIGKILL."""
@@ -163,8 +175,10 @@ class Program:
 
     def stop(self, timeout: float = 15.0) -> int:
         """SIGTERM, and SIGKILL if it does not end in time. Returns the exit code, which is -9 after SIGKILL."""
-        process, self._process = self._process, None
-        if process is None:
-            return 0
-        process.close(timeout)
-        return process.wait()
+        with self._turn:
+            process = self._process
+            self._process = None
+            if process is None:
+                return 0
+            process.close(timeout)
+            return process.wait()

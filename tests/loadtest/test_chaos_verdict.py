@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from loadtest.chaos.facts import Client, Direct, Entry, Evidence, Finding, Handled, Row, Span
+from loadtest.chaos.facts import Applied, Client, Direct, Entry, Evidence, Finding, Handled, Row, Span
 from loadtest.chaos.plan import LOSSES, PARTS, Plan, operations, schedule
 from loadtest.chaos.session import settle
 from loadtest.chaos.verdict import judge
@@ -50,7 +50,10 @@ def durable(*spans: Span) -> dict[str, Any]:
 
 
 def states(*sequences: int) -> dict[str, Any]:
-    return {"states": {"one": {"room:A": [1, 2, 3]}, "other": {"room:A": sequences}}}
+    def applied(*numbers: int) -> list[Applied]:
+        return [Applied(number, "?abcd"[number]) for number in numbers]
+
+    return {"states": {"one": {"room:A": applied(1, 2, 3)}, "other": {"room:A": applied(*sequences)}}}
 
 
 GOOD = Evidence(

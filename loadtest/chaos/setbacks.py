@@ -1,0 +1,139 @@
+"""The ways in which the database goes back. Each notes what was lost, by reading the database before and after."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import math
+import threading
+import time
+from collections.abc import Iterator, Mapping, Sequence
+
+from sqlalchemy import Engine, create_engine, text
+from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.pool import NullPool
+
+from loadtest.chaos.evidence import read_handled, read_listed, read_rows
+from loadtest.chaos.facts import Listed, Row, Setback
+from loadtest.harness import dumps
+from loadtest.harness.replication import ReplicatedDatabase
+from loadtest.harness.waiting import wait_until
+from zzol_relay.embedded import DatabaseServer
+
+__all__ = ["DatabaseSetbacks"]
+
+_TIMELINE = text("SELECT progress FROM zzol_relay_duty WHERE name = 'timeline'")
+_APPLICATION_SESSIONS = text("SELECT COUNT(*) FROM information_schema.processlist WHERE user = 'app'")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Contents:
+    rows: Mapping[str, Row]
+    handled: frozenset[str]
+    listed: Sequence[Listed]
+
+
+class DatabaseSetbacks:
+    """``happened`` has the setbacks so far. Only one may run at a time."""
+
+    def __init__(self, database: ReplicatedDatabase) -> None:
+        self._database = database
+        self._setbacks: list[Setback] = []
+        self._checked: list[tuple[float, float]] = []
+        """When we saw the relay's timeline, and up to which time it had checked the entries then."""
+
+    @property
+    def happened(self) -> list[Setback]:
+        return [dataclasses.replace(one, judged=self._judged(one)) for one in self._setbacks]
+
+    @property
+    def has_judged_one(self) -> bool:
+        return any(one.judged < math.inf for one in self.happened)
+
+    def fail_over(self, behind: float) -> None:
+        """Kill the primary. Its replica lacks the last ``behind`` seconds, takes over, and gets a replica itself."""
+        database = self._database
+        since = time.time()
+        database.lag()
+        time.sleep(behind)
+        began = time.time()
+        database.proxy.refuse()
+        database.fail_over()
+        kept = self._contents(database.primary)
+        over = time.time()
+        database.proxy.refuse(on=False)
+
+        # Only the dead server knows what it had committed.
+        database.replica.start()
+        former = self._contents(database.replica)
+        database.replica.kill()
+        self._note(former, kept, since=since, began=began, over=over)
+        database.new_replica()
+
+    def restore(self, age: float) -> None:
+        """Make a backup, and load it into the running primary ``age`` seconds later. The processes keep running."""
+        database = self._database
+        since = time.time()
+        backup = database.dump()
+        time.sleep(age)
+        began = time.time()
+        database.proxy.refuse()
+        database.proxy.cut()
+        wait_until(self._has_no_other_sessions, 60)
+        former = self._contents(database.primary)
+        dumps.restore(database.url_of(database.primary), backup)
+        kept = self._contents(database.primary)
+        self._note(former, kept, since=since, began=began, over=time.time())
+        database.proxy.refuse(on=False)
+        database.catch_up()
+
+    @contextlib.contextmanager
+    def watching(self) -> Iterator[None]:
+        """While the block runs, note how far the relay has compared Redis with the database."""
+        stop = threading.Event()
+
+        def watch() -> None:
+            while not stop.wait(0.5):
+                with contextlib.suppress(SQLAlchemyError), self._engine(self._database.primary).connect() as connection:
+                    timeline = connection.scalar(_TIMELINE)
+                    if timeline:
+                        self._checked.append((time.time(), json.loads(timeline)["checked_to"] / 1000))
+
+        thread = threading.Thread(target=watch, name="watch-timeline", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            stop.set()
+            thread.join()
+
+    def _judged(self, setback: Setback) -> float:
+        return next((seen for seen, checked_to in self._checked if checked_to > setback.over), setback.judged)
+
+    def _note(self, former: _Contents, kept: _Contents, *, since: float, began: float, over: float) -> None:
+        setback = Setback(
+            since=since,
+            began=began,
+            over=over,
+            lost={event_id: row for event_id, row in former.rows.items() if event_id not in kept.rows},
+            unhandled=former.handled - kept.handled,
+            listed=former.listed,
+        )
+        self._setbacks.append(setback)
+
+    def _has_no_other_sessions(self) -> bool:
+        """A session that was cut may still finish its commit."""
+        with self._engine(self._database.primary).connect() as connection:
+            return bool(connection.scalar(_APPLICATION_SESSIONS) == 1)
+
+    def _contents(self, server: DatabaseServer) -> _Contents:
+        with self._engine(server).connect() as connection:
+            return _Contents(
+                rows=read_rows(connection),
+                handled=frozenset(event_id for _, event_id in read_handled(connection)),
+                listed=read_listed(connection),
+            )
+
+    def _engine(self, server: DatabaseServer) -> Engine:
+        return create_engine(self._database.url_of(server), poolclass=NullPool)

@@ -1,0 +1,156 @@
+"""The plan and the verdict of a chaos run in which the database goes back."""
+
+import dataclasses
+from typing import Any
+
+import pytest
+
+from loadtest.chaos.facts import Applied, Client, Direct, Entry, Evidence, Handled, Listed, Row, Setback, Span
+from loadtest.chaos.plan import SETBACKS, Plan, schedule
+from loadtest.chaos.verdict import judge
+
+# The database loses u, which was sent, and v, which was not. Then b gets the sequence of u. The entry C of the event c
+# follows u, so c is sent again. Each entry has its second and its sequence.
+SENT = {"a": (1, 1), "u": (3, 2), "C": (7, 3), "b": (9, 2), "c": (10, 3)}
+ROWS = {
+    "a": Row("room:A", 1, 1.0, "1000-0"),
+    "b": Row("room:A", 2, 6.0, "9000-0"),
+    "c": Row("room:A", 3, 7.0, "10000-0"),
+}
+LOST = {"u": Row("room:A", 2, 3.0, "3000-0", payload=b"1"), "v": Row("room:A", 3, 3.5)}
+SETBACK = Setback(since=2.0, began=4.0, over=5.0, lost=LOST, judged=8.0)
+U = Listed("u", "3000-0", "room:A", 2, "UNDONE", b"1")
+C = Listed("c", "7000-0", "room:A", 3, "REPLACED")
+
+
+def entries(names: str) -> list[Entry]:
+    return [Entry("room:0", f"{SENT[name][0]}000-0", name.lower(), "room:A", SENT[name][1]) for name in names]
+
+
+def pairs(names: str) -> list[tuple[str, str]]:
+    return [(entry.id, entry.event_id) for entry in entries(names)]
+
+
+def heard(names: str) -> dict[str, Any]:
+    return {"heard": pairs(names), "heard_entries": entries(names)}
+
+
+def state(names: str) -> dict[str, Any]:
+    return {"states": {"hub": {"room:A": [Applied(entry.sequence, entry.event_id) for entry in entries(names)]}}}
+
+
+def span(names: str, began: float = 0.0, after: int = 0) -> Span:
+    return Span(began, after, [(entry.event_id, entry.sequence) for entry in entries(names)])
+
+
+def client(*spans: Span) -> dict[str, Any]:
+    return {"clients": [Client("bob", "room:A", True, list(spans), subscribed=True)]}
+
+
+GOOD = Evidence(
+    committed=set(ROWS),
+    outbox=dict.fromkeys(ROWS, "PUBLISHED"),
+    rows=ROWS,
+    entries=entries("auCbc"),
+    handled=Handled("room", pairs("abc")),
+    posted=list("auabc"),
+    last_posted={"u": 3.0},
+    told=[8.0],
+    projected="room",
+    setbacks=[SETBACK],
+    listed=[U, C],
+    undone_alert=True,
+    **heard("auCbc"),
+    **state("auCbc"),
+    **client(span("auC"), span("bc", began=8.5, after=1)),
+)
+GONE = {"entries": entries("abc"), "listed": [C], "undone_alert": False}
+"""Redis does not have u any more, and it is not listed."""
+
+
+def found(**changes: Any) -> list[str]:
+    return [f"{one.path} {one.kind} {one.event_id}".strip() for one in judge(dataclasses.replace(GOOD, **changes))]
+
+
+def test_a_setback_that_the_relay_has_handled_has_no_findings():
+    assert found() == []
+
+
+@pytest.mark.parametrize(
+    ("changes", "findings"),
+    [
+        ({"listed": [C], "undone_alert": False}, ["undone lost u"]),
+        ({"listed": [U, U, C]}, ["undone duplicated u"]),
+        ({"listed": [dataclasses.replace(U, payload=b"2"), C]}, ["undone invented u"]),
+        ({"listed": [U, C, Listed("x", "1-0", "room:A", 1, "UNDONE")]}, ["undone invented x"]),
+        ({"listed": [U, C, Listed("x", "1-0", "room:B", 1, "REPLACED")]}, ["undone invented x"]),
+        ({"undone_alert": False}, ["operator lost"]),
+        ({**GONE, "lossy": [(6.0, 6.5)], "undone_alert": True}, ["operator invented"]),
+        ({"handled": Handled("room", pairs("aubc"))}, ["consumer invented u"]),
+        ({"handled": Handled("room", pairs("aCb"))}, ["consumer out_of_order b"]),
+        ({"handled": Handled("room", pairs("ac"), outcomes={"b": "stale"})}, ["consumer lost b"]),
+        ({"last_posted": {"u": 20.0}}, ["webhook invented u"]),
+        ({"told": [3.5]}, ["subscription invented u"]),
+        (heard("auCc"), ["subscription lost b"]),
+        (state("auCc"), ["projection lost b"]),
+        (state("auuCbc"), ["projection invented room:A#2"]),
+        (state("auCb"), ["projection out_of_order b"]),
+        (client(span("aubc")), ["durable_client invented u"]),
+        (client(span("auC"), span("c", began=8.5, after=1)), ["durable_client lost b"]),
+        (client(span("aau"), span("bc", began=8.5, after=1)), ["durable_client duplicated a"]),
+        (client(span("a"), span("bc", began=1.5, after=1)), ["durable_client lost"]),
+    ],
+)
+def test_a_setback_excuses_no_broken_promise(changes, findings):
+    assert found(**changes) == findings
+
+
+def test_an_entry_that_followed_an_undone_one_must_be_listed():
+    assert {"outbox out_of_order b", "outbox duplicated c"} <= set(found(listed=[U]))
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_excused"),
+    [
+        ({}, False),
+        ({"lossy": [(6.0, 6.5)]}, True),
+        ({"lossy": [(2.0, 2.5), (8.5, 9.0)]}, False),
+        ({"lossy": [(6.0, 6.5)], "entries": entries("auCbc")}, False),
+        ({"retention": {"room": 4.0}}, True),
+        ({"retention": {"room": 6.0}}, False),
+        ({"lossy": [(8.5, 9.0)], "setbacks": [SETBACK, Setback(7.0, 11.0, 12.0, {}, judged=13.0)]}, True),
+        ({"lossy": [(8.5, 9.0)], "setbacks": [SETBACK, Setback(10.0, 11.0, 12.0, {}, judged=13.0)]}, False),
+    ],
+)
+def test_an_undone_event_may_be_unlisted_only_if_its_entry_was_gone_before_the_look(changes, is_excused):
+    assert found(**GONE | changes) == ([] if is_excused else ["undone lost u"])
+
+
+def test_a_lost_row_proves_that_its_event_was_sent():
+    assert found(**GONE, **heard("abc")) == ["undone lost u"]
+
+
+@pytest.mark.parametrize(
+    ("unhandled", "retention", "findings"),
+    [({"tap"}, 4.0, []), ({"tap"}, 60.0, ["consumer stuck tap"]), (set(), 4.0, ["consumer stuck tap"])],
+)
+def test_a_direct_event_is_handled_again_unless_redis_has_trimmed_it(unhandled, retention, findings):
+    tap = Direct("tap", "room:A", 2.4, "acknowledged", 2.6, "2500-0")
+    setback = dataclasses.replace(SETBACK, unhandled=unhandled)
+    of_all = found(direct=[[tap]], setbacks=[setback], retention={"room": retention})
+    assert [one for one in of_all if one.startswith("consumer")] == findings
+
+
+@pytest.mark.parametrize(("projected_from", "findings"), [(2.0, []), (0.5, ["projection lost a"])])
+def test_after_a_move_a_projection_may_lack_only_what_no_stream_had_to_keep(projected_from, findings):
+    assert found(projected_from=projected_from, **state("bc")) == findings
+
+
+@pytest.mark.parametrize("seconds", [8.0, 60.0])
+@pytest.mark.parametrize("seed", range(1, 5))
+def test_each_run_has_all_setbacks_and_redis_loses_nothing_before_the_second(seed, seconds):
+    plan = Plan(seconds=seconds, seed=seed, setbacks=True)
+    faults = schedule(plan)
+    assert {fault.kind for fault in faults} >= SETBACKS.keys()
+    second = [fault for fault in faults if "mysql" in fault.kind][1]
+    assert not [fault for fault in faults if plan.loses_entries(fault.kind) and fault.at < second.at]
