@@ -84,8 +84,10 @@ class Outbox:
         self._hybrid = settings.mode == "hybrid"
         self._wake_job = wake_job
         self._is_running = is_running
-        publisher, pauses = following.publisher, following.pauses
-        leases, verifier = LeaseStore(database), Verifier(redis)
+        publisher = following.publisher
+        pauses = following.pauses
+        leases = LeaseStore(database)
+        verifier = Verifier(redis)
 
         # What both ways to Redis share.
         claims = self.claims = ClaimStore(database, settings, process_id, streams.corrected)
@@ -96,63 +98,114 @@ class Outbox:
             observe=observe,
             on_close=self.wake,
         )
-        gaps = Gaps(database, verifier, settings, self._suspect)
+        gaps = Gaps(database=database, verifier=verifier, settings=settings, on_missing=self._suspect)
         refusals = Refusals(on_new=lambda: wake_job("loss-check"))
-        delivery = Delivery(publisher, circuit, claims, gaps, refusals, observe)
+        delivery = Delivery(
+            publisher=publisher, circuit=circuit, claims=claims, gaps=gaps, refusals=refusals, observe=observe
+        )
 
         # The way of a commit.
         self.after_commit = AfterCommit(
-            delivery, process_id, claims, publisher, circuit, pauses, streams, settings, observe, self.wake
+            delivery=delivery,
+            token=process_id,
+            claims=claims,
+            publisher=publisher,
+            circuit=circuit,
+            pauses=pauses,
+            layouts=streams,
+            settings=settings,
+            observe=observe,
+            wake_poller=self.wake,
         )
         self.recorder = Recorder(
-            database,
-            OutboxWriter(database.tables, process_id, settings.poller_delay if self._hybrid else 0.0),
-            streams,
-            settings,
-            publisher.epoch,
-            self.after_commit if self._hybrid else None,
-            observe,
-            complete,
+            database=database,
+            writer=OutboxWriter(database.tables, process_id, settings.poller_delay if self._hybrid else 0.0),
+            streams=streams,
+            settings=settings,
+            epoch=publisher.epoch,
+            after_commit=self.after_commit if self._hybrid else None,
+            observe=observe,
+            complete=complete,
         )
 
         # Notices what Redis has lost, and gives it to the poller again.
-        repairs, instances = RepairStore(database), InstanceStore(database)
+        repairs = RepairStore(database)
+        instances = InstanceStore(database)
         self.loss_check = LossCheck(
-            VerificationStore(database),
-            LayoutStore(database),
-            LossStore(database, settings),
-            verifier,
-            settings.key_prefix,
-            lambda: Repair(repairs, verifier, instances, settings, self.resume),
-            publisher.report_loss,
-            self._follow_epochs,
+            store=VerificationStore(database),
+            layouts=LayoutStore(database),
+            losses=LossStore(database, settings),
+            verifier=verifier,
+            key_prefix=settings.key_prefix,
+            make_repair=lambda: Repair(
+                store=repairs, verifier=verifier, instances=instances, settings=settings, on_pending=self.resume
+            ),
+            report_loss=publisher.report_loss,
+            on_epoch=self._follow_epochs,
         )
 
         # Notices that the database has gone back.
         self.watch = Watch(
-            database,
-            redis,
-            settings,
-            refusals,
+            database=database,
+            redis=redis,
+            settings=settings,
+            refusals=refusals,
             process=process_id.hex(),
             used=lambda: following.used,
             on_setback=self._after_setback,
         )
 
         # The way of all other events.
-        self.holds = Holds(ParkingStore(database), claims, publisher, pauses, settings, observe)
+        self.holds = Holds(
+            parking=ParkingStore(database),
+            claims=claims,
+            publisher=publisher,
+            pauses=pauses,
+            settings=settings,
+            observe=observe,
+        )
         self.poller = Poller(
-            claims, delivery, publisher, circuit, pauses, self.holds, settings, observe, self.loss_check.note_batch
+            claims=claims,
+            delivery=delivery,
+            publisher=publisher,
+            circuit=circuit,
+            pauses=pauses,
+            holds=self.holds,
+            settings=settings,
+            observe=observe,
+            on_marked=self.loss_check.note_batch,
         )
         self.poller_lease = PollerLease(
-            leases, claims, circuit, settings, process_id, observe, self._begin_polling, lambda: wake_job("recovery")
+            leases=leases,
+            claims=claims,
+            circuit=circuit,
+            settings=settings,
+            holder=process_id,
+            observe=observe,
+            on_start=self._begin_polling,
+            on_clock=lambda: wake_job("recovery"),
         )
-        self.waker = Waker(database, pauses, settings, observe, self.poller_lease, wake_job)
-        self.scheduled = ScheduledEvents(database, streams, settings, observe, self.poller_lease, circuit, wake_job)
+        self.waker = Waker(
+            database=database, pauses=pauses, settings=settings, observe=observe, lease=self.poller_lease, wake=wake_job
+        )
+        self.scheduled = ScheduledEvents(
+            database=database,
+            streams=streams,
+            settings=settings,
+            observe=observe,
+            lease=self.poller_lease,
+            circuit=circuit,
+            wake=wake_job,
+        )
 
         # What happens to events after they were published.
         self.cleanup = Cleanup(
-            CleanupStore(database, settings), leases, DeadLetterQueue(database, settings), settings, process_id, observe
+            store=CleanupStore(database, settings),
+            leases=leases,
+            dead=DeadLetterQueue(database, settings),
+            settings=settings,
+            holder=process_id,
+            observe=observe,
         )
 
     # What the process runs and supervises
@@ -291,7 +344,8 @@ class Outbox:
         self.holds.park(lambda: self._is_running() and self.poller_lease.held)
 
     def _rewind_and_recover(self) -> None:
-        went_back, self.poller_lease.clock_went_back = self.poller_lease.clock_went_back, False
+        went_back = self.poller_lease.clock_went_back
+        self.poller_lease.clock_went_back = False
         try:
             rewind(self.claims, self._observe, clock_went_back=went_back)
         except Exception:

@@ -85,6 +85,7 @@ class AfterCommit:
 
     def __init__(
         self,
+        *,
         delivery: Delivery,
         token: bytes,
         claims: ClaimStore,
@@ -138,23 +139,29 @@ class AfterCommit:
         if self._circuit.is_open:
             return "circuit"
         # The thread is not alive if the relay was never started, or in a forked child.
-        return "stopping" if self._stopping or not self._dispatcher.is_alive() else ""
+        if self._stopping or not self._dispatcher.is_alive():
+            return "stopping"
+        return ""
 
     def publish(self, events: Sequence[OutgoingEvent]) -> None:
         """Publish the events of a commit.
 
         Returns when they are published or left to the poller, but after ``commit_wait`` at the latest.
         """
-        if self._pauses.current and not (events := self._without_paused(events)):
-            return
-        full = self._queue.qsize() + len(self._repeats) + len(events) > QUEUE_LIMIT
-        if reason := self.refusal or ("overflow" if full else ""):
-            self._report_deferred(events, reason)
+        if self._pauses.current:
+            events = self._without_paused(events)
+            if not events:
+                return
+        is_full = self._queue.qsize() + len(self._repeats) + len(events) > QUEUE_LIMIT
+        refusal = self.refusal
+        if refusal or is_full:
+            self._report_deferred(events, refusal or "overflow")
             return
         deadline = time.monotonic() + self._settings.commit_wait
         may_wait = self._settings.commit_wait > 0 and not self._redis_is_slow()
         is_small = sum(row.size + _ENVELOPE for row in events) <= _LARGE
-        if may_wait and is_small and not in_greenlet() and not any(map(self._hindrance, events)):
+        may_send_itself = may_wait and is_small and not in_greenlet()
+        if may_send_itself and not any(map(self._hindrance, events)):
             result = self._send(events, within=self._settings.commit_wait)
             if "later" in result.deferred:
                 self._needs_connection = True
@@ -182,7 +189,10 @@ class AfterCommit:
         """Why the poller must send this event, if it must. Ask after its epoch was chosen: see ``app.following``."""
         if self._pauses.current and self._pauses.of("stream", row.event.stream):
             return "paused"
-        return "" if self._layouts.key_of(row.event) == row.stream_key else "epoch"
+        if self._layouts.key_of(row.event) != row.stream_key:
+            # The number of shards has changed since the event was recorded.
+            return "epoch"
+        return ""
 
     def _send(self, events: Sequence[OutgoingEvent], *, within: float | None = None) -> DeliveryResult:
         thread = threading.get_ident()
@@ -194,7 +204,8 @@ class AfterCommit:
         room = max(0, _UNMARKED_LIMIT - self._unmarked.qsize())
         for row in result.published[:room]:
             self._unmarked.put(row)
-        if overflow := result.published[room:]:
+        overflow = result.published[room:]
+        if overflow:
             self._observe(Deferred("after_commit", tuple(event_id for _, _, event_id, _ in overflow), "overflow"))
         return result
 
@@ -271,7 +282,11 @@ class AfterCommit:
             self._try_again(behind_another)
 
     def _try_again(self, batch: list[_Waiting]) -> None:
-        """Look in the database for the earlier events. Repeat an event if it can still succeed in time."""
+        """Look in the database for the earlier events. Repeat an event if it can still succeed in time.
+
+        Redis has deferred event 8 of a channel. If 7 is published, 8 goes again at once. If another process is sending
+        7, then 8 goes again after 2, 4, 8 ms and so on, until ``commit_wait`` is over. Otherwise the poller sends both.
+        """
         # Read before the database: if Redis loses data in between, it refuses what was proven under the old epoch.
         epochs = self._publisher.epochs()
         predecessors = self._claims.predecessors([waiting.event.id for waiting in batch])
@@ -282,7 +297,8 @@ class AfterCommit:
             before = predecessors.get(row.id)
             if before is None or predecessor_done(before.status, self._settings.on_dead_letter):
                 # Redis has forgotten the channel's last sequence, but the database proves the order.
-                row.mode, row.epoch = Mode.HEAD, epochs.get(row.stream_key, "")
+                row.mode = Mode.HEAD
+                row.epoch = epochs.get(row.stream_key, "")
                 self._repeats.append(waiting)
             elif before.held and now + waiting.pause < waiting.commit.deadline and not self._stopping:
                 waiting.not_before = now + waiting.pause

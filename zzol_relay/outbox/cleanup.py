@@ -34,7 +34,8 @@ def recover_claims(claims: ClaimStore, settings: Settings, observe: Observer, pr
     while True:
         attempts = claims.recover(process)
         dead = [uuid.UUID(bytes=each.event_id) for each in attempts if each.retry_in is None]
-        if recovered := len(attempts) - len(dead):
+        recovered = len(attempts) - len(dead)
+        if recovered:
             _log.warning("took events back from a poller that died or hung", extra={"rows": recovered})
             observe(Recovered(recovered))
         for event_id in dead:
@@ -60,6 +61,7 @@ class Cleanup:
 
     def __init__(
         self,
+        *,
         store: CleanupStore,
         leases: LeaseStore,
         dead: DeadLetterQueue,

@@ -73,6 +73,7 @@ class Delivery:
 
     def __init__(
         self,
+        *,
         publisher: OutboxPublisher,
         circuit: CircuitBreaker,
         claims: ClaimStore,
@@ -99,11 +100,14 @@ class Delivery:
         took = time.monotonic() - started
         new: list[OutgoingEvent] = []
         duplicates: list[OutgoingEvent] = []
-        result = DeliveryResult([], {}, [], [])
+        result = DeliveryResult(published=[], deferred={}, failed=[], hopeless=[])
         for row, outcome in zip(events, outcomes, strict=True):
             kind = outcome.kind
             if kind is OutcomeKind.PUBLISHED or kind is OutcomeKind.DUPLICATE:
-                (new if kind is OutcomeKind.PUBLISHED else duplicates).append(row)
+                if kind is OutcomeKind.PUBLISHED:
+                    new.append(row)
+                else:
+                    duplicates.append(row)
                 result.published.append((row.id, outcome.detail, row.event_id, row.stream_key))
                 if not outcome.is_covered:
                     result.proof.append(result.published[-1])
@@ -119,7 +123,8 @@ class Delivery:
                     row.refused_in = int(outcome.detail.partition(" ")[2] or 0)
                 elif kind is OutcomeKind.SHARD:
                     result.unusable[row.stream_key] = outcome.detail
-        if restored := tuple(row.event_id for row in new if row.former_entry_ids):
+        restored = tuple(row.event_id for row in new if row.former_entry_ids)
+        if restored:
             self._observe(Restored(restored))
             new = [row for row in new if not row.former_entry_ids]
         if new:
@@ -133,22 +138,29 @@ class Delivery:
 
     def _publish(self, events: Sequence[OutgoingEvent]) -> list[Outcome]:
         """The database proves that the event before a HEAD was sent, but not that Redis still has it. So a HEAD first
-        demands that event, and goes without it only after ``Gaps`` has looked."""
+        demands that event, and goes without it only after ``Gaps`` has looked.
+
+        Event 6 demands 5, and Redis answers that it has the channel up to 3. If 4 and 5 were discarded, 6 is sent again
+        and demands only 3. If Redis has lost them, 6 waits for their repair.
+        """
         for row in events:
             row.follows = row.prev_sequence or 0
         outcomes = self._publisher.publish(events)
         deferred = [index for index, outcome in enumerate(outcomes) if outcome.kind is OutcomeKind.DEFERRED]
         gaps: dict[str, SequenceGap] = {}
         for index in deferred:
-            if (row := events[index]).mode is Mode.HEAD:
+            row = events[index]
+            if row.mode is Mode.HEAD:
                 gaps.setdefault(row.event.channel, SequenceGap(row, int(outcomes[index].detail)))
                 outcomes[index] = Outcome(OutcomeKind.GAP)
         harmless = self._gaps.harmless(list(gaps.values())) if gaps else []
         for gap in harmless:
             gap.row.follows = gap.last
         channels = {gap.row.event.channel for gap in harmless}
-        if again := [index for index in deferred if events[index].event.channel in channels]:
-            for index, outcome in zip(again, self._publisher.publish([events[i] for i in again]), strict=True):
+        again = [index for index in deferred if events[index].event.channel in channels]
+        if again:
+            second_outcomes = self._publisher.publish([events[index] for index in again])
+            for index, outcome in zip(again, second_outcomes, strict=True):
                 is_gap = outcome.kind is OutcomeKind.DEFERRED and events[index].mode is Mode.HEAD
                 outcomes[index] = Outcome(OutcomeKind.GAP) if is_gap else outcome
         return outcomes
@@ -159,7 +171,9 @@ class Delivery:
 
     def unusable(self, stream_keys: Iterable[str]) -> dict[str, str]:
         """Those of these shards that refuse writes, with their errors."""
-        problems = {} if self._circuit.is_open else {key: self._publisher.shard_problem(key) for key in stream_keys}
+        if self._circuit.is_open:
+            return {}
+        problems = {key: self._publisher.shard_problem(key) for key in stream_keys}
         found = {key: each.detail for key, each in problems.items() if each and each.kind is OutcomeKind.SHARD}
         self._report(found)
         return found
@@ -180,7 +194,8 @@ class Delivery:
         """Mark rows as published, in one UPDATE. Returns the ids of those that still belonged to ``token``."""
         source = Status.IN_PROGRESS if path == "poller" else Status.PENDING
         marked = self._claims.settle(token, source, [(id_, entry) for id_, entry, _, _ in rows])
-        if ours := [(key, event_id) for id_, _, event_id, key in rows if id_ in marked]:
+        ours = [(key, event_id) for id_, _, event_id, key in rows if id_ in marked]
+        if ours:
             self._observe(Settled(path, tuple(event_id for _, event_id in ours)))
             self._publisher.marked((key, str(event_id)) for key, event_id in ours)
         if len(marked) < len(rows):

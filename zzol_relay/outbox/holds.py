@@ -31,6 +31,7 @@ class Holds:
 
     def __init__(
         self,
+        *,
         parking: ParkingStore,
         claims: ClaimStore,
         publisher: OutboxPublisher,
@@ -78,14 +79,18 @@ class Holds:
         blocks = may_continue() and self._settings.on_dead_letter == "block"
         before = self._blocked
         self._blocked = self._parking.blocked_channels(self._settings.batch_rows) if blocks else frozenset()
-        if before - self._blocked or time.monotonic() < self._purged_at:
+        unblocked = before - self._blocked
+        if unblocked or time.monotonic() < self._purged_at:
             self._claims.search_from_start()
         if time.monotonic() < self._rest_until:
             return
         searched = 0.0
-        for hold in (holds := self.current()):
+        holds = self.current()
+        for hold in holds:
             started = time.monotonic()
-            for parked in self._parking.park(hold, holds) if may_continue() else ():
+            if not may_continue():
+                continue
+            for parked in self._parking.park(hold, holds):
                 if parked < self._parking.batch:
                     searched += time.monotonic() - started
                     break

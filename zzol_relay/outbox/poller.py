@@ -41,6 +41,7 @@ class Poller:
 
     def __init__(
         self,
+        *,
         claims: ClaimStore,
         delivery: Delivery,
         publisher: OutboxPublisher,
@@ -87,22 +88,28 @@ class Poller:
                 self._holds.check_shards(SHARD_RETRY)
                 started = time.monotonic()
                 claim = self._claim(sent)
-                rows, more = claim.rows, claim.more
+                rows = claim.rows
+                more = claim.more
                 if sending is not None:
                     marked = sending.result()
                     total += len(marked)
-                    rows = self._without_stranded(claim.token, rows, [row for row in sent if row.id not in marked])
-                sending, sent = None, ()
+                    unmarked = [row for row in sent if row.id not in marked]
+                    rows = self._without_stranded(claim.token, rows, unmarked)
+                sending = None
+                sent = ()
                 if not rows:
                     # Events that wait come back after a while. If they do so now, there is nothing else.
                     more = more and not waiting.intersection(claim.waiting)
                     waiting.update(claim.waiting[:1])
                     continue
                 if more and self._may_claim_beside(rows):
-                    sending, sent = sender.submit(self._deliver, claim.token, rows, started), rows
+                    sending = sender.submit(self._deliver, claim.token, rows, started)
+                    sent = rows
                 else:
                     total += len(self._deliver(claim.token, rows, started))
-            return total + (len(sending.result()) if sending is not None else 0)
+            if sending is not None:
+                total += len(sending.result())
+            return total
 
     def stand_by(self) -> None:
         """While another process polls, leave it no claims, and find out whether broken shards still are broken."""
@@ -150,7 +157,8 @@ class Poller:
         )
         for row in claim.rows:
             row.epoch = epochs.get(row.stream_key, "")
-        if unknown := [row for row in claim.rows if not row.epoch]:
+        unknown = [row for row in claim.rows if not row.epoch]
+        if unknown:
             self._delivery.learn_epochs(unknown)
             broken = self._delivery.unusable({row.stream_key for row in unknown} - self._publisher.epochs().keys())
             self._hold(claim.token, unknown, broken)
@@ -164,9 +172,11 @@ class Poller:
         """Give back the rows that follow an event of the last batch that was not marked as published.
 
         The event may be in its stream all the same. But its row is open, so the rows behind it must not be closed.
+        If the last batch had a channel's events 4 and 5, and only 4 was marked, then 6 and 7 of this batch go back.
         """
         open_places = {row.place for row in unmarked}
-        stranded, others = [], []
+        stranded = []
+        others = []
         for row in rows:
             if row.mode is Mode.NEXT and row.place_before in open_places:
                 open_places.add(row.place)
@@ -184,7 +194,8 @@ class Poller:
         # A row without payload has been deleted meanwhile.
         rows = [row for row in rows if row.data is not None]
         if self._stopping.is_set() or self._circuit.is_open:
-            self._give_back(token, rows, "stopping" if self._stopping.is_set() else "circuit")
+            reason = "stopping" if self._stopping.is_set() else "circuit"
+            self._give_back(token, rows, reason)
             return frozenset()
         if time.monotonic() - claimed_at > self._settings.claim_lease / 3:
             # Our claim may have expired meanwhile. Do not send events that now belong to another poller.
@@ -213,7 +224,8 @@ class Poller:
     def _give_back(self, token: bytes, rows: Sequence[OutgoingEvent], reason: str, error: str = "") -> None:
         if not rows:
             return
-        delay = self._settings.predecessor_wait if reason in ("order", "gap", "setback") else 0.0
+        has_to_wait = reason in ("order", "gap", "setback")
+        delay = self._settings.predecessor_wait if has_to_wait else 0.0
         # Nothing is wrong with these, so they can go next. After an outage they go to the end of the queue instead: a
         # shard that still does not answer must not delay all others.
         in_front = reason in ("epoch", "stopping", "shard")
@@ -233,8 +245,10 @@ class Poller:
 
     def _fail(self, token: bytes, failures: Sequence[Failure]) -> None:
         by_id = {failure.row.id: failure for failure in failures}
-        for row in self._still_ours([failure.row for failure in failures], self._claims.fail(token, failures)):
-            error, attempts = by_id[row.id].error, row.retry_count + 1
+        kept = self._claims.fail(token, failures)
+        for row in self._still_ours([failure.row for failure in failures], kept):
+            error = by_id[row.id].error
+            attempts = row.retry_count + 1
             extra = {"event_id": str(row.event_id), "error": error, "retry_count": attempts}
             if by_id[row.id].retry_in is None:
                 _log.error("event is a dead letter; replay or discard it", extra=extra)

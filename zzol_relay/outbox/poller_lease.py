@@ -31,6 +31,7 @@ class PollerLease:
 
     def __init__(
         self,
+        *,
         leases: LeaseStore,
         claims: ClaimStore,
         circuit: CircuitBreaker,
@@ -90,20 +91,25 @@ class PollerLease:
             # Another process may still reach Redis, or have the privileges that this one lacks.
             self.release()
             return
-        held, started = self.held, time.monotonic()
+        was_held = self.held
+        started = time.monotonic()
         went_back = self._leases.clock_went_back(_POLLER)
         before = self._leases.take(_POLLER, self._holder, self._settings.poller_lease)
         if before is None:
+            # Another process has the lease.
             self._failures.pop(_POLLER, None)
-        elif went_back:
+            self._until = 0.0
+            return
+        if went_back:
             self.clock_went_back = True
             self._on_clock()
-        if before not in (None, b"", self._holder):
+        was_taken_from_another = before not in (b"", self._holder)
+        if was_taken_from_another:
             _log.warning("the process that ran the poller died or hung; this one takes over")
             recover_claims(self._claims, self._settings, self._observe, before)
         # Only now: behind the old claims, the poller could do nothing but postpone events.
-        self._until = 0.0 if before is None else started + self._settings.poller_lease
-        if before is not None and not held:
+        self._until = started + self._settings.poller_lease
+        if not was_held:
             self._on_start()
 
     def release(self) -> None:

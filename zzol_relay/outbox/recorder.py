@@ -71,6 +71,7 @@ class Recorder:
 
     def __init__(
         self,
+        *,
         database: Database,
         writer: OutboxWriter,
         streams: KnownLayouts,
@@ -103,7 +104,9 @@ class Recorder:
         rows = [self._prepare(event) for event in given]
         if not rows:
             return []
-        recorded = self._transaction_of(target() if isinstance(target, scoped_session) else target)
+        if isinstance(target, scoped_session):
+            target = target()
+        recorded = self._transaction_of(target)
         connection = recorded.connection
         _refuse_autocommit(connection)
         _refuse_character_set(connection, given)
@@ -157,7 +160,9 @@ class Recorder:
 
     @contextmanager
     def _connection_of(self, target: Target | OpenTransaction) -> Iterator[Connection]:
-        connection = self._transaction_of(target() if isinstance(target, scoped_session) else target).connection
+        if isinstance(target, scoped_session):
+            target = target()
+        connection = self._transaction_of(target).connection
         _refuse_autocommit(connection)
         with self._needing_tables():
             yield connection
@@ -200,6 +205,7 @@ class Recorder:
         if isinstance(target, OpenTransaction):
             return target
         if isinstance(target, Session):
+            # A listener of a flush may record. SQLAlchemy refuses a second flush, and has no public way to ask.
             if target.autoflush and not target._flushing:
                 # Write your rows first, so that the channel is locked only for the rest of the transaction.
                 target.flush()
@@ -223,7 +229,8 @@ class Recorder:
     def begin(self, engine: Engine) -> Iterator[Connection]:
         self._check_database(engine)
         with engine.connect() as connection:
-            recorded = self._connections[connection] = self.join(connection)
+            recorded = self.join(connection)
+            self._connections[connection] = recorded
             try:
                 with connection.begin():
                     yield connection
@@ -264,7 +271,9 @@ class Recorder:
         key = self._streams.key_of(event)
         assert key is not None
         mode = Mode.NEXT if event.ordered else Mode.UNORDERED
-        return OutgoingEvent(0, event, data, key, size=len(data), mode=mode, epoch=self._epoch(key) or "")
+        return OutgoingEvent(
+            id=0, event=event, data=data, stream_key=key, size=len(data), mode=mode, epoch=self._epoch(key) or ""
+        )
 
     def _session_connection(self, session: Session) -> Connection:
         """The connection that the Session uses for the outbox. Begins the transaction if there is none."""
@@ -293,7 +302,8 @@ class Recorder:
                 f"this session or engine uses {mask_url(str(engine.url))}, but the outbox is at"
                 f" {mask_url(str(self._database.url))}, so the event would not be in the same transaction"
             )
-        if reason := unsupported_driver(engine.url):
+        reason = unsupported_driver(engine.url)
+        if reason:
             raise RecordingError(reason)
         self._checked.add(engine)
 

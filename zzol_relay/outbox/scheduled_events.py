@@ -38,7 +38,9 @@ def occurring_at(event: Event, at: datetime | timedelta) -> Event:
     if event.sequence is not None:
         raise InvalidEventError("sequence", "a scheduled event gets its sequence when it is due")
     now = datetime.now(UTC)
-    delay = at - now if isinstance(at, datetime) and at.utcoffset() is not None else at
+    delay = at
+    if isinstance(at, datetime) and at.utcoffset() is not None:
+        delay = at - now
     if not isinstance(delay, timedelta) or abs(delay) > _LONGEST:
         raise InvalidEventError("at", f"{at!r} is not a timedelta or a datetime with time zone, within 100 years")
     return dataclasses.replace(event, occurred_at=event.occurred_at or now + delay)
@@ -49,6 +51,7 @@ class ScheduledEvents:
 
     def __init__(
         self,
+        *,
         database: Database,
         streams: KnownLayouts,
         settings: Settings,
@@ -98,17 +101,21 @@ class ScheduledEvents:
     def _wait_for_channels(self) -> None:
         """Queue for the other channels. One with many writers may never be free."""
         self._queue.begin_round()
-        while (busy := tuple(self._busy)) and self._should_run():
+        while True:
+            busy = tuple(self._busy)
+            if not busy or not self._should_run():
+                break
             turn = self._queue.next(self._store.sequences(busy))
             if turn is None:
                 break
+            channel = turn[0]
             with self._postponing():
                 count = self._store.record_when_free(*turn)
                 if count:
-                    self._queue.served(turn[0])
-                    self._busy[turn[0]] = time.monotonic()
+                    self._queue.served(channel)
+                    self._busy[channel] = time.monotonic()
                 elif count == 0:
-                    self._busy.pop(turn[0], None)
+                    self._busy.pop(channel, None)
             self._observe(LoopSucceeded("scheduled-busy", 0.0))
             self._report_late()
 

@@ -44,6 +44,7 @@ class Waker:
 
     def __init__(
         self,
+        *,
         database: Database,
         pauses: KnownPauses,
         settings: Settings,

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 
 from sqlalchemy.exc import SQLAlchemyError
 
+from zzol_relay.core.batches import batched
 from zzol_relay.core.delivery.shard_state import PublishedEntry, ShardState
 from zzol_relay.core.errors import SchemaError
 from zzol_relay.core.log import get_logger
@@ -28,7 +29,12 @@ class Gaps:
     """``on_missing`` is called with each row that Redis should have and has not."""
 
     def __init__(
-        self, database: Database, verifier: Verifier, settings: Settings, on_missing: Callable[[PublishedEntry], None]
+        self,
+        *,
+        database: Database,
+        verifier: Verifier,
+        settings: Settings,
+        on_missing: Callable[[PublishedEntry], None],
     ) -> None:
         self._database = database
         self._verifier = verifier
@@ -57,8 +63,7 @@ class Gaps:
 
     def _not_found(self, key: str, rows: Sequence[PublishedEntry]) -> list[PublishedEntry]:
         missing: list[PublishedEntry] = []
-        for start in range(0, len(rows), AT_ONCE):
-            some = rows[start : start + AT_ONCE]
+        for some in batched(rows, AT_ONCE):
             found = self._verifier.look_up({key: ("", some)}).get(key)
             if found is None:
                 return list(rows)

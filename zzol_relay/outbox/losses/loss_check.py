@@ -20,6 +20,7 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 
+from zzol_relay.core.batches import batched
 from zzol_relay.core.delivery.shard_state import (
     BEGINNING,
     Cursor,
@@ -56,7 +57,7 @@ _LEAST_SAVING = 20
 _Found = list[tuple[PublishedEntry, EntryState]]
 
 
-@dataclasses.dataclass
+@dataclasses.dataclass(kw_only=True)
 class LossCheck:
     """``make_repair`` begins the repair of a loss. ``on_epoch`` is called when a shard is in a new epoch.
 
@@ -84,12 +85,18 @@ class LossCheck:
         """This process has just marked all published rows of the batch. Any thread may call this."""
         if len(batch.published) - len(batch.proof) < _LEAST_SAVING:
             return
-        if at := self.store.marked_at(*batch.proof[0][:2]):
-            proof = [
-                PublishedEntry(id_, key, entry_id, Witness.of(entry_id, event_id).mark, str(at))
-                for id_, entry_id, event_id, key in batch.proof
-            ]
-            self.sent.add(Marking.of(at, [row[0] for row in batch.published]), proof)
+        first_row_id, first_entry_id, _, _ = batch.proof[0]
+        at = self.store.marked_at(first_row_id, first_entry_id)
+        if not at:
+            return
+        proof = [
+            PublishedEntry(
+                id=id_, stream_key=key, entry_id=entry_id, mark=Witness.of(entry_id, event_id).mark, marked_at=str(at)
+            )
+            for id_, entry_id, event_id, key in batch.proof
+        ]
+        row_ids = [id_ for id_, _, _, _ in batch.published]
+        self.sent.add(Marking.of(at, row_ids), proof)
 
     def suspect(self, row: PublishedEntry) -> None:
         """Make the next round search the shard of this row, which is missing. Any thread may call this."""
@@ -103,7 +110,8 @@ class LossCheck:
         with self._turn:
             more = True
             while more and may_continue():
-                suspects, self._suspects = self._suspects, {}
+                suspects = self._suspects
+                self._suspects = {}
                 more = _Round(self, dict(suspects), may_continue).run(at_once)
 
 
@@ -150,16 +158,21 @@ class _Round:
 
     def run(self, at_once: bool) -> bool:
         """Returns whether more rows wait."""
-        old, prefix = self._progress, self._check.key_prefix
+        old = self._progress
+        prefix = self._check.key_prefix
         declared = (key for name, layout in self._layouts.items() for key in stream_keys(prefix, name, layout.shards))
         self._begin({*old.shards, *declared, *self._suspects})
         if self._redis_is_away():
             return False
         at_once = at_once or any(shard.cause for shard in self._shards.values())
         self._search()
-        sent, looked_up = self._check.sent, self._check.looked_up
-        checked, passed, more = self._follow(old.checked, old.now if at_once else old.now - _USUAL_MARKING, sent)
-        rechecked, _, more_again = self._follow(old.rechecked, min(checked.at, old.now - SLOWEST_MARKING), looked_up)
+        sent = self._check.sent
+        looked_up = self._check.looked_up
+        # At 12:03:00 the first pass goes up to the rows marked at 12:02:59, and the second up to those of 12:00:00.
+        first_until = old.now if at_once else old.now - _USUAL_MARKING
+        checked, passed, more = self._follow(old.checked, first_until, sent)
+        second_until = min(checked.at, old.now - SLOWEST_MARKING)
+        rechecked, _, more_again = self._follow(old.rechecked, second_until, looked_up)
         self._search()
         if self._redis_is_away():
             return False
@@ -170,8 +183,9 @@ class _Round:
             return False
         sent.forget(checked)
         looked_up.forget(rechecked)
-        for marking in () if self._is_in_doubt else passed:
-            looked_up.add(marking)
+        if not self._is_in_doubt:
+            for marking in passed:
+                looked_up.add(marking)
         return more or more_again
 
     @functools.cached_property
@@ -226,7 +240,8 @@ class _Round:
     def _bring_groups_back(self, shard: _Shard) -> None:
         """A group that is missing would not keep the entries that it needs from being trimmed."""
         for name in sorted(shard.state.groups.difference(shard.holdings.needs or ())):
-            if error := self._verifier.create_group(shard.key, name):
+            error = self._verifier.create_group(shard.key, name)
+            if error:
                 about = {"stream_key": shard.key, "group": name, "error": error}
                 _log.warning("could not create a consumer group that Redis has lost", extra=about)
 
@@ -260,7 +275,11 @@ class _Round:
                 cursor = markings[-1].cursor
 
     def _proven(self, markings: Iterable[Marking], known: KnownMarkings) -> set[Marking]:
-        proofs = {marking: proof for marking in markings if (proof := known.proof(marking)) is not None}
+        proofs = {}
+        for marking in markings:
+            proof = known.proof(marking)
+            if proof is not None:
+                proofs[marking] = proof
         rows = [row for proof in proofs.values() for row in proof]
         found = {row for row, state in self._entry_states(self._sound_shards(rows), rows) if not state.may_be_lost}
         return {marking for marking, proof in proofs.items() if found.issuperset(proof)}
@@ -269,7 +288,8 @@ class _Round:
         for page in self._check.store.published(cursor, until):
             sound = self._sound_shards(page)
             for key, absent in self._absent(sound, page).items():
-                if owed := [row.cursor.at for row, _ in absent if self._owes(row)]:
+                owed = [row.cursor.at for row, _ in absent if self._owes(row)]
+                if owed:
                     self._plan_search(sound[key], min(owed))
             by_time = itertools.groupby(page, lambda row: row.marked_at)
             yield [Marking.of(datetime.fromisoformat(at), [row.id for row in rows]) for at, rows in by_time]
@@ -309,8 +329,8 @@ class _Round:
         lost = self._absent(shards, rows)
         for key, missing in lost.items():
             shard = shards[key]
-            for start in range(0, len(missing), PAGE):
-                self._repair.take(key, missing[start : start + PAGE], shard.state, knows_shard=shard.is_known)
+            for some in batched(missing, PAGE):
+                self._repair.take(key, some, shard.state, knows_shard=shard.is_known)
         _bound_losses(shards, page, {row.id for missing in lost.values() for row, _ in missing})
 
     def _go_on(self, searched: Iterable[_Shard]) -> bool:
@@ -380,10 +400,13 @@ class _Round:
             )
             # New events of their channels wait for them until this is saved.
             shard.state = shard.state.without(loss.oldest, loss.newest)
-        epoch, cause = shard.state.epoch, shard.cause
+        epoch = shard.state.epoch
+        cause = shard.cause
         if not cause:
             epoch, cause = self._verifier.announce_loss(shard.key, loss.newest) or (epoch, "other")
-        self._check.report_loss(shard.key, epoch, "behind" if cause == "restart" else cause)
+        if cause == "restart":
+            cause = "behind"
+        self._check.report_loss(shard.key, epoch, cause)
 
     def _report_deleted_rows(self, shard: _Shard, loss: rules.EntryRange) -> None:
         """Alert the operator if the loss reaches back further than the outbox does."""

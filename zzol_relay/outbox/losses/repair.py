@@ -7,6 +7,7 @@ import functools
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime, timedelta
 
+from zzol_relay.core.batches import batched
 from zzol_relay.core.delivery.shard_state import EntryState, PublishedEntry, ShardState, Witness, earlier, later
 from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError
@@ -48,6 +49,7 @@ class Repair:
 
     def __init__(
         self,
+        *,
         store: RepairStore,
         verifier: Verifier,
         instances: InstanceStore,
@@ -138,7 +140,7 @@ class Repair:
         """The rows whose former entries the shard has, or has trimmed: it is a copy from before their repair."""
         former = [(event.row.id, Witness(entry_id, event.row.mark)) for event in events for entry_id in event.former]
         had = set()
-        for some in (former[start : start + AT_ONCE] for start in range(0, len(former), AT_ONCE)):
+        for some in batched(former, AT_ONCE):
             found = self._verifier.look_up({key: ("", [entry for _, entry in some])}).get(key)
             if found is None:
                 raise BrokerUnavailableError(f"Redis does not say which entries {key} has")
