@@ -7,11 +7,12 @@ import dataclasses
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
 
 from sqlalchemy import Engine, create_engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
+from zzol_relay.background.tasks import wait_for_event
+from zzol_relay.consumers.bookkeeping import Bookkeeping
 from zzol_relay.consumers.bookmark import Bookmark
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.execution import Execution
@@ -111,12 +112,13 @@ class Consumers:
         if isinstance(engine, str) and self.declared:
             url = self._database.url
             is_written_for_mariadb = backend_of(engine) == "mariadb"
-            engine = self._own_engine = create_engine(
+            engine = create_engine(
                 url,
                 creator=connector(create_engine(url), self._settings.database_timeout),
                 pool_size=len(self.declared) * self._settings.consumer_concurrency,
                 pool_pre_ping=True,
             )
+            self._own_engine = engine
             if is_written_for_mariadb:
                 # The dialect "mysql" serves both servers. The handlers' models choose their variants by this name.
                 engine.dialect.name = "mariadb"
@@ -127,7 +129,8 @@ class Consumers:
 
     async def stop(self, deadline: float) -> None:
         """Finish what the handlers are doing, until ``deadline`` (``time.monotonic()``)."""
-        following, self._following = self._following, []
+        following = self._following
+        self._following = []
         self._deadline = deadline
         self._stopping.set()
         await asyncio.gather(*following)
@@ -150,7 +153,8 @@ class Consumers:
         asyncio.run_coroutine_threadsafe(self.start(), self._loop).result()
 
     def stop_thread(self, deadline: float) -> None:
-        thread, loop = self._thread, self._loop
+        thread = self._thread
+        loop = self._loop
         if thread is None or loop is None:
             return
         self._thread = None
@@ -163,9 +167,7 @@ class Consumers:
         """Keep the consumer on the present shards of its stream, and stop it in the end."""
         while runner := self._running.get(consumer.name):
             while len(runner.keys) == self._shards(consumer) and not self._stopping.is_set():
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(_LAYOUT_INTERVAL):
-                        await self._stopping.wait()
+                await wait_for_event(self._stopping, _LAYOUT_INTERVAL)
             # A change of shards waits until all events are handled, so no handler holds this up.
             soon = time.monotonic() + self._settings.shutdown_timeout / 2
             await runner.stop(self._deadline if self._stopping.is_set() else soon)
@@ -173,14 +175,15 @@ class Consumers:
             if not self._stopping.is_set():
                 self._liveness.forget(runner.loops)
                 for key in runner.keys:
-                    self._observe(ConsumerBehind(consumer.name, key, 0, 0, 0.0))
+                    self._observe(ConsumerBehind(consumer.name, key, lag=0, pending=0, oldest_age=0.0))
                 about = {"consumer": consumer.name, "shards": self._shards(consumer)}
                 _log.info("the stream has another number of shards; reading them", extra=about)
                 # A new shard may have got events already.
                 self._start_runner(dataclasses.replace(consumer, start="begin"), engine)
 
     def _start_runner(self, consumer: Consumer, engine: Engine | AsyncEngine) -> None:
-        runner = self._running[consumer.name] = self._make_runner(consumer, engine)
+        runner = self._make_runner(consumer, engine)
+        self._running[consumer.name] = runner
         self._liveness.expect(runner.loops, _ROUND + self._settings.liveness_grace)
         runner.start()
 
@@ -201,25 +204,36 @@ class Consumers:
             suspect=min(3, settings.max_attempts + 1),
             workers=settings.consumer_concurrency,
         )
-        inbox = Inbox(self._database.tables, consumer.name, blocks=consumer.on_dead_letter == "block")
-        dead = DeadLetterQueue(self._database, settings)
         failures = FailedAttempts(self._database)
         store = GroupStore(self._database, consumer.stream.name)
         # After a change of shards, ``consumer`` no longer says that it has begun at the end.
         as_declared = self.declared.get(consumer.name, consumer)
         memory = max(settings.inbox_retention, settings.retention)
-        repaired = RepairedEntries(as_declared, store, memory)
         keys = stream_keys(settings.key_prefix, consumer.stream.name, self._shards(consumer))
         groups = [Group(settings, key, consumer.name) for key in keys]
         saved = BookmarkStore(self._database, consumer.name)
         bookmarks = {group.key: Bookmark(as_declared, group, saved, settings) for group in groups}
-        undone = UndoneCheck(saved, bookmarks, self._used, memory)
-        parts = lanes, inbox, dead, failures, repaired, undone, settings
-        execution = (
-            WebhookExecution(consumer, self._database, *parts)
-            if consumer.webhook
-            else Execution(consumer, engine, *parts)
+        books = Bookkeeping(
+            inbox=Inbox(self._database.tables, consumer.name, blocks=consumer.on_dead_letter == "block"),
+            dead_letters=DeadLetterQueue(self._database, settings),
+            failures=failures,
+            repaired=RepairedEntries(as_declared, store, memory),
+            undone=UndoneCheck(saved, bookmarks, self._used, memory),
         )
+        execution: Execution
+        if consumer.webhook:
+            execution = WebhookExecution(consumer, self._database, lanes=lanes, books=books, settings=settings)
+        else:
+            execution = Execution(consumer, engine, lanes=lanes, books=books, settings=settings)
         return ConsumerRunner(
-            consumer, groups, bookmarks, lanes, execution, failures, store, self._pauses, settings, self._observe
+            consumer=consumer,
+            groups=groups,
+            bookmarks=bookmarks,
+            lanes=lanes,
+            execution=execution,
+            failures=failures,
+            store=store,
+            pauses=self._pauses,
+            settings=settings,
+            observe=self._observe,
         )

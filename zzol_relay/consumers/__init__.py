@@ -15,6 +15,10 @@ An entry's way from Redis to the commit of your handler, file by file:
 A webhook is a consumer without a handler. ``webhook_execution`` takes the place of steps 5 and 8 for it.
 ``webhook`` makes its requests.
 
-``repaired`` handles entries that were sent again after a loss in Redis. ``bookmark`` and ``undone`` are for a database
-that goes back. ``state_machine`` is a help for your handlers.
+``bookkeeping`` has what steps 5 and 6 keep in the database. ``repaired`` handles entries that were sent again after a
+loss in Redis. ``bookmark`` and ``undone`` are for a database that goes back. ``state_machine`` is a help for your
+handlers.
+
+**Why the inbox is a table.** Events are sent at least once, and duplicates are recognised by the event's id. A consumer
+notes that id in the database, because a note in Redis would not be a part of the handler's transaction.
 """

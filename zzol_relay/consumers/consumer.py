@@ -67,7 +67,7 @@ class Consumer:
         chosen = self.session_class
         if chosen is not None and not (isinstance(chosen, type) and issubclass(chosen, base)):
             raise ConfigurationError(
-                f"consumer {self.name!r}: for {'an async def' if self.is_async else 'a plain def'} handler,"
+                f"consumer {self.name!r}: for {self.kind_of_handler} handler,"
                 f" session_class must be a subclass of SQLAlchemy's {base.__name__};"
                 " if you have a sessionmaker, pass its attribute class_"
             )
@@ -83,9 +83,16 @@ class Consumer:
         return inspect.iscoroutinefunction(call)
 
     @property
+    def kind_of_handler(self) -> str:
+        """For the texts of errors."""
+        return "an async def" if self.is_async else "a plain def"
+
+    @property
     def package(self) -> str:
         """The top-level package or module that defines the handler."""
-        return str(getattr(getattr(self.handler, "func", self.handler), "__module__", "")).partition(".")[0]
+        # A partial keeps its function in ``func``.
+        function = getattr(self.handler, "func", self.handler)
+        return str(getattr(function, "__module__", "")).partition(".")[0]
 
     def knows(self, event: InboundEvent) -> bool:
         """Whether the consumer declared the event's type and schema version."""

@@ -21,9 +21,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.util.concurrency import await_
 
+from zzol_relay.consumers.bookkeeping import Bookkeeping
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.lanes import Batch, BatchResult, Lanes
-from zzol_relay.consumers.repaired import RepairedEntries
 from zzol_relay.consumers.sessions import Scope, SessionScope, handler_session_class
 from zzol_relay.consumers.transaction import (
     OutOfOrderError,
@@ -32,7 +32,6 @@ from zzol_relay.consumers.transaction import (
     keep_thread_alive,
     received_again,
 )
-from zzol_relay.consumers.undone import UndoneCheck
 from zzol_relay.core.delivery.retry_policy import backoff, is_last_attempt
 from zzol_relay.core.entries.inbound_event import InboundEvent
 from zzol_relay.core.errors import (
@@ -44,9 +43,8 @@ from zzol_relay.core.errors import (
 )
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.reporting.error_report import report_error, without_data
-from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter, DeadLetterQueue
-from zzol_relay.database.consumers.inbox import Inbox
-from zzol_relay.database.operations.failures.failed_attempts import FailedAttempt, FailedAttempts
+from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter
+from zzol_relay.database.operations.failures.failed_attempts import FailedAttempt
 from zzol_relay.database.servers.errors import is_missing_table, is_outage, is_read_only, is_retryable, log_failure
 from zzol_relay.database.servers.pools import protect_pool
 from zzol_relay.settings import Settings
@@ -83,27 +81,21 @@ class Execution:
         self,
         consumer: Consumer,
         engine: Engine | AsyncEngine,
+        *,
         lanes: Lanes,
-        inbox: Inbox,
-        dead_letters: DeadLetterQueue,
-        failures: FailedAttempts,
-        repaired: RepairedEntries,
-        undone: UndoneCheck,
+        books: Bookkeeping,
         settings: Settings,
     ) -> None:
         if consumer.is_async != isinstance(engine, AsyncEngine):
-            needs, got = ("an AsyncEngine", "an Engine") if consumer.is_async else ("an Engine", "an AsyncEngine")
+            needs = "an AsyncEngine" if consumer.is_async else "an Engine"
+            got = "an Engine" if consumer.is_async else "an AsyncEngine"
             raise ConfigurationError(
-                f"consumer {consumer.name!r}: {'an async def' if consumer.is_async else 'a plain def'} handler needs"
+                f"consumer {consumer.name!r}: {consumer.kind_of_handler} handler needs"
                 f" {needs}, and this relay was given {got}; change the handler, or create the relay with {needs}"
             )
         self._consumer = consumer
         self._lanes = lanes
-        self._inbox = inbox
-        self._dead_letters = dead_letters
-        self._failures = failures
-        self._repaired = repaired
-        self._undone = undone
+        self._books = books
         self._settings = settings
         self._random = random.Random()
         self._deadlocks: dict[str, int] = {}
@@ -143,7 +135,8 @@ class Execution:
                 self._deadlocks.pop(result.batch.lane, None)
         for received, failure in failures:
             done = results[-1]
-            results[-1] = last = await self._after_failure(Batch(done.batch.lane, (received,), alone=True), failure)
+            last = await self._after_failure(Batch(done.batch.lane, (received,), alone=True), failure)
+            results[-1] = last
             last.handled += done.handled
             last.waiting += done.waiting
             last.counts += done.counts
@@ -174,11 +167,12 @@ class Execution:
                 _log.warning("replaying a dead letter failed", extra=about, exc_info=error)
                 received = received_again(found[0])
                 await self._note(received, error, None)
-                await asyncio.to_thread(self._dead_letters.fail, found[0].id, self._text(received, error))
+                await asyncio.to_thread(self._books.dead_letters.fail, found[0].id, self._text(received, error))
                 return True
 
     async def _in_transaction(self, work: Callable[[Transaction], T]) -> T:
-        handler, begin = self._consumer.handler, self._consumer.begin
+        handler = self._consumer.handler
+        begin = self._consumer.begin
         chosen: Any = self._consumer.session_class
         if not self._consumer.is_async:
 
@@ -224,8 +218,7 @@ class Execution:
 
     def _work_in(self, scope: Scope, work: Callable[[Transaction], T]) -> T:
         try:
-            parts = (self._consumer, self._inbox, self._dead_letters, self._repaired, self._undone)
-            return work(Transaction(*parts, scope))
+            return work(Transaction(self._consumer, self._books, scope))
         except StatementError as error:
             # The error will be logged, and its parameters may come from the payload.
             error.hide_parameters = True
@@ -254,8 +247,10 @@ class Execution:
             now = time.monotonic()
             result.seconds = (now - started) / max(1, result.counts["applied"])
             results.append(result)
-            shares = transaction.can_go_on and not batches[0].alone and now < begun + _SHARED_TIME
-            batch = self._lanes.take(joining=True) if shares else None
+            may_share = transaction.can_go_on and not batches[0].alone and now < begun + _SHARED_TIME
+            if not may_share:
+                break
+            batch = self._lanes.take(joining=True)
             if batch is not None:
                 batches.append(batch)
         if transaction.was_committed and not self._warned_of_commit:
@@ -267,14 +262,15 @@ class Execution:
             )
         if transaction.failure is not None:
             failures.append(transaction.failure)
-            if isinstance(failure := transaction.failure[1], StatementError):
+            _, failure = transaction.failure
+            if isinstance(failure, StatementError):
                 failure.hide_parameters = True
             if not transaction.applied:
                 raise _NothingToCommitError
         return results
 
     def _replay(self, found: list[ConsumerDeadLetter], rejected: dict[int, str], transaction: Transaction) -> None:
-        dead = self._dead_letters.next_replay(transaction.connection, self._consumer.name)
+        dead = self._books.dead_letters.next_replay(transaction.connection, self._consumer.name)
         if dead is not None:
             found.append(dead)
             transaction.replay(dead, rejected.get(dead.id))
@@ -292,7 +288,8 @@ class Execution:
 
     def _may_repeat(self, name: str) -> bool:
         """Count a conflict with another transaction. False if there were so many that they count as an attempt."""
-        count = self._deadlocks[name] = self._deadlocks.get(name, 0) + 1
+        count = self._deadlocks.get(name, 0) + 1
+        self._deadlocks[name] = count
         # SQLite allows one writer. Another writer is not the entry's fault.
         if count <= _DEADLOCKS or self._is_sqlite:
             return True
@@ -330,16 +327,13 @@ class Execution:
         text = self._text(received, error)
         is_no_event = isinstance(error, InvalidEventError) and error.field == "entry"
         # Another attempt cannot succeed if the entry is not an event, or if events before it are missing.
-        if (
-            for_good
-            or is_no_event
-            or isinstance(error, OutOfOrderError)
-            or is_last_attempt(received.deliveries, self._settings.max_attempts)
-        ):
+        is_hopeless = for_good or is_no_event or isinstance(error, OutOfOrderError)
+        if is_hopeless or is_last_attempt(received.deliveries, self._settings.max_attempts):
             _log.error("entry is a dead letter", extra=about, exc_info=error)
             await self._note(received, error, None)
             return await self._record(batch, lambda transaction: transaction.dead_letter(batch, text))
-        base, cap = self._settings.retry_delay, self._settings.retry_delay_max
+        base = self._settings.retry_delay
+        cap = self._settings.retry_delay_max
         pause = max(least_pause, backoff(received.deliveries, self._random.random(), base=base, cap=cap))
         if not await self._note(received, error, pause):
             # It was discarded meanwhile. This finds that in the inbox, and only finishes the entry.
@@ -354,10 +348,16 @@ class Execution:
             return True
         report = report_error(error, event.data, self._consumer.package)
         attempt = FailedAttempt(
-            event.event_id.bytes, received.key, event.channel, event.sequence, event.type, report, retry_in
+            event_id=event.event_id.bytes,
+            stream_key=received.key,
+            channel=event.channel,
+            sequence=event.sequence,
+            event_type=event.type,
+            error=report,
+            retry_in=retry_in,
         )
         try:
-            return await asyncio.to_thread(self._failures.note, self._consumer.name, attempt)
+            return await asyncio.to_thread(self._books.failures.note, self._consumer.name, attempt)
         except Exception as problem:
             log_failure(_log, "could not note a failed attempt", problem, event_id=str(event.event_id))
             return True

@@ -60,9 +60,11 @@ def lane_of(stream: str, received: Received) -> str:
         return f"{stream}/gone-{received.id}"
     if entry.channel.startswith(f"{stream}:") and len(entry.channel) <= MAX_CHANNEL:
         return entry.channel
-    if "/" in entry.channel and (today := load("conversion.old_entries.as_today")(stream, entry.fields)):  # compat
-        channel: str = today["subject"].decode()
-        return channel
+    if "/" in entry.channel:
+        today = load("conversion.old_entries.as_today")(stream, entry.fields)  # compat
+        if today:
+            channel: str = today["subject"].decode()
+            return channel
     return f"{stream}/{zlib.crc32((entry.event_id or received.id).encode()) % _UNORDERED_LANES}"
 
 
@@ -324,6 +326,7 @@ class Lanes:
                 keep += len(lane.waiting)
                 lane.stop_waiting()
             taken = len(batch.entries)
+            # After a batch of 10 has failed as a whole, the lane's next 10 entries get a transaction each.
             lane.alone = max(lane.alone, taken) if result.alone else max(0, lane.alone - taken)
             lane.limit = result.limit
             lane.seconds = result.seconds
@@ -355,10 +358,12 @@ class Lanes:
         """By lane, the ids of the entries that it needs from this shard. Pass them to ``load``."""
         found: dict[str, list[str]] = {}
         with self._lock:
-            names, room = self._to_load.get(stream_key, {}), self._capacity - self._loaded
+            names = self._to_load.get(stream_key, {})
+            room = self._capacity - self._loaded
             for name in list(itertools.islice(names, max(0, room))):
                 missing = self._missing(self._lanes[name]) if name in self._lanes else []
-                if ids := [one.id for one in missing if one.key == stream_key][:room]:
+                ids = [one.id for one in missing if one.key == stream_key][:room]
+                if ids:
                     found[name] = ids
                     room -= len(ids)
                     if room <= 0:
@@ -377,9 +382,13 @@ class Lanes:
                 if lane is None or lane.delayed:
                     continue
                 for slot in itertools.islice(lane.slots, self._depth):
-                    if not slot.loaded and (one := by_key.get(_key(slot.received))) is not None:
+                    if slot.loaded:
+                        continue
+                    one = by_key.get(_key(slot.received))
+                    if one is not None:
                         deliveries = max(one.deliveries, slot.received.deliveries)
-                        slot.received, slot.loaded = dataclasses.replace(one, deliveries=deliveries), True
+                        slot.received = dataclasses.replace(one, deliveries=deliveries)
+                        slot.loaded = True
                         self._loaded += 1
                 self._settle(lane)
 
@@ -388,7 +397,8 @@ class Lanes:
         with self._lock:
             names = self._to_find.get(stream_key, {})
             while names:
-                lane = self._lanes.get(name := next(iter(names)))
+                name = next(iter(names))
+                lane = self._lanes.get(name)
                 del names[name]
                 if lane is not None and stream_key in lane.skipped and self._runs_low(lane):
                     names[name] = None
@@ -400,7 +410,8 @@ class Lanes:
 
         Each lane whose skipped entries begin there takes its own, so that one search serves many lanes.
         """
-        low, high = entry_order(first), entry_order(last)
+        low = entry_order(first)
+        high = entry_order(last)
         with self._lock:
             served: dict[str, list[Received]] = {name: [] for name in self._to_find.get(stream_key, ())}
             for name, one in pending:
@@ -538,14 +549,20 @@ class Lanes:
             lane.queued = True
             self._queue.append(lane)
             self.ready.set()
-        if missing := self._missing(lane):
+        missing = self._missing(lane)
+        if missing:
             self._to_load.setdefault(missing[0].key, {})[lane.name] = None
         if lane.skipped and self._runs_low(lane):
             self._to_find.setdefault(next(iter(lane.skipped)), {})[lane.name] = None
 
     def _missing(self, lane: _Lane) -> list[Received]:
-        """The entries to load, if few are left in memory. A lane that may fail again gets only one."""
-        depth = 0 if lane.delayed else 1 if lane.name in self._retrying else self._depth
+        """The entries to load, if few are left in memory. A lane that may fail again gets only one.
+
+        With a depth of 100, nothing is loaded while the first 50 are in memory. Then the first 100 are filled up.
+        """
+        if lane.delayed:
+            return []
+        depth = 1 if lane.name in self._retrying else self._depth
         if all(slot.loaded for slot in itertools.islice(lane.slots, (depth + 1) // 2)):
             return []
         return [slot.received for slot in itertools.islice(lane.slots, depth) if not slot.loaded]
@@ -558,15 +575,18 @@ class Lanes:
     def _has_room(self, lane: _Lane) -> bool:
         """Whether the lane may keep one more id."""
         size = len(lane.slots) + len(lane.waiting)
-        if size < (1 if lane.delayed else self._depth):
+        own_room = 1 if lane.delayed else self._depth
+        if size < own_room:
             return True
+        # With 20,000 ids at most, a lane may grow to 2,500, while all lanes together have fewer than 10,000.
         return len(self._held) < self._max_ids // 2 and size < self._max_ids // 8
 
     def _append(self, lane: _Lane, received: Received) -> None:
         slot = _Slot(received, loaded=True)
         is_next = len(lane.slots) < self._depth and (not lane.slots or lane.slots[-1].loaded)
         self._loaded += 1
-        if not is_next or self._loaded > (self._capacity // 2 if lane.delayed else self._capacity):
+        capacity = self._capacity // 2 if lane.delayed else self._capacity
+        if not is_next or self._loaded > capacity:
             self._unload(slot)
         self._held.add(_key(received))
         lane.slots.append(slot)
@@ -574,8 +594,11 @@ class Lanes:
     def _make_room(self, lane: _Lane, keep: int) -> None:
         """Take from a lane what it cannot use now, if room is short. It keeps the ids of ``keep`` entries."""
         if self._loaded > self._capacity // 2:
-            for slot in itertools.chain(lane.waiting, lane.slots if lane.delayed else ()):
+            for slot in lane.waiting:
                 self._unload(slot)
+            if lane.delayed:
+                for slot in lane.slots:
+                    self._unload(slot)
         if lane.delayed and len(self._held) > self._max_ids // 2:
             while len(lane.slots) > keep:
                 slot = lane.slots.pop()
@@ -584,11 +607,13 @@ class Lanes:
 
     def _unload(self, slot: _Slot) -> None:
         if slot.loaded:
-            slot.received, slot.loaded = dataclasses.replace(slot.received, entry=None), False
+            slot.received = dataclasses.replace(slot.received, entry=None)
+            slot.loaded = False
             self._loaded -= 1
 
     def _forget(self, slot: _Slot) -> None:
-        self._loaded -= slot.loaded
+        if slot.loaded:
+            self._loaded -= 1
         self._held.discard(_key(slot.received))
 
 

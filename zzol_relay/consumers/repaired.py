@@ -32,20 +32,29 @@ class RepairedEntries:
 
     def is_before_start(self, connection: Connection, received: Received) -> bool:
         """Whether the event is older than a consumer that has begun at the end. Its lost group begins at 0."""
-        first = _first_id(received) if self.consumer.start == "end" else None
+        if self.consumer.start != "end":
+            return False
+        first = _first_id(received)
         return first is not None and first <= self.store.start(connection, self.consumer.name, received.key)
 
     def mark(self, received: Received, event: InboundEvent, outcome: str | None, checkpoint: int) -> InboundEvent:
         """The event, with ``replayed`` set as it has to be after a repair. ``outcome`` is what the inbox has noted."""
         is_late = outcome is None and event.sequence is not None and event.sequence <= checkpoint
-        if not (is_late or (event.replayed and outcome == "dead")) or (first := _first_id(received)) is None:
+        is_failed_replay = event.replayed and outcome == "dead"
+        if not is_late and not is_failed_replay:
+            return event
+        first = _first_id(received)
+        if first is None:
             return event
         if not is_late:
             # The operator has asked for one replay, and it has failed.
             return dataclasses.replace(event, replayed=False)
         # It stood behind later events before it was lost. It must not be dropped as stale if it was never handled.
-        is_known = entry_order(received.id)[0] - first[0] < self.memory * 1000
-        return dataclasses.replace(event, replayed=True) if is_known else event
+        ms_since_first_entry = entry_order(received.id)[0] - first[0]
+        inbox_would_know_it = ms_since_first_entry < self.memory * 1000
+        if inbox_would_know_it:
+            return dataclasses.replace(event, replayed=True)
+        return event
 
 
 def _first_id(received: Received) -> tuple[int, int] | None:

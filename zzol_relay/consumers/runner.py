@@ -15,7 +15,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from zzol_relay.background.loops import LoopHealth, restart
-from zzol_relay.background.tasks import end_tasks
+from zzol_relay.background.tasks import end_tasks, wait_for_event
 from zzol_relay.consumers.bookmark import Bookmark
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.execution import Execution
@@ -46,6 +46,7 @@ class ConsumerRunner:
 
     def __init__(
         self,
+        *,
         consumer: Consumer,
         groups: Sequence[Group],
         bookmarks: Mapping[str, Bookmark],
@@ -139,7 +140,7 @@ class ConsumerRunner:
         await end_tasks(self._readers)
         while self._busy and time.monotonic() < deadline:
             self._batch_done.clear()
-            await _wait(self._batch_done, deadline - time.monotonic())
+            await wait_for_event(self._batch_done, deadline - time.monotonic())
         await end_tasks(self._others)
         await self._execution.stop()
         for shard in self._shards:
@@ -165,7 +166,7 @@ class ConsumerRunner:
     async def _wait_until_free(self) -> None:
         self._batch_done.clear()
         if self._lanes.free <= 0 or self._is_paused():
-            await _wait(self._batch_done, _PAUSE)
+            await wait_for_event(self._batch_done, _PAUSE)
 
     def _is_paused(self) -> bool:
         return not self._pauses.were_read or self._pauses.of("consumer", self.name) is not None
@@ -183,7 +184,7 @@ class ConsumerRunner:
             batch = self._lanes.take()
             self._ask_for_entries()
             if batch is None:
-                await _wait(self._lanes.ready, self._lanes.next_in())
+                await wait_for_event(self._lanes.ready, self._lanes.next_in())
                 continue
             self._busy += 1
             try:
@@ -197,7 +198,8 @@ class ConsumerRunner:
                 self._batch_done.set()
             for result in results:
                 self._finish(result)
-            if stopped := next((result for result in results if result.stops_all), None):
+            stopped = next((result for result in results if result.stops_all), None)
+            if stopped is not None:
                 await asyncio.sleep(self._outages.failed(stopped.outage))
             else:
                 self._outages.recovered()
@@ -251,7 +253,8 @@ class ConsumerRunner:
         key = (received.key, received.id)
         before = self._failing.get(key)
         # An outage does not count as a delivery, but it counts here.
-        attempts = max(received.deliveries, before[1].attempts + 1 if before is not None else 1)
+        earlier_attempts = 0 if before is None else before[1].attempts
+        attempts = max(received.deliveries, earlier_attempts + 1)
         # SQLAlchemy appends the statement and its parameters on further lines. Leave them out: they may be secret.
         line = error.partition("\n")[0][:_MAX_ERROR]
         event_id = received.entry.event_id if received.entry is not None else ""
@@ -262,7 +265,9 @@ class ConsumerRunner:
         """Acknowledge the handled entries of a shard. If that fails, they stay in ``_acks`` for the next try."""
         handled = self._acks[key]
         while True:
-            while count := len(handled):
+            while handled:
+                # More may be added while Redis answers.
+                count = len(handled)
                 await self._groups[key].ack(handled[:count], self._bookmarks[key].kept_proof)
                 del handled[:count]
             self._to_ack[key].clear()
@@ -273,7 +278,7 @@ class ConsumerRunner:
         while True:
             wanted.clear()
             if not await shard.refill():
-                await _wait(wanted, _PAUSE)
+                await wait_for_event(wanted, _PAUSE)
 
     async def _end_long_waits(self) -> None:
         while True:
@@ -313,9 +318,3 @@ class ConsumerRunner:
                     if self._failing.get(key) == (lane, failing):
                         lanes.add(lane)
                 self._lanes.retry_now(lanes)
-
-
-async def _wait(event: asyncio.Event, timeout: float | None) -> None:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(None if timeout is None else max(0.0, timeout)):
-            await event.wait()

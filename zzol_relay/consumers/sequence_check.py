@@ -65,8 +65,12 @@ def decide(
     if sequence <= checkpoint:
         if not replayed:
             return Decision.STALE
-        return Decision.DECLINED if on_replay == "decline" else Decision.APPLY
-    return Decision.WAIT if must_wait(sequence, checkpoint, on_gap, waited=waited) else Decision.APPLY
+        if on_replay == "decline":
+            return Decision.DECLINED
+        return Decision.APPLY
+    if must_wait(sequence, checkpoint, on_gap, waited=waited):
+        return Decision.WAIT
+    return Decision.APPLY
 
 
 def must_wait(sequence: int, checkpoint: int, on_gap: GapPolicy, *, waited: bool) -> bool:
@@ -91,7 +95,7 @@ def next_checkpoint(checkpoint: int, sequence: int | None, *, replayed: bool) ->
     """The channel's checkpoint after the event was handled. It never goes back.
 
     A replayed event moves the checkpoint only if it is the very next one. Otherwise events between the two, which may
-    still be on their way, would be ignored as stale.
+    still be on their way, would be ignored as stale. At checkpoint 4, a replayed 5 moves it, and a replayed 7 does not.
     """
     if sequence is None or sequence <= checkpoint or (replayed and sequence > checkpoint + 1):
         return checkpoint
@@ -103,5 +107,8 @@ def checkpoint_after_ignored(checkpoint: int, sequence: int, *, waited: bool) ->
 
     It does not jump over missing events: the handler may know them, so its next event has to show the gap. But a new
     channel begins anywhere. Otherwise each of its ignored events would wait for the earlier ones again.
+    At checkpoint 4, an ignored 5 moves it, and an ignored 7 does not.
     """
-    return sequence if sequence == checkpoint + 1 or (waited and not checkpoint) else checkpoint
+    is_next = sequence == checkpoint + 1
+    begins_channel = waited and not checkpoint
+    return sequence if is_next or begins_channel else checkpoint

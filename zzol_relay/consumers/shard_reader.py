@@ -149,7 +149,8 @@ class ShardReader:
             self._life = self.group.life
 
     async def _read_new_entries(self) -> None:
-        last, is_announced = await self.group.last_read(), False
+        last = await self.group.last_read()
+        is_announced = False
         while self._should_read:
             started = time.monotonic()
             if not await self._wait_for_lanes():
@@ -159,7 +160,8 @@ class ShardReader:
                 return
             if received:
                 self._add(received)
-                last, is_announced = received[-1].id, False
+                last = received[-1].id
+                is_announced = False
             else:
                 if is_announced:
                     # Somebody has moved the group past that entry, for example a change of shards.
@@ -182,13 +184,20 @@ class ShardReader:
             return False
 
     async def _refill(self) -> bool:
-        key, stream = self.group.key, self._consumer.stream.name
-        if wanted := self._lanes.to_load(key):
-            self._lanes.load(key, wanted, await self.group.fetch([id_ for ids in wanted.values() for id_ in ids]))
-        if span := self._lanes.to_find(key):
-            pending = await self.group.pending(*span, _MAX_READ)
-            last = pending[-1].id if len(pending) == _MAX_READ else span[1]
-            self._lanes.found(key, span[0], last, [(lane_of(stream, one), one) for one in pending])
+        key = self.group.key
+        stream = self._consumer.stream.name
+        wanted = self._lanes.to_load(key)
+        if wanted:
+            fetched = await self.group.fetch([id_ for ids in wanted.values() for id_ in ids])
+            self._lanes.load(key, wanted, fetched)
+        span = self._lanes.to_find(key)
+        if span:
+            first, last = span
+            pending = await self.group.pending(first, last, _MAX_READ)
+            if len(pending) == _MAX_READ:
+                # The span may have more. The next search begins behind these.
+                last = pending[-1].id
+            self._lanes.found(key, first, last, [(lane_of(stream, one), one) for one in pending])
         return bool(wanted or span)
 
     async def maintain(self) -> None:
@@ -205,13 +214,21 @@ class ShardReader:
             if not self._has_lease:
                 if reported:
                     # Otherwise the metrics of this process would keep their last values for ever.
-                    self._observe(ConsumerBehind(self._consumer.name, self.group.key, 0, 0, 0.0))
+                    self._observe(ConsumerBehind(self._consumer.name, self.group.key, lag=0, pending=0, oldest_age=0.0))
                     reported = False
                 continue
             await self._keep_lease()
             state = await self.group.state()
-            name, key = self._consumer.name, self.group.key
-            self._observe(ConsumerBehind(name, key, state.lag, state.pending, state.behind, self._trimmed_after))
+            self._observe(
+                ConsumerBehind(
+                    self._consumer.name,
+                    self.group.key,
+                    lag=state.lag,
+                    pending=state.pending,
+                    oldest_age=state.behind,
+                    trimmed_after=self._trimmed_after,
+                )
+            )
             reported = True
 
     async def trim(self) -> None:
@@ -240,7 +257,8 @@ class ShardReader:
 
     async def _ensure_group(self) -> None:
         """Only a new group may begin at the end. One that Redis has lost would miss all that came since."""
-        name, key = self._consumer.name, self.group.key
+        name = self._consumer.name
+        key = self.group.key
         if not await self.group.exists():
             was_lost = bool(self.group.member)
             if self._consumer.start == "end" and not was_lost:
@@ -272,7 +290,8 @@ class ShardReader:
 
     async def _take_lease(self) -> bool:
         lease = await self.group.take_lease(self._token, self._lease_number, self._number)
-        self._has_lease, self._should_read = lease.ours, lease.due
+        self._has_lease = lease.ours
+        self._should_read = lease.due
         return lease.ours
 
     async def _keep_lease(self) -> None:
@@ -280,14 +299,16 @@ class ShardReader:
         lease = await self.group.keep_lease(self._token, asked, self._number)
         if asked != self._lease_number or not self._has_lease:
             return
-        self._has_lease, self._should_read = lease.ours, lease.due
+        self._has_lease = lease.ours
+        self._should_read = lease.due
         if not lease.ours:
             _log.warning("the lease on a shard ended too early; asking for a new one", extra=self._about)
 
     async def _take_over(self, idle: float) -> None:
         """Take over all entries that some process has read, but not acknowledged or touched for ``idle`` seconds."""
         self._last_takeover = time.monotonic()
-        cursor, taken = "0-0", 0
+        cursor = "0-0"
+        taken = 0
 
         def is_skipped(id_: str) -> bool:
             return skipped is not None and entry_order(id_) >= entry_order(skipped)

@@ -36,7 +36,8 @@ class StateMachine(Generic[S]):
     transitions: Mapping[str, Mapping[S, S]]
 
     def __post_init__(self) -> None:
-        reached, to_visit = {self.initial}, [self.initial]
+        reached = {self.initial}
+        to_visit = [self.initial]
         while to_visit:
             state = to_visit.pop()
             for transitions in self.transitions.values():

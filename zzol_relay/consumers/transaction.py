@@ -18,9 +18,9 @@ from typing import Any
 
 from sqlalchemy import Connection
 
+from zzol_relay.consumers.bookkeeping import Bookkeeping
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.lanes import Batch, BatchResult, channel_of, lane_of
-from zzol_relay.consumers.repaired import RepairedEntries
 from zzol_relay.consumers.sequence_check import (
     Decision,
     checkpoint_after_ignored,
@@ -31,11 +31,10 @@ from zzol_relay.consumers.sequence_check import (
     next_checkpoint,
 )
 from zzol_relay.consumers.sessions import Scope
-from zzol_relay.consumers.undone import UndoneCheck
 from zzol_relay.core.entries.inbound_event import InboundEvent, decode_event
 from zzol_relay.core.errors import ForbiddenTransitionError, InvalidEventError, RelayError
-from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter, DeadLetterQueue
-from zzol_relay.database.consumers.inbox import Inbox, LaneProgress
+from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter
+from zzol_relay.database.consumers.inbox import LaneProgress
 from zzol_relay.streams.consumers.group import Received
 from zzol_relay.streams.entry import Entry
 
@@ -72,7 +71,8 @@ def keep_thread_alive() -> Iterator[None]:
         # A future cannot carry StopIteration.
         if isinstance(error, Exception) and not isinstance(error, StopIteration):
             raise
-        if (task := _current_task()) is not None:
+        task = _current_task()
+        if task is not None:
             # These are meant for the task itself.
             cancelled = isinstance(error, asyncio.CancelledError) and task.cancelling()
             if cancelled or isinstance(error, GeneratorExit | KeyboardInterrupt):
@@ -95,20 +95,12 @@ class Transaction:
     ``was_committed``: a handler ran a statement that commits, and so the lane is no longer locked.
     """
 
-    def __init__(
-        self,
-        consumer: Consumer,
-        inbox: Inbox,
-        dead_letters: DeadLetterQueue,
-        repaired: RepairedEntries,
-        undone: UndoneCheck,
-        scope: Scope,
-    ) -> None:
+    def __init__(self, consumer: Consumer, books: Bookkeeping, scope: Scope) -> None:
         self._consumer = consumer
-        self._inbox = inbox
-        self._dead_letters = dead_letters
-        self._repaired = repaired
-        self._undone = undone
+        self._inbox = books.inbox
+        self._dead_letters = books.dead_letters
+        self._repaired = books.repaired
+        self._undone = books.undone
         self._scope = scope
         self.applied = 0
         self.failure: tuple[Received, Exception] | None = None
@@ -124,7 +116,8 @@ class Transaction:
 
     def handle(self, batch: Batch, retry_in: float, others_wait: Callable[[], bool]) -> BatchResult:
         """Handle the entries of one lane in order. A lane that must stop waits ``retry_in`` seconds."""
-        consumer, result = self._consumer, BatchResult(batch)
+        consumer = self._consumer
+        result = BatchResult(batch)
         events, invalid = self._events(result, retry_in)
         if not events:
             self.failure = invalid
@@ -135,10 +128,13 @@ class Transaction:
         known = [_id(event) for _, event in events if consumer.knows(event)]
         with self._enter(batch.lane, known) as progress:
             for received, sent in events:
-                if self.was_committed or (result.counts["applied"] and time.monotonic() > until and others_wait()):
+                if self.was_committed:
+                    return result
+                has_had_its_turn = result.counts["applied"] and time.monotonic() > until
+                if has_had_its_turn and others_wait():
                     return result
                 if not consumer.knows(sent):
-                    self._ignore(result, received, sent, progress, retry_in)
+                    self._ignore(result, received, sent, progress, retry_in=retry_in)
                     continue
                 outcome = progress.outcomes.get(_id(sent))
                 if outcome is None:
@@ -188,7 +184,7 @@ class Transaction:
         with self._enter(batch.lane, [_id(event)]) as progress:
             if self._skip(event, progress):
                 return _finished(batch, "duplicates")
-            self._note(progress, batch.entries[0], event, "rejected", reason)
+            self._note(progress, batch.entries[0], event, "rejected", reason=reason)
             _advance(progress, event)
         return _finished(batch, "rejected")
 
@@ -196,7 +192,8 @@ class Transaction:
         """Make the only entry a dead letter. The inbox notes it, so that another delivery does not add a second one."""
         if self._is_unsure(batch):
             return BatchResult(batch, alone=True, retry_in=_RETRY_UNSURE)
-        consumer, received = self._consumer, batch.entries[0]
+        consumer = self._consumer
+        received = batch.entries[0]
         event = decode_or_none(consumer, received)
         if event is not None:
             with self._enter(batch.lane, [_id(event)]) as progress:
@@ -228,12 +225,17 @@ class Transaction:
         received = received_again(dead)
         event = dataclasses.replace(self._decode(received), replayed=True)
         with self._enter(lane_of(consumer.stream.name, received), [_id(event)]) as progress:
-            outcome, policy = progress.outcomes.get(_id(event)), consumer.on_replay
+            outcome = progress.outcomes.get(_id(event))
+            policy = consumer.on_replay
             decision = decide(event.sequence, progress.last, outcome, "apply", replayed=True, on_replay=policy)
             if decision is Decision.APPLY:
-                if rejected is None and (error := self._apply(event, progress)) is not None:
-                    raise error
-                progress.note(event, "applied" if rejected is None else "rejected", rejected)
+                if rejected is None:
+                    error = self._apply(event, progress)
+                    if error is not None:
+                        raise error
+                    progress.note(event, "applied", None)
+                else:
+                    progress.note(event, "rejected", rejected)
                 _advance(progress, event)
         if decision is Decision.DECLINED:
             text = 'declined: later events of its channel were handled, and the consumer has on_replay="decline"'
@@ -249,7 +251,10 @@ class Transaction:
         return not self._undone.screen(self.connection, batch.entries).ready
 
     def _follow_setback(self, received: Received, event: InboundEvent, progress: LaneProgress) -> None:
-        """If undone events have moved the checkpoint past this new one, it goes back."""
+        """If undone events have moved the checkpoint past this new one, it goes back.
+
+        The events 8 and 9 were undone, and the checkpoint is 9. A new event 8 sets it to 7, and so is not stale.
+        """
         if event.sequence is not None and event.sequence <= progress.last and self._undone.reuses_sequence(received):
             progress.last = event.sequence - 1
 
@@ -267,7 +272,7 @@ class Transaction:
         return is_done(outcome, event.replayed)
 
     def _ignore(
-        self, result: BatchResult, received: Received, event: InboundEvent, progress: LaneProgress, retry_in: float
+        self, result: BatchResult, received: Received, event: InboundEvent, progress: LaneProgress, *, retry_in: float
     ) -> None:
         """An ignored event needs no row in the inbox. But it keeps its place, or the next event would miss it."""
         assert event.sequence is not None
@@ -324,7 +329,9 @@ class Transaction:
         assert received.entry is not None
         consumer = self._consumer
         event = decode_event(consumer.stream.name, received.id, received.entry.fields, received.deliveries)
-        return event if consumer.upcast is None or not consumer.knows(event) else consumer.upcast(event)
+        if consumer.upcast is not None and consumer.knows(event):
+            return consumer.upcast(event)
+        return event
 
     def _apply(self, event: InboundEvent, progress: LaneProgress) -> Exception | None:
         """Run the handler. Returns its error if only its own changes were undone."""
@@ -333,7 +340,8 @@ class Transaction:
         error, self.was_committed = self._scope.run_in_savepoint(
             lambda: self._call(event), lambda: self._inbox.has_mark(connection, progress)
         )
-        self.applied += error is None
+        if error is None:
+            self.applied += 1
         return error
 
     def _call(self, event: InboundEvent) -> None:

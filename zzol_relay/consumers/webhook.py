@@ -46,7 +46,8 @@ class Webhook:
     def checked(cls, name: str, url: str, secret: str | Sequence[str], timeout: object) -> Webhook:
         """Raises ``ConfigurationError``."""
         where = f"webhook {name!r}"
-        keys = tuple(_key(where, each) for each in (secret if isinstance(secret, list | tuple) else [secret]) if each)
+        given = secret if isinstance(secret, list | tuple) else [secret]
+        keys = tuple(_key(where, each) for each in given if each)
         if not keys:
             raise ConfigurationError(
                 f"{where} has no secret: set ZZOL_WEBHOOK_SECRET; 'openssl rand -hex 32' makes one"

@@ -18,13 +18,14 @@ import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from sqlalchemy import Connection
 
+from zzol_relay.consumers.bookkeeping import Bookkeeping
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.execution import Execution, OutageError
-from zzol_relay.consumers.lanes import Batch, BatchResult
+from zzol_relay.consumers.lanes import Batch, BatchResult, Lanes
 from zzol_relay.consumers.transaction import Transaction, decode_or_none, received_again
 from zzol_relay.consumers.webhook import WebhookClient, WebhookError
 from zzol_relay.consumers.webhook_inputs import RefusedInputs, player_of
@@ -37,6 +38,7 @@ from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter
 from zzol_relay.database.consumers.inbox import LaneProgress
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.servers.errors import outage_text
+from zzol_relay.settings import Settings
 from zzol_relay.streams.consumers.group import Received
 
 __all__ = ["WebhookExecution"]
@@ -75,8 +77,8 @@ class _Steps(Transaction):
     With ``peeked``, it works on that in place of the inbox, and so writes nothing there.
     """
 
-    def __init__(self, connection: Connection, *parts: Any) -> None:
-        super().__init__(*parts, scope=None)  # type: ignore[arg-type, misc]
+    def __init__(self, consumer: Consumer, books: Bookkeeping, connection: Connection) -> None:
+        super().__init__(consumer, books, scope=None)  # type: ignore[arg-type]
         self._connection = connection
         self.events: list[InboundEvent] = []
         self.peeked: Mapping[str, LaneProgress] = {}
@@ -86,20 +88,24 @@ class _Steps(Transaction):
         return self._connection
 
     def _enter(self, lane: str, event_ids: Sequence[uuid.UUID]) -> AbstractContextManager[LaneProgress]:
-        return contextlib.nullcontext(self.peeked[lane]) if self.peeked else super()._enter(lane, event_ids)
+        if self.peeked:
+            return contextlib.nullcontext(self.peeked[lane])
+        return super()._enter(lane, event_ids)
 
     def _apply(self, event: InboundEvent, progress: LaneProgress) -> None:
         self.events.append(event)
 
 
 class WebhookExecution(Execution):
-    """``parts`` are the arguments of ``Execution`` behind its engine."""
+    """Sends the requests of one webhook. Its transactions run on the relay's own ``database``."""
 
     locks_replays = False
 
-    def __init__(self, consumer: Consumer, database: Database, *parts: Any) -> None:
+    def __init__(
+        self, consumer: Consumer, database: Database, *, lanes: Lanes, books: Bookkeeping, settings: Settings
+    ) -> None:
         assert consumer.webhook is not None
-        super().__init__(consumer, database.engine, *parts)
+        super().__init__(consumer, database.engine, lanes=lanes, books=books, settings=settings)
         self._database = database
         # One more connection for replays.
         self._client = WebhookClient(consumer.name, consumer.webhook, self.concurrency + 1)
@@ -138,13 +144,12 @@ class WebhookExecution(Execution):
         else:
             received = received_again(dead)
             await self._note(received, failure.error, None)
-            await asyncio.to_thread(self._dead_letters.fail, dead.id, self._text(received, failure.error))
+            await asyncio.to_thread(self._books.dead_letters.fail, dead.id, self._text(received, failure.error))
         return True
 
     async def _in_transaction(self, work: Callable[[_Steps], T]) -> T:
         def run(connection: Connection) -> T:
-            parts = (self._consumer, self._inbox, self._dead_letters, self._repaired, self._undone)
-            return work(_Steps(connection, *parts))
+            return work(_Steps(self._consumer, self._books, connection))
 
         return await asyncio.get_running_loop().run_in_executor(self._threads, self._database.run, "webhook", run)
 
@@ -152,13 +157,16 @@ class WebhookExecution(Execution):
         """Take lanes until the request is full. A lane that may fail shares no request."""
         is_shared = not (first.alone or first.limit or self._refused.has(first.lane))
         batches: list[Batch] = []
-        count = size = 0
+        count = 0
+        size = 0
         batch: Batch | None = first
         while batch is not None:
             fitting: list[Received] = []
             for received in batch.entries:
                 size += _size(received)
-                if count and (count == self._settings.consumer_batch or size > _MAX_BYTES):
+                is_full = count == self._settings.consumer_batch or size > _MAX_BYTES
+                # The first entry goes, however large it is.
+                if count and is_full:
                     if not fitting:
                         self._lanes.give_back(BatchResult(batch))
                         return batches
@@ -188,8 +196,9 @@ class WebhookExecution(Execution):
             if failure is not None:
                 results += await self._after_refusal(sent, failure, began)
                 parts = [part for part in parts if not part.events]
-        if done := [part.progress for part in parts if part.result.handled]:
-            await self._in_transaction(lambda steps: self._inbox.write(steps.connection, done))
+        done = [part.progress for part in parts if part.result.handled]
+        if done:
+            await self._in_transaction(lambda steps: self._books.inbox.write(steps.connection, done))
         for part in parts:
             part.result.limit = self._wider_limit(part.result.batch)
         return results + [part.result for part in parts]
@@ -213,11 +222,15 @@ class WebhookExecution(Execution):
         return [one for one in batch.entries if players and one.id in sent_ids and player_of(one) in players]
 
     def _wider_limit(self, batch: Batch) -> int | None:
-        """The limit of a lane after this batch is done."""
+        """The limit of a lane after this batch is done.
+
+        With 20 entries in the lane, a limit of 4 becomes 8. With 8 entries or fewer, the lane needs no limit any more.
+        """
         if batch.limit is None or self._refused.flooding(batch):
             return None
         doubled = 2 * batch.limit
-        return doubled if doubled < min(batch.backlog, self._settings.consumer_batch) else None
+        without_limit = min(batch.backlog, self._settings.consumer_batch)
+        return doubled if doubled < without_limit else None
 
     def _event_ids(self, entries: Iterable[Received]) -> list[uuid.UUID]:
         events = (decode_or_none(self._consumer, received) for received in entries)
@@ -225,17 +238,20 @@ class WebhookExecution(Execution):
 
     def _select(self, batches: list[Batch], steps: _Steps) -> list[_Part]:
         ids = self._event_ids(received for batch in batches for received in batch.entries)
-        steps.peeked = self._inbox.peek(steps.connection, [batch.lane for batch in batches], ids)
+        steps.peeked = self._books.inbox.peek(steps.connection, [batch.lane for batch in batches], ids)
         parts = []
         for batch in batches:
-            steps.events, steps.failure = [], None
+            steps.events = []
+            steps.failure = None
             result = steps.handle(batch, _RETRY_BLOCKED, lambda: False)
             invalid = None if steps.failure is None else steps.failure[1]
             parts.append(_Part(result, steps.peeked[batch.lane], steps.events, invalid))
         return parts
 
     async def _after_invalid(self, batch: Batch, error: Exception) -> BatchResult:
-        return await self._after_failure(batch, error) if len(batch.entries) == 1 else BatchResult(batch, alone=True)
+        if len(batch.entries) == 1:
+            return await self._after_failure(batch, error)
+        return BatchResult(batch, alone=True)
 
     async def _after_refusal(self, sent: list[_Part], failure: Failure, began: float) -> list[BatchResult]:
         """Only an event that fails in a request of its own, while the backend works, loses an attempt."""
@@ -280,7 +296,7 @@ class WebhookExecution(Execution):
 
         def record(steps: _Steps) -> list[BatchResult]:
             # Lock the lane and write the inbox once for all of them.
-            with self._inbox.enter(steps.connection, batch.lane, self._event_ids(inputs)) as progress:
+            with self._books.inbox.enter(steps.connection, batch.lane, self._event_ids(inputs)) as progress:
                 steps.peeked = {batch.lane: progress}
                 return [steps.dead_letter(Batch(batch.lane, (one,), alone=True), text) for one in inputs]
 
@@ -294,13 +310,13 @@ class WebhookExecution(Execution):
 
     def _begin_replay(self, steps: _Steps) -> bool:
         """Finish a replay that needs no request, or raise ``_UnsentError``."""
-        dead = self._dead_letters.next_replay(steps.connection, self._consumer.name)
+        dead = self._books.dead_letters.next_replay(steps.connection, self._consumer.name)
         if dead is None:
             return False
         try:
             steps.replay(dead)
         except InvalidEventError as error:
-            self._dead_letters.put_back(steps.connection, dead.id, self._text(received_again(dead), error))
+            self._books.dead_letters.put_back(steps.connection, dead.id, self._text(received_again(dead), error))
         if steps.events:
             raise _UnsentError(dead, steps.events[0])
         return True
@@ -321,4 +337,7 @@ def _unsent(batch: Batch, outage: str) -> BatchResult:
 
 def _size(received: Received) -> int:
     """At least that of its JSON. Binary data grows by a third."""
-    return 0 if received.entry is None else 100 + sum(map(len, received.entry.fields.values())) * 4 // 3
+    if received.entry is None:
+        return 0
+    raw_bytes = sum(map(len, received.entry.fields.values()))
+    return 100 + raw_bytes * 4 // 3

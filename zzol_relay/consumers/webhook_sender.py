@@ -134,7 +134,8 @@ class WebhookSender:
         if self._is_unsteady():
             return _tries_if_unsteady(errors, stake)
         # A refused input has no further attempt. One server alone must not decide that.
-        return 2 if stake is Stake.INPUT and errors[0].refuses_content else 1
+        is_refused_input = stake is Stake.INPUT and errors[0].refuses_content
+        return 2 if is_refused_input else 1
 
     def _series_for(self, error: WebhookError, stake: Stake) -> int:
         """How many empty lists must follow this failure."""
@@ -187,4 +188,5 @@ class WebhookSender:
 
 
 def _tries_if_unsteady(errors: Sequence[WebhookError], stake: Stake) -> int:
-    return _TRIES_BEFORE_DEAD_LETTER if any(map(stake.is_dead_letter, errors)) else _TRIES
+    would_be_dead_letter = any(map(stake.is_dead_letter, errors))
+    return _TRIES_BEFORE_DEAD_LETTER if would_be_dead_letter else _TRIES

@@ -1,0 +1,29 @@
+"""What a consumer keeps about its events, beside the changes of its handler."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from zzol_relay.consumers.repaired import RepairedEntries
+from zzol_relay.consumers.undone import UndoneCheck
+from zzol_relay.database.consumers.dead_letters import DeadLetterQueue
+from zzol_relay.database.consumers.inbox import Inbox
+from zzol_relay.database.operations.failures.failed_attempts import FailedAttempts
+
+__all__ = ["Bookkeeping"]
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Bookkeeping:
+    """All transactions of one consumer share it."""
+
+    inbox: Inbox
+    """The events that are done, and the last sequence of each channel."""
+    dead_letters: DeadLetterQueue
+    """The events that wait for an operator."""
+    failures: FailedAttempts
+    """The attempts that have failed, for operators to see."""
+    repaired: RepairedEntries
+    """Recognises entries that were sent again after a loss in Redis."""
+    undone: UndoneCheck
+    """Recognises events that a database which went back no longer has."""
