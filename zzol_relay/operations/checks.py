@@ -43,11 +43,13 @@ def check_delivery(settings: Settings, engine: Engine | None = None) -> list[Che
         found = [each for each in findings if each.name.partition(":")[0] in kinds]
         if not found:
             return Check(name, "ok", if_well)
-        return Check(name, "fail" if fails else "warn", " ".join(each.problem for each in found[:5]), found[0].advice)
+        problems = " ".join(each.problem for each in found[:5])
+        return Check(name, "fail" if fails else "warn", problems, found[0].advice)
 
     of_shards = [each.unknown_format for each in sample.redis.streams if each.unknown_format]
     formats = Check("formats", "ok", "none that this release does not know")
-    if unknown := list(dict.fromkeys(of_shards + unknown_formats(settings))):
+    unknown = list(dict.fromkeys(of_shards + unknown_formats(settings)))
+    if unknown:
         formats = Check(
             "formats", "fail", ". ".join(unknown[:5]), "upgrade all processes, and do not delete these keys"
         )

@@ -47,7 +47,7 @@ class FailedEvents(Generic[Letter, Id]):
         tag: str | None = None,
     ) -> int:
         """Give up events for good. The parameters are those of ``DeadLetters.replay``. Returns how many."""
-        return self._move("discard", which, limit, actor, progress, tag)
+        return self._move("discard", which, limit=limit, actor=actor, progress=progress, tag=tag)
 
     def audit(self, limit: int = 100) -> list_of[AuditEntry]:
         """What operators did, newest first. This includes all lists, pauses, and republished events."""
@@ -57,6 +57,7 @@ class FailedEvents(Generic[Letter, Id]):
         self,
         action: Action,
         which: Sequence[Id] | DeadLetterFilter,
+        *,
         limit: int | None,
         actor: str | None,
         progress: Progress | None,
@@ -120,7 +121,7 @@ class DeadLetters(FailedEvents[Letter, Id]):
         A worker publishes replayed events, out of order and marked as replays; with ``on_dead_letter="block"``, in
         order. Consumers handle theirs again within a second, out of order, and never twice.
         """
-        return self._move("replay", which, limit, actor, progress, tag)
+        return self._move("replay", which, limit=limit, actor=actor, progress=progress, tag=tag)
 
 
 def process_user() -> str:

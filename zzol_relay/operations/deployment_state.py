@@ -78,7 +78,8 @@ class Sample:
 
     @property
     def by_status(self) -> dict[str, int]:
-        return {**(self.overview.backlog.by_status if self.overview is not None else {}), **self.settled}
+        unsettled = self.overview.backlog.by_status if self.overview is not None else {}
+        return {**unsettled, **self.settled}
 
 
 class Sampler:
@@ -158,11 +159,14 @@ class Sampler:
 
     def _refresh_hour(self, overview: Overview, instances: Sequence[Instance]) -> None:
         """Read it in the background. Wait for it only if what we have is of no use."""
-        age, now = overview.cleanup_age, time.monotonic()
-        self._hour_needs = instances, None if age is None else age + self._operator.settings.retention
+        age = overview.cleanup_age
+        now = time.monotonic()
+        kept = None if age is None else age + self._operator.settings.retention
+        self._hour_needs = instances, kept
         self._hour_due = now + _HOUR_REFRESH
+        is_of_no_use = self._hour is None or now - self._hour[1] > 60.0
         with suppress(TimeoutError):
-            self._ask_hour(_HOUR_TIMEOUT if self._hour is None or now - self._hour[1] > 60.0 else 0.0)
+            self._ask_hour(_HOUR_TIMEOUT if is_of_no_use else 0.0)
 
     def _read_hour(self) -> None:
         began = time.monotonic()

@@ -97,7 +97,11 @@ def process_state(instance: Instance, settings: Settings) -> ProcessState:
     if is_silent(instance, settings):
         return "silent"
     health = instance.reported("health")
-    return "hung" if not health.get("live", True) else "live" if health.get("ready", True) else "not ready"
+    if not health.get("live", True):
+        return "hung"
+    if not health.get("ready", True):
+        return "not ready"
+    return "live"
 
 
 def is_silent(instance: Instance, settings: Settings) -> bool:
@@ -133,22 +137,24 @@ def _servers(sample: Sample) -> Iterator[Finding]:
 
 
 def _streams(sample: Sample) -> Iterator[Finding]:
-    for stream in sample.redis.streams if sample.redis is not None else ():
+    shards = sample.redis.streams if sample.redis is not None else ()
+    for stream in shards:
         if stream.unknown_format:
             yield Finding(
                 f"format:{stream.key}", "critical", f"A later release has written to a shard: {stream.unknown_format}.",
                 "Upgrade all processes, and do not delete the key. Processes of this release leave the shard alone, and"
                 " its events wait. The other shards go on.",
-                "#streams",
+                link="#streams",
             )  # fmt: skip
         if stream.fault:
             yield Finding(
                 f"shard:{stream.key}", "critical", f"A shard cannot take events: the key {stream.fault}.",
                 "Stop the program that wrote this key, and rename or delete the key. The events of this shard wait"
                 " until then. The other shards go on.",
-                "#streams",
+                link="#streams",
             )  # fmt: skip
-    if others := [f"{each.database}, streams {', '.join(sorted(each.streams))}" for each in sample.neighbours]:
+    others = [f"{each.database}, streams {', '.join(sorted(each.streams))}" for each in sample.neighbours]
+    if others:
         yield Finding(
             "shared-streams", "warning",
             f"Another deployment has used the same streams in this Redis in the last hour: {'; '.join(others[:3])}.",
@@ -173,7 +179,7 @@ def _setbacks(sample: Sample, settings: Settings) -> Iterator[Finding]:
             f"Undone events: {format_count(undone)}. They were sent, and then the database lost their commits.",
             "They may be the only trace of those transactions. Export them, and repeat the transactions or correct"
             " what the events have caused. Then discard them. They do not hold up new events.",
-            "undone", "zzol-relay undone export > undone.jsonl",
+            link="undone", command="zzol-relay undone export > undone.jsonl",
         )  # fmt: skip
 
 
@@ -186,7 +192,7 @@ def _redis_move(sample: Sample, settings: Settings) -> Iterator[Finding]:
             "Correct its redis_url, and restart it. Until then, it gets no new events, other processes publish those"
             " that it records, and its direct events do not reach them. To move back, stop all processes that use the"
             " former Redis, and empty it.",
-            "#instances",
+            link="#instances",
         )  # fmt: skip
     if not any(each.redis_standing == "next" for each in running):
         return
@@ -195,13 +201,13 @@ def _redis_move(sample: Sample, settings: Settings) -> Iterator[Finding]:
     more = f", and {len(old) - 5} more" if len(old) > 5 else ""
     # Without any old process, the new ones take over with their next heartbeat.
     nobody_polls = bool(old) and not any("worker" in each.role for each in old)
+    warning = "The old Redis has no worker, so recorded events may wait. " if nobody_polls else ""
     yield Finding(
         "redis-move", "warning" if nobody_polls else "notice",
         f"A move to another Redis is under way. Processes that still use the old one: {names}{more}.",
-        ("The old Redis has no worker, so recorded events may wait. " if nobody_polls else "")
-        + "Stop the processes of the old Redis. The new one then takes over, and gets the recorded events from the"
-        " outbox. If you did not plan a move, correct redis_url of the other processes.",
-        "#instances",
+        f"{warning}Stop the processes of the old Redis. The new one then takes over, and gets the recorded events from"
+        " the outbox. If you did not plan a move, correct redis_url of the other processes.",
+        link="#instances",
     )  # fmt: skip
 
 
@@ -215,27 +221,29 @@ def _pauses(sample: Sample, settings: Settings) -> Iterator[Finding]:
         yield Finding(
             f"paused:{pause.name or pause.kind}", "warning",
             f"{pause}. Events have been waiting for up to {format_duration(age)}.", f"{refused}{ending}",
-            "pauses", pause.resume_command,
+            link="pauses", command=pause.resume_command,
         )  # fmt: skip
     running = [each for each in sample.instances if not is_silent(each, settings)]
     ignoring = [each.name for each in running if not each.counters.get("respects_pauses")]
     if sample.pauses and ignoring:
         yield Finding(
             "pause-ignored", "critical", f"Some processes ignore pauses: {', '.join(ignoring[:5])}.",
-            "They run release 0.1. Upgrade them, or stop them.", "#instances",
+            "They run release 0.1. Upgrade them, or stop them.", link="#instances",
         )  # fmt: skip
 
 
 def _retries(sample: Sample) -> Iterator[Finding]:
     retrying = sample.overview.retrying if sample.overview is not None else {}
-    if total := sum(retrying.values()):
+    total = sum(retrying.values())
+    if total:
+        at_least = "at least " if total >= MAX_RETRIES else ""
         yield Finding(
             "retries", "warning" if total >= _FAILURES_IN_A_ROW else "notice",
-            f"Events that have failed and will be tried again: {'at least ' if total >= MAX_RETRIES else ''}{total:,}"
+            f"Events that have failed and will be tried again: {at_least}{total:,}"
             f" ({', '.join(sorted(name or 'publishing' for name in retrying))}).",
             "Read their errors. If the fix takes time, pause the consumer or the stream, so that they do not become"
             " dead letters.",
-            "retries",
+            link="retries",
         )  # fmt: skip
 
 
@@ -266,14 +274,15 @@ def _processes(sample: Sample, settings: Settings) -> Iterator[Finding]:
     stalled = [(each.name, each.reported("health").get("problems")) for each, state in states if state == "live"]
     stalled = [(name, problems) for name, problems in stalled if problems]
     if stalled and sample.redis_error is None:
-        (name, problems), more = stalled[0], len(stalled) - 1
+        name, problems = stalled[0]
+        more = len(stalled) - 1
+        others = f" Other processes that cannot deliver: {more}." if more else ""
         yield Finding(
             "stalled", "critical" if len(stalled) == len(running) else "warning",
-            f"The process {name} cannot deliver: {'; '.join(map(str, problems or ())).rstrip('.')}."
-            + (f" Other processes that cannot deliver: {more}." if more else ""),
+            f"The process {name} cannot deliver: {'; '.join(map(str, problems or ())).rstrip('.')}.{others}",
             "Solve the problem that it names; 'zzol-relay check' helps. Events wait in the outbox, and go on without a"
             " restart.",
-            "#instances",
+            link="#instances",
         )  # fmt: skip
     for instance, state in states:
         reasons = "; ".join(map(str, instance.reported("health").get("reasons") or ["no reason given"]))
@@ -295,13 +304,13 @@ def _processes(sample: Sample, settings: Settings) -> Iterator[Finding]:
             f"Processes that ended without signing off in the last 24 h: {len(states) - len(running)}.",
             "If you expected this, do nothing. Other workers have taken over their events. Otherwise find out why they"
             " died, for example by the OOM killer or SIGKILL.",
-            "#instances",
+            link="#instances",
         )  # fmt: skip
     releases = sorted({instance.version for instance in running})
     if len(releases) > 1:
         yield Finding(
             "versions", "notice", f"Several releases of zzol-relay are running: {', '.join(releases)}.",
-            "Finish the rollout. Neighbouring releases work together.", "#instances",
+            "Finish the rollout. Neighbouring releases work together.", link="#instances",
         )  # fmt: skip
 
 
@@ -315,38 +324,39 @@ def _overload(sample: Sample, settings: Settings) -> Iterator[Finding]:
             f"Overloaded processes have refused inputs or new connections in the last minute: {', '.join(names[:5])}.",
             "If many clients have just reconnected, wait. Otherwise add servers, let clients send less, or make your"
             " callbacks cheaper. Recorded events are still delivered.",
-            "#instances",
+            link="#instances",
         )  # fmt: skip
 
 
 def _layouts(sample: Sample, settings: Settings) -> Iterator[Finding]:
     running = [each for each in sample.instances if not is_silent(each, settings)]
-    differing = {
-        stream: (each.name, declared, used)
-        for each in running
-        for stream, declared in each.declares("streams").items()
-        if (used := each.reported("layouts").get(stream, declared)) != declared
-    }
+    differing = {}
+    for each in running:
+        for stream, declared in each.declares("streams").items():
+            used = each.reported("layouts").get(stream, declared)
+            if used != declared:
+                differing[stream] = (each.name, declared, used)
     for stream, (name, declared, used) in sorted(differing.items()):
         yield Finding(
             f"shards:{stream}", "notice",
             f"The process {name} declares shards={declared} for the stream {stream}, and uses the deployment's {used}.",
             "Nothing is wrong. To keep the deployment's number, declare it. To change it, run the command below.",
-            "#streams", f"zzol-relay reshard {stream} {declared}",
+            link="#streams", command=f"zzol-relay reshard {stream} {declared}",
         )  # fmt: skip
     present = {stream: shards for each in running for stream, shards in each.reported("layouts").items()}
-    if astray := [
+    astray = [
         f"{each.name} ({stream})"
         for each in running
         for stream, declared in each.declares("streams").items()
         if not each.counters.get("follows_layouts") and present.get(stream, declared) != declared
-    ]:
+    ]
+    if astray:
         yield Finding(
             "shards-ignored", "critical",
             f"Some processes use another number of shards than the deployment: {', '.join(astray[:5])}.",
             "They run an earlier release, so their readers miss events, and their events get out of order. Stop them,"
             " or upgrade them.",
-            "#instances",
+            link="#instances",
         )  # fmt: skip
     kept = sorted(name for name, seconds in sample.keeps.items() if seconds > settings.retention)
     earlier = _earlier_workers(running)
@@ -357,7 +367,7 @@ def _layouts(sample: Sample, settings: Settings) -> Iterator[Finding]:
             "They run an earlier release. Upgrade or stop them before the next cleanup. Otherwise it deletes events"
             " that are older than the setting retention, and clients that have missed these must load their state"
             " again.",
-            "#instances",
+            link="#instances",
         )  # fmt: skip
 
 
@@ -365,18 +375,20 @@ def _losses(sample: Sample, settings: Settings) -> Iterator[Finding]:
     if sample.overview is None:
         return
     backlog = sample.overview.backlog
-    if (loss := backlog.data_loss) is not None:
+    loss = backlog.data_loss
+    if loss is not None:
+        why = f"They are not sent again automatically, because {loss.why}. " if loss.why else ""
         yield Finding(
             "data-loss", "critical",
             f"Redis lost events that it had acknowledged. This was found {format_duration(loss.age)} ago.",
-            (f"They are not sent again automatically, because {loss.why}. " if loss.why else "")
-            + "Run the command below. It sends the missing events again, behind newer ones. Consumers skip those that"
-            " they have handled; projections and subscriptions do not. If nobody needs the events,"
+            f"{why}Run the command below. It sends the missing events again, behind newer ones. Consumers skip those"
+            " that they have handled; projections and subscriptions do not. If nobody needs the events,"
             " run 'zzol-relay dismiss-loss' instead.",
-            "loss",
-            loss.remedy,
+            link="loss",
+            command=loss.remedy,
         )  # fmt: skip
-    if (repaired := backlog.repaired) is not None:
+    repaired = backlog.repaired
+    if repaired is not None:
         streams = sorted({logical_stream(key) for key in repaired.stream_keys})
         yield Finding(
             "repaired", "notice",
@@ -384,21 +396,27 @@ def _losses(sample: Sample, settings: Settings) -> Iterator[Finding]:
             f" {format_duration(repaired.age)} ago: {repaired.events:,} ({', '.join(streams[:5])}).",
             "You need not do anything: the worker sends them in order. Direct events of that time are gone. If you did"
             " not expect a restart or a failover of Redis, find out why it happened.",
-            "#streams",
+            link="#streams",
         )  # fmt: skip
     workers = [each for each in sample.instances if _may_poll(each) and not is_silent(each, settings)]
     # Other findings explain it if no worker runs, or none reaches the current Redis.
     can_check = sample.redis_error is None and any(each.circuit != "open" for each in workers)
     if backlog.unverified_age > _UNVERIFIED and can_check:
         earlier = _earlier_workers(workers)
+        is_critical = backlog.unverified_age > _VERY_LATE and not earlier
+        if earlier:
+            advice = f"Upgrade or stop the workers that run an earlier release: {', '.join(earlier[:5])}."
+        else:
+            advice = (
+                "Search the workers' logs for 'loss-check', and run 'zzol-relay check --role worker'. The check then"
+                " catches up by itself."
+            )
         yield Finding(
-            "unverified", "critical" if backlog.unverified_age > _VERY_LATE and not earlier else "warning",
+            "unverified", "critical" if is_critical else "warning",
             f"No worker has looked for the published events in Redis for {format_duration(backlog.unverified_age)}. A"
             " loss would not be repaired.",
-            f"Upgrade or stop the workers that run an earlier release: {', '.join(earlier[:5])}." if earlier
-            else "Search the workers' logs for 'loss-check', and run 'zzol-relay check --role worker'. The check then"
-            " catches up by itself.",
-            "#instances",
+            advice,
+            link="#instances",
         )  # fmt: skip
 
 
@@ -417,35 +435,37 @@ def _events(sample: Sample) -> Iterator[Finding]:
         return
     age = overview.backlog.oldest_unpublished_age or 0.0
     if age > _LATE and sample.redis_error is None:
-        advice = (
-            "Publishing is paused. If events of other streams wait too, read the workers' logs."
-            if any(pause.kind != "consumer" for pause in sample.pauses)
-            else "If the number falls, wait: the poller is sending them. If not, look for retries and for dead letters"
-            " that block a channel, and read the workers' logs."
-        )
+        if any(pause.kind != "consumer" for pause in sample.pauses):
+            advice = "Publishing is paused. If events of other streams wait too, read the workers' logs."
+        else:
+            advice = (
+                "If the number falls, wait: the poller is sending them. If not, look for retries and for dead letters"
+                " that block a channel, and read the workers' logs."
+            )
         yield Finding(
             "late", "critical" if age > _VERY_LATE else "warning",
             f"Events waiting for Redis: {format_count(sample.now.backlog)}, the oldest for {format_duration(age)}.",
-            advice, "retries",
+            advice, link="retries",
         )  # fmt: skip
-    if (late := overview.backlog.scheduled_late) > _LATE:
+    late = overview.backlog.scheduled_late
+    if late > _LATE:
         yield Finding(
             "scheduled-late", "warning", f"Scheduled events are late, by up to {format_duration(late)}.",
-            "Check that a worker runs. Its log says if an open transaction holds up their channel.", "scheduled",
+            "Check that a worker runs. Its log says if an open transaction holds up their channel.", link="scheduled",
         )  # fmt: skip
     dead = overview.backlog.by_status.get(Status.DEAD_LETTER.value, 0)
     if dead:
         yield Finding(
             "dead-letters", "warning", f"Dead letters in the outbox: {format_count(dead)}.",
             "Open them, read the error and fix its cause. Then replay them. Nothing sends them automatically.",
-            "dead-letters",
+            link="dead-letters",
         )  # fmt: skip
     if overview.blocked and _blocks(sample):
         yield Finding(
             "blocked", "critical", f"Channels blocked by a dead letter: {overview.blocked}.",
             "Replay or discard the dead letters of these channels. Their later events wait because on_dead_letter is"
             " \"block\".",
-            "dead-letters",
+            link="dead-letters",
         )  # fmt: skip
     if overview.cleanup_age is not None and overview.cleanup_age > _CLEANUP_OVERDUE:
         yield Finding(
@@ -459,7 +479,8 @@ def _events(sample: Sample) -> Iterator[Finding]:
 def _unhandled(sample: Sample, settings: Settings) -> Iterator[Finding]:
     """The cleanup waits for a consumer group only so long, also for a paused one."""
     left: dict[str, float] = {}
-    for shard in sample.redis.streams if sample.redis is not None else ():
+    shards = sample.redis.streams if sample.redis is not None else ()
+    for shard in shards:
         hold = longest_hold(settings, sample.keeps.get(logical_stream(shard.key), 0.0))
         for group in shard.groups:
             if group.behind > hold / 2:
@@ -471,7 +492,7 @@ def _unhandled(sample: Sample, settings: Settings) -> Iterator[Finding]:
             f"{when} the cleanup may delete events that the consumer {name} has not handled. Then only Redis has them.",
             "Let the consumer catch up, or give its stream a longer keep. If nobody uses the group any more, delete it"
             " with XGROUP DESTROY on each shard.",
-            "#streams",
+            link="#streams",
         )  # fmt: skip
 
 
@@ -481,7 +502,8 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
         yield Finding(
             "consumer-dead-letters", "warning",
             f"Consumer dead letters: {format_count(sum(dead.values()))} ({', '.join(sorted(dead))}).",
-            "Open them, read the error, and fix the handler or its data. Then replay them.", "consumer-dead-letters",
+            "Open them, read the error, and fix the handler or its data. Then replay them.",
+                link="consumer-dead-letters",
         )  # fmt: skip
     for name, number in sorted(dead.items()):
         if _blocks(sample, "consumers", name):
@@ -490,9 +512,10 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
                 f"Consumer dead letters that block channels: {format_count(number)} ({name}).",
                 "Replay or discard them. Later events of their channels wait because the consumer's on_dead_letter is"
                 " \"block\".",
-                "consumer-dead-letters",
+                link="consumer-dead-letters",
             )  # fmt: skip
-    groups = [group for stream in sample.redis.streams for group in stream.groups] if sample.redis is not None else []
+    shards = sample.redis.streams if sample.redis is not None else ()
+    groups = [group for shard in shards for group in shard.groups]
     for name in sorted({group.name for group in groups}):
         behind = max(group.behind for group in groups if group.name == name)
         if behind > _CONSUMER_BEHIND and not any(pause.covers("consumer", name) for pause in sample.pauses):
@@ -502,7 +525,7 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
                 f"The consumer {name} is {format_duration(behind)} behind. Waiting entries: {format_count(waiting)}.",
                 "Check that a process with this consumer is running. If so, make its handler faster, start more"
                 " processes, or give the stream more shards.",
-                "#streams",
+                link="#streams",
             )  # fmt: skip
     for name, failing in sorted(_most_failed(sample, settings).items()):
         if failing.attempts >= _FAILURES_IN_A_ROW:
@@ -512,7 +535,7 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
                 f" {failing.error.rstrip('.')}.",
                 "Fix the handler, its data, or the service that it calls. The event is tried again automatically. If it"
                 " has become a dead letter, replay it.",
-                f"retries?consumer={name}",
+                link=f"retries?consumer={name}",
             )  # fmt: skip
 
 

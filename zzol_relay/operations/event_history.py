@@ -107,7 +107,8 @@ class EventHistory:
         ]
         for each in self.deliveries:
             what, tone = _OUTCOMES.get(each.outcome, (each.outcome, ""))
-            steps.append(Step(each.at, f"{each.consumer} {what}" + (f": {each.reason}" if each.reason else ""), tone))
+            reason = f": {each.reason}" if each.reason else ""
+            steps.append(Step(each.at, f"{each.consumer} {what}{reason}", tone))
         steps += [
             Step(each.created_at, f"Caused {each.event_type} in {each.channel}", "", each) for each in self.caused
         ]
@@ -117,13 +118,23 @@ class EventHistory:
 def direct_event(stream_key: str, entry: Entry) -> DirectEvent | None:
     """None if the entry is not an event."""
     try:
-        event_id, at = uuid.UUID(entry.event_id), added_at(entry.id)
+        event_id = uuid.UUID(entry.event_id)
+        at = added_at(entry.id)
     except (ValueError, OverflowError):
         return None
     return DirectEvent(
-        event_id, stream_key, entry.id, entry.channel, entry.sequence, entry.type, entry.schema_version,
-        entry.correlation_id, entry.causation_id, at, entry.data,
-    )  # fmt: skip
+        event_id=event_id,
+        stream_key=stream_key,
+        stream_entry_id=entry.id,
+        channel=entry.channel,
+        sequence=entry.sequence,
+        event_type=entry.type,
+        schema_version=entry.schema_version,
+        correlation_id=entry.correlation_id,
+        causation_id=entry.causation_id,
+        created_at=at,
+        payload=entry.data,
+    )
 
 
 def as_sent(undone: UndoneEvent) -> DirectEvent:

@@ -74,21 +74,24 @@ class Events:
         """
         # Channels come from their index, however old they are. So each of the two searches has its own place.
         places = re.fullmatch("([0-9]{1,18})-([0-9]{1,18})", after)
-        below, channels_below = map(int, places.groups()) if places else (_NEWEST, _NEWEST)
+        below = int(places[1]) if places else _NEWEST
+        channels_below = int(places[2]) if places else _NEWEST
         found, further = self._finder.search(text, limit=limit, below=below, seconds=seconds)
         if text and channels_below:
             for channel in {text, *(f"{logical_stream(key)}:{text}" for key in self._shards())}:
                 found += self._finder.by_channel(channel, limit=limit, payloads=False, below=channels_below)
         newest = sorted({record.id: record for record in found}.values(), key=lambda record: -record.id)[:limit]
         end = newest[-1].id if len(newest) == limit else 0
-        below, channels_below = min(below, max(further or 0, end)), min(channels_below, end)
-        return Found([*newest], f"{below}-{channels_below}" if below or channels_below else "")
+        below = min(below, max(further or 0, end))
+        channels_below = min(channels_below, end)
+        next_page = f"{below}-{channels_below}" if below or channels_below else ""
+        return Found([*newest], next_page)
 
     def search_direct(self, text: str = "", *, limit: int = 100, after: str = "", seconds: float = math.inf) -> Found:
         """Like ``search``, for direct events. It reads the streams, and raises ``BrokerUnavailableError``."""
-        return self._search_streams(
-            text, limit, after if re.fullmatch("[1-9][0-9]{0,17}-[0-9]{1,18}", after) else "", seconds
-        )
+        is_entry_id = re.fullmatch("[1-9][0-9]{0,17}-[0-9]{1,18}", after)
+        before = after if is_entry_id else ""
+        return self._search_streams(text, limit=limit, before=before, seconds=seconds)
 
     def find(self, event_id: uuid.UUID) -> OutboxRecord | None:
         """The event's row, or None if the outbox does not have it."""
@@ -135,18 +138,36 @@ class Events:
             waiting = 0 if record.status in SETTLED else self._finder.waiting_behind(record)
         elif undone:
             entry = self._entry(record)
+        audit = self._audit.about(event_id, audited)
+        failures = self.failures(event_id)
+        deliveries = self._finder.deliveries(event_id)
+        caused, complete = self._caused(record, seconds)
         return EventHistory(
-            record, entry, waiting, self._audit.about(event_id, audited), self.failures(event_id),
-            self._finder.deliveries(event_id), *self._caused(record, seconds), undone,
-        )  # fmt: skip
+            record=record,
+            entry=entry,
+            waiting_behind=waiting,
+            audit=audit,
+            failures=failures,
+            deliveries=deliveries,
+            caused=caused,
+            complete=complete,
+            undone=undone,
+        )
 
     def _find_direct(self, event_id: uuid.UUID, entry_id: str, seconds: float) -> DirectEvent | None:
-        # The ids that the relay makes begin with their time.
+        """Search backwards from the time at which the entry was probably added, and then from the end."""
         given = re.match("[0-9]{1,15}", entry_id)
-        near = int(given[0]) + 1 if given else (event_id.int >> 80) + 20 if event_id.version == 7 else 0
+        near_ms = 0
+        if given:
+            near_ms = int(given[0]) + 1
+        elif event_id.version == 7:
+            # The ids that the relay makes begin with their time: 48 bits of milliseconds.
+            near_ms = (event_id.int >> 80) + 20
+        starts = (f"{near_ms}-0", "") if near_ms else ("",)
         with suppress(BrokerUnavailableError):
-            for before in (f"{near}-0", "") if near else ("",):
-                for event in self._search_streams(str(event_id), sys.maxsize, before, seconds).events:
+            for before in starts:
+                found = self._search_streams(str(event_id), limit=sys.maxsize, before=before, seconds=seconds)
+                for event in found.events:
                     if event.event_id == event_id and isinstance(event, DirectEvent):
                         return event
         return None
@@ -155,7 +176,8 @@ class Events:
         self, cause: OutboxRecord | DirectEvent, seconds: float
     ) -> tuple[list[OutboxRecord | DirectEvent], bool]:
         """Search from the newest event back to the cause. If that takes too long, search right behind the cause too."""
-        id_, above = str(cause.event_id), cause.id if isinstance(cause, OutboxRecord) else 0
+        id_ = str(cause.event_id)
+        above = cause.id if isinstance(cause, OutboxRecord) else 0
         search = functools.partial(self._finder.search, id_, ["causation_id"], limit=_CAUSED, above=above)
         recorded, further = search(seconds=seconds)
         found: list[OutboxRecord | DirectEvent] = [*recorded]
@@ -164,19 +186,21 @@ class Events:
         at = round(cause.created_at.replace(tzinfo=UTC).timestamp() * 1000)
         complete = False
         with suppress(BrokerUnavailableError):
-            direct = self._search_streams(id_, _CAUSED, "", seconds, at - _CLOCKS_DIFFER)
+            direct = self._search_streams(id_, limit=_CAUSED, before="", seconds=seconds, since_ms=at - _CLOCKS_DIFFER)
             found += direct.events
             if direct.further:
-                found += self._search_streams(id_, _CAUSED, f"{at + _SOON}-0", seconds, at).events
+                soon = self._search_streams(id_, limit=_CAUSED, before=f"{at + _SOON}-0", seconds=seconds, since_ms=at)
+                found += soon.events
             complete = not further and not direct.further
         return list({event.event_id: event for event in found if event.causation_id == id_}.values()), complete
 
-    def _search_streams(self, text: str, limit: int, before: str, seconds: float, since_ms: int = 0) -> Found:
+    def _search_streams(self, text: str, *, limit: int, before: str, seconds: float, since_ms: int = 0) -> Found:
         until = time.monotonic() + seconds
         steps = search_entries(self._publisher.servers, self._shards(), text, before=before, since_ms=max(0, since_ms))
         found: list[OutboxRecord | DirectEvent] = []
         for matches, reached in steps:
-            events = [event for key, entry in matches if (event := direct_event(key, entry))]
+            decoded = (direct_event(key, entry) for key, entry in matches)
+            events = [event for event in decoded if event is not None]
             recorded = self._finder.recorded([event.event_id for event in events])
             undone = {each.event_id for each in self._undone.of_events([event.event_id for event in events])}
             for event in events:

@@ -40,7 +40,11 @@ def format_rate(number: float | None) -> str:
     """``12,346``, ``1.2`` or ``0.02``. ``-`` for None."""
     if number is None:
         return "-"
-    return f"{number:,.0f}" if number >= 100 or not number else f"{number:.1f}" if number >= 0.1 else f"{number:.2f}"
+    if number >= 100 or not number:
+        return f"{number:,.0f}"
+    if number >= 0.1:
+        return f"{number:.1f}"
+    return f"{number:.2f}"
 
 
 def format_size(value: int) -> str:
@@ -76,14 +80,21 @@ def format_time(moment: datetime | float | None) -> str:
 def format_relative(moment: datetime, now: datetime | None = None) -> str:
     """``3 min ago``, ``now`` or ``in 12 s``. Both times are UTC."""
     ahead = round((moment.replace(tzinfo=UTC) - (now or datetime.now(UTC)).replace(tzinfo=UTC)).total_seconds())
-    return f"in {format_duration(ahead)}" if ahead > 0 else f"{format_duration(-ahead)} ago" if ahead else "now"
+    if ahead > 0:
+        return f"in {format_duration(ahead)}"
+    if ahead < 0:
+        return f"{format_duration(-ahead)} ago"
+    return "now"
 
 
 def format_error(error: BaseException) -> str:
     """What a database driver says, without the SQL statement and its parameters, which SQLAlchemy appends."""
     cause = getattr(error, "orig", None) or error
     args: tuple[object, ...] = getattr(cause, "args", ())
-    return f"{args[1]} ({args[0]})" if len(args) == 2 and isinstance(args[0], int) else str(cause)
+    if len(args) == 2 and isinstance(args[0], int):
+        code, message = args
+        return f"{message} ({code})"
+    return str(cause)
 
 
 def format_payload(payload: bytes) -> str:
@@ -103,7 +114,8 @@ def parse_number(text: str) -> int | None:
 
 def parse_duration(text: str) -> float:
     """The seconds of ``90``, ``90s``, ``15m``, ``2h`` or ``1d``. Raises ``ConfigurationError``."""
-    if (seconds := values.duration(text)) > _CENTURY:
+    seconds = values.duration(text)
+    if seconds > _CENTURY:
         raise ConfigurationError(f"{text!r} is more than 100 years; write 90s, 15m, 2h or 1d")
     return seconds
 

@@ -37,7 +37,13 @@ class LastHour:
         gap = _UNKNOWN[: int(seconds // 60)]
         series = self.waiting, self.longest_wait, self.published, self.dead_letters
         waiting, longest_wait, published, dead_letters = ((*gap, *each)[:MINUTES] for each in series)
-        return LastHour(waiting, longest_wait, published, dead_letters, self.is_estimate)
+        return LastHour(
+            waiting=waiting,
+            longest_wait=longest_wait,
+            published=published,
+            dead_letters=dead_letters,
+            is_estimate=self.is_estimate,
+        )
 
 
 def last_hour(rows: HourRows, instances: Iterable[Instance], kept: float | None) -> LastHour:
@@ -51,7 +57,13 @@ def last_hour(rows: HourRows, instances: Iterable[Instance], kept: float | None)
         (*values[:known], *_UNKNOWN[known:])
         for values in (_waiting(rows.passages), _longest_wait(rows.passages), [count / 60 for count in published])
     )
-    return LastHour(waiting, longest_wait, rates, rows.dead_letters, rows.is_estimate)
+    return LastHour(
+        waiting=waiting,
+        longest_wait=longest_wait,
+        published=rates,
+        dead_letters=rows.dead_letters,
+        is_estimate=rows.is_estimate,
+    )
 
 
 def _waiting(passages: Iterable[Passage]) -> list[float]:
@@ -60,7 +72,8 @@ def _waiting(passages: Iterable[Passage]) -> list[float]:
         if recorded is not None and recorded - _MOMENT > ended:
             changes += [(recorded - _MOMENT, weight), (ended, -weight)]
     changes.sort()
-    most, waiting = [0.0] * MINUTES, 0
+    most = [0.0] * MINUTES
+    waiting = 0
     for minute in reversed(range(MINUTES)):
         most[minute] = waiting
         while changes and changes[-1][0] >= minute * 60:
@@ -70,7 +83,8 @@ def _waiting(passages: Iterable[Passage]) -> list[float]:
 
 
 def _longest_wait(passages: Iterable[Passage]) -> list[float]:
-    longest, oldest = [0.0] * MINUTES, [0.0] * MINUTES
+    longest = [0.0] * MINUTES
+    oldest = [0.0] * MINUTES
     for recorded, ended, _, _ in passages:
         if recorded is not None:
             minute = int(ended // 60)
@@ -91,7 +105,9 @@ def _direct_events(instances: Iterable[Instance]) -> list[float]:
             # Another release wrote it.
             continue
         for (began, before), (ended, after) in itertools.pairwise(totals):
-            start, end = max(began, ended + 1) + instance.beat_age, ended + instance.beat_age
+            # In seconds ago. Of 100 events from 90 to 40 seconds ago, 60 count for minute 1, and 40 for minute 0.
+            start = max(began, ended + 1) + instance.beat_age
+            end = ended + instance.beat_age
             for minute in range(max(0, int(end // 60)), min(MINUTES, int(start // 60) + 1)):
                 overlap = min(start, minute * 60 + 60) - max(end, minute * 60)
                 counts[minute] += max(0, after - before) * overlap / (start - end)

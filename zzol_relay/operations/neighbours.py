@@ -79,6 +79,7 @@ class Neighbours:
             alike = [each.streams & other.streams for each in ours if each.source == other.source]
             # Before our first start, nobody knows our streams.
             first = other.streams if not ours and other.source == self._settings.source else frozenset()
-            if shared := first.union(*alike):
+            shared = first.union(*alike)
+            if shared:
                 found.append(msgspec.structs.replace(other, streams=shared))
         return found

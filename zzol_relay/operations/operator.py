@@ -75,9 +75,21 @@ class OperatorTools:
         self.undone_events = UndoneEvents(undone, self.audit)
         self.pauses = Pauses(PauseStore(database), InstanceStore(database), own_names)
         self.clients = Clients(settings, publisher.servers, self.pauses, self.audit)
-        self.events = Events(self.finder, self.audit, retries, undone, publisher, self.shards)
+        self.events = Events(
+            finder=self.finder,
+            audit=self.audit,
+            retries=retries,
+            undone=undone,
+            publisher=publisher,
+            shards=self.shards,
+        )
         self.republish = Republisher(
-            RepublishStore(database, settings), LossStore(database, settings), self.audit, publisher, settings, observe
+            store=RepublishStore(database, settings),
+            losses=LossStore(database, settings),
+            audit=self.audit,
+            publisher=publisher,
+            settings=settings,
+            observe=observe,
         )
 
     def shards(self) -> list[str]:
@@ -150,7 +162,8 @@ class Operator:
                 self._tools.abandon()
                 self._tools = None
             if self._tools is None:
-                self._tools, self._pid = self._make(), os.getpid()
+                self._tools = self._make()
+                self._pid = os.getpid()
             return self._tools
 
     def close(self) -> None:

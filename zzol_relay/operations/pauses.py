@@ -56,11 +56,13 @@ class Pauses:
         reason = reason.strip()
         if not reason or len(reason) > MAX_REASON or not reason.isprintable():
             raise ConfigurationError(f"a pause needs a reason of one line, with up to {MAX_REASON} characters")
-        if kind != "all" and not force and name not in (known := self.names(kind)):
-            raise ConfigurationError(
-                f"no running process declares the {kind} {name!r} (known: {', '.join(known) or 'none'});"
-                " check the name, or force the pause"
-            )
+        if kind != "all" and not force:
+            known = self.names(kind)
+            if name not in known:
+                raise ConfigurationError(
+                    f"no running process declares the {kind} {name!r} (known: {', '.join(known) or 'none'});"
+                    " check the name, or force the pause"
+                )
         return self._store.add(kind, name, reason, actor or process_user())
 
     def resume(self, kind: PauseKind, name: str = "", *, actor: str | None = None) -> bool:

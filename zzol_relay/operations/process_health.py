@@ -15,6 +15,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from typing import Any, Generic, Literal, TypeVar
 
+from zzol_relay.background.threads import call_on_thread
 from zzol_relay.core import telemetry
 from zzol_relay.core.log import get_logger
 from zzol_relay.database.app.instances import Instance
@@ -75,7 +76,8 @@ def judge(state: State, schema_problem: str, ages: Mapping[str, float], allowanc
         for loop, allowance in allowances.items()
         if state == "started" and ages.get(loop, 0.0) > allowance
     ]
-    return Health(not hung, not reason, (*hung, *([reason] if reason else ())), dict(ages))
+    reasons = (*hung, reason) if reason else tuple(hung)
+    return Health(live=not hung, ready=not reason, reasons=reasons, loops=dict(ages))
 
 
 class LivenessTracker:
@@ -180,15 +182,9 @@ class SingleFlight(Generic[T]):
         with self._lock:
             answer = self._answer
             if answer is None or answer.done():
-                answer = self._answer = Future()
-                threading.Thread(target=self._run, args=(answer,), name=self._name, daemon=True).start()
+                answer = call_on_thread(self._ask, name=self._name)
+                self._answer = answer
         return answer.result(timeout)
-
-    def _run(self, answer: Future[T]) -> None:
-        try:
-            answer.set_result(self._ask())
-        except BaseException as error:
-            answer.set_exception(error)
 
 
 class HealthMonitor:

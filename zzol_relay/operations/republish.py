@@ -12,6 +12,7 @@ from array import array
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 
+from zzol_relay.core.batches import batched
 from zzol_relay.core.delivery.ordering import Mode, OutgoingEvent
 from zzol_relay.core.delivery.shard_state import EntryState, Witness, later
 from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError
@@ -110,20 +111,23 @@ class Republisher:
         Raises ``BrokerUnavailableError`` if Redis cannot be reached; then run it again.
         """
         report = progress or (lambda so_far: None)
-        window = _utc("since", since), self._store.now() if until is None else _utc("until", until)
+        start = _utc("since", since)
+        end = self._store.now() if until is None else _utc("until", until)
+        window = start, end
         search = self._search(window, stream, include_trimmed, report)
         if dry_run:
             return search.counts
-        done, ended = search.counts, 0
+        done = search.counts
+        ended = 0
         try:
             for done in self._restore(search):
                 report(done)
             if not done.failed:
-                ended = self._losses.end(*window, stream)
+                ended = self._losses.end(start, end, stream)
         finally:
             detail = {
-                "since": window[0].isoformat(),
-                "until": window[1].isoformat(),
+                "since": start.isoformat(),
+                "until": end.isoformat(),
                 "stream": stream,
                 "include_trimmed": include_trimmed,
                 "losses_ended": ended,
@@ -165,7 +169,8 @@ class Republisher:
                 if found[row.id] is EntryState.ABSENT:
                     search.newest_lost[row.stream_key] = later(search.newest_lost.get(row.stream_key, ""), row.entry_id)
             if include_trimmed:
-                absent, trimmed = absent + trimmed, []
+                absent += trimmed
+                trimmed = []
             search.absent.extend(absent)
             counts = search.counts
             search.counts = Republished(
@@ -196,8 +201,8 @@ class Republisher:
         # The row ids of a channel are in sequence order, because they are inserted under the channel's lock. The order
         # in which the rows were published may differ.
         ids = sorted(search.absent)
-        for start in range(0, len(ids), _BATCH):
-            sizes = self._store.sizes(ids[start : start + _BATCH])
+        for some in batched(ids, _BATCH):
+            sizes = self._store.sizes(some)
             for part in slices(sizes, self._settings.batch_bytes):
                 done, unavailable = self._send(self._store.rows(part), done)
                 yield done
@@ -208,7 +213,8 @@ class Republisher:
         """Returns the new counts, and why Redis is unavailable if it is."""
         moved: list[tuple[int, str, str]] = []
         restored: list[uuid.UUID] = []
-        remembered = failed = 0
+        remembered = 0
+        failed = 0
         unavailable = ""
         outcomes = self._publisher.publish([dataclasses.replace(row, mode=Mode.RESTORE) for row, _ in rows])
         for (row, old_entry), outcome in zip(rows, outcomes, strict=True):
@@ -247,7 +253,8 @@ def slices(sizes: Mapping[int, int], max_bytes: int) -> Iterator[list[int]]:
     for id_, size in sizes.items():
         if part and total + size > max_bytes:
             yield part
-            part, total = [], 0
+            part = []
+            total = 0
         part.append(id_)
         total += size
     if part:
@@ -260,7 +267,9 @@ def _is_in_its_shard(row: PublishedRow, keys: Mapping[str, Sequence[str]]) -> bo
     present = keys.get(stream)
     if not present or present[0].partition(":{")[0] != row.stream_key.partition(":{")[0]:
         return True
-    return row.stream_key == key_among(present, row.channel) if key else row.stream_key in present
+    if not key:
+        return row.stream_key in present
+    return row.stream_key == key_among(present, row.channel)
 
 
 def _utc(name: str, moment: datetime) -> datetime:

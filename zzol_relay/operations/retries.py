@@ -32,4 +32,4 @@ class Retries(FailedEvents[Retry, int]):
         tag: str | None = None,
     ) -> int:
         """Make the next attempt now. It counts like any other. The parameters are those of ``DeadLetters.replay``."""
-        return self._move("retry", which, limit, actor, progress, tag)
+        return self._move("retry", which, limit=limit, actor=actor, progress=progress, tag=tag)

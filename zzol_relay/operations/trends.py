@@ -93,9 +93,11 @@ class Trends:
         total = [0] * (len(AGE_BOUNDS) + 1)
         for kept in self._heartbeats.values():
             for path in ("after_commit", "poller"):
-                first, last = _ages(kept[0], path), _ages(kept[-1], path)
+                first = _ages(kept[0], path)
+                last = _ages(kept[-1], path)
                 if len(kept) > 1 and len(last) == len(total):
-                    first = first if len(first) == len(total) else [0] * len(total)
+                    if len(first) != len(total):
+                        first = [0] * len(total)
                     total = [so_far + max(0, a - b) for so_far, a, b in zip(total, last, first, strict=True)]
         return total
 
@@ -116,11 +118,14 @@ def quantile(counts: Sequence[int], share: float) -> float | None:
     total = sum(counts)
     if not total:
         return None
-    wanted, seen, lower = share * total, 0, 0.0
+    wanted = share * total
+    seen = 0
+    lower = 0.0
     for count, upper in zip(counts, (*AGE_BOUNDS, AGE_BOUNDS[-1]), strict=True):
         if seen + count >= wanted and count:
             return lower + (upper - lower) * (wanted - seen) / count
-        seen, lower = seen + count, upper
+        seen += count
+        lower = upper
     return AGE_BOUNDS[-1]
 
 

@@ -11,6 +11,7 @@ import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 
+from zzol_relay.core.batches import batched
 from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.core.delivery.pauses import RESHARD_REASON, Pause
 from zzol_relay.core.delivery.shard_state import later
@@ -124,7 +125,9 @@ class Drafts:
             is_last = change.is_over()
             change.keep_lock()
             try:
-                return pause, *self._write(pause, self._drain(pause))
+                views = self._drain(pause)
+                plan, states = self._write(pause, views)
+                return pause, plan, states
             except _NotYetError as error:
                 if is_last:
                     raise
@@ -132,7 +135,8 @@ class Drafts:
             time.sleep(LOOK_EVERY)
 
     def _refuse_if_impossible(self) -> None:
-        if earlier := [each.name for each in self._change.running() if not each.counters.get("follows_layouts")]:
+        earlier = [each.name for each in self._change.running() if not each.counters.get("follows_layouts")]
+        if earlier:
             raise ReshardError(f"these processes run an earlier release; upgrade or stop them: {', '.join(earlier)}")
         if self._store.has_open_loss(self._change.old):
             raise ReshardError("Redis has lost events; run 'zzol-relay republish' or 'zzol-relay dismiss-loss' first")
@@ -160,14 +164,21 @@ class Drafts:
 
     def _drain(self, pause: Pause) -> dict[str, ShardView]:
         """Raises ``_NotYetError`` until every reader has handled every event that was sent to the old shards."""
-        change, views = self._change, self._look(pause)
-        old = {key: views[key] for key in change.old}
-        running = change.running()
+        views = self._look(pause)
+        old = {key: views[key] for key in self._change.old}
+        running = self._change.running()
+        self._check_consumers(old, running)
+        self._check_projections(old)
+        self._check_subscriptions(old, running)
+        self._settle()
+        return views
+
+    def _check_consumers(self, old: Mapping[str, ShardView], running: Sequence[Instance]) -> None:
         declared = {
             name
             for each in running
             for name in each.declares("consumers")
-            if each.reported("declared", "consumers", name).get("stream") == change.stream
+            if each.reported("declared", "consumers", name).get("stream") == self._change.stream
         }
         for name in sorted(declared.union(*(view.groups for view in old.values()))):
             if not all(view.groups.get(name, not view.newest) for view in old.values()):
@@ -175,7 +186,9 @@ class Drafts:
                     f"the consumer group {name} has not handled all events; it may be slow, stopped, paused or blocked"
                     " by an event that fails"
                 )
-        for name in self._names(change.old):
+
+    def _check_projections(self, old: Mapping[str, ShardView]) -> None:
+        for name in self._names(self._change.old):
             for key, view in old.items():
                 header, leased = self._redis.saved(key, name)
                 at_end = entry_order(header.position) >= entry_order(view.newest)
@@ -184,23 +197,29 @@ class Drafts:
                         f"the projection {name} has not saved all events; if it runs, that takes a moment. If not,"
                         f" start it, or delete its keys (*:projection:{name}) if that version is out of use"
                     )
-        # A process that has missed its heartbeats is probably dead. If not, its subscriptions report what they miss.
+
+    def _check_subscriptions(self, old: Mapping[str, ShardView], running: Sequence[Instance]) -> None:
+        stream = self._change.stream
         for each in running:
-            if change.stream in each.declares("streams") and each.beat_age < 2 * self._settings.heartbeat_interval:
-                reads = each.reported("reads", change.stream)
-                if change.stream not in each.reported("reads") or any(
-                    entry_order(reads[key]) < entry_order(view.newest) for key, view in old.items() if reads.get(key)
-                ):
-                    raise _NotYetError(f"the process {each.name} has not read all events")
-        self._settle()
-        return views
+            # A process that has missed its heartbeats is probably dead. If not, its subscriptions report their losses.
+            is_alive = each.beat_age < 2 * self._settings.heartbeat_interval
+            if stream not in each.declares("streams") or not is_alive:
+                continue
+            has_reported = stream in each.reported("reads")
+            reads = each.reported("reads", stream)
+            is_behind = any(
+                entry_order(reads[key]) < entry_order(view.newest) for key, view in old.items() if reads.get(key)
+            )
+            if not has_reported or is_behind:
+                raise _NotYetError(f"the process {each.name} has not read all events")
 
     def _settle(self) -> None:
         """Mark what was sent, because a new shard would not recognise it. Then make sure that nothing is lost."""
-        rows, skips = self._unsent(), self._settings.on_dead_letter == "skip"
+        rows = self._unsent()
+        skips = self._settings.on_dead_letter == "skip"
         for key in self._change.old:
             ours = [row for row in rows if row.stream_key == key]
-            for some in (ours[start : start + _AT_ONCE] for start in range(0, len(ours), _AT_ONCE)):
+            for some in batched(ours, _AT_ONCE):
                 # A frozen process must not mark a row later whose entry Redis has lost.
                 self._store.take_over([row.id for row in some if row.is_claimed])
                 entries = self._redis.entries_of(key, [(row.event_id, row.replays if skips else 0) for row in some])
@@ -208,14 +227,21 @@ class Drafts:
         self._check_for_losses()
         if any(row.status == Status.IN_PROGRESS for row in self._unsent()):
             raise _NotYetError("a poller still holds events")
-        checked, old = self._checks.read(), set(self._change.old)
-        if any(key not in checked.shards or checked.shards[key].epoch != self._epochs[key] for key in old) or any(
-            row.stream_key in old for page in self._checks.published(checked.checked, checked.now) for row in page
-        ):
+        if not self._all_rows_were_found():
             raise _NotYetError("the published events have not all been found in Redis")
         # The check of another process may have ended just now.
         self._unsent()
         self._refuse_if_impossible()
+
+    def _all_rows_were_found(self) -> bool:
+        """Whether the loss check has seen each old shard in its present epoch, and has passed all its rows."""
+        progress = self._checks.read()
+        old = set(self._change.old)
+        for key in old:
+            if key not in progress.shards or progress.shards[key].epoch != self._epochs[key]:
+                return False
+        unchecked = self._checks.published(progress.checked, progress.now)
+        return not any(row.stream_key in old for page in unchecked for row in page)
 
     def _unsent(self) -> list[Unsent]:
         losses = {key: self._redis.since_loss(key) for key in self._change.old}
@@ -223,7 +249,12 @@ class Drafts:
         if len(rows) == _MAX_UNSENT:
             raise ReshardError(f"{_MAX_UNSENT:,} events or more wait in the outbox; let a worker send them first")
         # Redis may have lost these too, before they were marked. Only the readers of their old shard know them.
-        doubtful = {row.channel for row in rows if (since := losses[row.stream_key]) is not None and row.age > since}
+        # After a loss 10 seconds ago, that is true of a row that is 12 seconds old, and not of one that is 8.
+        doubtful = set()
+        for row in rows:
+            since_loss = losses[row.stream_key]
+            if since_loss is not None and row.age > since_loss:
+                doubtful.add(row.channel)
         if doubtful and self._settings.on_dead_letter == "block":
             doubtful -= self._store.channels_with_dead_letters()
         if doubtful or any(row.is_lost for row in rows):
@@ -232,17 +263,20 @@ class Drafts:
 
     def _write(self, pause: Pause, views: Mapping[str, ShardView]) -> tuple[Plan, dict[str, States]]:
         change = self._change
-        known, self._projections = self._names(change.old), self._redis.projections(change.all)
+        known = self._names(change.old)
+        self._projections = self._redis.projections(change.all)
         if self._names(change.old) != known:
             raise _NotYetError("a projection has just started")
         self._entries.copy(change.keep_lock, to_the_end=True)
-        plan, states = self._plan(pause, views), self._sorted_states()
+        plan = self._plan(pause, views)
+        states = self._sorted_states()
         for key, view in views.items():
             change.keep_lock()
             self._redis.draft(key, plan, states[key], view.last_id)
         self._entries.check()
         for key, view in self._look(pause).items():
-            if (view.last_id, view.groups) != (views[key].last_id, views[key].groups) and key in change.old:
+            has_changed = view.last_id != views[key].last_id or view.groups != views[key].groups
+            if has_changed and key in change.old:
                 raise _NotYetError("the old shards still change; stop programs that write to Redis by themselves")
         self._store.seal({key: view.last_id for key, view in views.items()})
         moved = sum(len(each) for by_name in states.values() for each in by_name.values())
@@ -267,7 +301,8 @@ class Drafts:
 
     def _sorted_states(self) -> dict[str, States]:
         """By their new shard. If two old shards have a channel's state, that of the channel's own shard counts."""
-        change, names = self._change, self._names(self._change.old)
+        change = self._change
+        names = self._names(change.old)
         homes: list[dict[str, dict[str, str]]] = [{name: {} for name in names} for _ in change.new]
         for name in names:
             for key in change.old:

@@ -27,16 +27,21 @@ def update_moved_rows(
     database: Database, redis: ShardMover, keys: Sequence[str], after_page: Callable[[], None]
 ) -> int:
     """``keys`` are the shards of a stream. Returns how many rows it has changed."""
-    store, checks, stream = ReshardStore(database), VerificationStore(database), logical_stream(keys[0])
-    views, progress = redis.look(keys), checks.read()
+    store = ReshardStore(database)
+    checks = VerificationStore(database)
+    stream = logical_stream(keys[0])
+    views = redis.look(keys)
+    progress = checks.read()
     plan = views[keys[0]].installed
     sealed = behind(plan.moved) if plan else ""
     waiting = [key for key in keys if key in progress.shards and progress.shards[key].given_up_until == sealed]
     if plan is None or plan.shards != len(keys) or not waiting:
         return 0
+    now_ms = redis.now(keys[0])
+    retention_ms = LayoutStore(database).all()[stream].retention_ms
+    start_ms = max(0, now_ms - retention_ms) if retention_ms else 0
+    start = f"{start_ms}-0"
     # From these ids on, each row of a shard names an entry that is there.
-    now_ms, retention_ms = redis.now(keys[0]), LayoutStore(database).all()[stream].retention_ms
-    start = f"{max(0, now_ms - retention_ms) if retention_ms else 0}-0"
     bounds = {key: later(start, redis.find_moved(key, ())[0] or sealed) for key in keys}
     age = timedelta(milliseconds=now_ms - min(map(entry_order, bounds.values()))[0])
     changed = 0

@@ -62,11 +62,12 @@ class Resharding:
         self._present()
         with self._store.alone(self.stream) as self._keep_lock:
             self._redis.look(self._keys(1))
-            if interrupted := self._pause():
+            interrupted = self._pause()
+            if interrupted:
                 change = self._change(*change_of(interrupted))
                 self.progress(f"a change from {len(change.old)} to {len(change.new)} shards was interrupted")
                 with contextlib.suppress(StartAgainError):
-                    self._finish(change, interrupted, None, {})
+                    self._finish(change, interrupted, plan=None, states={})
             self._cancel()
             present = self._present()
             if present != self.shards:
@@ -77,7 +78,8 @@ class Resharding:
         """The steps that the stream need not wait for. Returns whether there was something to do."""
         keys = self._keys(self.shards)
         try:
-            if rows := update_moved_rows(self.database, self._redis, keys, self._keep_lock):
+            rows = update_moved_rows(self.database, self._redis, keys, self._keep_lock)
+            if rows:
                 self.progress(f"updated {rows:,} rows of the outbox")
             # This waits for open transactions. Until it is done, the poller corrects the rows of the procedures.
             return self._store.tell_procedures(self.stream, keys) or rows > 0
@@ -89,7 +91,13 @@ class Resharding:
 
     def _carry_out(self, change: Change) -> None:
         while True:
-            drafts = Drafts(change, self.database, self.servers, self.settings, self.check_for_losses)
+            drafts = Drafts(
+                change,
+                database=self.database,
+                servers=self.servers,
+                settings=self.settings,
+                check_for_losses=self.check_for_losses,
+            )
             try:
                 try:
                     pause, plan, states = drafts.prepare(self.actor)
@@ -129,12 +137,7 @@ class Resharding:
             while True:
                 try:
                     plan = self._install(change, pause, plan, states)
-                    # Processes that are late only miss the first events for a moment, so a dead one is not waited for.
-                    until = time.monotonic() + min(self.timeout, 2 * self.settings.heartbeat_interval)
-                    while time.monotonic() < until and (late := next(self._late(change, plan), "")):
-                        change.waits_for(f"{late} does not use the new shards yet")
-                        time.sleep(LOOK_EVERY)
-                        self._install(change, pause, plan, states)
+                    self._wait_for_processes(change, pause, plan, states)
                     self._install(change, pause, plan, states)
                     return self._resume()
                 except BrokerUnavailableError as error:
@@ -147,19 +150,36 @@ class Resharding:
         except (BrokerError, ReshardError, SQLAlchemyError) as error:
             raise self._unfinished(error, len(change.new)) from error
 
+    def _wait_for_processes(
+        self, change: Change, pause: Pause, plan: Plan | None, states: Mapping[str, States]
+    ) -> None:
+        """Processes that are late only miss the first events for a moment, so a dead one is not waited for."""
+        until = time.monotonic() + min(self.timeout, 2 * self.settings.heartbeat_interval)
+        while time.monotonic() < until:
+            late = next(self._late(change, plan), "")
+            if not late:
+                return
+            change.waits_for(f"{late} does not use the new shards yet")
+            time.sleep(LOOK_EVERY)
+            self._install(change, pause, plan, states)
+
     def _install(self, change: Change, pause: Pause, own: Plan | None, states: Mapping[str, States]) -> Plan | None:
         """Install the shards that lack it, also after a loss in Redis, and switch the number. Returns the plan."""
         self._keep_lock()
-        views, ours = self._redis.look(change.all), change_id(pause)
+        views = self._redis.look(change.all)
+        ours = change_id(pause)
         done = {key: view.installed for key, view in views.items() if view.installed and view.installed.change == ours}
         switched = self._present() == len(change.new)
-        if not done and not switched and not (own and all(view.drafted == own for view in views.values())):
+        has_all_drafts = own is not None and all(view.drafted == own for view in views.values())
+        if not done and not switched and not has_all_drafts:
             raise StartAgainError("Redis was emptied or restarted")
         plan = own or max(done.values(), key=lambda each: len(each.projections), default=None)
         if plan is None:
             self.progress("Redis has lost the moved entries and states")
             return None
-        for key in (key for key in change.all if key not in done):
+        for key in change.all:
+            if key in done:
+                continue
             drafted = views[key].drafted
             if drafted is None or drafted.change != ours:
                 self.progress(f"Redis has lost what was moved to {key}")
@@ -168,24 +188,34 @@ class Resharding:
             self._keep_lock()
             self._redis.install(key, drafted, retired=key not in change.new)
         if not switched:
-            self._store.switch(self.stream, change.old, change.new, plan.groups, plan.moved, self.actor)
+            self._store.switch(
+                self.stream, old=change.old, new=change.new, groups=plan.groups, moved=plan.moved, actor=self.actor
+            )
             self.progress(f"the stream {self.stream} has {len(change.new)} shards now")
         return plan
 
     def _late(self, change: Change, plan: Plan | None) -> Iterator[str]:
-        running, shards = change.running(), len(change.new)
+        running = change.running()
+        shards = len(change.new)
         for each in running:
             if each.reported("layouts").get(self.stream, shards) != shards:
                 yield f"the process {each.name}"
-        for name in plan.running if plan and running else ():
+        if plan is None or not running:
+            return
+        for name in plan.running:
             if not all(self._redis.saved(key, name).running for key in change.new):
                 yield f"the projection {name}"
 
     def _change(self, old: int, new: int) -> Change:
         return Change(
-            self.stream, self._keys(old), self._keys(new), self.timeout, self.progress, self._keep_lock,
-            lambda: self._store.running(self.settings.heartbeat_interval),
-        )  # fmt: skip
+            stream=self.stream,
+            old=self._keys(old),
+            new=self._keys(new),
+            timeout=self.timeout,
+            progress=self.progress,
+            keep_lock=self._keep_lock,
+            running=lambda: self._store.running(self.settings.heartbeat_interval),
+        )
 
     def _unfinished(self, error: BaseException, shards: int) -> ReshardError:
         return ReshardError(
@@ -212,4 +242,6 @@ class Resharding:
 
 
 def _why(error: BaseException) -> str:
-    return f"database: {format_error(error)}" if isinstance(error, SQLAlchemyError) else str(error) or "interrupted"
+    if isinstance(error, SQLAlchemyError):
+        return f"database: {format_error(error)}"
+    return str(error) or "interrupted"
