@@ -10,6 +10,9 @@
 8. ``forks``: notices that the process was forked or patched.
 
 ``snapshots`` serves ``Relay.snapshot``, and ``trimming`` serves ``zzol-relay serve``.
+
+The outbox runs in threads. The hub, subscriptions and projections run on the application's event loop. So recording
+works in any server, with or without asyncio.
 """
 
 from zzol_relay.app.relay import Relay

@@ -1,4 +1,8 @@
-"""What a process says about itself in each heartbeat. The dashboard and ``zzol-relay status`` read it."""
+"""What a process says about itself in each heartbeat. The dashboard and ``zzol-relay status`` read it.
+
+Each process writes its state to the database, by default every five seconds. So one dashboard shows the whole
+deployment, including processes that have just died.
+"""
 
 from __future__ import annotations
 

@@ -19,4 +19,17 @@ When the poller runs, and what it takes:
 
 ``losses`` brings back the events that Redis has lost. ``timeline`` is for a database that has gone back.
 The SQL of all these is in ``database/outbox``, and the commands for Redis are in ``streams/outbox``.
+
+**Design decisions.** Those of a single part are in its file, above all in ``after_commit``, ``poller`` and
+``poller_lease``.
+
+- *Your code chooses between two ways to send.* The other one is ``streams/direct``. A tap changes no table. A row and a
+  commit for each one would only make it slow.
+- *No transaction is open while the relay talks to Redis.* The poller claims rows and commits, sends them, and marks
+  them in a second transaction. Otherwise an outage of Redis would block the database's connections.
+- *The order comes from sequence numbers, not from row ids.* A row with a lower id can be committed later.
+- *Events are sent at least once, and duplicates are recognised* by the event's id: by Redis, and by ``consumers``.
+- *A sequence number that was used before is a suspicion.* The event waits while ``timeline`` finds out whether the
+  database has gone back. It becomes a dead letter only if another deployment uses the stream.
+- *Leases and due times in the database follow the database's clock,* so the clocks of your hosts need not agree.
 """

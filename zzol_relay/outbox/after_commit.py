@@ -4,6 +4,9 @@ The thread that has committed sends its own events, over a connection to Redis t
 in one round trip is done by the dispatcher: a thread that waits for earlier events of a channel, opens connections, and
 serves event loops. Whatever cannot be published here is left to the poller at once. Another thread, the settler, marks
 the rows of many commits as published in one UPDATE.
+
+The thread that commits also publishes, because a hand-over to another thread costs more than the call.
+``mode="polling"`` leaves all events to the poller.
 """
 
 from __future__ import annotations

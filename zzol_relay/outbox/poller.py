@@ -2,6 +2,22 @@
 
 It claims rows in one short transaction, publishes them while it holds none, and marks them in another one. While one
 batch is on its way, it claims the next.
+
+**Design decisions.** The SQL for them is in ``database/outbox/poller``.
+
+- *One poller is enough,* because it claims while Redis works. Further pollers would mostly wait for each other, because
+  each event of a channel needs the one before it.
+- *Each row has the Redis key of its shard.* So a worker needs no list of streams.
+- *A claim is written to its rows,* although that costs an UPDATE. It is the only trace of a poller that dies. Without
+  it, no attempt would be counted, and an event that kills one poller would kill all of them.
+- *Rows that have failed are claimed in smaller batches.* If a worker crashes, any row of its batch may be the reason.
+  Each attempt divides the batch size by eight, and the last attempt is made alone. So no event becomes a dead letter
+  because of another one.
+- *An outage of Redis is no attempt.* Otherwise all events of a long outage would become dead letters. A test write to
+  the same shard tells an outage from a fault of the event.
+- *Most polls read only recent rows.* While a long transaction is open anywhere, MySQL keeps the index entries of
+  published rows, and a search from the start reads them all. Such searches take at most 2 % of the poller's time, or
+  come once a minute.
 """
 
 from __future__ import annotations

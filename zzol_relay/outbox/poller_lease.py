@@ -1,4 +1,8 @@
-"""Decides which process runs the poller. The others stand by."""
+"""Decides which process runs the poller. The others stand by.
+
+The lease is in the database, because the poller must not depend on Redis. It only saves work: if a frozen process wakes
+up and polls beside its successor, ``FOR UPDATE SKIP LOCKED`` gives each of them other rows.
+"""
 
 from __future__ import annotations
 

@@ -8,4 +8,6 @@
 6. The writers: ``outbox`` and ``direct``.
 7. The readers: ``live`` for all that follow new entries, and ``consumers``.
 8. ``app``, ``hub``, ``projections`` and ``operations``: what the package of that name does in Redis besides.
+
+Only commands of Redis 7.0 are used, so the same code runs on every supported Redis and Valkey.
 """

@@ -32,6 +32,17 @@ published, owed and missing, so 6 waits. The next round misses its witness, begi
 ``repair`` makes 4 and 5 pending, and the poller sends 4, 5 and 6. If the worker dies before it has saved the round, the
 next one misses the same witness, and finds nothing left to do but to save.
 
+**Design decisions.**
+
+- *Every restart or failover of Redis begins a new epoch.* An older copy of the data does not show what is missing.
+  Redis refuses recorded events that were prepared in an earlier epoch, and the relay checks their order again in the
+  database.
+- *Every published row is compared with Redis.* Comparing the newest entry ids would be cheaper, but new entries hide a
+  gap before them. In the worker's own batches, one entry stands for up to 100: Redis added them in one atomic step, so
+  it cannot lose the first and keep the last.
+- *A repair only makes rows pending again.* So there is one way to send events, and a repair that is interrupted needs
+  no state of its own.
+
 **The files.**
 
 1. ``loss_check``: a round, which asks the database and Redis.
