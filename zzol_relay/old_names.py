@@ -1,6 +1,9 @@
 """The names and arguments of early releases, and their adapters in ``compat``. ``docs/old-names.md`` explains them.
 
 You need not read this file to understand the others. It imports nothing of ``compat``.
+
+``add_arguments``, ``add_factory`` and ``add_fields`` wrap or replace a function of today. So a comment above its
+definition names the adapter, and ``tests/compat/test_marks.py`` checks that. The other calls only add old names.
 """
 
 from zzol_relay.app import Relay

@@ -147,6 +147,7 @@ class Relay:
 
     # Recording events in a transaction
 
+    # old_names.attach() wraps record(): old calls go to compat.events.record.
     def record(
         self,
         target: Target,
@@ -230,6 +231,7 @@ class Relay:
 
     # Publishing events without a transaction
 
+    # old_names.attach() wraps publish(): old calls go to compat.events.publish.
     async def publish(
         self,
         channel: str | Event,
@@ -261,6 +263,7 @@ class Relay:
         notice_fork()
         return await self._process.realtime.direct.publish(event_of(channel, type, data, latest, sender), once=once)
 
+    # old_names.attach() wraps publish_soon(): old calls go to compat.events.publish.
     def publish_soon(
         self,
         channel: str | Event,
@@ -278,6 +281,7 @@ class Relay:
         notice_fork()
         return self._process.realtime.direct.publish_soon(event_of(channel, type, data, latest, sender), once=once)
 
+    # old_names.attach() wraps publish_sync(): old calls go to compat.events.publish.
     def publish_sync(
         self,
         channel: str | Event,
@@ -331,6 +335,7 @@ class Relay:
         """
         return self._process.realtime.subscribe(stream, listeners, on_loss or (lambda loss: None))
 
+    # old_names.attach() wraps hub(): old calls go to compat.hub.methods.relay_hub.
     def hub(
         self,
         *streams: str,

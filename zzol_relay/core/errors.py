@@ -87,6 +87,7 @@ class UnknownStreamError(EventError):
 class SequenceError(EventError):
     """You gave the event a sequence that is not higher than the last one of its channel."""
 
+    # old_names.attach() wraps the constructor: old calls go to compat.events.make_sequence_error.
     def __init__(
         self,
         channel: str,

@@ -69,6 +69,7 @@ class Hub:
     ``serve`` (anything else). Use it on one event loop. ``len(hub)`` is the number of its connections.
     """
 
+    # old_names.attach() wraps the constructor: old calls go to compat.hub.methods.plain_rooms.
     def __init__(
         self,
         feeds: Sequence[Feed],
@@ -249,6 +250,7 @@ class Hub:
 
     # Connecting it to a web server
 
+    # old_names.attach() wraps websocket_handler() on each object: old calls go to compat.hub.methods.websocket_handler.
     async def websocket_handler(self, websocket: ServerConnection) -> None:
         """The handler for ``websockets.asyncio.server.serve``. Pass ``**hub.websocket_options`` too.
 
@@ -266,6 +268,7 @@ class Hub:
         """Arguments for ``websockets.asyncio.server.serve``: limits, subprotocols, and the check of handshakes."""
         return server_options(self.limits, self.admission, self._refused)
 
+    # old_names.attach() wraps asgi(): old calls go to compat.hub.methods.asgi.
     async def asgi(self, socket: asgi.AsgiSocket, *, identify: Identify | None = None) -> None:
         """Serve a WebSocket of Starlette or FastAPI. Do not accept it before. ``serve`` explains ``identify``."""
         refusal = self.admission(asgi.header(socket.scope, "origin"), asgi.header(socket.scope, "host") or "")
@@ -287,6 +290,7 @@ class Hub:
         finally:
             await connection.finish()
 
+    # old_names.attach() wraps serve(): old calls go to compat.hub.methods.serve.
     async def serve(
         self,
         connection: Connection,
@@ -363,6 +367,7 @@ class Hub:
         """The members of a channel on this server."""
         return self._rooms.members(self._rules.channel(channel))
 
+    # old_names.attach() wraps send(): old calls go to compat.hub.methods.send.
     def send(self, channel: str, data: Any, *, latest: str | None = None) -> None:
         """Send a publication to the members on this server only. It has no offset, and is never recovered.
 

@@ -13,6 +13,7 @@ _LONGEST_DELAY = 15.0
 """Seconds for which the commands of a client may pile up in a late hub without counting as strikes."""
 
 
+# old_names.attach() wraps the constructor: old calls go to compat.hub.values.limits.
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
     """Limits of a hub. Times are in seconds, sizes in bytes. Raises ``ConfigurationError`` if one is not positive."""

@@ -76,6 +76,7 @@ class FailedEvents(Generic[Letter, Id]):
         return total
 
 
+# old_names.attach() wraps discard(): old calls go to compat.dead_letters.move.
 class DeadLetters(FailedEvents[Letter, Id]):
     """``relay.dead_letters`` are events that could not be published. Their ids are event ids.
 
@@ -93,6 +94,7 @@ class DeadLetters(FailedEvents[Letter, Id]):
         wanted = filter or DeadLetterFilter()
         return self.store.page(wanted, order="oldest", after=position, limit=limit, payloads=True).letters
 
+    # old_names.attach() wraps show(): old calls go to compat.dead_letters.show.
     def show(self, id: Id) -> Letter:
         """One dead letter. Raises ``DeadLetterError`` if there is none with this id."""
         letter = self.store.find([id], payloads=True).get(id)
@@ -103,6 +105,7 @@ class DeadLetters(FailedEvents[Letter, Id]):
             raise DeadLetterError(f"{id} is {status}, not a dead letter")
         return letter
 
+    # old_names.attach() wraps replay(): old calls go to compat.dead_letters.move.
     def replay(
         self,
         which: Sequence[Id] | DeadLetterFilter,

@@ -123,6 +123,7 @@ class Entry:
         """Differs for two entries that were given the same id: the event's id, or else a hash of all fields."""
         return self._by_name.get(b"id") or hash(tuple(self._by_name.items()))
 
+    # old_names.attach() wraps reply(): old calls go to compat.events.reply.
     def reply(self, type: str, data: Any = None, **changes: Any) -> Event:
         """Make an event that answers this one; see ``Event.reply``. Raises ``InvalidEventError`` if the entry is not an
         event of ours."""

@@ -84,6 +84,7 @@ class _NotValidYetError(TokenError):
     """The time of the claim ``nbf`` has not come."""
 
 
+# old_names.attach() wraps the constructor: old calls go to compat.hub.tokens.grant.
 @dataclasses.dataclass(frozen=True, slots=True)
 class Grant:
     """What a valid token says. ``expires`` is Unix time. ``Tokens.issue`` explains the rest.
@@ -208,6 +209,7 @@ class Tokens:
     checked. ``leeway`` (seconds) allows for clocks that differ. Raises ``ConfigurationError`` if a key is unusable.
     """
 
+    # old_names.attach() wraps the constructor: old calls go to compat.hub.tokens.tokens.
     def __init__(
         self,
         keys: Mapping[str, str | bytes],
@@ -230,6 +232,7 @@ class Tokens:
         self._key_set = KeySet(jwks_url) if jwks_url else None
         self._has_warned_of_audience = False
 
+    # old_names.attach() wraps issue(): old calls go to compat.hub.tokens.issue.
     def issue(
         self,
         user: str,

@@ -51,6 +51,7 @@ class _Sequence(enum.IntEnum):
         return str(self.value)
 
 
+# old_names.attach() wraps the constructor: old calls go to compat.hub.values.snapshot.
 @dataclasses.dataclass(frozen=True, slots=True)
 class Snapshot:
     """The state of a room, for a client that cannot recover. The client gets ``data``, and then every later event.

@@ -36,6 +36,7 @@ Letter = TypeVar("Letter")
 Id = TypeVar("Id", uuid.UUID, int)
 
 
+# old_names.attach() wraps the constructor: old calls go to compat.filters.make_filter.
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class DeadLetterFilter:
     """Selects dead letters, retries or undone events that match every field you set; without fields, all of them.
@@ -321,6 +322,7 @@ class FailureList(Generic[Letter, Id]):
             return or_(and_(key == position.key, id > position.id), key > position.key)
         return or_(and_(key == position.key, id < position.id), key < position.key)
 
+    # old_names.attach() wraps _matching(): old calls go to compat.filters.matching.
     def _matching(self, wanted: DeadLetterFilter) -> list[ColumnElement[bool]]:
         """The conditions of a filter that have no index."""
         c = self._t.c
