@@ -62,12 +62,17 @@ class LoopHealth:
         if retry_in is None:
             retry_in = self.pause_after(self.failures)
         if isinstance(error, str):
-            text, outage = error, error
+            text = error
+            outage = error
         else:
-            text, outage = repr(error), self._explain(error) or (str(error) if isinstance(error, BrokerError) else "")
-        kind, now = (type(error), bool(outage)), time.monotonic()
-        if self.failures == 1 or kind != self._logged_kind or now - self._logged_at >= _REMINDER:
-            self._logged_kind, self._logged_at = kind, now
+            text = repr(error)
+            outage = self._outage_of(error)
+        kind = (type(error), bool(outage))
+        now = time.monotonic()
+        is_news = self.failures == 1 or kind != self._logged_kind
+        if is_news or now - self._logged_at >= _REMINDER:
+            self._logged_kind = kind
+            self._logged_at = now
             fields = {"failures": self.failures, "retry_in": round(retry_in, 3), "error": outage or text}
             self._log.log(
                 logging.WARNING if outage else logging.ERROR,
@@ -87,8 +92,16 @@ class LoopHealth:
     def recovered(self, **about: object) -> None:
         """End a series of failures, if there is one. For a loop that does not report its rounds."""
         if self.failures:
-            failures, self.failures = self.failures, 0
+            failures = self.failures
+            self.failures = 0
             self._log.info("a background loop works again", extra={"loop": self.name, **about, "failures": failures})
+
+    def _outage_of(self, error: BaseException) -> str:
+        """One line about the outage; '' if the error is not one."""
+        explained = self._explain(error)
+        if explained:
+            return explained
+        return str(error) if isinstance(error, BrokerError) else ""
 
 
 async def repeat(step: Callable[[], Awaitable[None]], interval: float, health: LoopHealth) -> None:

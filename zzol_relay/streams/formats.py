@@ -31,10 +31,11 @@ def check_format(mark: bytes | str | None, *, key: str = "", entry_id: str = "")
     """Raises ``UnknownFormatError`` unless this release reads the ``key`` or the entry with this mark."""
     found = mark.decode(errors="replace") if isinstance(mark, bytes) else mark
     if found not in (None, "1"):
-        shown = found if found.isascii() and found.isdecimal() and len(found) < 10 else "?"
+        is_short_number = found.isascii() and found.isdecimal() and len(found) < 10
+        shown = found if is_short_number else "?"
+        what = key or f"the entry {entry_id}"
         raise UnknownFormatError(
-            f"{key or f'the entry {entry_id}'} has format {shown}, and this release of zzol-relay reads only format 1;"
-            " upgrade this process",
+            f"{what} has format {shown}, and this release of zzol-relay reads only format 1; upgrade this process",
             entry_id,
         )
 

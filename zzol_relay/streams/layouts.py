@@ -61,7 +61,10 @@ class KnownLayouts(Mapping[str, Stream]):
     def corrected(self, event: Event, key: str) -> str:
         """The key that an event belongs to now, if it was recorded with ``key``. Keys with another prefix stay."""
         present = self.key_of(event)
-        return key if present is None or present == key or key.partition(":{")[0] != self._prefix else present
+        if present is None or present == key:
+            return key
+        has_our_prefix = key.partition(":{")[0] == self._prefix
+        return present if has_our_prefix else key
 
     def watch(self, callback: Callable[[str], None]) -> None:
         """Call ``callback`` with the name of each declared stream whose shards change. It runs on any thread."""
@@ -74,7 +77,8 @@ class KnownLayouts(Mapping[str, Stream]):
             self._keys = self._keys | {name: stream_keys(self._prefix, name, n) for name, n in changed.items()}
         self.direct.by_stream = self._keys
         for name in sorted(changed.keys() & self._streams.keys()):
-            declared, count = self.declared[name], changed[name]
+            declared = self.declared[name]
+            count = changed[name]
             self._streams[name] = msgspec.structs.replace(declared, shards=count)
             about = {"stream": name, "shards": count, "declared": declared.shards}
             if count == declared.shards:

@@ -18,7 +18,6 @@ from zzol_relay.streams import scripts
 from zzol_relay.streams.keys import ShardKeys, stream_key
 from zzol_relay.streams.servers.cluster import Servers
 from zzol_relay.streams.servers.errors import describe, error_code
-from zzol_relay.streams.servers.sync_client import exchange
 
 __all__ = ["LayoutNotes", "Note", "Reading"]
 
@@ -77,23 +76,33 @@ class LayoutNotes:
         return _notes(self._ask(own, told_until=told_until))
 
     def _ask(self, own: Mapping[str, int], *, trust: int = 0, told_until: int = 0) -> dict[str, Any]:
-        names, reading, guesses, now = list(own), self.reading, self._guesses, time.monotonic()
+        if not own:
+            return {}
+        names = list(own)
+        # Other threads replace these.
+        reading = self.reading
+        guesses = self._guesses
+        now = time.monotonic()
         keys = [stream_key(self._prefix, name, 0) for name in names]
 
         def command(name: str, key: str) -> tuple[Any, ...]:
-            known = name in reading.shards
-            number = (reading.shards[name], round((now - reading.at) * 1000)) if known else (own[name], "")
+            number: tuple[int, int | str] = (own[name], "")
+            if name in reading.shards:
+                read_ms_ago = round((now - reading.at) * 1000)
+                number = (reading.shards[name], read_ms_ago)
             # Said again, because Redis may have lost it while this process was sending.
             guessed, until = guesses.get(name, (0, 0.0))
-            recent = (guessed, round((until - now) * 1000)) if guessed and now < until + self._trust else ("", "")
+            recent: tuple[int | str, int | str] = ("", "")
+            if guessed and now < until + self._trust:
+                ms_left = round((until - now) * 1000)
+                recent = (guessed, ms_left)
             arguments = (*number, trust or "", *recent, told_until or "")
             return ("EVAL", scripts.LAYOUT_NOTES, 1, ShardKeys(key).shard, *arguments)
 
         replies: dict[str, Any] = {}
+        commands = [(key, command(name, key)) for name, key in zip(names, keys, strict=True)]
         with suppress(RedisError):
-            for client, indexes in self._servers.split(keys) if keys else ():
-                commands = [command(names[index], keys[index]) for index in indexes]
-                replies.update(zip((names[index] for index in indexes), exchange(client, commands), strict=True))
+            replies = dict(zip(names, self._servers.ask(commands), strict=True))
         if any(isinstance(reply, Exception) for reply in replies.values()):
             self._servers.refresh()
         return replies

@@ -31,7 +31,8 @@ def trim_when_full(servers: Servers, stream_keys: Callable[[], Iterable[str]]) -
     """
     dropped = 0
     try:
-        if full := [client for client in servers.all() if _is_full(client)]:
+        full = [client for client in servers.all() if _is_full(client)]
+        if full:
             keys = sorted(set(stream_keys()))
             for client, indexes in servers.split(keys):
                 if any(client is each for each in full):

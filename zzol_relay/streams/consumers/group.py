@@ -6,11 +6,13 @@ asyncio. This module only talks to Redis. ``zzol_relay.consumers`` decides what 
 from __future__ import annotations
 
 import dataclasses
+import enum
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from redis.exceptions import ResponseError
 
+from zzol_relay.core.batches import batched
 from zzol_relay.core.delivery.shard_state import ShardState
 from zzol_relay.settings import Settings
 from zzol_relay.streams import scripts
@@ -27,6 +29,30 @@ __all__ = ["Group", "GroupGone", "KeptProof", "Received", "ShardLease", "Trimmed
 _BLOCK = 1.0
 _ACKS_AT_ONCE = 1000
 _AGAIN_AT_ONCE = 200
+
+
+class _ShardAction(enum.Enum):
+    """What ``shard_lease.lua`` is asked to do. It describes the arguments and the reply of each."""
+
+    CREATE = "create"
+    TAKE = "take"
+    KEEP = "keep"
+    READ = "read"
+    ACK = "ack"
+    OLDEST = "oldest"
+    AGAIN = "again"
+    LIFE = "life"
+    GIVE = "give"
+    LEAVE = "leave"
+
+
+class _NameAction(enum.Enum):
+    """The same for ``member_lease.lua``."""
+
+    TAKE = "take"
+    KEEP = "keep"
+    RELEASE = "release"
+    FORGET = "forget"
 
 
 class GroupGone(Exception):  # noqa: N818 - a state, not a mistake
@@ -98,7 +124,7 @@ class Group:
 
     async def ensure(self, start: str = "0") -> str | None:
         """Create the group behind ``start`` (an id, or $ for the last). Returns that id; None if the group exists."""
-        created = await self._lease_script("create", "", 0, self.name, start)
+        created = await self._lease_script(_ShardAction.CREATE, self.name, start)
         return None if created is None else str(created.decode())
 
     async def exists(self) -> bool:
@@ -110,8 +136,10 @@ class Group:
         A group that is missing in the epoch that the database knows was destroyed on purpose.
         """
         missing = known.groups.difference(await self._positions())
-        if missing and (await self._execute(*epoch_command(self.key, "")))[0].decode() == known.epoch:
-            return frozenset()
+        if missing:
+            epoch, *_ = await self._execute(*epoch_command(self.key, ""))
+            if epoch.decode() == known.epoch:
+                return frozenset()
         return missing
 
     async def check_format(self, entry_id: str) -> None:
@@ -124,27 +152,33 @@ class Group:
 
         ``lease`` numbers the leases of this member, and ``number`` is the shard's. It also renews the membership.
         """
-        ours, due, life = await self._lease_script("take", token, lease, self._lease_ms, number)
+        ours, due, life = await self._lease_script(_ShardAction.TAKE, self._lease_ms, number, token=token, lease=lease)
         self._shard_life = life.decode()
         return ShardLease(bool(ours), bool(due))
 
     async def keep_lease(self, token: str, lease: int, number: int) -> ShardLease:
         """Extend a lease that has not ended."""
-        ours, due, _ = await self._lease_script("keep", token, lease, self._lease_ms, number, self._shard_life)
+        ours, due, _ = await self._lease_script(
+            _ShardAction.KEEP, self._lease_ms, number, self._shard_life, token=token, lease=lease
+        )
         return ShardLease(bool(ours), bool(due))
 
     async def release_lease(self, token: str, lease: int) -> None:
         """End the lease, so that another member can read."""
-        await self._lease_script("give", token, lease)
+        await self._lease_script(_ShardAction.GIVE, token=token, lease=lease)
 
     async def leave(self, token: str, lease: int) -> None:
         """End the lease and the membership."""
-        await self._lease_script("leave", token, lease)
+        await self._lease_script(_ShardAction.LEAVE, token=token, lease=lease)
 
     async def read(self, token: str, lease: int, count: int) -> list[Received] | None:
         """Up to ``count`` entries that no member has read, or None if the lease has ended."""
-        reply = await self._lease_script("read", token, lease, self.name, self.member, count, self._shard_life)
-        return [self._received(id_, fields) for id_, fields in reply[1]] if reply[0] else None
+        reply = await self._lease_script(
+            _ShardAction.READ, self.name, self.member, count, self._shard_life, token=token, lease=lease
+        )
+        if not reply[0]:
+            return None
+        return [self._received(id_, fields) for id_, fields in reply[1]]
 
     async def wait(self, after: str) -> bool:
         """Wait for an entry behind ``after``, for up to a second. Returns whether there is one."""
@@ -175,8 +209,8 @@ class Group:
 
     async def ack(self, received: Sequence[Received], proof: KeptProof | None = None) -> None:
         """Acknowledge entries. Those that are not pending, or are of another life, are ignored."""
-        for start in range(0, len(received), _ACKS_AT_ONCE):
-            ids = [one.id for one in received[start : start + _ACKS_AT_ONCE] if one.life == self.life]
+        for some in batched(received, _ACKS_AT_ONCE):
+            ids = [one.id for one in some if one.life == self.life]
             if ids:
                 await self._ack(ids, proof or KeptProof())
 
@@ -190,7 +224,7 @@ class Group:
 
     async def oldest_needed(self) -> tuple[str, int]:
         """The id below which all entries are acknowledged, and Redis's time in milliseconds."""
-        ((entry_id, now),) = await self._in_this_life(self._lease_command("oldest", "", 0, self.name))
+        ((entry_id, now),) = await self._in_this_life(self._lease_command(_ShardAction.OLDEST, self.name))
         return entry_id.decode(), now
 
     async def deliver_again(self, first: str) -> int:
@@ -201,7 +235,7 @@ class Group:
         self._returns += 1
         count = 0
         while True:
-            command = self._lease_command("again", "", 0, self.name, self.member, first, _AGAIN_AT_ONCE)
+            command = self._lease_command(_ShardAction.AGAIN, self.name, self.member, first, _AGAIN_AT_ONCE)
             (ids,) = await self._in_this_life(command)
             count += len(ids)
             if len(ids) < _AGAIN_AT_ONCE:
@@ -210,11 +244,13 @@ class Group:
 
     async def note(self, received: Collection[Received]) -> None:
         """Store in Redis how often these entries were delivered, for a member that takes them over."""
-        if received := [one for one in received if one.life == self.life]:
-            await self._ask(*(
-                ("XCLAIM", self.key, self.name, self.member, 0, one.id, "RETRYCOUNT", one.deliveries, "JUSTID")
-                for one in received
-            ))  # fmt: skip
+        commands = [
+            ("XCLAIM", self.key, self.name, self.member, 0, one.id, "RETRYCOUNT", one.deliveries, "JUSTID")
+            for one in received
+            if one.life == self.life
+        ]
+        if commands:
+            await self._ask(*commands)
 
     async def fetch(self, ids: Sequence[str], *, more_deliveries: int = 0) -> list[Received]:
         """Read pending entries by id."""
@@ -224,11 +260,13 @@ class Group:
             *(("XRANGE", self.key, id_, id_) for id_ in ids),
             *(("XPENDING", self.key, self.name, id_, id_, 1) for id_ in ids),
         )
-        entries, pending = replies[: len(ids)], replies[len(ids) :]
+        entries = replies[: len(ids)]
+        pending = replies[len(ids) :]
         received = []
         for id_, found, held in zip(ids, entries, pending, strict=True):
             deliveries = int(held[0][3]) if held else 1
-            received.append(self._received(id_, found[0][1] if found else None, max(1, deliveries + more_deliveries)))
+            fields = found[0][1] if found else None
+            received.append(self._received(id_, fields, deliveries=max(1, deliveries + more_deliveries)))
         return received
 
     async def pending(self, first: str, last: str, count: int) -> list[Received]:
@@ -236,18 +274,20 @@ class Group:
         life = self.life
         held = await self._execute("XPENDING", self.key, self.name, first, last, count)
         entries = await self._in_this_life(*(("XRANGE", self.key, one[0], one[0]) for one in held), life=life)
-        return [
-            self._received(one[0], found[0][1] if found else None, max(1, int(one[3])))
-            for one, found in zip(held, entries, strict=True)
-        ]
+        received = []
+        for one, found in zip(held, entries, strict=True):
+            fields = found[0][1] if found else None
+            received.append(self._received(one[0], fields, deliveries=max(1, int(one[3]))))
+        return received
 
     async def state(self) -> GroupLag:
         """How far the group is behind."""
         stream = await self._execute("EVAL", scripts.STREAM_STATE, 1, self.key)
-        for name, *figures in stream[2] if stream else ():
+        groups = stream[2] if stream else ()
+        for name, *figures in groups:
             if name.decode() == self.name:
                 return group_lag(self.name, *figures)
-        return GroupLag(self.name, 0, 0, None, 0.0)
+        return GroupLag(self.name, consumers=0, pending=0, lag=None, behind=0.0)
 
     async def trim(self, retention: float, known: ShardState | None = None) -> Trimmed:
         """Drop entries that are older than ``retention`` seconds and that every group of the stream has handled.
@@ -267,21 +307,21 @@ class Group:
 
     async def take_name(self, name: str, token: str) -> bool:
         """Lease a member name. Returns False if another process has it."""
-        return bool(await self._names(name, "take", token, self._lease_ms))
+        return bool(await self._names(name, _NameAction.TAKE, token, self._lease_ms))
 
     async def keep_name(self, token: str) -> bool:
         """Extend the lease. Returns False if another process has the name now."""
-        return bool(await self._names(self.member, "keep", token, self._lease_ms))
+        return bool(await self._names(self.member, _NameAction.KEEP, token, self._lease_ms))
 
     async def release_name(self, token: str) -> None:
         """End the lease."""
-        await self._names(self.member, "release", token, 0)
+        await self._names(self.member, _NameAction.RELEASE, token, 0)
 
     async def forget_names(self, idle: float) -> None:
         """Delete member names that nobody leases, that have nothing pending, and were idle for ``idle`` seconds."""
         for name, member in member_infos(await self._execute("XINFO", "CONSUMERS", self.key, self.name)).items():
             if name != self.member and not member.pending and member.idle_ms >= idle * 1000:
-                await self._names(name, "forget", self.name, name)
+                await self._names(name, _NameAction.FORGET, self.name, name)
 
     async def close(self) -> None:
         """Close the connections."""
@@ -294,11 +334,12 @@ class Group:
 
     async def _ack(self, ids: Sequence[str], proof: KeptProof) -> None:
         kept_ms = max(1, round(proof.seconds * 1000))
-        await self._lease_script("ack", "", 0, self.name, self._shard_life, proof.value, kept_ms, *ids)
+        await self._lease_script(_ShardAction.ACK, self.name, self._shard_life, proof.value, kept_ms, *ids)
 
     def _received(self, id_: bytes | str, fields: Any, deliveries: int = 1) -> Received:
         text = id_ if isinstance(id_, str) else id_.decode()
-        return Received(self.key, text, None if fields is None else Entry(text, fields), deliveries, self.life)
+        entry = None if fields is None else Entry(text, fields)
+        return Received(self.key, text, entry, deliveries, self.life)
 
     async def _positions(self) -> dict[str, str]:
         """By group, the last entry that it has read."""
@@ -307,22 +348,28 @@ class Group:
 
     async def _in_this_life(self, *commands: Command, life: str | None = None) -> list[Any]:
         expected = self.life if life is None else life
-        *replies, found = await self._ask(*commands, self._lease_command("life", "", 0))
+        *replies, found = await self._ask(*commands, self._lease_command(_ShardAction.LIFE))
         if expected != self.life or found.decode() != self._shard_life:
             raise GroupGone("Redis was emptied, restarted or replaced")
         return replies
 
-    async def _lease_script(self, action: str, token: str, lease: int, *arguments: str | bytes | int) -> Any:
-        return (await self._ask(self._lease_command(action, token, lease, *arguments)))[0]
+    async def _lease_script(
+        self, action: _ShardAction, *arguments: str | bytes | int, token: str = "", lease: int = 0
+    ) -> Any:
+        command = self._lease_command(action, *arguments, token=token, lease=lease)
+        (reply,) = await self._ask(command)
+        return reply
 
-    def _lease_command(self, *arguments: str | bytes | int) -> Command:
+    def _lease_command(
+        self, action: _ShardAction, *arguments: str | bytes | int, token: str = "", lease: int = 0
+    ) -> Command:
         group = f"{self.key}:group:{self.name}"
         keys = (self.key, f"{group}:turn", f"{group}:members", ShardKeys(self.key).shard, self._proof_key)
-        return ("EVAL", scripts.SHARD_LEASE, len(keys), *keys, *arguments)
+        return ("EVAL", scripts.SHARD_LEASE, len(keys), *keys, action.value, token, lease, *arguments)
 
-    async def _names(self, name: str, *arguments: str | int) -> Any:
+    async def _names(self, name: str, action: _NameAction, *arguments: str | int) -> Any:
         lease = f"{self.key}:member:{self.name}:{name}"
-        return await self._execute("EVAL", scripts.MEMBER_LEASE, 2, self.key, lease, *arguments)
+        return await self._execute("EVAL", scripts.MEMBER_LEASE, 2, self.key, lease, action.value, *arguments)
 
     async def _execute(self, *command: str | bytes | int) -> Any:
         return (await self._ask(command))[0]

@@ -107,7 +107,9 @@ class Inspector:
                 own = [keys[index] for index in indexes]
                 for key, reply in zip(own, exchange(client, map(format_command, own)), strict=True):
                     fault = _fault(key, next(replies), next(replies))
-                    unknown = str(reply).removeprefix(f"{REFUSED} ") if error_code(reply) == REFUSED else ""
+                    unknown = ""
+                    if error_code(reply) == REFUSED:
+                        unknown = str(reply).removeprefix(f"{REFUSED} ")
                     stream = _stream(key, next(replies) if groups else ())
                     streams[key] = dataclasses.replace(stream, fault=fault, unknown_format=unknown)
         except RedisError as error:
@@ -181,7 +183,8 @@ def early_shards(settings: Settings) -> list[str]:
 
 
 def _search(client: redis.Redis, pattern: str, kind: str) -> Iterator[str]:
-    cursor, until = None, time.monotonic() + _SEARCH
+    cursor = None
+    until = time.monotonic() + _SEARCH
     while cursor != 0 and time.monotonic() < until:
         cursor, names = cast("tuple[int, list[str]]", client.scan(cursor or 0, pattern, 5000, kind))
         yield from names
@@ -196,7 +199,9 @@ def read_entries(settings: Settings, ranges: Iterable[tuple[str, str, str]]) -> 
             # Programs in other languages may write bytes that are not UTF-8.
             reply: Any = servers.of(key).execute_command("XRANGE", key, first, last, NEVER_DECODE=True)
             for id_, fields in reply:
-                raw = [part for pair in fields.items() for part in pair] if isinstance(fields, dict) else fields
+                raw = fields
+                if isinstance(fields, dict):
+                    raw = [part for pair in fields.items() for part in pair]
                 found.append(Entry(id_.decode(), raw or ()))
     except RedisError as error:
         raise BrokerUnavailableError(f"the streams cannot be read: {describe(error)}") from error
@@ -234,7 +239,8 @@ def _stream(key: str, reply: Any) -> StreamLength:
 
 def group_lag(name: str, consumers: int, pending: int, lag: int, age_ms: int) -> GroupLag:
     """A group in the reply of ``stream_state.lua``."""
-    return GroupLag(name, consumers, pending, None if lag < 0 else lag, age_ms / 1000)
+    known_lag = None if lag < 0 else lag
+    return GroupLag(name, consumers=consumers, pending=pending, lag=known_lag, behind=age_ms / 1000)
 
 
 def _facts(
@@ -321,7 +327,8 @@ def _try_commands(client: redis.Redis, check_key: str, needed: Collection[str]) 
         "xread": ("XREAD", "STREAMS", key, "0"), "xinfo|stream": ("XINFO", "STREAM", key), "ping": ("PING",),
         "pexpire": ("PEXPIRE", key, "1000"),
     }  # fmt: skip
-    denied, refused = [], ""
+    denied = []
+    refused = ""
     for name, command in tries.items():
         if name not in needed:
             continue

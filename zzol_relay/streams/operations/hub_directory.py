@@ -28,7 +28,6 @@ from zzol_relay.streams.hub.registry import HubReport
 from zzol_relay.streams.servers.async_client import Command
 from zzol_relay.streams.servers.cluster import Servers
 from zzol_relay.streams.servers.errors import describe
-from zzol_relay.streams.servers.sync_client import exchange
 
 __all__ = ["HubDirectory"]
 
@@ -54,7 +53,9 @@ class HubDirectory:
         layouts, earlier_release = self._in_use()
         # Each layout of a stream has all its members. Beside an earlier release, only the main table has.
         newest = {layout.stream: layout for layout in layouts}.values()
-        tables = [self._main] if earlier_release else [key for each in newest for key in each.tables(self._prefix)]
+        tables = [self._main]
+        if not earlier_release:
+            tables = [key for each in newest for key in each.tables(self._prefix)]
         end = first + count
         replies = self._run({
             table: (("ZCARD", f"{table}:channels"), ("ZRANGE", f"{table}:channels", 0, end - 1, "REV", "WITHSCORES"))
@@ -81,16 +82,16 @@ class HubDirectory:
         return layouts, any(map(is_earlier_release, alive_hubs(now, hubs)))
 
     def _run(self, commands: dict[str, Sequence[Command]]) -> list[list[Any]]:
-        """The replies to the commands of each table, in any order of the tables. Each server is asked once."""
-        groups, found = list(commands.values()), []
+        """The replies to the commands of each table. Each server is asked once."""
+        if not commands:
+            return []
         try:
-            for client, indexes in self._servers.split(list(commands)) if commands else ():
-                replies = iter(exchange(client, [command for index in indexes for command in groups[index]]))
-                found += [[next(replies) for _ in groups[index]] for index in indexes]
+            replies = self._servers.ask([(table, command) for table, group in commands.items() for command in group])
         except RedisError as error:
-            found = [[error]]
-        for reply in (reply for group in found for reply in group):
+            replies = [error]
+        for reply in replies:
             if isinstance(reply, Exception):
                 self._servers.refresh()
                 raise BrokerUnavailableError(f"Redis cannot be asked for the hubs: {describe(reply)}") from reply
-        return found
+        rest = iter(replies)
+        return [[next(rest) for _ in group] for group in commands.values()]

@@ -15,6 +15,7 @@ import msgspec
 import redis
 from redis.exceptions import RedisError, ResponseError
 
+from zzol_relay.core.batches import batched
 from zzol_relay.core.delivery.ordering import Mode, OutgoingEvent
 from zzol_relay.core.delivery.undone import ORIGIN
 from zzol_relay.core.entries.event_defaults import complete
@@ -24,7 +25,7 @@ from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import DataLossDetected, Observer
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams import scripts
-from zzol_relay.streams.epochs import LOSS_REASONS, epoch_command
+from zzol_relay.streams.epochs import LOSS_REASONS, EpochCause, epoch_command
 from zzol_relay.streams.formats import REFUSED, format_command
 from zzol_relay.streams.keys import ShardKeys, stream_keys
 from zzol_relay.streams.outbox.outcome import Outcome, OutcomeKind
@@ -94,7 +95,8 @@ class OutboxPublisher:
     def use(self, epochs: Mapping[str, str]) -> None:
         """Send events in these epochs from now on, if they are still the latest."""
         with self._lock:
-            self._usable = {**self._usable, **{key: e for key, e in epochs.items() if self._epochs[key] == e}}
+            still_latest = {key: epoch for key, epoch in epochs.items() if self._epochs[key] == epoch}
+            self._usable = {**self._usable, **still_latest}
 
     def learn(self, stream_keys: Iterable[str] = (), *, catch_up: bool = True) -> None:
         """Read the epochs of these shards and of all known ones. Raises ``BrokerUnavailableError``."""
@@ -115,8 +117,9 @@ class OutboxPublisher:
     def report_loss(self, stream_key: str, epoch: str, cause: str) -> None:
         """Tell the observers that this epoch began with a loss, unless they know."""
         with self._lock:
-            before, self._reported[stream_key] = self._reported.get(stream_key), epoch
-        if before != epoch and cause != "undone":
+            before = self._reported.get(stream_key)
+            self._reported[stream_key] = epoch
+        if before != epoch and cause != EpochCause.UNDONE:
             _log.warning("Redis lost data", extra={"stream_key": stream_key, "reason": LOSS_REASONS[cause]})
             self._observe(DataLossDetected(stream_key, LOSS_REASONS[cause]))
 
@@ -181,8 +184,11 @@ class OutboxPublisher:
         else:
             calls = _calls(events)
             replies = self._open.exchange([self._pack([events[i] for i in call]) for call in calls], seconds)
-            replies = replies and _by_event(calls, replies)
-        outcomes = [Outcome(OutcomeKind.LATER)] * len(events) if replies is None else [*map(_outcome, replies)]
+            if replies:
+                replies = _by_event(calls, replies)
+        if replies is None:
+            return [Outcome(OutcomeKind.LATER) for _ in events]
+        outcomes = map(_outcome, replies)
         return [outcome if outcome.kind in _DECIDED else Outcome(OutcomeKind.LATER) for outcome in outcomes]
 
     def open_connection(self) -> None:
@@ -202,7 +208,7 @@ class OutboxPublisher:
         memories: dict[str, list[str]] = {}
         for key, event_id in events:
             memories.setdefault(key, []).append(event_id)
-        calls = [(key, ids[i : i + _AT_ONCE]) for key, ids in memories.items() for i in range(0, len(ids), _AT_ONCE)]
+        calls = [(key, some) for key, ids in memories.items() for some in batched(ids, _AT_ONCE)]
         forget = [
             ("EVAL", scripts.FORGET, str(len(ids)), *map(ShardKeys(key).seen, ids), self._dedup_ms)
             for key, ids in calls
@@ -224,14 +230,9 @@ class OutboxPublisher:
     def _exchange(self, keys: Sequence[str], command: Callable[[int], tuple[Any, ...]]) -> list[Any]:
         """Send ``command(index)`` for each key, in one pipeline per server. Returns a reply or an error for each."""
         try:
-            parts = self.servers.split(keys)
+            return self.servers.ask_lazily(keys, command)
         except RedisError as error:
             return [error] * len(keys)
-        replies: dict[int, Any] = {}
-        for client, indexes in parts:
-            # Redis works on the first ones while the next are made.
-            replies.update(zip(indexes, exchange(client, map(command, indexes)), strict=True))
-        return [replies[index] for index in range(len(keys))]
 
     def _pack(self, rows: Sequence[OutgoingEvent], *, with_script: bool = False) -> tuple[Any, ...]:
         """One call of the script, for events of one shard."""
@@ -240,7 +241,8 @@ class OutboxPublisher:
         events: list[list[str | bytes]] = []
         for row in rows:
             assert row.data is not None
-            event, mode = row.event, row.mode
+            event = row.event
+            mode = row.mode
             fields = entry_fields(event, row.data, self._settings.source)
             # These marks stand before "data", which comes last.
             if row.prev_sequence is not None:
@@ -258,9 +260,11 @@ class OutboxPublisher:
             # Formatting the id once more would take longer than finding it.
             event_id = str(fields[fields.index("id") + 1])
             seen = shard.seen(event_id)
-            third = shard.seen(event_id, row.replays) if mode is Mode.REPLAY else shard.back(event.channel)
-            before = row.follows if mode is Mode.HEAD else row.prev_sequence or 0
-            keys += (seen, shard.last_sequence(event.channel), third)
+            third_key = shard.seen(event_id, row.replays) if mode is Mode.REPLAY else shard.back(event.channel)
+            before = row.prev_sequence or 0
+            if mode is Mode.HEAD:
+                before = row.follows
+            keys += (seen, shard.last_sequence(event.channel), third_key)
             order = (mode.value, row.epoch, str(event.sequence or 0), str(before))
             events.append([*order, remember, self._sequence_ms, *fields])
         script = ("EVAL", scripts.PUBLISH) if with_script else ("EVALSHA", scripts.PUBLISH_SHA)
@@ -322,9 +326,11 @@ class OutboxPublisher:
                     continue
                 raise
             with self._lock:
-                before, self._epochs[key] = self._epochs[key], epoch
+                before = self._epochs[key]
+                self._epochs[key] = epoch
             # After a restart, the loss check finds out whether anything is missing.
-            if before not in (None, epoch) and cause != "restart":
+            has_changed = before not in (None, epoch)
+            if has_changed and cause != EpochCause.RESTART:
                 self.report_loss(key, epoch, cause)
 
 
@@ -336,7 +342,8 @@ def _calls(events: Sequence[OutgoingEvent]) -> list[list[int]]:
         size = len(row.data or b"")
         call, room = latest.get(row.stream_key) or ([], -1)
         if size > room or len(call) == _AT_ONCE:
-            call, room = [], _BYTES_AT_ONCE
+            call = []
+            room = _BYTES_AT_ONCE
             calls.append(call)
         call.append(index)
         latest[row.stream_key] = call, room - size
@@ -348,11 +355,13 @@ def _by_event(calls: Sequence[Sequence[int]], replies: Sequence[Any]) -> list[An
     results: list[Any] = [None] * sum(map(len, calls))
     for call, reply in zip(calls, replies, strict=True):
         added = None
-        for index, result in zip(call, reply if isinstance(reply, list) else [reply] * len(call), strict=True):
+        each_event = reply if isinstance(reply, list) else [reply] * len(call)
+        for index, result in zip(call, each_event, strict=True):
             if not isinstance(result, str):
                 results[index] = result
                 continue
-            outcome = results[index] = _outcome(result)
+            outcome = _outcome(result)
+            results[index] = outcome
             if outcome.kind is OutcomeKind.PUBLISHED:
                 if added is not None:
                     added.is_covered = True

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import enum
 import itertools
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from redis.exceptions import RedisError
 
+from zzol_relay.core.batches import batched
 from zzol_relay.core.delivery.shard_state import EntryState, Holdings, PublishedEntry, ShardState, Witness
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.streams import scripts
@@ -23,6 +25,14 @@ AT_ONCE = 250
 """Entries in one call of a script. Redis serves nobody else while it runs."""
 # XRANGE alone would send the entry, which need not be text.
 _HAS_ANY = "return #redis.call('XRANGE', KEYS[1], ARGV[1], ARGV[2], 'COUNT', 1)"
+
+
+class _Option(enum.Enum):
+    """What ``verify_entries.lua`` is asked for, beside the states of the entries."""
+
+    NONE = ""
+    DESCRIBE = "describe"
+    BY_AGE = "by-age"
 
 
 class Lookup(NamedTuple):
@@ -76,7 +86,7 @@ class Verifier:
 
         A shard that is in another epoch is left out. With ``describe``, the answers have ``holdings``.
         """
-        option = "describe" if describe else ""
+        option = _Option.DESCRIBE if describe else _Option.NONE
         commands = {key: _verify_command(key, epoch, option, entries) for key, (epoch, entries) in wanted.items()}
         return {key: _lookup(reply) for key, reply in self._ask(commands).items() if reply is not None}
 
@@ -88,8 +98,8 @@ class Verifier:
         states: list[EntryState] = []
         try:
             client = self._servers.of(stream_key)
-            for start in range(0, len(entries), AT_ONCE):
-                command = _verify_command(stream_key, "", "by-age", entries[start : start + AT_ONCE])
+            for some in batched(entries, AT_ONCE):
+                command = _verify_command(stream_key, "", _Option.BY_AGE, some)
                 (reply,) = exchange(client, [command])
                 if isinstance(reply, Exception):
                     raise reply
@@ -107,10 +117,10 @@ class Verifier:
         """What Redis remembers of events, given as (event id, channel). Raises ``BrokerUnavailableError``."""
         keys = ShardKeys(stream_key)
         found: list[Memory] = []
-        for start in range(0, len(events), AT_ONCE):
+        for some in batched(events, AT_ONCE):
             names = [
                 name
-                for event_id, channel in events[start : start + AT_ONCE]
+                for event_id, channel in some
                 for name in (keys.seen(event_id), keys.last_sequence(channel), keys.back(channel))
             ]
             script = ("EVAL", scripts.REMEMBERED, str(1 + len(names)), keys.shard, *names)
@@ -128,27 +138,26 @@ class Verifier:
             (reply,) = exchange(self._servers.of(stream_key), [("XGROUP", "CREATE", stream_key, name, "0", "MKSTREAM")])
         except RedisError as error:
             reply = error
-        return describe(reply) if isinstance(reply, Exception) and error_code(reply) != "BUSYGROUP" else ""
+        if isinstance(reply, Exception) and error_code(reply) != "BUSYGROUP":
+            return describe(reply)
+        return ""
 
     def _ask(self, commands: Mapping[str, tuple[Any, ...]]) -> dict[str, Any]:
-        keys = list(commands)
-        replies: dict[str, Any] = {}
         try:
-            parts = self._servers.split(keys)
+            answers = dict(zip(commands, self._servers.ask(list(commands.items())), strict=True))
         except RedisError:
-            parts = []
-        for client, indexes in parts:
-            asked = [keys[index] for index in indexes]
-            answers = zip(asked, exchange(client, map(commands.__getitem__, asked)), strict=True)
-            replies |= {key: reply for key, reply in answers if not isinstance(reply, Exception)}
-        if len(replies) < len(keys):
+            answers = {}
+        replies = {key: reply for key, reply in answers.items() if not isinstance(reply, Exception)}
+        if len(replies) < len(commands):
             self._servers.refresh()
         return replies
 
 
-def _verify_command(key: str, epoch: str, option: str, entries: Iterable[Witness | PublishedEntry]) -> tuple[str, ...]:
+def _verify_command(
+    key: str, epoch: str, option: _Option, entries: Iterable[Witness | PublishedEntry]
+) -> tuple[str, ...]:
     pairs = itertools.chain.from_iterable((each.entry_id, each.mark) for each in entries)
-    return ("EVAL", scripts.VERIFY_ENTRIES, "2", key, ShardKeys(key).shard, epoch, option, *pairs)
+    return ("EVAL", scripts.VERIFY_ENTRIES, "2", key, ShardKeys(key).shard, epoch, option.value, *pairs)
 
 
 def _lookup(reply: Sequence[Any]) -> Lookup:
@@ -158,4 +167,7 @@ def _lookup(reply: Sequence[Any]) -> Lookup:
         return Lookup(states, newest, None)
     now, first, last_id, trim_ms, groups, sorted_for = reply[3:]
     needs = None if groups is None else dict(zip(groups[::2], groups[1::2], strict=True))
-    return Lookup(states, newest, Holdings(int(now), first, last_id, needs, int(trim_ms), int(sorted_for)))
+    holdings = Holdings(
+        now_ms=int(now), first=first, last_id=last_id, needs=needs, trim_ms=int(trim_ms), sorted_for=int(sorted_for)
+    )
+    return Lookup(states, newest, holdings)

@@ -101,7 +101,10 @@ class ProjectionStore:
         states = {name.removeprefix("state:"): value for name, value in fields.items() if name.startswith("state:")}
         header = _header(fields.get("snapshot"))
         notes = msgspec.json.decode(fields["notes"], type=Notes) if "notes" in fields else Notes(header)
-        return notes if notes.header == header else Notes(header), states
+        if notes.header != header:
+            # They are about an earlier snapshot.
+            notes = Notes(header)
+        return notes, states
 
     async def read_some(self, shard: str, keys: Sequence[str]) -> list[bytes | None]:
         """The saved states with these keys."""
@@ -140,7 +143,13 @@ class ProjectionStore:
         )
         last, added, length, first = stream_info(info)
         entries = [Entry(id_.decode(), raw or ()) for id_, raw in found]
-        return Page(entries, len(found) < _PAGE, epoch.decode(), (added or length) - length, first or behind(last))
+        return Page(
+            entries=entries,
+            last=len(found) < _PAGE,
+            epoch=epoch.decode(),
+            trimmed=(added or length) - length,
+            kept_from=first or behind(last),
+        )
 
     def close(self) -> None:
         """Close the connections."""

@@ -184,7 +184,8 @@ class Connection(asyncio.Protocol):
             if len(replies) < self._expected:
                 return
             last_reply = loop.time()
-            complete, replies = replies, []
+            complete = replies
+            replies = []
             if not on_replies(complete):
                 self._finish(None)
 
@@ -219,7 +220,8 @@ class Connection(asyncio.Protocol):
 
         ``on_failure`` is called once if ``on_replies`` raises or the connection fails, but not after ``close``.
         """
-        self._on_replies, self._on_failure = on_replies, on_failure
+        self._on_replies = on_replies
+        self._on_failure = on_failure
 
     def write(self, packed: bytes) -> None:
         """Send packed commands, whose replies go to ``on_replies`` of ``listen``."""
@@ -227,7 +229,8 @@ class Connection(asyncio.Protocol):
 
     def close(self) -> None:
         """Close the connection at once."""
-        self._on_replies, self._on_failure = _unexpected, None
+        self._on_replies = _unexpected
+        self._on_failure = None
         self._failure = self._failure or RedisConnectionError("The connection was closed.")
         self._transport.abort()
 
@@ -242,8 +245,11 @@ class Connection(asyncio.Protocol):
             self._pass_on()
             return
         try:
-            while (on_reply := self._on_reply) is not None and (reply := self._reader.gets()) is not False:
-                on_reply(reply)
+            while self._on_reply is not None:
+                reply = self._reader.gets()
+                if reply is False:
+                    break
+                self._on_reply(reply)
         except Exception as error:
             self._finish(error)
 
@@ -263,7 +269,9 @@ class Connection(asyncio.Protocol):
     def _fail(self, error: BaseException) -> None:
         self._failure = self._failure or error
         self._finish(self._failure)
-        on_failure, self._on_replies, self._on_failure = self._on_failure, _unexpected, None
+        on_failure = self._on_failure
+        self._on_replies = _unexpected
+        self._on_failure = None
         if on_failure is not None:
             on_failure(self._failure)
 
@@ -276,7 +284,8 @@ class Connection(asyncio.Protocol):
         try:
             await self._done
         finally:
-            self._on_reply = self._done = None
+            self._on_reply = None
+            self._done = None
 
     def _finish(self, error: BaseException | None) -> None:
         self._on_reply = None
@@ -337,7 +346,8 @@ class AsyncClient:
 
     def close(self) -> None:
         """Close the connection."""
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             connection.close()
 

@@ -35,7 +35,10 @@ class SlotMap:
         ranges = []
         for first, last, (host, port, *_), *_ in reply:
             name = host.decode() if isinstance(host, bytes) else host or ""
-            ranges.append((int(first), int(last), (name if name not in ("", "?") else asked[0], int(port))))
+            if name in ("", "?"):
+                name = asked[0]
+            address = (name, int(port))
+            ranges.append((int(first), int(last), address))
         return cls(tuple(sorted(ranges)))
 
     @property

@@ -47,6 +47,10 @@ def is_outage(error: object) -> bool:
 def describe(error: BaseException) -> str:
     """The error in one line, with its code, and with a hint if TLS failed."""
     code = error_code(error)
-    text = str(error) or ("no answer in time" if isinstance(error, TimeoutError) else type(error).__name__)
+    text = str(error)
+    if not text:
+        text = "no answer in time" if isinstance(error, TimeoutError) else type(error).__name__
     hint = next((f"; {hint}" for mark, hint in _TLS_HINTS.items() if mark in text), "")
-    return (text if text.startswith(code) else f"{code} {text}") + hint
+    if not text.startswith(code):
+        text = f"{code} {text}"
+    return text + hint

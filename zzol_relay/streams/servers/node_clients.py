@@ -42,7 +42,8 @@ class NodeClients:
         if self._nodes is None:
             return {None: keys} if keys else {}
         # While one caller waits for a node that hangs, the others go on with the slots that are known.
-        if self._stale and not (self._asking.locked() and self._nodes.slots.ranges):
+        can_go_on = self._asking.locked() and bool(self._nodes.slots.ranges)
+        if self._stale and not can_go_on:
             async with self._asking:
                 if self._stale:
                     await self._ask_for_slots(self._nodes)
@@ -110,10 +111,18 @@ class NodeTasks(Generic[T]):
     def collect(self) -> tuple[list[T], BaseException | None]:
         """The results of the tasks that have ended, and the error of one that has failed."""
         ended = [self._tasks.pop(node) for node, task in tuple(self._tasks.items()) if task.done()]
-        errors = [error for task in ended if (error := task.exception()) is not None]
-        return [task.result() for task in ended if task.exception() is None], errors[0] if errors else None
+        results = []
+        first_error = None
+        for task in ended:
+            error = task.exception()
+            if error is None:
+                results.append(task.result())
+            elif first_error is None:
+                first_error = error
+        return results, first_error
 
     async def stop(self) -> None:
         self.collect()
-        tasks, self._tasks = tuple(self._tasks.values()), {}
+        tasks = tuple(self._tasks.values())
+        self._tasks = {}
         await end_tasks(tasks)

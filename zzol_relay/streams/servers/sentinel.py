@@ -54,13 +54,15 @@ class Primary:
         reasons = []
         for sentinel in self._sentinels:
             try:
-                address = self._address = self._ask_one(*sentinel)
+                address = self._ask_one(*sentinel)
             except RedisError as error:
                 reasons.append(f"{sentinel[0]}:{sentinel[1]}: {error}")
                 continue
+            self._address = address
             # Next time, ask the one that has just answered first.
             self._sentinels = tuple(dict.fromkeys((sentinel, *self._sentinels)))
-            self._ask_at, self._failing = time.monotonic() + _ASK_INTERVAL, False
+            self._ask_at = time.monotonic() + _ASK_INTERVAL
+            self._failing = False
             return address
         raise RedisConnectionError(f"no Sentinel knows a primary of {self._service!r} ({'; '.join(reasons)})")
 
@@ -69,7 +71,8 @@ class Primary:
         now = time.monotonic()
         if now >= self._ask_at and not (self._asking and self._asking.is_alive()):
             self._ask_at = now + _ASK_INTERVAL
-            thread = self._asking = threading.Thread(target=self._ask_again, name="zzol-relay-sentinel", daemon=True)
+            thread = threading.Thread(target=self._ask_again, name="zzol-relay-sentinel", daemon=True)
+            self._asking = thread
             try:
                 thread.start()
             except RuntimeError as error:

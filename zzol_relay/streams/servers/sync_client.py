@@ -123,10 +123,13 @@ class OpenConnections:
         except (RedisError, OSError) as error:
             return [error] * len(commands)
         finally:
-            self._free.append(connection) if usable else self._drop(connection)
-            # The others lead to the same server. Each of them would fail another commit.
-            while not usable and (other := self._take()) is not None:
-                self._drop(other)
+            if usable:
+                self._free.append(connection)
+            else:
+                self._drop(connection)
+                # The others lead to the same server. Each of them would fail another commit.
+                while (other := self._take()) is not None:
+                    self._drop(other)
 
     def _take(self) -> Any | None:
         while self._free:
@@ -182,7 +185,8 @@ def _talk_until(sock: Any, commands: Sequence[tuple[Any, ...]], deadline: float)
     sock.sendall(b"".join(map(pack_command, commands)))
     while len(replies) < len(commands):
         sock.settimeout(max(0.0, deadline - time.monotonic()))
-        if not (data := sock.recv(16384)):
+        data = sock.recv(16384)
+        if not data:
             raise RedisConnectionError("Redis closed the connection.")
         reader.feed(data)
         while (reply := reader.gets()) is not False:

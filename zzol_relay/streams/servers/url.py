@@ -90,7 +90,8 @@ class Login:
             return f"unix://{user}{quote(where)}?{urlencode((*self.options, ('db', self.db)))}"
         host = f"[{where[0]}]" if ":" in where[0] else where[0]
         query = f"?{urlencode(self.options, safe='/')}" if self.options else ""
-        return f"{'rediss' if self.tls else 'redis'}://{user}{host}:{where[1]}/{self.db}{query}"
+        scheme = "rediss" if self.tls else "redis"
+        return f"{scheme}://{user}{host}:{where[1]}/{self.db}{query}"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -105,7 +106,9 @@ class RedisUrl:
 
     def node(self, address: Address | None = None) -> str:
         """The URL for redis-py of one server that holds data; by default of the first one."""
-        return self.login.url(self.name if self.kind == "unix" else address or self.seeds[0])
+        if self.kind == "unix":
+            return self.login.url(self.name)
+        return self.login.url(address or self.seeds[0])
 
 
 def read_url(text: str) -> RedisUrl:
@@ -131,7 +134,8 @@ def read_url(text: str) -> RedisUrl:
         seeds = ((options.pop("host", "localhost"), _take(options, "port", integer, 6379)),)
     name = ""
     if kind == "unix":
-        name, path = unquote(f"/{path}"), ""
+        name = unquote(f"/{path}")
+        path = ""
         if hosts not in ("", "localhost") or name == "/":
             raise _wrong(f"use {_FORMS[kind]}, with three slashes")
     elif kind == "sentinel":
@@ -144,20 +148,26 @@ def read_url(text: str) -> RedisUrl:
             raise _wrong(f"the option ssl contradicts {scheme}://; remove it")
         tls = True
     username, _, password = map(unescaped, userinfo.partition(":"))
-    username, password = _either("username", username, options), _either("password", password, options)
+    username = _either("username", username, options)
+    password = _either("password", password, options)
     if username and not password:
         warn(_SETTING, "it has a user and no password; a password alone follows a colon: redis://:password@host")
-    of_sentinel = (tls, "", "")
+    sentinel_tls = tls
+    sentinel_username = ""
+    sentinel_password = ""
     if kind == "sentinel":
-        of_sentinel = (
-            _take(options, "sentinel_ssl", boolean, tls),
-            options.pop("sentinel_username", ""),
-            options.pop("sentinel_password", ""),
-        )
-    passed = _passed(options, kind, has_tls=tls or of_sentinel[0], named="@" not in query)
+        sentinel_tls = _take(options, "sentinel_ssl", boolean, tls)
+        sentinel_username = options.pop("sentinel_username", "")
+        sentinel_password = options.pop("sentinel_password", "")
+    passed = _passed(options, kind, has_tls=tls or sentinel_tls, named="@" not in query)
     of_tls = tuple(option for option in passed if option[0] in _TLS)
-    login = Login(tls, username, password, db, tuple(option for option in passed if tls or option not in of_tls))
-    url = RedisUrl(kind, seeds, name, login, Login(*of_sentinel, 0, of_tls if of_sentinel[0] else ()))
+    of_server = tuple(option for option in passed if tls or option not in of_tls)
+    of_sentinel = of_tls if sentinel_tls else ()
+    login = Login(tls=tls, username=username, password=password, db=db, options=of_server)
+    sentinel_login = Login(
+        tls=sentinel_tls, username=sentinel_username, password=sentinel_password, db=0, options=of_sentinel
+    )
+    url = RedisUrl(kind=kind, seeds=seeds, name=name, login=login, sentinel_login=sentinel_login)
     try:
         parse_url(url.node())
     except ValueError:
@@ -171,10 +181,14 @@ def _addresses(hosts: str, kind: Kind) -> tuple[Address, ...]:
         match = re.fullmatch(r"(?:\[([^\]]+)\]|([^:\s;=]*))(?::(\d{0,5}))?", part.strip(), re.ASCII)
         if match is None or int(match[3] or 0) > 65535:
             raise _wrong(f"a host or port is not valid; use {_FORMS[kind]}, and {_ENCODE}")
-        host = match[1] or match[2] or ("localhost" if kind == "server" else "")
+        host = match[1] or match[2]
+        if not host and kind == "server":
+            host = "localhost"
         if not host:
             raise _wrong(f"use {_FORMS[kind]}")
-        found.append((host, int(match[3] or 0) or (26379 if kind == "sentinel" else 6379)))
+        default_port = 26379 if kind == "sentinel" else 6379
+        port = int(match[3] or 0) or default_port
+        found.append((host, port))
     if kind == "server" and len(found) > 1:
         raise _wrong(f"for several hosts, use {_FORMS['sentinel']} or {_FORMS['cluster']}")
     return tuple(found)
@@ -190,10 +204,13 @@ def _database(path: str, options: dict[str, str], kind: Kind) -> int:
         warn(_SETTING, "what follows the database has no effect; to keep keys apart, set key_prefix")
     db: int = _take(options, "db", integer, int(written or 0))
     if written and db != int(written):
-        db = int(written) if kind == "sentinel" else db
+        if kind == "sentinel":
+            db = int(written)
         warn(_SETTING, f"it names two databases; {db} is used")
-    if db < 0 or (db and kind == "cluster"):
-        raise _wrong("a cluster has only database 0" if db > 0 else "db must be at least 0")
+    if db < 0:
+        raise _wrong("db must be at least 0")
+    if db and kind == "cluster":
+        raise _wrong("a cluster has only database 0")
     return db
 
 
@@ -237,7 +254,9 @@ def _passed(options: dict[str, str], kind: Kind, *, has_tls: bool, named: bool) 
         hint = suggestion(name, (*_PASSED, *_OWN)) if name not in _OWN else ""
         harmless = kind == "sentinel" and named and not re.search("ssl|tls|pass|user|cert", (name + hint).lower())
         if not (harmless or plain_name(name) in _NO_EFFECT or name in ("host", "port", "socket_keepalive")):
-            raise _wrong(f"the option {name!r} is unknown here{hint or '; remove it'}" if named else _ENCODE)
+            if not named:
+                raise _wrong(_ENCODE)
+            raise _wrong(f"the option {name!r} is unknown here{hint or '; remove it'}")
         warn(_SETTING, f"the option {name} has no effect")
     if "ssl_keyfile" in passed and "ssl_certfile" not in passed:
         raise _wrong("ssl_keyfile needs ssl_certfile")

@@ -1,7 +1,8 @@
 """Copies the entries of a stream into the drafts of its new shards, a page at a time. Synchronous.
 
 The old shards are merged by id. An entry keeps its milliseconds. The number behind them rises only if entries of two
-shards meet in the same millisecond.
+shards meet in the same millisecond. If one old shard has 100-0 and 100-1, and another has 100-0, a new shard that gets
+all three has 100-0, 100-1 and 100-2.
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ from zzol_relay.streams.formats import check_format
 from zzol_relay.streams.keys import ShardKeys
 from zzol_relay.streams.operations.resharding.shards import DRAFT, broker_errors
 from zzol_relay.streams.servers.cluster import Servers
-from zzol_relay.streams.servers.sync_client import exchange
 
 __all__ = ["EntryMover"]
 
@@ -60,13 +60,15 @@ class EntryMover:
             now = min(_milliseconds(client.time()) for client in self._servers.all())
             batch: list[_Found] = []
             size = 0
-            for found in heapq.merge(*(self._read(key, "+" if to_the_end else str(now - 1)) for key in self._read_to)):
+            until = "+" if to_the_end else str(now - 1)
+            for found in heapq.merge(*(self._read(key, until) for key in self._read_to)):
                 batch.append(found)
                 size += sum(map(len, found.fields))
                 if len(batch) == _ENTRIES or size >= _BYTES:
                     self._write(batch, now)
                     after_batch()
-                    batch, size = [], 0
+                    batch = []
+                    size = 0
             self._write(batch, now)
 
     def check(self) -> None:
@@ -81,7 +83,10 @@ class EntryMover:
         while page := self._page(key, until, count):
             self._read_to[key] = page[-1][0].decode()
             largest = max(sum(map(len, fields)) for _, fields in page)
-            count = max(1, min(2 * count, min(_ENTRIES, _BYTES // (largest + 1)) // len(self._read_to)))
+            # Pages double until they fill their share of a batch. With entries of 100 kB and 4 old shards, that is 20.
+            fit_in_batch = min(_ENTRIES, _BYTES // (largest + 1))
+            share = fit_in_batch // len(self._read_to)
+            count = max(1, min(2 * count, share))
             for entry_id, fields in page:
                 yield _Found(entry_order(entry_id.decode()), key, fields)
 
@@ -101,16 +106,21 @@ class EntryMover:
         for order, source, fields in batch:
             named = dict(zip(fields[::2], fields[1::2], strict=True))
             check_format(named.get(b"zzolformat"), entry_id="{}-{}".format(*order))
-            channel, event_id = named.get(b"subject", b""), named.get(b"id", b"")
+            channel = named.get(b"subject", b"")
+            event_id = named.get(b"id", b"")
             # As ``shard_of`` does with ``Event.partition``.
-            target = self._targets[zlib.crc32(channel if b":" in channel else event_id) % len(self._targets)]
+            partition = channel if b":" in channel else event_id
+            target = self._targets[zlib.crc32(partition) % len(self._targets)]
             last = self._written_to[target]
-            new = self._written_to[target] = max(order, (last[0], last[1] + 1))
+            new = max(order, (last[0], last[1] + 1))
+            new_id = "{}-{}".format(*new)
+            self._written_to[target] = new
             self._counts[target] += 1
-            commands.append(("XADD", target + DRAFT, "{}-{}".format(*new), *fields))
-            if target != source and b"prevsequence" not in named and now - order[0] < self._dedup_ms:
+            commands.append(("XADD", target + DRAFT, new_id, *fields))
+            may_be_remembered = b"prevsequence" not in named and now - order[0] < self._dedup_ms
+            if target != source and may_be_remembered:
                 name = event_id.decode(errors="replace")
-                memories.append((ShardKeys(source).seen(name), ShardKeys(target).seen(name), commands[-1][2]))
+                memories.append((ShardKeys(source).seen(name), ShardKeys(target).seen(name), new_id))
         # An event that was published with once=True must be recognised in its new shard.
         left = self._send([("PTTL", old) for old, _, _ in memories])
         commands += (("SET", new, id_, "PX", ms) for (_, new, id_), ms in zip(memories, left, strict=True) if ms > 0)
@@ -118,20 +128,20 @@ class EntryMover:
         self._send(commands)
 
     def _refuse_if_full(self, keys: Sequence[str]) -> None:
-        for client, _ in self._servers.split(keys) if keys else ():
+        if not keys:
+            return
+        for client, _ in self._servers.split(keys):
             memory: Any = client.info("memory")
             if memory.get("maxmemory") and memory["used_memory"] > _FULL * memory["maxmemory"]:
                 raise BrokerError("Redis has no room for a second copy of the stream; raise its maxmemory")
 
     def _send(self, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
         """The first argument of each command is its key."""
-        replies: dict[int, Any] = {}
-        for client, indexes in self._servers.split([command[1] for command in commands]):
-            replies.update(zip(indexes, exchange(client, (commands[index] for index in indexes)), strict=True))
-        for reply in replies.values():
+        replies = self._servers.ask([(command[1], command) for command in commands])
+        for reply in replies:
             if isinstance(reply, Exception):
                 raise reply
-        return [replies[index] for index in range(len(commands))]
+        return replies
 
 
 def _milliseconds(time: Any) -> int:

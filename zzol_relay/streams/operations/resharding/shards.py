@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import msgspec
 from redis.exceptions import RedisError
 
+from zzol_relay.core.batches import batched
 from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.streams import scripts
@@ -87,12 +88,20 @@ class ShardMover:
 
     def rehearse(self, key: str) -> None:
         """Try the commands of ``install`` on other keys. If Redis refused one there, it would not undo the others."""
-        one, two = f"{key}{DRAFT}:one", f"{key}{DRAFT}:two"
-        self.ask(
-            key, ("DEL", one), ("XGROUP", "CREATE", one, "g", "0", "MKSTREAM"), ("XGROUP", "DESTROY", one, "g"),
-            ("XSETID", one, "1-0"), ("XADD", one, "*", "a", "b"), ("XLEN", one), ("PTTL", one),
-            ("RENAME", one, two), ("DEL", one, two),
-        )  # fmt: skip
+        one = f"{key}{DRAFT}:one"
+        two = f"{key}{DRAFT}:two"
+        commands = (
+            ("DEL", one),
+            ("XGROUP", "CREATE", one, "g", "0", "MKSTREAM"),
+            ("XGROUP", "DESTROY", one, "g"),
+            ("XSETID", one, "1-0"),
+            ("XADD", one, "*", "a", "b"),
+            ("XLEN", one),
+            ("PTTL", one),
+            ("RENAME", one, two),
+            ("DEL", one, two),
+        )
+        self.ask(key, *commands)
 
     def look(self, keys: Sequence[str]) -> dict[str, ShardView]:
         """If Redis was emptied or restarted, this begins a new epoch."""
@@ -100,18 +109,30 @@ class ShardMover:
 
     def _look(self, key: str) -> ShardView:
         kind, drafted, installed, (epoch, last_id, _) = self.ask(
-            key, ("TYPE", key), ("HGET", _ready(key), "plan"), ("HGET", ShardKeys(key).shard, "plan"),
+            key,
+            ("TYPE", key),
+            ("HGET", _ready(key), "plan"),
+            ("HGET", ShardKeys(key).shard, "plan"),
             epoch_command(key, ""),
-        )  # fmt: skip
-        newest, trimmed, groups = "", 0, []
+        )
+        newest = ""
+        trimmed = 0
+        groups = []
         if kind != "none":
             (newest, trimmed), groups = self.ask(key, ("EVAL", _COUNTS, 1, key), ("XINFO", "GROUPS", key))
         done = {
             name: not group.pending and entry_order(group.last_read) >= entry_order(newest)
             for name, group in group_infos(groups).items()
         }
-        plans = (msgspec.json.decode(plan, type=Plan) if plan else None for plan in (drafted, installed))
-        return ShardView(epoch, last_id, newest, bool(trimmed), done, *plans)
+        return ShardView(
+            epoch=epoch,
+            last_id=last_id,
+            newest=newest,
+            trimmed=bool(trimmed),
+            groups=done,
+            drafted=_read_plan(drafted),
+            installed=_read_plan(installed),
+        )
 
     def fence(self, key: str, follows: str = "") -> str:
         """Begin a new epoch, and return it. Redis refuses recorded events that were prepared in an earlier one.
@@ -125,7 +146,10 @@ class ShardMover:
     def since_loss(self, key: str) -> float | None:
         """Seconds since Redis may last have lost entries of this shard. None if its shards were changed after that."""
         ((lost_to, moved),) = self.ask(key, ("HMGET", ShardKeys(key).shard, "lost_to", "moved"))
-        return None if lost_to in (None, moved) else (self.now(key) - entry_order(lost_to)[0]) / 1000
+        if lost_to in (None, moved):
+            return None
+        lost_at_ms = entry_order(lost_to)[0]
+        return (self.now(key) - lost_at_ms) / 1000
 
     def entries_of(self, key: str, events: Sequence[tuple[str, int]]) -> list[str | None]:
         """The entry that Redis remembers for each event, given as its id and the number of its replay."""
@@ -134,7 +158,8 @@ class ShardMover:
     def find_moved(self, key: str, events: Sequence[tuple[str, str]]) -> tuple[str, list[str]]:
         """The shard's oldest entry, and the entry of each event (former entry id, event id). '' for none."""
         words = [word for entry_id, event_id in events for word in (entry_id.partition("-")[0], event_id)]
-        parts = [words[start : start + _AT_ONCE] for start in range(0, len(words) or 1, _AT_ONCE)]
+        # Without events, one call still has to ask for the oldest entry.
+        parts = list(batched(words, _AT_ONCE)) or [[]]
         replies = self.ask(key, *(("EVAL", scripts.FIND_MOVED, 1, key, *part) for part in parts))
         return replies[0][0], [entry_id for reply in replies for entry_id in reply[1:]]
 
@@ -196,7 +221,8 @@ class ShardMover:
         """Put the drafts in the place of the shard's contents. Does nothing if they are gone."""
         hashes = [key + part + _PROJECTION + name for name in plan.projections for part in ("", DRAFT)]
         keys = (key, ShardKeys(key).shard, _ready(key), key + DRAFT, *hashes)
-        arguments = (plan.shards, plan.moved, int(plan.trimmed), *(() if retired else plan.groups))
+        groups = [] if retired else plan.groups
+        arguments = (plan.shards, plan.moved, int(plan.trimmed), *groups)
         self.ask(key, ("EVAL", scripts.RESHARD, len(keys), *keys, *arguments))
 
     def discard(self, key: str) -> None:
@@ -244,9 +270,14 @@ def broker_errors(servers: Servers) -> Iterator[None]:
     except (RedisError, OSError) as error:
         servers.refresh()
         code = error_code(error)
-        if not code or (is_outage(error) and code not in ("OOM", "NOPERM")) or "no such key" in str(error):
+        is_passing_outage = is_outage(error) and code not in ("OOM", "NOPERM")
+        if not code or is_passing_outage or "no such key" in str(error):
             raise BrokerUnavailableError(f"Redis is unavailable: {describe(error)}") from error
         raise BrokerError(f"Redis refuses a command: {describe(error)}") from error
+
+
+def _read_plan(stored: str | None) -> Plan | None:
+    return msgspec.json.decode(stored, type=Plan) if stored else None
 
 
 def _ready(key: str) -> str:
