@@ -13,6 +13,7 @@ from asgiref.sync import iscoroutinefunction, sync_to_async
 from django import db
 from django.db import connections, transaction
 
+from zzol_relay.core.batches import batched
 from zzol_relay.database.hub.snapshots import last_recorded
 from zzol_relay.database.servers.errors import is_outage
 from zzol_relay.django.data import plain
@@ -62,8 +63,8 @@ class Users:
             if client.user:
                 by_session.setdefault(_login(client).session_key, []).append(client)
         keys, failure = list(by_session), None
-        for first in range(0, len(keys), _SESSIONS_AT_ONCE):
-            some, began = keys[first : first + _SESSIONS_AT_ONCE], time.monotonic()
+        for some in batched(keys, _SESSIONS_AT_ONCE):
+            began = time.monotonic()
             for key, user in zip(some, await self.on_thread(functools.partial(_users_of, some)), strict=True):
                 if isinstance(user, Exception):
                     failure = user

@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 
 import uvloop
 
+from zzol_relay.core.batches import batched
 from zzol_relay.loadtest.errors import EntryError
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.plan import LoadPlan, shown
@@ -135,8 +136,7 @@ class _Crowd:
             loop.call_soon_threadsafe(main.cancel)
 
     async def _enter(self) -> bool:
-        for start in range(0, len(self._players), _AT_ONCE):
-            some = self._players[start : start + _AT_ONCE]
+        for some in batched(self._players, _AT_ONCE):
             failures = [
                 each for each in await asyncio.gather(*(one.enter() for one in some), return_exceptions=True) if each
             ]

@@ -6,6 +6,7 @@ import asyncio
 import dataclasses
 from collections.abc import AsyncIterator, Iterable
 
+from zzol_relay.core.batches import batched
 from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.errors import SchemaError
 from zzol_relay.database.projections.trimmed_rows import TrimmedRows
@@ -59,8 +60,7 @@ class MissedEntries:
     async def entries(self) -> AsyncIterator[Entry]:
         """What was found, in order. Raises ``LookupError`` if a row has changed since the search."""
         found = sorted(self._found.items(), key=lambda each: entry_order(each[0]))
-        for start in range(0, len(found), _ROWS_AT_ONCE):
-            some = found[start : start + _ROWS_AT_ONCE]
+        for some in batched(found, _ROWS_AT_ONCE):
             rows = [each for _, each in some if isinstance(each, int)]
             fields = await asyncio.to_thread(self._outbox.entries, rows) if rows and self._outbox else {}
             for entry_id, each in some:

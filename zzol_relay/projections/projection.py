@@ -9,7 +9,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence, ValuesView
 from typing import Any, Self, TypeVar
 
-from zzol_relay.background.tasks import end_tasks
+from zzol_relay.background.tasks import TaskSet, end_tasks
 from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.entries.event_defaults import complete
 from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError, InvalidEventError, PublishUncertainError
@@ -89,7 +89,7 @@ class Projection(Mapping[str, S]):
         self._own_events: dict[str, asyncio.Future[Change[S] | None]] = {}
         self._watchers: dict[str, set[asyncio.Event]] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._retiring: set[asyncio.Task[None]] = set()
+        self._retiring = TaskSet()
         self._follow()
 
     async def start(self) -> Self:
@@ -296,7 +296,6 @@ class Projection(Mapping[str, S]):
                 task = self._tasks.pop(key)
                 task.cancel()
                 self._retiring.add(task)
-                task.add_done_callback(self._retiring.discard)
         for key in old.keys() - keys:
             self._subscription.close(key)
 

@@ -13,7 +13,6 @@ ends in a load too: ``reshard`` has moved the snapshots.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import time
 from collections import deque
@@ -23,6 +22,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from zzol_relay.background.loops import LoopHealth
+from zzol_relay.background.tasks import wait_for_event
 from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError
 from zzol_relay.core.log import get_logger
@@ -205,9 +205,7 @@ class Shard(Generic[S]):
                 self.error = error
             self._round_done.set()
             self._round_done.clear()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause):
-                    await self._wake.wait()
+            await wait_for_event(self._wake, pause)
 
     async def hand_over(self) -> None:
         """Give up the lease, and save what the snapshot does not have yet."""

@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from zzol_relay.app import Relay
+from zzol_relay.core.batches import batched
 from zzol_relay.core.entries.data import JsonText
 from zzol_relay.core.errors import BrokerError, InvalidEventError, UnknownStreamError
 from zzol_relay.core.events import MAX_TYPE, Event, validate_channel, validate_name
@@ -144,8 +145,7 @@ class Calls(ClientCalls):
             raise RefusedError(text, code=LIMIT_EXCEEDED)
         data = request.content()
         responses: list[Reply] = []
-        for first in range(0, len(request.channels), _CHANNELS_AT_ONCE):
-            channels = request.channels[first : first + _CHANNELS_AT_ONCE]
+        for channels in batched(request.channels, _CHANNELS_AT_ONCE):
             responses += await asyncio.gather(*(reply_of(self._publish(each, request, data)) for each in channels))
         return {"responses": responses}
 

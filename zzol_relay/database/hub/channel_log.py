@@ -15,6 +15,7 @@ import orjson
 from sqlalchemy import Connection, select
 from sqlalchemy.exc import DBAPIError
 
+from zzol_relay.core.batches import batched
 from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.core.delivery.pauses import Pause
 from zzol_relay.core.entries.entry_ids import entry_order
@@ -231,18 +232,18 @@ class ChannelLog:
         else:
             form, source = "({})", f"{table} FORCE INDEX (`uq_{outbox.name}_sequence`) WHERE channel = %s"
         selects = [f"SELECT {number}, {columns} FROM {source} AND {part.rest}" for number, part in enumerate(parts)]  # noqa: S608
-        for start in range(0, len(parts), _PARTS_AT_ONCE):
-            some = slice(start, start + _PARTS_AT_ONCE)
-            statement = " UNION ALL ".join(map(form.format, selects[some]))
-            for row in connection.exec_driver_sql(statement, tuple([part.channel for part in parts[some]])).all():
+        for some in batched(list(zip(selects, parts, strict=True)), _PARTS_AT_ONCE):
+            statement = " UNION ALL ".join(form.format(text) for text, _ in some)
+            channels = tuple(part.channel for _, part in some)
+            for row in connection.exec_driver_sql(statement, channels).all():
                 found[row[0]].append(row[1:])
         return found
 
     def _payloads(self, connection: Connection, ids: Sequence[int]) -> dict[int, bytes]:
         c = self._tables.outbox.c
         found: dict[int, bytes] = {}
-        for start in range(0, len(ids), _IDS_AT_ONCE):
-            rows = connection.execute(select(c.id, c.payload).where(c.id.in_(ids[start : start + _IDS_AT_ONCE])))
+        for some in batched(ids, _IDS_AT_ONCE):
+            rows = connection.execute(select(c.id, c.payload).where(c.id.in_(some)))
             found.update((row.id, row.payload) for row in rows)
         return found
 

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, Select, func, select
 
+from zzol_relay.core.batches import batched
 from zzol_relay.core.delivery.lifecycle import UNPUBLISHED, Status
 from zzol_relay.database.dialect import from_now, seconds_since
 from zzol_relay.database.servers.connection import Database
@@ -100,8 +101,8 @@ def _passages(connection: Connection, tables: Tables) -> list[Passage]:
     if crowded:
         weights = dict(_spread(*_ids_of_the_hour(connection, tables)))
         ids = list(weights)
-        for start in range(0, len(ids), _IDS):
-            rows = connection.execute(columns.where(c.id.in_(ids[start : start + _IDS])))
+        for some in batched(ids, _IDS):
+            rows = connection.execute(columns.where(c.id.in_(some)))
             found.update({row.id: (row, weights[row.id]) for row in rows if row.status in crowded})
     passages = (
         Passage(

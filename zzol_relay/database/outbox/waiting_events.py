@@ -17,6 +17,7 @@ from datetime import UTC
 from sqlalchemy import Connection, bindparam, delete, select
 from sqlalchemy.exc import IntegrityError, StatementError
 
+from zzol_relay.core.batches import batched
 from zzol_relay.core.delivery.ordering import OutgoingEvent
 from zzol_relay.core.errors import InvalidEventError
 from zzol_relay.database.dialect import utc_now
@@ -75,8 +76,8 @@ class WaitingEvents:
         # Look first, without locks. To delete a row that was rolled back would lock its gap, and stop other inserts.
         ids = list(row_ids.values())
         present: set[uuid.UUID] = set()
-        for start in range(0, len(ids), _MAX_IDS):
-            found = connection.scalars(self._find, {"ids": ids[start : start + _MAX_IDS]})
+        for some in batched(ids, _MAX_IDS):
+            found = connection.scalars(self._find, {"ids": some})
             present.update(uuid.UUID(bytes=bytes(event_id)) for event_id in found)
         taken = set()
         # One at a time. For a list of ids, MySQL may scan a small table, and wait for the rows of other transactions.

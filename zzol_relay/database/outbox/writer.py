@@ -12,6 +12,7 @@ from sqlalchemy import ColumnElement, Connection, CursorResult, Row, bindparam, 
 from sqlalchemy.dialects import mysql, sqlite
 from sqlalchemy.exc import IntegrityError, StatementError
 
+from zzol_relay.core.batches import batched
 from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.core.delivery.ordering import OutgoingEvent
 from zzol_relay.core.errors import InvalidEventError, SequenceError
@@ -204,8 +205,7 @@ class OutboxWriter:
         table = connection.dialect.identifier_preparer.format_table(self._tables.outbox)
         placeholder = "?" if connection.dialect.name == "sqlite" else "%s"
         found: set[uuid.UUID] = set()
-        for start in range(0, len(ids), _MAX_IDS):
-            some = tuple(ids[start : start + _MAX_IDS])
+        for some in batched(tuple(ids), _MAX_IDS):
             marks = ",".join([placeholder] * len(some))
             rows = connection.exec_driver_sql(f"SELECT event_id FROM {table} WHERE id IN ({marks})", some)  # noqa: S608
             found.update(uuid.UUID(bytes=bytes(event_id)) for (event_id,) in rows)

@@ -10,6 +10,7 @@ from typing import Any
 import orjson
 from sqlalchemy import Connection, func, select, text
 
+from zzol_relay.core.batches import batched
 from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.core.delivery.ordering import OutgoingEvent
 from zzol_relay.core.delivery.shard_state import PublishedEntry
@@ -43,8 +44,8 @@ def read_gaps(database: Database, gaps: Sequence[SequenceGap], *, replays_keep_o
 
     def work(connection: Connection) -> CheckProgress:
         progress = read_progress(connection, database, {gap.row.stream_key for gap in gaps})
-        for start in range(0, len(gaps), _AT_ONCE):
-            _fill(connection, database, gaps[start : start + _AT_ONCE], progress.checked.at, replays_keep_order)
+        for some in batched(gaps, _AT_ONCE):
+            _fill(connection, database, some, progress.checked.at, replays_keep_order)
         return progress
 
     return database.run("gaps", work)

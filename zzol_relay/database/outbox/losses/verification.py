@@ -12,6 +12,7 @@ import orjson
 from sqlalchemy import Connection, Row, Select, Table, bindparam, func, select, update
 from sqlalchemy.exc import IntegrityError
 
+from zzol_relay.core.batches import batched
 from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.core.delivery.shard_state import UNVERIFIED, Cursor, PublishedEntry, ShardState, Witness
 from zzol_relay.database.dialect import utc_now
@@ -149,8 +150,8 @@ class VerificationStore:
                 # The remaining streams start later, so this has their rows too.
                 yield from self.published(start, until, size)
                 return
-            for first in range(0, len(ids), PAGE):
-                chosen = self._rows_by_id.params(ids=ids[first : first + PAGE])
+            for some in batched(ids, PAGE):
+                chosen = self._rows_by_id.params(ids=some)
                 yield [PublishedEntry(*fields) for fields in self._read_between(chosen, start, until)]
 
     def markings(self, after: Cursor, until: datetime) -> Iterator[list[Marking]]:

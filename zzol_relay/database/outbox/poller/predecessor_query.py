@@ -13,6 +13,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from sqlalchemy import Connection, Executable, Table, bindparam, select, update
 
+from zzol_relay.core.batches import batched
 from zzol_relay.core.delivery.lifecycle import SETTLED, Status
 from zzol_relay.core.delivery.ordering import OutgoingEvent, Place
 from zzol_relay.database.dialect import from_now, seconds_since, utc_now
@@ -139,6 +140,6 @@ def release_followers(connection: Connection, outbox: Table, places: Collection[
         waiting = select(c.id).where(c.channel == channel, c.sequence > sequence, pending)
         ids += connection.execute(waiting.order_by(c.sequence).limit(max(1, _RELEASED // len(first)))).scalars()
     ids.sort()
-    for start in range(0, len(ids), _IDS):
-        still_waiting = (c.id.in_(ids[start : start + _IDS]), pending, c.due_at > utc_now())
+    for some in batched(ids, _IDS):
+        still_waiting = (c.id.in_(some), pending, c.due_at > utc_now())
         connection.execute(update(outbox).where(*still_waiting).values(due_at=utc_now()))
