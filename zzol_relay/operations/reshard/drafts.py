@@ -25,7 +25,7 @@ from zzol_relay.database.servers.connection import Database
 from zzol_relay.settings import Settings
 from zzol_relay.streams.keys import key_among
 from zzol_relay.streams.operations.resharding.entry_mover import EntryMover
-from zzol_relay.streams.operations.resharding.shards import Plan, ShardMover, ShardView, States
+from zzol_relay.streams.operations.resharding.shards import ReshardPlan, ShardMover, ShardView, States
 from zzol_relay.streams.servers.cluster import Servers
 
 __all__ = ["LOOK_EVERY", "Change", "Drafts", "StartAgainError", "change_id"]
@@ -105,7 +105,7 @@ class Drafts:
         self._epochs: dict[str, str] = {}
         self._projections: dict[str, set[str]] = {}
 
-    def prepare(self, actor: str) -> tuple[Pause, Plan, dict[str, States]]:
+    def prepare(self, actor: str) -> tuple[Pause, ReshardPlan, dict[str, States]]:
         """Returns the pause, the plan, and the states for each shard. Nothing is sent to the stream any more."""
         change = self._change
         self._refuse_if_impossible()
@@ -261,7 +261,7 @@ class Drafts:
             raise StartAgainError("events that Redis has lost, or may have, wait for a worker or the end of a pause")
         return rows
 
-    def _write(self, pause: Pause, views: Mapping[str, ShardView]) -> tuple[Plan, dict[str, States]]:
+    def _write(self, pause: Pause, views: Mapping[str, ShardView]) -> tuple[ReshardPlan, dict[str, States]]:
         change = self._change
         known = self._names(change.old)
         self._projections = self._redis.projections(change.all)
@@ -283,12 +283,12 @@ class Drafts:
         change.progress(f"moving {self._entries.count:,} entries, {moved:,} states and {len(plan.groups)} groups")
         return plan, states
 
-    def _plan(self, pause: Pause, views: Mapping[str, ShardView]) -> Plan:
+    def _plan(self, pause: Pause, views: Mapping[str, ShardView]) -> ReshardPlan:
         change = self._change
         saved = [(name, self._redis.saved(key, name)) for name in self._names(change.old) for key in change.old]
         moved = later(self._entries.moved, *(view.last_id for view in views.values()))
         bases = (number for _, each in saved for number in (*each.header.basis[:1], each.header.saved))
-        return Plan(
+        return ReshardPlan(
             change=change_id(pause),
             shards=len(change.new),
             moved=moved,

@@ -26,7 +26,7 @@ from zzol_relay.operations.reshard.moved_rows import update_moved_rows
 from zzol_relay.settings import Settings
 from zzol_relay.streams.formats import UnknownFormatError
 from zzol_relay.streams.keys import stream_keys
-from zzol_relay.streams.operations.resharding.shards import Plan, ShardMover, States
+from zzol_relay.streams.operations.resharding.shards import ReshardPlan, ShardMover, States
 from zzol_relay.streams.servers.cluster import Servers
 
 __all__ = ["Resharding"]
@@ -130,7 +130,7 @@ class Resharding:
         self._resume()
         self._redis.discard(self._keys(1)[0])
 
-    def _finish(self, change: Change, pause: Pause, plan: Plan | None, states: Mapping[str, States]) -> None:
+    def _finish(self, change: Change, pause: Pause, plan: ReshardPlan | None, states: Mapping[str, States]) -> None:
         """Raises ``StartAgainError`` if no shard has been changed, and the drafts cannot be trusted."""
         change.begin_waiting(again=True)
         try:
@@ -151,7 +151,7 @@ class Resharding:
             raise self._unfinished(error, len(change.new)) from error
 
     def _wait_for_processes(
-        self, change: Change, pause: Pause, plan: Plan | None, states: Mapping[str, States]
+        self, change: Change, pause: Pause, plan: ReshardPlan | None, states: Mapping[str, States]
     ) -> None:
         """Processes that are late only miss the first events for a moment, so a dead one is not waited for."""
         until = time.monotonic() + min(self.timeout, 2 * self.settings.heartbeat_interval)
@@ -163,7 +163,9 @@ class Resharding:
             time.sleep(LOOK_EVERY)
             self._install(change, pause, plan, states)
 
-    def _install(self, change: Change, pause: Pause, own: Plan | None, states: Mapping[str, States]) -> Plan | None:
+    def _install(
+        self, change: Change, pause: Pause, own: ReshardPlan | None, states: Mapping[str, States]
+    ) -> ReshardPlan | None:
         """Install the shards that lack it, also after a loss in Redis, and switch the number. Returns the plan."""
         self._keep_lock()
         views = self._redis.look(change.all)
@@ -194,7 +196,7 @@ class Resharding:
             self.progress(f"the stream {self.stream} has {len(change.new)} shards now")
         return plan
 
-    def _late(self, change: Change, plan: Plan | None) -> Iterator[str]:
+    def _late(self, change: Change, plan: ReshardPlan | None) -> Iterator[str]:
         running = change.running()
         shards = len(change.new)
         for each in running:

@@ -28,7 +28,7 @@ from zzol_relay.streams.servers.cluster import Servers
 from zzol_relay.streams.servers.errors import describe, error_code, is_outage
 from zzol_relay.streams.servers.sync_client import exchange
 
-__all__ = ["DRAFT", "Plan", "Saved", "ShardMover", "ShardView", "States", "broker_errors"]
+__all__ = ["DRAFT", "ReshardPlan", "Saved", "ShardMover", "ShardView", "States", "broker_errors"]
 
 DRAFT = ":draft"
 """Behind the key of a shard: the draft of its stream. The keys of its other drafts begin with that."""
@@ -39,7 +39,7 @@ States = Mapping[str, Mapping[str, str]]
 """Saved states by projection (``name:version``), and then by the key of their channel."""
 
 
-class Plan(msgspec.Struct, frozen=True):
+class ReshardPlan(msgspec.Struct, frozen=True):
     """What all shards of one ``change`` have in common. Each keeps it, so that another process can finish the change.
 
     No moved entry is above ``moved``. ``trimmed``: the old shards had lost their oldest entries. ``running`` are the
@@ -69,8 +69,8 @@ class ShardView(NamedTuple):
     newest: str
     trimmed: bool
     groups: dict[str, bool]
-    drafted: Plan | None
-    installed: Plan | None
+    drafted: ReshardPlan | None
+    installed: ReshardPlan | None
 
 
 class Saved(NamedTuple):
@@ -197,7 +197,7 @@ class ShardMover:
         fields = dict(zip(reply[::2], reply[1::2], strict=True))
         return {name.removeprefix("state:"): state for name, state in fields.items() if name.startswith("state:")}
 
-    def draft(self, key: str, plan: Plan, states: States | None, end: str) -> None:
+    def draft(self, key: str, plan: ReshardPlan, states: States | None, end: str) -> None:
         """Write the drafts of the snapshots, and note that the shard is ready for ``install``.
 
         Projections that ``states`` lacks lose their hash. With None they all keep it. ``end`` is the id up to which
@@ -217,7 +217,7 @@ class ShardMover:
         own = plan if states is not None else msgspec.structs.replace(plan, projections=[])
         self.ask(key, ("HSET", _ready(key), "plan", msgspec.json.encode(own), "end", end, "epoch", epoch))
 
-    def install(self, key: str, plan: Plan, *, retired: bool) -> None:
+    def install(self, key: str, plan: ReshardPlan, *, retired: bool) -> None:
         """Put the drafts in the place of the shard's contents. Does nothing if they are gone."""
         hashes = [key + part + _PROJECTION + name for name in plan.projections for part in ("", DRAFT)]
         keys = (key, ShardKeys(key).shard, _ready(key), key + DRAFT, *hashes)
@@ -276,8 +276,8 @@ def broker_errors(servers: Servers) -> Iterator[None]:
         raise BrokerError(f"Redis refuses a command: {describe(error)}") from error
 
 
-def _read_plan(stored: str | None) -> Plan | None:
-    return msgspec.json.decode(stored, type=Plan) if stored else None
+def _read_plan(stored: str | None) -> ReshardPlan | None:
+    return msgspec.json.decode(stored, type=ReshardPlan) if stored else None
 
 
 def _ready(key: str) -> str:
