@@ -14,6 +14,7 @@ from typing import Any, Generic, Literal, TypeVar
 
 from sqlalchemy import ColumnElement, Connection, Row, Select, and_, func, or_, select, update
 
+from zzol_relay.core.batches import batched
 from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.core.errors import ConfigurationError, DeadLetterError
 from zzol_relay.core.events import validate_channel
@@ -226,8 +227,7 @@ class FailureList(Generic[Letter, Id]):
         """
         detail: dict[str, Any] = {} if tag is None else {"tag": tag}
         if not isinstance(which, DeadLetterFilter):
-            for start in range(0, len(which), BATCH):
-                ids = which[start : start + BATCH]
+            for ids in batched(which, BATCH):
                 found: list[Any] = list(self.find(ids).values())
                 dead = [letter for letter in found if letter.status in self._open_statuses]
                 yield self._move(action, ids, dead, actor, detail)
