@@ -204,11 +204,11 @@ class _Round:
         wanted = {key: (epoch, states[key].witnesses) for key, (epoch, _) in epochs.items()}
         for key, found in self._verifier.look_up(wanted, describe=True).items():
             epoch, cause = epochs[key]
-            self._begin_shard(key, states[key], epoch, cause, found)
+            self._begin_shard(key, saved=states[key], epoch=epoch, cause=cause, found=found)
         if any(shard.cause for shard in self._shards.values()):
             self._check.on_epoch()
 
-    def _begin_shard(self, key: str, saved: ShardState, epoch: str, cause: str, found: Lookup) -> None:
+    def _begin_shard(self, key: str, *, saved: ShardState, epoch: str, cause: str, found: Lookup) -> None:
         assert found.holdings is not None
         stream = logical_stream(key)
         in_new_epoch = saved.epoch not in ("", epoch)
