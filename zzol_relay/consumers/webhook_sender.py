@@ -118,6 +118,9 @@ class WebhookSender:
                 self._note_accepted(request)
                 return []
             errors.append(error)
+            servers_disagree = error.status is not None and error.status != errors[0].status
+            if servers_disagree:
+                self._note_unsteady()
             # A server that starts or stops answers 503. We know that it has a neighbour which works.
             is_one_server_away = error.status == 503 and self._is_unsteady()
             is_overloaded = all(each.is_overload for each in errors) and not is_one_server_away
