@@ -170,10 +170,12 @@ def test_the_state_after_a_round(doubted_at, held, in_new_epoch, caught_up, expe
 
 
 @pytest.mark.parametrize(
-    ("sorted_for", "resharded_to", "expected"), [(0, None, False), (2, 2, False), (0, 2, True), (4, 2, True)]
+    ("sorted_for", "was_resharded", "expected"),
+    [(0, False, False), (2, True, False), (0, True, True), (4, True, True), (4, False, True)],
 )
-def test_a_copy_from_before_a_change_of_shards_is_recognised(sorted_for, resharded_to, expected):
-    assert rules.is_sorted_otherwise(holdings()._replace(sorted_for=sorted_for), resharded_to) == expected
+def test_a_copy_from_before_a_change_of_shards_is_recognised(sorted_for, was_resharded, expected):
+    held = holdings()._replace(sorted_for=sorted_for)
+    assert rules.is_sorted_otherwise(held, 2, was_resharded=was_resharded) == expected
 
 
 def test_a_failed_round_keeps_how_far_a_loss_reaches():

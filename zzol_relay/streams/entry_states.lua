@@ -17,8 +17,9 @@ end
 -- Returns a function of an entry id and a mark: whether the stream has that event.
 --
 -- A change of shards keeps the milliseconds of an id, and may raise its number. So a copy of the stream from before the
--- change can have the entry 1700-5 as 1700-2.
-local function presence(stream)
+-- change can have the entry 1700-5 as 1700-2. And a backup of the database from before it can name 1700-5 as 1700-2.
+local function presence(stream, hash)
+  local moved = redis.call('HGET', hash, 'moved') or '0-0'
   local marks_by_time = {}
   return function(entry_id, mark)
     local found = redis.call('XRANGE', stream, entry_id, entry_id)[1]
@@ -26,7 +27,8 @@ local function presence(stream)
       return true
     end
     local ms, number = string.match(entry_id, '^(%d+)-(%d+)$')
-    if number == '0' or mark == '' then
+    local may_have_risen = below(entry_id, moved)
+    if mark == '' or (number == '0' and not may_have_risen) then
       return false
     end
     if not marks_by_time[ms] then
@@ -36,7 +38,7 @@ local function presence(stream)
       end
     end
     local other_id = marks_by_time[ms][mark]
-    return other_id ~= nil and below(other_id, entry_id)
+    return other_id ~= nil and (below(other_id, entry_id) or not below(moved, other_id))
   end
 end
 
@@ -58,7 +60,7 @@ end
 
 -- Whether an event's entry is gone although it has not expired, for example because somebody has deleted it.
 local function is_gone_early(stream, hash, entry_id, event_id)
-  if redis.call('TYPE', stream).ok == 'stream' and presence(stream)(entry_id, string.sub(event_id, -12)) then
+  if redis.call('TYPE', stream).ok == 'stream' and presence(stream, hash)(entry_id, string.sub(event_id, -12)) then
     return false
   end
   return not expiry(hash)(entry_id)

@@ -221,7 +221,7 @@ class _Round:
             is_known=bool(saved.kept_from or found.holdings.trim_ms),
         )
         self._shards[key] = shard
-        is_outdated = in_new_epoch and rules.is_sorted_otherwise(found.holdings, self._resharded.get(stream))
+        is_outdated = in_new_epoch and self._is_sorted_otherwise(shard)
         if is_outdated or rules.needs_search(saved, found.states) or key in self._suspects:
             self._plan_search(shard, self._suspects.get(key, datetime.max))
         # The search may have given up entries that have expired meanwhile.
@@ -230,6 +230,12 @@ class _Round:
         if in_new_epoch:
             shard.state = dataclasses.replace(shard.state, doubted_at=self._progress.now)
             self._bring_groups_back(shard)
+
+    def _is_sorted_otherwise(self, shard: _Shard) -> bool:
+        if shard.layout is None:
+            return False
+        was_resharded = logical_stream(shard.key) in self._resharded
+        return rules.is_sorted_otherwise(shard.holdings, shard.layout.shards, was_resharded=was_resharded)
 
     def _plan_search(self, shard: _Shard, at_least_from: datetime) -> None:
         self._is_in_doubt = True

@@ -57,12 +57,14 @@ def needs_search(saved: ShardState, witnesses: Sequence[EntryState]) -> bool:
     return saved.witness.mark == UNVERIFIED.mark or any(each.may_be_lost for each in witnesses)
 
 
-def is_sorted_otherwise(holdings: Holdings, resharded_to: int | None) -> bool:
-    """Whether a shard in a new epoch may be a copy from before the stream got ``resharded_to`` shards.
+def is_sorted_otherwise(holdings: Holdings, shards: int, *, was_resharded: bool) -> bool:
+    """Whether Redis or the database may be a copy from before a change of shards. The arguments are the database's.
 
-    Then its witness proves nothing: the copy may have the newest entry, and lacks all that were moved in between.
+    Then the witness proves nothing: the shard may have the newest entry, and lacks all that were moved in between.
     """
-    return resharded_to is not None and holdings.sorted_for != resharded_to
+    if not holdings.sorted_for:
+        return was_resharded
+    return holdings.sorted_for != shards
 
 
 def may_lack(saved: ShardState, witnesses: Sequence[EntryState]) -> EntryRange | None:

@@ -1,7 +1,7 @@
 -- Find out which entries a shard has, and what else it holds at the same moment. No data is sent.
 --
 -- KEYS  1 the stream
---       2 hash of the shard (epoch, lost_to, retention_ms, shards, trimmed_from, trimmed_to)
+--       2 hash of the shard (epoch, lost_to, moved, retention_ms, shards, trimmed_from, trimmed_to)
 -- ARGV  1 the epoch that the caller expects, or ''
 --       2 'describe' to describe the shard too, 'by-age' (see below), or ''
 --       3 and more: pairs of an entry id and the end of its event's id
@@ -38,7 +38,7 @@ local info = exists and by_name(redis.call('XINFO', 'STREAM', KEYS[1])) or {}
 local first, newest, last = info['first-entry'], info['last-entry'], info['last-generated-id'] or '0-0'
 local was_trimmed = info['entries-added'] ~= info['length']
 
-local is_present = presence(KEYS[1])
+local is_present = presence(KEYS[1], KEYS[2])
 local letters = {}
 for i = 3, #ARGV, 2 do
   local id, letter = ARGV[i], 'A'
