@@ -109,6 +109,29 @@ def test_an_undone_entry_waits_for_the_worker(engine, make_relay, effects, start
     assert effects.all() == [("B", 1)]
 
 
+def test_an_undone_entry_from_between_two_restarts_waits_too(
+    engine, database_server, make_relay, effects, start_consumer, redis_client
+):
+    def restart():
+        database_server.kill()
+        database_server.start()
+        return make_relay(engine, [ORDERS], worker=False)
+
+    make_relay(engine, [ORDERS], worker=False, start=False).run_once()
+    restore = back_up_all(engine, effects)
+    shop = restart()
+    shop.run_once()
+    sell(shop, engine, -1)
+    shop.stop()
+    shop = restart()
+    restore()
+    start_consumer()
+    add_numbers(redis_client, "B", [1])
+    wait_until(lambda: effects.of("B"))
+    wait_until(lambda: shop.run_once() == 0 and group_is_done(redis_client))
+    assert effects.all() == [("B", 1)]
+
+
 def test_trimmed_entries_come_from_the_outbox(engine, make_relay, effects, start_consumer, redis_client):
     shop = make_relay(engine, [ORDERS], worker=False)
     first = start_consumer()

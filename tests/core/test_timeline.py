@@ -50,6 +50,13 @@ def test_whose_mark_it_is(own, proofs, expected):
     assert relation(own, **proofs) == expected
 
 
+def test_a_source_lives_on_after_a_restart():
+    earlier = replace(MARK, identity=replace(OLD, started=0), count=2, at=0)
+    restarted = replace(MARK, identity=replace(OLD, started=2), count=20, at=9000)
+    kin = kin_of(ELSEWHERE, TIMELINE, [earlier, MARK, restarted])
+    assert (kin.source, kin.history) == (restarted, [MARK, restarted])
+
+
 def test_production_does_not_count_the_mark_of_its_copy():
     copy = Mark(identity=ELSEWHERE, count=99, process="them", shards={})
     assert kin_of(OLD, TIMELINE, [MARK, copy]).highest_count == 9

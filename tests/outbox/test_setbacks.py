@@ -14,10 +14,11 @@ from tests.support.hub import serving
 from tests.support.outbox import KEY, column, execute, let_time_pass, make_due, record
 from tests.support.streams import entries, statuses
 from tests.support.waiting import until, wait_until
-from zzol_relay import DeadLetterFilter, Event, Stream
+from zzol_relay import DeadLetterFilter, Event, Stream, stream_keys
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.telemetry import DataLossDetected
 from zzol_relay.database.app.durable_streams import DurableStore
+from zzol_relay.streams.keys import key_among
 from zzol_relay.streams.outbox.timeline.shards import SetbackShards
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
@@ -36,6 +37,12 @@ def send(relay, engine, *data, channel="room:A", **fields):
 def settle(relay, engine):
     """Run the worker until no event waits."""
     wait_until(lambda: relay.run_once() == 0 and not statuses(engine).keys() & {"PENDING", "IN_PROGRESS"})
+
+
+def restart(database_server, relay):
+    database_server.kill()
+    database_server.start()
+    relay._process.database.dispose()
 
 
 def stream(client, name="room"):
@@ -241,6 +248,34 @@ def test_a_backup_from_before_a_change_of_shards(engine, relay, redis_client):
 
 
 @ON_ONE_DATABASE
+def test_a_backup_that_names_entries_from_before_a_change_of_shards(engine, make_relay, redis_client):
+    relay = make_relay(engine, [Stream(name="room", shards=4)], **BY_HAND)
+    keys = stream_keys("zzol", "room", 4)
+    channels = [f"room:{number}" for number in range(16)]
+    settle(relay, engine)
+    # Entries of all shards get the same ids, so the change has to raise some.
+    ahead = f"{(redis_client.time()[0] + 1) * 1000}-0"
+    for key in keys:
+        redis_client.xadd(key, {"type": "other"}, id=ahead)
+        redis_client.xdel(key, ahead)
+
+    def send_to_all(data):
+        with relay.begin(engine) as connection:
+            relay.record_all(connection, [Event(channel, "t", data) for channel in channels])
+        settle(relay, engine)
+
+    send_to_all("a")
+    restore = back_up(engine)
+    relay.reshard("room", 2)
+    settle(relay, engine)
+    restore()
+    send_to_all("b")
+    for channel in channels:
+        found = redis_client.xrange(key_among(keys, channel))
+        assert [fields["data"] for _, fields in found if fields["subject"] == channel] == ['"a"', '"b"']
+
+
+@ON_ONE_DATABASE
 def test_a_deleted_counter_concerns_only_its_stream(engine, relay, epoch, redis_client):
     send(relay, engine, "a", "b", channel="news:A")
     first = epoch()
@@ -269,9 +304,7 @@ def test_other_trouble_is_no_setback(engine, relay, epoch, redis_client):
 def test_a_restart_that_loses_nothing_resets_nobody(engine, relay, epoch, redis_client, database_server, database):
     record(relay, engine, count=2)
     before = epoch(), shard_epoch(redis_client)
-    database_server.kill()
-    database_server.start()
-    relay._process.database.dispose()
+    restart(database_server, relay)
     database.dispose()
     record(relay, engine)
     assert (epoch(), shard_epoch(redis_client)) == before
@@ -373,6 +406,31 @@ class TestTwoDeployments:
         assert (epoch(), shard_epoch(redis_client)) == before
         assert [data for _, data in stream(redis_client)] == ["a", "b", "elsewhere", "c"]
         assert undone(engine) == undone(other) == []
+
+    @pytest.fixture
+    def older_copy(self, engine, relay, other, make_relay, database_server):
+        """A relay on a copy from before the last restart of production, which has sent one more event since."""
+        send(relay, engine, "a")
+        settle(relay, engine)
+        dumps.restore(other.url.render_as_string(False), dumps.dump(engine.url.render_as_string(False)))
+        restart(database_server, relay)
+        other.dispose()
+        send(relay, engine, "b")
+        settle(relay, engine)
+        copy = make_relay(other, STREAMS, poller_lease=0.001, **BY_HAND)
+        yield copy
+        copy.stop()
+
+    def test_a_copy_from_before_a_restart_of_production(self, other, older_copy, redis_client):
+        send(older_copy, other, "x")
+        for _ in range(3):
+            older_copy.run_once()
+            make_due(other)
+        assert statuses(other) == {"PUBLISHED": 1, "PENDING": 1}
+
+        assert run_cli("database-restored", ZZOL_DATABASE_URL=other.url.render_as_string(False)).code == 0
+        settle(older_copy, other)
+        assert (stream(redis_client)[-1], undone(other)) == ((2, "x"), [("room:A", 2, "b")])
 
     def test_an_operator_says_that_the_copy_replaces_it(self, other, copy, redis_client):
         send(copy, other, "x")

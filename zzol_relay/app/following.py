@@ -37,6 +37,7 @@ from zzol_relay.streams.keys import stream_key, stream_keys
 from zzol_relay.streams.layouts import KnownLayouts
 from zzol_relay.streams.operations.resharding.shards import ShardMover
 from zzol_relay.streams.outbox.publisher import OutboxPublisher
+from zzol_relay.streams.outbox.timeline.marks import Marks
 from zzol_relay.streams.servers.cluster import Servers
 
 __all__ = ["Following"]
@@ -86,6 +87,7 @@ class Following:
         self._last_setback: int | None = None
         self.used: tuple[Identity, ...] = ()
         """The last databases that this process's connections have led to, the latest first."""
+        self._marked: list[Identity] | None = None
         self.current_redis = CurrentRedis(database, redis, settings, on_standing)
         layouts.direct.expire(self._trust, lambda: self._notes.guess(self._declared_shards()))
         self.pauses = KnownPauses(self._read, on_resume)
@@ -108,6 +110,16 @@ class Following:
         current = self.current_redis
         if always or not current.id or current.standing is Standing.NEXT:
             current.settle(self._read_state())
+
+    def own_databases(self) -> list[Identity]:
+        """Those in ``used``, and those that the deployment had before this process began. Asks Redis once."""
+        if self._marked is None:
+            with suppress(BrokerError):
+                _, marks = Marks(self._redis, self._settings.key_prefix).read()
+                self._marked = [mark.identity for mark in marks]
+        deployments = {each.deployment for each in self.used}
+        earlier = [each for each in self._marked or () if each.deployment in deployments]
+        return [*self.used, *earlier]
 
     def changing(self) -> list[str]:
         """The streams whose number of shards is being changed."""

@@ -134,7 +134,7 @@ class Process:
             self.monitor.liveness,
             following.pauses,
             self.streams,
-            used=lambda: following.used,
+            used=following.own_databases,
         )
         self.realtime = RealTime(
             settings, self.streams, complete_event, following.pauses, observe, database, following.declare

@@ -36,7 +36,7 @@ class Screened:
 class UndoneCheck:
     """Of one consumer, with the ``bookmarks`` of its shards. Any thread may use it.
 
-    ``used`` has the databases that this process has reached. The inbox remembers an event for ``memory`` seconds.
+    ``used`` has the databases that the deployment has had. The inbox remembers an event for ``memory`` seconds.
     """
 
     def __init__(

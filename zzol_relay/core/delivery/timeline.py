@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from enum import Enum, auto
 
 import msgspec
@@ -90,20 +90,25 @@ class Mark(msgspec.Struct, frozen=True):
 class Kin:
     """The marks in Redis, as one database sees them.
 
-    ``ancestors`` are its own and those of the databases that it has replaced. ``source`` is the database that its
-    tables come from, if nothing shows that it has replaced that one: it may be a copy beside production.
+    ``ancestors`` are its own and those of the databases that it has replaced. ``sources`` are those of the database
+    that its tables come from, if nothing shows that it has replaced that one: it may be a copy beside production.
     ``predecessors`` had other tables in the same place. ``strangers`` are all others.
     """
 
     ancestors: list[Mark]
-    source: Mark | None
+    sources: list[Mark]
     predecessors: list[Mark]
     strangers: list[Mark]
 
     @property
+    def source(self) -> Mark | None:
+        """The last sign of life of the database that the tables come from."""
+        return max(self.sources, key=lambda mark: mark.at, default=None)
+
+    @property
     def history(self) -> list[Mark]:
         """The marks of the origins whose commits this database should have."""
-        return self.ancestors if self.source is None else [*self.ancestors, self.source]
+        return [*self.ancestors, *self.sources]
 
     @property
     def highest_count(self) -> int:
@@ -113,7 +118,7 @@ class Kin:
 def kin_of(
     own: Identity,
     timeline: Timeline | None,
-    marks: Iterable[Mark],
+    marks: Collection[Mark],
     *,
     used: Collection[Identity] = (),
     replicated: Collection[str] = (),
@@ -127,21 +132,33 @@ def kin_of(
     ancestors: list[Mark] = []
     predecessors: list[Mark] = []
     strangers: list[Mark] = []
-    source = None
+    sources: list[Mark] = []
+    continued = _continuations(timeline, marks)
     for mark in marks:
         other = mark.identity
         is_in_our_place = own.has_place_of(other) or any(other.origin == each.origin for each in used)
         was_our_primary = other.server_id in replicated and other.tables == own.tables
-        is_source = timeline is not None and other.origin == timeline.origin
+        is_source = mark in continued
         if other.deployment != own.deployment:
             (predecessors if is_in_our_place else strangers).append(mark)
         elif is_in_our_place or was_our_primary or (is_source and was_restored):
             ancestors.append(mark)
         elif is_source:
-            source = mark
+            sources.append(mark)
         else:
             strangers.append(mark)
-    return Kin(ancestors=ancestors, source=source, predecessors=predecessors, strangers=strangers)
+    return Kin(ancestors=ancestors, sources=sources, predecessors=predecessors, strangers=strangers)
+
+
+def _continuations(timeline: Timeline | None, marks: Collection[Mark]) -> list[Mark]:
+    """The marks of the origin that has saved the timeline, and of those that have counted on in its place.
+
+    For example, a backup is made at night, and production is restarted in the morning. That gives it another origin.
+    """
+    first = next((mark for mark in marks if timeline and mark.identity.origin == timeline.origin), None)
+    if first is None:
+        return []
+    return [mark for mark in marks if mark.identity.has_place_of(first.identity) and mark.count >= first.count]
 
 
 class Step(Enum):

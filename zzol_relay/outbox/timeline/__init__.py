@@ -32,7 +32,8 @@ and then in Redis (the origin's *mark*). The timeline also says up to which time
 2. The mark is written after the timeline, and read before it. So only a setback can put it ahead.
 3. A look begins with a write. A replica that lags, and refuses writes, is never judged.
 4. A database judges only the entries of its own former origins, and only when these are silent. A copy beside a living
-   production takes nothing over. ``core/delivery/timeline.py`` has these rules.
+   production takes nothing over, also if that has had other origins since the copy was made.
+   ``core/delivery/timeline.py`` has these rules.
 5. No sender waits for the database before it sends. So after a refused sequence, Redis doubts the whole channel, and
    takes its next event only with the database's proof.
 
