@@ -1,29 +1,35 @@
 """WebSocket clients in rooms, with the official Centrifugo SDKs. ``Relay.hub()`` creates a ``Hub``.
 
-``docs/websockets.md`` shows how to use it. ``hub`` wires the parts. A client's command, file by file:
+``docs/websockets.md`` shows how to use it. ``hub`` wires the parts, and each folder explains itself.
 
-1. ``websockets`` or ``asgi``: adapts the web server's socket to a ``connection``. ``origins`` checks the handshake.
-2. ``protocol`` or ``protobuf``: decodes the message. ``codes`` has the errors and close codes.
-3. ``session``: applies ``limits``, asks ``overload``, and turns errors into answers.
-4. ``commands``: checks ``tokens`` and ``client_data``, and calls your ``callbacks``. ``forwarding`` passes inputs on.
-   ``rules`` says what each stream allows, and ``jwks`` fetches keys for tokens.
-5. ``membership``: lets the client into a room, with what ``recovery`` finds by its ``positions``.
-   Clients that ask for the same thing get a ``shared_read``.
+A client's command, file by file:
+
+1. ``wire/``: checks the handshake, adapts the web server's socket, and decodes the message.
+2. ``session``: applies ``limits``, asks ``overload/``, and turns errors into answers by the rules of ``refusals``.
+3. ``commands``: checks tokens with ``auth/``, and ``client_data``. It calls your ``callbacks`` or your ``backend/``, or
+   lets ``forwarding`` pass an input on. ``rules`` says what each stream allows.
+4. ``membership``: lets the client into a room, with what it has missed.
 
 An entry's way from Redis to the clients:
 
-1. ``shard``: how far the hub has read a shard, and what came before.
-2. ``rooms``: finds the room of each entry, and has it rendered as a ``publication``.
-3. ``room``: encodes it once for all members, and keeps it in the ``replay_buffer``. ``repairs`` leaves out repeats.
-4. ``client``: writes all that it gets in one of the loop's ``turns`` at once, and closes a client that is too slow.
+1. ``rooms/``: finds the room of the entry, and encodes it once for all members. The rooms of ``durable/`` streams also
+   read the database.
+2. ``client``: writes all that it gets in one of the loop's ``turns`` at once, and closes a client that is too slow.
 
-Asking the backend over HTTP: ``backend``, ``backend_calls``, ``backend_endpoint`` and ``backend_state``.
+``control/`` has what the server does to clients, and ``presence/`` knows who is there. Beside all this run
+``keepalive``, ``statistics`` and ``drain``.
 
-What the server does to clients: ``orders``, ``server_subscriptions``, and ``last_events`` before a kick. ``visits``
-records their joins and leaves.
+Design decisions:
 
-Rooms of durable streams also read the database: ``durable_streams``, ``durable_room``, ``room_log``, ``log_reader`` and
-``durable_recovery``. Beside all this run ``presence`` with its ``roster``, ``keepalive``, ``statistics`` and ``drain``.
+- **The hub runs on your event loop,** while the outbox runs in threads. So its state needs no locks: code without an
+  ``await`` cannot be interrupted. Only calls to the database run on threads.
+- **It works in turns of the event loop,** because a system call costs more than a message. All that clients publish in
+  one turn goes to Redis in one write. All that a client gets in one turn normally goes to it in one write.
+- **A client can go on at any hub.** It remembers its own position, and Redis or the outbox has the events. What a hub
+  keeps in memory only saves reads.
+- **A write never waits, and never leaves an event out,** unless a newer "latest only" event replaces it. A client that
+  cannot keep up is closed, and recovers.
+- **It reads only the shards in which it has rooms.** While Redis is down, clients stay connected.
 """
 
 from __future__ import annotations

@@ -19,10 +19,10 @@ from zzol_relay.hub.rooms.repairs import State, news
 from zzol_relay.hub.rules import Rules
 from zzol_relay.hub.turns import Turns
 from zzol_relay.hub.wire.codes import CloseCode, UnsubscribeCode, check_close_code, try_again
-from zzol_relay.hub.wire.connection import Connection, Frames
+from zzol_relay.hub.wire.connection import Connection, Frames, join_frames
 from zzol_relay.hub.wire.protocol import Codec, Reply
 
-__all__ = ["Client", "Identify", "Member"]
+__all__ = ["Client", "Identify", "Member", "send_backlog"]
 
 _log = get_logger("zzol_relay.hub")
 
@@ -115,10 +115,13 @@ class Client:
         if not self.closed:
             self.closed_with = code
         self.dismissed = True
-        self._backlog, self._queued, self._queued_bytes = None, [], 0
+        self._backlog = None
+        self._queued = []
+        self._queued_bytes = 0
         try:
             # Without a reason, centrifuge-js ignores the code and always comes back.
-            (self.connection.abort if abort else self.connection.close)(int(code), reason or "disconnected")
+            end = self.connection.abort if abort else self.connection.close
+            end(int(code), reason or "disconnected")
         except Exception:
             # A broken connection must not stop the caller, who serves others too.
             _log.warning("closing a connection failed", exc_info=True)
@@ -191,19 +194,23 @@ class Client:
 
     def flush(self) -> int:
         """Write what is queued now. Returns its size."""
-        queued, size, self._flush_is_due = self._queued, self._queued_bytes, False
+        queued = self._queued
+        size = self._queued_bytes
+        self._flush_is_due = False
         if not queued:
             return 0
-        self._queued, self._queued_bytes = [], 0
+        self._queued = []
+        self._queued_bytes = 0
         if len(queued) > 1 and size <= _MAX_JOINED:
-            queued = [Frames._join(queued)]
+            queued = [join_frames(queued)]
         for frames in queued:
             self._send(frames)
         return size
 
     def _send(self, frames: Frames) -> None:
         # This never waits. A client that cannot keep up is closed, and recovers: leaving messages out would be a loss.
-        connection, limits = self.connection, self._limits
+        connection = self.connection
+        limits = self._limits
         try:
             buffered = connection.buffered
             if not buffered and self._backlog is None and len(frames.wire) <= self._large:
@@ -212,8 +219,11 @@ class Client:
             if self._backlog is None and buffered <= self._large:
                 self._allowed = limits.max_buffered
             too_slow = buffered > self._allowed
-            if len(frames.wire) > self._large and (largest := max(map(len, frames.messages))) > self._large:
-                self._allowed = max(self._allowed, limits.max_buffered + largest)
+            if len(frames.wire) > self._large:
+                # With max_buffered = 1 MiB, a message of 3 MiB lets 4 MiB wait, until at most half a MiB is left.
+                largest = max(map(len, frames.messages))
+                if largest > self._large:
+                    self._allowed = max(self._allowed, limits.max_buffered + largest)
             if self._backlog is not None or (frames.kinds and buffered > limits.lag_bytes):
                 self._hold_back(frames)
             elif too_slow:
@@ -238,8 +248,14 @@ class Client:
         if self.connection.buffered > self._limits.lag_bytes:
             asyncio.get_running_loop().call_later(_BACKLOG_INTERVAL, self._send_backlog)
         else:
-            backlog, self._backlog = self._backlog, None
+            backlog = self._backlog
+            self._backlog = None
             self._send(Frames(tuple(backlog.messages.values()), self.codec.binary))
+
+
+def send_backlog(client: Client) -> None:
+    """Write what was held back for a client, unless it still lags. As a method this would be public."""
+    client._send_backlog()
 
 
 class _HeldBack:
@@ -311,7 +327,9 @@ class Member:
     @property
     def info(self) -> Any:
         """The ``info`` of the subscription's token, or else that of the connection's."""
-        return self.client.info if self.grant is None or self.grant.info is None else self.grant.info
+        if self.grant is None or self.grant.info is None:
+            return self.client.info
+        return self.grant.info
 
     @property
     def sender(self) -> ClientInfo:
@@ -352,14 +370,16 @@ class Member:
         self.end()
 
     def take_grant(self, grant: Grant | None) -> None:
-        if (terms := self.terms) is not None:
+        terms = self.terms
+        if terms is not None:
             grant = grant or terms
             info = grant.info if terms.info is None else terms.info
             grant = dataclasses.replace(grant, expires=min(grant.expires, terms.expires), info=info)
         self.grant = grant
 
     def begin(self, state: State, sequence: int) -> None:
-        self._state, self.snapshot_sequence = state, sequence
+        self._state = state
+        self.snapshot_sequence = sequence
 
     def news(self, publications: Sequence[Publication]) -> list[Publication] | None:
         return news(publications, self._state, self.snapshot_sequence)

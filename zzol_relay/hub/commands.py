@@ -55,8 +55,11 @@ class Commands:
         server_subscriptions: ServerSubscriptions,
         backend: BackendCalls,
     ) -> None:
-        self.forwards = self._forwards if "publish" in backend else lambda name: forwarder is not None
+        self.forwards: Callable[[str], bool] = self._forwards
         """Whether ``forward`` takes the place of ``publish`` in a channel."""
+        if "publish" not in backend:
+            # Each tap asks, and without a backend the answer is the same in all channels.
+            self.forwards = lambda name: forwarder is not None
         self._backend = backend
         self._forwarder = forwarder
         self._server_subscriptions = server_subscriptions
@@ -91,8 +94,12 @@ class Commands:
                 grant = await self._authenticator.with_new_keys(lambda: self._authenticator.connection(request.token))
             else:
                 grant, data = await self._backend.connect(client, request)
-        reply = answer if request.token and client.identify is None else answer_of_backend
-        if not client.closed and (rest := self._admit(client, grant, request, reply)):
+        if client.closed:
+            return
+        is_known_by_token = request.token and client.identify is None
+        reply = answer if is_known_by_token else answer_of_backend
+        rest = self._admit(client, grant, request, reply)
+        if rest is not None:
             await rest()
 
     def _admit(self, client: Client, grant: Grant, request: Request, answer: Answer) -> Connecting | None:
@@ -111,7 +118,8 @@ class Commands:
             raise RefusedError("this connection needs no token", ErrorCode.NOT_AVAILABLE)
         check = functools.partial(self._authenticator.connection, request.token, user=client.user)
         grant = await self._authenticator.with_new_keys(check)
-        old_info, client.grant = client.info, grant
+        old_info = client.info
+        client.grant = grant
         answer({"client": client.id, "version": "zzol-relay", **_expiry(client.grant)})
         for member in tuple(client.members.values()):
             if member.revoked:
@@ -120,7 +128,8 @@ class Commands:
                 self._presence.changed(member)
 
     async def subscribe(self, client: Client, request: Request, answer: Answer) -> None:
-        name, channel = request.channel, self._rules.channel(request.channel)
+        name = request.channel
+        channel = self._rules.channel(request.channel)
         self._rooms.shard_of(channel)
         if channel in client.members:
             raise RefusedError("already subscribed", ErrorCode.ALREADY_SUBSCRIBED)
@@ -129,7 +138,16 @@ class Commands:
         grant = await self._subscription_grant(client, request, name, client.user) if request.token else None
         rules = self._rules.of(channel)
         data = data_of(request, self._limits.max_data, rules.binary)
-        member = Member(client, channel, grant, data, request.join_leave, self._membership.leave, rules, name)
+        member = Member(
+            client=client,
+            channel=channel,
+            grant=grant,
+            data=data,
+            wants_join_leave=request.join_leave,
+            on_end=self._membership.leave,
+            rules=rules,
+            channel_name=name,
+        )
         await self._membership.enter(member, request, lambda result: answer(result | _expiry(grant)))
 
     async def sub_refresh(self, client: Client, request: Request, answer: Answer) -> None:
@@ -233,13 +251,23 @@ class Commands:
     def _member(self, client: Client, request: Request, command: str) -> Member:
         """If the stream allows the command without a subscription, this may be a member that is in no room."""
         channel = self._rules.channel(request.channel)
-        if (member := client.members.get(channel)) is not None:
+        member = client.members.get(channel)
+        if member is not None:
             return member
         rules = self._rules.of(channel)
         if command not in rules.without_subscription:
             raise RefusedError("permission denied: subscribe to the channel first")
         self._rooms.shard_of(channel)
-        member = Member(client, channel, None, None, False, lambda member: None, rules, request.channel)
+        member = Member(
+            client=client,
+            channel=channel,
+            grant=None,
+            data=None,
+            wants_join_leave=False,
+            on_end=lambda member: None,
+            rules=rules,
+            channel_name=request.channel,
+        )
         if not is_among(rules.subscribe or "token", member.user, member.granted):
             raise RefusedError("permission denied")
         self._membership.check_not_barred(member)

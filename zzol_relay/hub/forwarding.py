@@ -86,19 +86,23 @@ class Forwarder:
 
     def forward(self, member: Member, request: Request, id_: int, on_end: OnEnd, tags: Fields = ()) -> Forwarded:
         """Raises ``RefusedError``, ``EventError``, ``BrokerUnavailableError``, and whatever ``allow`` raises."""
-        rules, allow = member.rules, self._rule.allow
+        rules = member.rules
+        allow = self._rule.allow
         data, more = stored_data_of(request, self._limits.max_data, rules.binary)
-        if allow is not None and (allowed := allow(member)) is not True:
+        allowed = True if allow is None else allow(member)
+        if allowed is not True:
             if inspect.isawaitable(allowed):
                 raise ConfigurationError("allow must return its answer at once; to wait, write a callback for publish")
             if not allowed:
                 raise RefusedError("permission denied")
         if rules.show_sender:
             more += sender_fields(member.sender)
-        elif user := member.user:
-            more += ("senderclient", member.client.id, "senderuser", user)
         else:
-            more += ("senderclient", member.client.id)
+            user = member.user
+            if user:
+                more += ("senderclient", member.client.id, "senderuser", user)
+            else:
+                more += ("senderclient", member.client.id)
         forwarded = Forwarded(id_, on_end, self._waiting)
         self._publish(member.channel, self._rule.type, data, forwarded, more + tags)
         self._waiting[forwarded] = time.monotonic()
@@ -108,7 +112,8 @@ class Forwarder:
         """For a caller that has a task anyway. It also raises what ``on_end`` would get."""
         ended: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
         self.forward(member, request, 0, lambda _, error: ended.set_result(error), tags)
-        if (error := await asyncio.shield(ended)) is not None:
+        error = await asyncio.shield(ended)
+        if error is not None:
             raise error
 
     async def end_overdue(self) -> None:

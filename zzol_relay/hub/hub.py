@@ -91,7 +91,8 @@ class Hub:
     ) -> None:
         if not feeds:
             raise ConfigurationError("a hub needs at least one stream: relay.hub('room', tokens=...)")
-        if callbacks.publish is None and any(each.publish not in (None, "nobody") for each in rules.by_stream.values()):
+        clients_may_publish = any(each.publish not in (None, "nobody") for each in rules.by_stream.values())
+        if clients_may_publish and callbacks.publish is None:
             raise ConfigurationError("the rules let clients publish: give the hub publish=Forward(), or a callback")
         if backend is not None and backend.rpc and callbacks.rpc is not None:
             raise ConfigurationError("give the hub the callback rpc or the backend's URL for rpc, not both")
@@ -103,45 +104,69 @@ class Hub:
         self._origins = checked_origins(origins)
         self._clients: dict[str, Client] = {}
         statistics = Statistics(
-            name, lambda: self._rooms.shard_counts, self._counts, self._clients, limits.lag_bytes, observe
+            name=name,
+            streams=lambda: self._rooms.shard_counts,
+            counts=self._counts,
+            clients=self._clients,
+            lag_bytes=limits.lag_bytes,
+            observe=observe,
         )
-        self._observe = observe = statistics.observe
-        self._backend, self._calls = backend, BackendCalls(backend, rules, limits, observe)
+        # From here on, all that the parts report passes through the statistics.
+        observe = statistics.observe
+        self._observe = observe
+        self._backend = backend
+        self._calls = BackendCalls(backend, rules, limits, observe)
         self._authenticator = authenticator
         self._key_set = authenticator.key_set
         silent = {stream for stream, each in rules.by_stream.items() if each.joins == "off"}
         self._registry = HubRegistry(feeds[0].settings, announces=len(silent) < len(feeds), silent=silent)
         renderer = Renderer(callbacks.render, observe, rules)
-        self._rooms = Rooms(feeds, renderer, limits, observe, noted_epoch, log, durable, rules)
+        self._rooms = Rooms(
+            feeds=feeds,
+            renderer=renderer,
+            limits=limits,
+            observe=observe,
+            noted_epoch=noted_epoch,
+            log=log,
+            durable=durable,
+            rules=rules,
+        )
         self._presence = Presence(self._registry, self._clients, self._rooms, statistics.report, observe)
         self._visits = visits
         self._unconfirmed = Unconfirmed(self._registry.unconfirmed, self._registry.subscriptions)
         membership = Membership(
-            self._rooms,
-            self._presence,
-            visits,
-            callbacks,
-            limits,
-            observe,
-            self._registry.blocks,
-            self._calls,
-            self._unconfirmed,
+            rooms=self._rooms,
+            presence=self._presence,
+            visits=visits,
+            callbacks=callbacks,
+            limits=limits,
+            observe=observe,
+            blocks=self._registry.blocks,
+            backend=self._calls,
+            unconfirmed=self._unconfirmed,
         )
         self._by_server = ServerSubscriptions(self._rooms, membership, self._registry.subscriptions, limits, observe)
         self._directives = directives.Directives(
-            self._registry, self._clients, self._rooms, membership, self._by_server, self._unconfirmed, limits, observe
+            registry=self._registry,
+            clients=self._clients,
+            rooms=self._rooms,
+            membership=membership,
+            subscriptions=self._by_server,
+            unconfirmed=self._unconfirmed,
+            limits=limits,
+            observe=observe,
         )
         forwarder = Forwarder(callbacks.publish, forward, limits) if isinstance(callbacks.publish, Forward) else None
         self._commands = Commands(
-            authenticator,
-            self._rooms,
-            membership,
-            self._presence,
-            callbacks,
-            limits,
-            forwarder,
-            self._by_server,
-            self._calls,
+            authenticator=authenticator,
+            rooms=self._rooms,
+            membership=membership,
+            presence=self._presence,
+            callbacks=callbacks,
+            limits=limits,
+            forwarder=forwarder,
+            server_subscriptions=self._by_server,
+            backend=self._calls,
         )
         self._forwarder = forwarder
         self._maintenance = Maintenance(self._clients, self._rooms, limits)
@@ -159,7 +184,8 @@ class Hub:
         self._authenticator.log_warnings()
         allow_long_header_lines()
         self._registry.begin()
-        self._running, self.draining = True, False
+        self._running = True
+        self.draining = False
         self._calls.start()
         await self._rooms.start()
         await _try_to("register the hub", self._register)
@@ -190,7 +216,8 @@ class Hub:
         """Close all clients at once, so that they go to another server. ``drain`` closes them in batches."""
         if not self._running:
             return
-        self._running, self.draining = False, True
+        self._running = False
+        self.draining = True
         try:
             await self._stop()
         finally:
@@ -200,7 +227,8 @@ class Hub:
         while self._signals:
             self._signals.pop().restore()
         self._overload.stop()
-        tasks, self._tasks = self._tasks, []
+        tasks = self._tasks
+        self._tasks = []
         await end_tasks(tasks)
         await self._directives.stop()
         await _try_to("note the unconfirmed orders", functools.partial(self._unconfirmed.write, stopping=True))
@@ -235,7 +263,9 @@ class Hub:
             self._draining_hubs.add(self)
         await _try_to("note the quiet rooms", self._maintenance.note_quiet_rooms)
         if batch is None:
-            batch = max(100, math.ceil(2 * len(self) * pause / deadline) if deadline > 0 else len(self))
+            # 10,000 clients, a deadline of 10 s and a pause of 0.1 s: 50 batches of 200 take half of the time.
+            needed = math.ceil(2 * len(self) * pause / deadline) if deadline > 0 else len(self)
+            batch = max(100, needed)
         return await close_all(self._clients.values(), deadline=deadline, batch=batch, pause=pause)
 
     def drain_on(self, *signals: signal.Signals, deadline: float = 10.0) -> DrainSignal:
@@ -323,22 +353,26 @@ class Hub:
         finally:
             del self._clients[client.id]
             self._by_server.forget(client)
-            self._observe(HubClosed("left" if client.closed_with is None else name_of(CloseCode, client.closed_with)))
+            reason = "left" if client.closed_with is None else name_of(CloseCode, client.closed_with)
+            self._observe(HubClosed(reason))
 
     def admission(self, origin: str | None, host: str) -> tuple[int, str] | None:
         """The HTTP status and text with which to refuse a handshake, or None to accept it."""
         if self.draining:
-            reason, status, text = "draining", HTTPStatus.SERVICE_UNAVAILABLE, "the server restarts; come back"
-        elif not self._running:
-            reason, status, text = "draining", HTTPStatus.SERVICE_UNAVAILABLE, "the hub was not started: async with hub"
-        elif len(self._clients) >= self.limits.connections:
-            reason, status, text = "full", HTTPStatus.SERVICE_UNAVAILABLE, "the server is full; come back later"
-        elif not origin_allowed(origin, host, self._origins):
-            reason, status, text = "origin", HTTPStatus.FORBIDDEN, "this origin may not connect"
-        elif not self._overload.takes_connection():
-            reason, status, text = "overload", HTTPStatus.SERVICE_UNAVAILABLE, "the server is overloaded; come back"
-        else:
-            return None
+            return self._refuse_handshake("draining", "the server restarts; come back")
+        if not self._running:
+            return self._refuse_handshake("draining", "the hub was not started: async with hub")
+        if len(self._clients) >= self.limits.connections:
+            return self._refuse_handshake("full", "the server is full; come back later")
+        if not origin_allowed(origin, host, self._origins):
+            return self._refuse_handshake("origin", "this origin may not connect", HTTPStatus.FORBIDDEN)
+        if not self._overload.takes_connection():
+            return self._refuse_handshake("overload", "the server is overloaded; come back")
+        return None
+
+    def _refuse_handshake(
+        self, reason: str, text: str, status: HTTPStatus = HTTPStatus.SERVICE_UNAVAILABLE
+    ) -> tuple[int, str]:
         self._refused(reason)
         return status.value, text
 
@@ -373,7 +407,8 @@ class Hub:
 
         Use it for what each server computes itself, such as frames of an animation. ``latest``: see ``Relay.publish``.
         """
-        if room := self._rooms.get(self._rules.channel(channel)):
+        room = self._rooms.get(self._rules.channel(channel))
+        if room:
             publication = publication_of(data, self._rules.of(room.channel).binary)
             publication.latest = latest
             deliveries = room.publish((publication,))
@@ -408,12 +443,12 @@ class Hub:
         In a durable stream this is one page of all that the outbox has. Ask again ``since`` its last offset.
         """
         channel = self._rules.channel(channel)
-        epoch, turn = since[1] if since else "", self._rooms.turns.take
+        epoch = since[1] if since else ""
         try:
             async with asyncio.timeout(self.limits.command_timeout), self._rooms.visit(channel, epoch) as room:
                 # The caller may just have published an event.
                 await room.reach_end()
-                return await room.history(limit, since, reverse, turn, protobuf=False)
+                return await room.history(limit, since, reverse, self._rooms.turns.take, protobuf=False)
         except TimeoutError:
             raise BrokerUnavailableError(f"the history of {channel} could not be read in time; try again") from None
 
@@ -423,10 +458,13 @@ class Hub:
         In a durable stream, direct events have no offset. You get the channel's last sequence.
         """
         channel = self._rules.channel(channel)
-        shard, durable = self._rooms.shard_of(channel), self._rooms.durable
-        if durable.reader.epochs is not None and durable.epoch(shard.stream) is None and (known := shard.known_epoch):
+        shard = self._rooms.shard_of(channel)
+        durable = self._rooms.durable
+        is_surely_ordinary = durable.reader.epochs is not None and durable.epoch(shard.stream) is None
+        known_epoch = shard.known_epoch
+        if is_surely_ordinary and known_epoch:
             # Each publication of the HTTP API asks. This way needs no timer.
-            return offset_of(entry_id), known
+            return offset_of(entry_id), known_epoch
         try:
             async with asyncio.timeout(self.limits.command_timeout):
                 return await durable.position(channel) or (offset_of(entry_id), await shard.ask_epoch())
@@ -470,7 +508,9 @@ class Hub:
 
         async def position() -> tuple[int, str]:
             now = await self.history(channel)
-            return (since[0], since[1] or now["epoch"]) if since else (now["offset"], now["epoch"])
+            if since:
+                return since[0], since[1] or now["epoch"]
+            return now["offset"], now["epoch"]
 
         await self._directives.subscribe(channel, user, client, Options(info, data, until or 0.0), position)
 
@@ -518,8 +558,11 @@ def check_channel(hub: Hub, name: str) -> None:
 
 def _asked_in(query: str) -> str | None:
     """Older clients ask for Protobuf in the address."""
-    asked = urllib.parse.parse_qsl(query) if "protobuf" in query else ()
-    return PROTOBUF_SUBPROTOCOL if ("format", "protobuf") in asked or ("cf_protocol", "protobuf") in asked else None
+    if "protobuf" not in query:
+        return None
+    asked = urllib.parse.parse_qsl(query)
+    wants_protobuf = ("format", "protobuf") in asked or ("cf_protocol", "protobuf") in asked
+    return PROTOBUF_SUBPROTOCOL if wants_protobuf else None
 
 
 @functools.cache

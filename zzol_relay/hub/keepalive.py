@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Mapping
 
+from zzol_relay.core.batches import batched
 from zzol_relay.hub.client import Client
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.rooms.rooms import Rooms
@@ -33,9 +34,10 @@ class Maintenance:
         self._checked_at = began
         self._rooms.remove_unused(began)
         clients = tuple(self._clients.values())
-        for first in range(0, len(clients), _CLIENTS_AT_ONCE):
-            now, expired = time.monotonic(), time.time() - self._limits.refresh_grace
-            for client in clients[first : first + _CLIENTS_AT_ONCE]:
+        for batch in batched(clients, _CLIENTS_AT_ONCE):
+            now = time.monotonic()
+            expired = time.time() - self._limits.refresh_grace
+            for client in batch:
                 if client.connected:
                     self._check_pings(client, now)
                 elif not has_stood_still:

@@ -122,7 +122,8 @@ class CommandLimiter:
         self._piled_up = TokenBucket(rate, _LONGEST_DELAY * rate, now)
 
     def allows(self, is_input: bool, unanswered: int, now: float) -> bool:
-        return unanswered < self._burst and (self._inputs if is_input else self._others).take(now)
+        bucket = self._inputs if is_input else self._others
+        return unanswered < self._burst and bucket.take(now)
 
     def has_room_for(self, waiting: int) -> bool:
         return waiting <= self._burst

@@ -90,15 +90,17 @@ class Membership:
         await self._wait_for_turn(member)
         self.check_not_barred(member)
         self._check_space(member)
-        who = member.rules.subscribe or ("token" if subscribe is None else "anyone")
+        by_default = "token" if subscribe is None else "anyone"
+        who = member.rules.subscribe or by_default
         if who != "backend" and not is_among(who, member.user, member.granted):
             raise RefusedError("permission denied")
         if subscribe is not None and not await result_of(subscribe, member):
             raise RefusedError("permission denied")
         try:
             async with self._rooms.visit(member.channel, request.epoch) as room:
-                asks = who == "backend" and not member.by_server
-                given = await self._backend.subscribe(room, member, request) if asks else None
+                given = None
+                if who == "backend" and not member.by_server:
+                    given = await self._backend.subscribe(room, member, request)
                 joining = Joining(
                     member=member,
                     request=request,
@@ -113,10 +115,13 @@ class Membership:
 
     def check_not_barred(self, member: Member) -> None:
         """Raises ``RefusedError`` if its user is blocked, or the channel is private or that of another user."""
-        user, owner = member.user, member.rules.owner(member.channel)
+        user = member.user
+        owner = member.rules.owner(member.channel)
         if owner is not None and (owner != user or not user):
             raise RefusedError("permission denied: this is the personal channel of another user")
-        if (prefix := member.rules.private_prefix) and member.key.startswith(prefix) and not member.granted:
+        prefix = member.rules.private_prefix
+        is_private = prefix and member.key.startswith(prefix)
+        if is_private and not member.granted:
             raise RefusedError("permission denied: this channel is private, and needs a token that allows it")
         if self.blocks.get(user, member.channel) or self.blocks.get(user, ""):
             raise RefusedError("permission denied: blocked")
@@ -212,7 +217,8 @@ class Membership:
         self._check_space(member)
 
     def _check_space(self, member: Member) -> None:
-        limits, room = self._limits, self._rooms.get(member.channel)
+        limits = self._limits
+        room = self._rooms.get(member.channel)
         if len(member.client.members) >= limits.subscriptions:
             raise RefusedError(f"more than {limits.subscriptions} subscriptions", ErrorCode.LIMIT_EXCEEDED)
         if room is None or len(room.members) < limits.room_connections:
@@ -229,7 +235,8 @@ class Membership:
 
 
 def _discard(sets: dict[str, set[Member]], key: str, member: Member) -> None:
-    if (members := sets.get(key)) is not None:
+    members = sets.get(key)
+    if members is not None:
         members.discard(member)
         if not members:
             del sets[key]

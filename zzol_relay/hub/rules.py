@@ -72,7 +72,10 @@ class Rules:
 
     def owner(self, channel: str) -> str | None:
         """The user to whom a channel of this stream belongs. None if it is not a personal channel."""
-        if self.personal and (key := channel.partition(":")[2]).startswith("#"):
+        if not self.personal:
+            return None
+        key = channel.partition(":")[2]
+        if key.startswith("#"):
             return key[1:]
         return None
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 
 from zzol_relay.core.errors import BrokerError
 from zzol_relay.core.log import get_logger
@@ -106,53 +107,79 @@ class Session:
             self._on_command(command)
 
     def _on_command(self, command: Command) -> None:
+        """Let the command wait for a ``connect``, apply the limits, and pass it to its handler."""
         client = self._client
         name, request = command.request()
-        unanswered = len(self._running) + len(self._forwarded)
-        if not command.id and not name and client.pongs < client.pings:
+        is_awaited_pong = not command.id and not name and client.pongs < client.pings
+        if is_awaited_pong:
             client.note_pong()
-        elif self._behind_connect is not None:
-            self._behind_connect.append(command)
-            if not self._limiter.has_room_for(len(self._behind_connect)):
-                client.close(CloseCode.FLOOD, "far too many messages")
-        elif not self._limiter.allows(name in INPUTS, unanswered, time.monotonic()):
-            if command.id:
-                self._refuse(command.id, RefusedError("too many requests", ErrorCode.TOO_MANY_REQUESTS, temporary=True))
-            if not self._limiter.forgives(time.monotonic(), hub_is_late=self._overload.is_late):
-                client.close(CloseCode.FLOOD, "far too many messages")
-        elif name in INPUTS and client.connected and not self._overload.takes_input(client.id):
+            return
+        if self._behind_connect is not None:
+            self._wait_behind_connect(command, self._behind_connect)
+            return
+
+        is_input = name in INPUTS
+        unanswered = len(self._running) + len(self._forwarded)
+        if not self._limiter.allows(is_input, unanswered, time.monotonic()):
+            self._refuse_as_too_many(command)
+            return
+        if is_input and client.connected and not self._overload.takes_input(client.id):
+            # Not in a method of its own, because refusing must cost little.
             self._observe(_OVERLOAD)
             if command.id and name != "send":
                 client.reply({"id": command.id, "error": _OVERLOADED})
-        elif name == "send" and client.connected:
-            # The Java library gives it an id, and expects no answer either.
+            return
+
+        # A send has no answer, so it needs no id. The Java library gives it one, and expects no answer either.
+        if name == "send" and client.connected:
             self._send(command, request)
-        elif not command.id:
+            return
+        is_ordinary = client.connected and command.id and not isinstance(command, UnreadableCommand)
+        handle = _HANDLERS.get(name, Session._start) if is_ordinary else Session._on_early_or_faulty
+        handle(self, command, name, request)
+
+    def _wait_behind_connect(self, command: Command, waiting: list[Command]) -> None:
+        waiting.append(command)
+        if not self._limiter.has_room_for(len(waiting)):
+            self._client.close(CloseCode.FLOOD, "far too many messages")
+
+    def _refuse_as_too_many(self, command: Command) -> None:
+        if command.id:
+            self._refuse(command.id, RefusedError("too many requests", ErrorCode.TOO_MANY_REQUESTS, temporary=True))
+        if not self._limiter.forgives(time.monotonic(), hub_is_late=self._overload.is_late):
+            self._client.close(CloseCode.FLOOD, "far too many messages")
+
+    def _on_early_or_faulty(self, command: Command, name: str, request: Request) -> None:
+        """The client is not connected yet, or the command has no id, or it is unreadable."""
+        if not command.id:
             # Without a name, it is one more answer to a ping.
             if name:
-                client.close(CloseCode.BAD_REQUEST, "bad request: connect first, and give commands an id")
-        elif isinstance(command, UnreadableCommand) and (client.connected or name == "connect"):
-            self._refuse(command.id, RefusedError(_UNREADABLE, ErrorCode.BAD_REQUEST))
-        elif name == "connect":
-            self._connect(command.id, request)
-        elif not client.connected:
+                self._client.close(CloseCode.BAD_REQUEST, "bad request: connect first, and give commands an id")
+        elif name != "connect" and not self._client.connected:
             # Clients send subscriptions along with a connect that may fail. Those are repeated with the next one.
             self._refuse(command.id, try_again("connect first"))
-        elif not name:
-            self._refuse(command.id, RefusedError("this command is not supported", ErrorCode.METHOD_NOT_FOUND))
-        elif (
-            name == "publish" and self._commands.forwards(request.channel) and self._last_task(request.channel) is None
-        ):
+        elif isinstance(command, UnreadableCommand):
+            self._refuse(command.id, RefusedError(_UNREADABLE, ErrorCode.BAD_REQUEST))
+        else:
+            self._connect(command.id, request)
+
+    def _on_second_connect(self, command: Command, name: str, request: Request) -> None:
+        self._client.close(CloseCode.BAD_REQUEST, "bad request: already connected")
+
+    def _on_unknown(self, command: Command, name: str, request: Request) -> None:
+        self._refuse(command.id, RefusedError("this command is not supported", ErrorCode.METHOD_NOT_FOUND))
+
+    def _on_publish(self, command: Command, name: str, request: Request) -> None:
+        """A publication needs a task only for a callback, or to wait for an earlier command of its channel."""
+        must_wait = self._running and self._last_task(request.channel) is not None
+        if not must_wait and self._commands.forwards(request.channel):
             self._forward(command.id, request)
         else:
-            self._start(command.id, name, request)
+            self._start(command, name, request)
 
     def _connect(self, id_: int, request: Request) -> None:
         """The commands behind it depend on its outcome. So it runs at once, or they wait."""
         client = self._client
-        if client.connected:
-            client.close(CloseCode.BAD_REQUEST, "bad request: already connected")
-            return
         try:
             rest = self._commands.connect(client, request, lambda result: client.reply({"id": id_, "connect": result}))
             client.flush()
@@ -198,7 +225,8 @@ class Session:
             self._commands.send(self._client, request)
         except (RefusedError, BrokerError) as error:
             _log.debug("a message was refused", extra={"command": "send", "error": type(error).__name__})
-            self._observe(HubRefused(name_of(ErrorCode, error.code) if isinstance(error, RefusedError) else "internal"))
+            reason = name_of(ErrorCode, error.code) if isinstance(error, RefusedError) else "internal"
+            self._observe(HubRefused(reason))
         except (Exception, asyncio.CancelledError):
             _log.exception("a command failed", extra={"command": "send"})
             self._observe(HubRefused("internal"))
@@ -214,7 +242,8 @@ class Session:
 
     async def _forward_and_wait(self, id_: int, request: Request, deadline: float) -> None:
         """For a publication that has waited for another command, such as its subscription."""
-        if (forwarded := self._forward(id_, request)) is not None:
+        forwarded = self._forward(id_, request)
+        if forwarded is not None:
             await asyncio.wait((self._end_of(forwarded),), timeout=deadline - asyncio.get_running_loop().time())
             if not forwarded.done():
                 forwarded.set_exception(TimeoutError())
@@ -226,8 +255,8 @@ class Session:
         else:
             timed_out = isinstance(error, TimeoutError)
             self._failed(forwarded.id, "publish", error, timed_out=timed_out, may_have_acted=timed_out)
-        if self._awaited and (ended := self._awaited.pop(forwarded, None)):
-            ended.set_result(None)
+        if forwarded in self._awaited:
+            self._awaited.pop(forwarded).set_result(None)
 
     def _end_of(self, forwarded: Forwarded) -> asyncio.Future[None]:
         return self._awaited.setdefault(forwarded, asyncio.get_running_loop().create_future())
@@ -240,14 +269,16 @@ class Session:
 
     def _last_command(self, channel: str) -> asyncio.Future[None] | None:
         """Ends when all earlier commands for the channel have their answers."""
-        if (task := self._last_task(channel)) is not None:
+        task = self._last_task(channel)
+        if task is not None:
             return task
         forwarded = [each for each, its_channel in self._forwarded.items() if its_channel == channel]
         return self._end_of(forwarded[-1]) if forwarded else None
 
-    def _start(self, id_: int, name: str, request: Request) -> None:
+    def _start(self, command: Command, name: str, request: Request) -> None:
+        """Run the method of ``Commands`` that has this name, in a task."""
         before = self._last_command(request.channel) if request.channel else None
-        task = asyncio.create_task(self._execute(id_, name, request, before), name="zzol-relay-hub-command")
+        task = asyncio.create_task(self._execute(command.id, name, request, before), name="zzol-relay-hub-command")
         self._running[task] = name, request.channel
         task.add_done_callback(self._running.pop)
 
@@ -295,3 +326,11 @@ class Session:
         self._observe(HubRefused(name_of(ErrorCode, refusal.code)))
         error = {"code": refusal.code, "message": str(refusal), "temporary": refusal.temporary}
         self._client.reply({"id": id_, "error": error})
+
+
+_HANDLERS: dict[str, Callable[[Session, Command, str, Request], None]] = {
+    "publish": Session._on_publish,
+    "connect": Session._on_second_connect,
+    "": Session._on_unknown,
+}
+"""For a connected client, by the name of the command. ``Session._start`` takes all other commands."""

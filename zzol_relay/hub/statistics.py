@@ -50,7 +50,8 @@ class Statistics:
         self._observe(event)
 
     def report(self) -> HubReport:
-        now, (then, deliveries_then) = time.monotonic(), self._samples[0]
+        now = time.monotonic()
+        then, deliveries_then = self._samples[0]
         self._samples.append((now, self._deliveries))
         clients = self._clients.values()
         slow = [SlowClient(each.id, each.user, each.unsent) for each in clients if each.unsent > self._lag_bytes]

@@ -39,7 +39,8 @@ class Turns:
         self._at_end.append(step)
 
     def _end(self) -> None:
-        steps, self._at_end = self._at_end, []
+        steps = self._at_end
+        self._at_end = []
         for step in steps:
             step()
 
@@ -50,7 +51,8 @@ class Turns:
         self._shortly.append(step)
 
     def _run_shortly(self) -> None:
-        steps, self._shortly = self._shortly, []
+        steps = self._shortly
+        self._shortly = []
         for step in steps:
             step()
 
@@ -80,7 +82,8 @@ class Turns:
             asyncio.get_running_loop().call_soon(self._run)
 
     def _run(self) -> None:
-        self._spent, self._scheduled = 0, False
+        self._spent = 0
+        self._scheduled = False
         if self._queues:
             self._schedule()
         while self._queues and self._spent < _PER_TURN:

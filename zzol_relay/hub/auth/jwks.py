@@ -48,15 +48,22 @@ class KeySet:
         self.keys: list[PublicKey] = []
         self._http = Endpoint("the JWKS URL", url, timeout=_TIMEOUT, connections=1, max_answer=_MAX_SIZE)
         self._fetch: asyncio.Task[str | None] | None = None
-        self._began = self._succeeded = -math.inf
+        self._began = -math.inf
+        self._succeeded = -math.inf
         self._skipped: dict[str, str] = {}
         """Why keys of the last answer are unusable, by their ids."""
 
     async def keep_fresh(self) -> None:
         """Wait until a fetch is due, and make it. Raises ``KeysUnavailableError``."""
-        while (wait := max(self._succeeded + REFRESH, self._began + PAUSE) - time.monotonic()) > 0:
+        while True:
+            # Another fetch may move this time while we sleep.
+            due_at = max(self._succeeded + REFRESH, self._began + PAUSE)
+            wait = due_at - time.monotonic()
+            if wait <= 0:
+                break
             await asyncio.sleep(wait)
-        if problem := await self._shared_fetch():
+        problem = await self._shared_fetch()
+        if problem:
             raise KeysUnavailableError(problem)
 
     async def look_again(self) -> bool:
@@ -73,9 +80,11 @@ class KeySet:
 
     async def _shared_fetch(self) -> str | None:
         """What went wrong, if anything."""
-        if (fetch := self._fetch) is None or fetch.done():
+        fetch = self._fetch
+        if fetch is None or fetch.done():
             self._began = time.monotonic()
-            fetch = self._fetch = asyncio.create_task(self._read(), name="zzol-relay-hub-keys")
+            fetch = asyncio.create_task(self._read(), name="zzol-relay-hub-keys")
+            self._fetch = fetch
         # Unlike a plain await, this leaves the fetch to the others if the caller is cancelled.
         await asyncio.wait((fetch,))
         return "the hub has stopped" if fetch.cancelled() else fetch.result()

@@ -172,11 +172,14 @@ class _Claims(msgspec.Struct):
 def named_subscriptions(channels: object, subs: object) -> tuple[tuple[str, ...], dict[str, dict[str, Any]]]:
     """These two fields of a ``Grant``, from JSON. Other forms are ignored: another service may use these claims."""
     names = [each for each in channels if isinstance(each, str)] if isinstance(channels, list) else []
-    return tuple(names), {
-        channel: {name: _json(options.get(name), options.get(f"b64{name}")) for name in ("info", "data")}
-        for channel, options in (subs.items() if isinstance(subs, dict) else ())
-        if isinstance(options, dict)
-    }
+    with_options = {}
+    if isinstance(subs, dict):
+        for channel, options in subs.items():
+            if isinstance(options, dict):
+                info = _json(options.get("info"), options.get("b64info"))
+                data = _json(options.get("data"), options.get("b64data"))
+                with_options[channel] = {"info": info, "data": data}
+    return tuple(names), with_options
 
 
 def _json(plain: Any, encoded: object) -> Any:
@@ -270,15 +273,18 @@ class Tokens:
 
     def check(self, token: str | None) -> Grant:
         """What ``token`` says. Raises ``TokenExpiredError``, or ``TokenError`` if anything else is wrong."""
-        if not token or len(token) > _MAX_LENGTH:
-            raise TokenError("a token is missing" if not token else "the token is too long")
+        if not token:
+            raise TokenError("a token is missing")
+        if len(token) > _MAX_LENGTH:
+            raise TokenError("the token is too long")
         claims = self._read(token)
         if self._audience and not _matches(claims.aud, self._audience):
             raise TokenError("the token is not for this audience (aud)")
         if self._issuer and not _matches(claims.iss, self._issuer):
             raise TokenError("the token is not from the expected issuer (iss)")
         now = self._now()
-        if min(claims.expires, math.inf if claims.exp is None else claims.exp) <= now - self._leeway:
+        token_ends = math.inf if claims.exp is None else claims.exp
+        if min(claims.expires, token_ends) <= now - self._leeway:
             raise TokenExpiredError("the token has expired")
         if claims.nbf is not None and claims.nbf > now + self._leeway:
             raise _NotValidYetError("the token is not valid yet (nbf)")
@@ -357,7 +363,8 @@ def audience_warning(tokens: Tokens | None) -> str | None:
 
 def _matches(claim: object, wanted: str | Collection[str]) -> bool:
     given = claim if isinstance(claim, list) else [claim]
-    return any(each in given for each in ([wanted] if isinstance(wanted, str) else wanted))
+    accepted = [wanted] if isinstance(wanted, str) else wanted
+    return any(each in given for each in accepted)
 
 
 def _forms(name: str, key: bytes) -> list[_Key]:
@@ -431,7 +438,8 @@ class ClientAuthenticator:
         """``user`` is that of a connection which refreshes its token. Raises ``TokenError``."""
         if self.tokens is None and not self.asks_backend:
             return Grant("", allow=self.streams)
-        grant = Grant("") if self.anonymous and not token and not self.asks_backend else _check(self.tokens, token)
+        enters_anonymously = self.anonymous and not token and not self.asks_backend
+        grant = Grant("") if enters_anonymously else _check(self.tokens, token)
         if grant.channel is not None:
             raise TokenError("the token is for a subscription, not for a connection")
         if user not in (None, grant.user):

@@ -63,13 +63,15 @@ class Backend:
     """The cookies that its calls carry. The header ``Cookie`` in ``headers`` stands for all of them."""
 
     def __post_init__(self) -> None:
-        values = {name: checked_url(name, url) for name in CALLS if (url := getattr(self, name)) is not None}
+        urls = {name: getattr(self, name) for name in CALLS}
+        values = {name: checked_url(name, url) for name, url in urls.items() if url is not None}
         if not values:
             raise ConfigurationError(f"give the URL of at least one call: {', '.join(CALLS)}")
         for name, kind in _KINDS.items():
             value = getattr(self, name)
             values[name] = read(name, tuple(value) if isinstance(value, Set) else value, kind)
-        secret = values["secret"] = unwrapped(self.secret) if isinstance(self.secret, str) else ""
+        secret = unwrapped(self.secret) if isinstance(self.secret, str) else ""
+        values["secret"] = secret
         refuse_placeholder("the backend's secret", secret)
         if len(secret) < _SHORTEST_SECRET or not _VALUE.fullmatch(secret):
             raise ConfigurationError(
@@ -91,8 +93,10 @@ def chosen_headers(backend: Backend, handshake: Iterable[tuple[str, str]], origi
     A page of another origin gets nothing passed on, even if the application has forgotten to refuse its handshake.
     """
     handshake = [(name.lower(), value) for name, value in handshake]
-    origin, host = ([value for name, value in handshake if name == each] for each in ("origin", "host"))
-    if not origin_allowed(", ".join(origin) if origin else None, ", ".join(host), origins):
+    origin_values = [value for name, value in handshake if name == "origin"]
+    origin = ", ".join(origin_values) if origin_values else None
+    host = ", ".join(value for name, value in handshake if name == "host")
+    if not origin_allowed(origin, host, origins):
         return {}
     wanted = {name.lower(): name for name in backend.headers}
     all_cookies = wanted.pop("cookie", None) is not None
@@ -105,4 +109,6 @@ def chosen_headers(backend: Backend, handshake: Iterable[tuple[str, str]], origi
         elif name in wanted and _VALUE.fullmatch(value):
             found.setdefault(wanted[name], []).append(value)
     chosen = {name: ", ".join(values) for name, values in found.items()}
-    return chosen | {"Cookie": "; ".join(cookies)} if cookies else chosen
+    if cookies:
+        chosen["Cookie"] = "; ".join(cookies)
+    return chosen

@@ -121,8 +121,15 @@ class BackendCalls:
         def use(result: _Connected) -> tuple[Grant, dict[str, Raw]]:
             user = "" if result.user is None else str(result.user)
             subs = {channel: dict(options) for channel, options in dict(result.subs or ()).items()}
-            named = named_subscriptions(result.channels, subs)
-            grant = Grant(user, None, result.allow or (), self._expires(result), result.shown_info, *named)
+            channels, subs = named_subscriptions(result.channels, subs)
+            grant = Grant(
+                user=user,
+                allow=result.allow or (),
+                expires=self._expires(result),
+                info=result.shown_info,
+                channels=channels,
+                subs=subs,
+            )
             client.backend_meta = as_json(bytes(result.meta)) if result.meta else b""
             return grant, result.for_client(client)
 
@@ -157,7 +164,9 @@ class BackendCalls:
                 tags = tag_fields(result.tags) if result.tags else ()
             except InvalidEventError as error:
                 raise ValueError(str(error)) from None
-            return request if content is None else msgspec.structs.replace(request, data=Raw(content)), tags
+            if content is None:
+                return request, tags
+            return msgspec.structs.replace(request, data=Raw(content)), tags
 
         return await self._endpoints["publish"].call(member.client, self._about(member, request), use)
 

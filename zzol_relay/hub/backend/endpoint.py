@@ -92,8 +92,10 @@ class BackendEndpoint(Generic[R]):
     async def call(self, client: Client, request: dict[str, Any], use: Callable[[R], T]) -> T:
         """What ``use`` makes of the result; it raises ``ValueError`` for a bad one. Raises ``RefusedError``."""
         caller = client.user or client
-        if (share := self._shares.get(caller)) is None:
-            share = self._shares[caller] = _Share(math.ceil(self._in_flight / _SHARES))
+        share = self._shares.get(caller)
+        if share is None:
+            share = _Share(math.ceil(self._in_flight / _SHARES))
+            self._shares[caller] = share
         share.calls += 1
         try:
             async with asyncio.timeout(self._wait) as waiting, share, self._places:
@@ -133,7 +135,8 @@ class BackendEndpoint(Generic[R]):
             reason = (answer.disconnect.reason or "").encode()[:_MAX_REASON].decode(errors="ignore")
             client.close(answer.disconnect.code, reason)
             raise RefusedError("permission denied")
-        if (error := answer.error) is not None:
+        error = answer.error
+        if error is not None:
             raise RefusedError(error.message or "refused", error.code, temporary=bool(error.temporary))
         if answer.result is None:
             # Any other JSON, such as an error page, must not let a client in.
@@ -142,7 +145,8 @@ class BackendEndpoint(Generic[R]):
 
     def _failed(self, reason: str, text: str, *, sent: bool) -> RefusedError:
         self._observe(BackendFailed(self._name, reason))
-        if (now := time.monotonic()) >= self._next_log.get(reason, 0.0):
+        now = time.monotonic()
+        if now >= self._next_log.get(reason, 0.0):
             self._next_log[reason] = now + _LOG_INTERVAL
             about = {"call": self._name, "backend": self._http.host, "error": text}
             _log.warning("a call to the backend failed", extra=about)

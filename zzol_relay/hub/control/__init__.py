@@ -1,1 +1,12 @@
-"""The hub's control."""
+"""What the server does to clients. See ``docs/subscriptions.md`` and ``docs/kicks.md``.
+
+A *directive* tells all hubs to do something with a user or a client: subscribe, unsubscribe, disconnect, refresh, block
+or unblock. In Redis and in the log it is called ``order``, which other releases and operators rely on.
+
+1. ``directives``: announces them in Redis, and carries out those that this hub hears, also its own.
+2. ``server_subscriptions``: subscribes a client because of its token, its personal channel or a directive.
+3. ``last_events``: sends a client the events that were committed before it is removed.
+4. ``unconfirmed``: notes the directives that went into a dead connection, so that the next one makes up for them.
+
+``streams.hub.announcements`` carries directives. ``streams.hub.user_table`` keeps those that last, such as blocks.
+"""

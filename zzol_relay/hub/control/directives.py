@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from zzol_relay.background.tasks import end_tasks
+from zzol_relay.background.tasks import TaskSet
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubRefused, Observer
 from zzol_relay.hub.client import Client, Member
@@ -89,7 +89,7 @@ class Directives:
         subscriptions.on_admitted = self._make_up_subscribes
         self._limits = limits
         self._observe = observe
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet(on_error=self._failed)
         self._lines: dict[Client, dict[str, _Line]] = {}
         self._closing: dict[Client, asyncio.Task[None]] = {}
         self._own: dict[str, asyncio.Future[list[asyncio.Task[None]]]] = {}
@@ -106,7 +106,7 @@ class Directives:
         await self._unconfirmed.write()
 
     async def stop(self) -> None:
-        await end_tasks(tuple(self._tasks))
+        await self._tasks.end()
         self._lines.clear()
         self._closing.clear()
         for table in self._tables.values():
@@ -131,7 +131,8 @@ class Directives:
             raise RefusedError("permission denied: this is the personal channel of another user")
         if self._blocks.get(user, directive.channel):
             raise RefusedError("permission denied: the user is blocked in this channel; unblock the user first")
-        info, data = as_json(options.info), as_json(options.data)
+        info = as_json(options.info)
+        data = as_json(options.data)
         if len(info) > _MAX_INFO or len(data) > self._limits.max_data:
             text = f"info may have {_MAX_INFO} bytes, and data {self._limits.max_data} (the limit max_data)"
             raise RefusedError(text, ErrorCode.LIMIT_EXCEEDED)
@@ -141,8 +142,8 @@ class Directives:
         if type(offset) is not int or not 0 <= offset < 1 << 53 or not isinstance(epoch, str):
             raise ValueError("since must be an offset and an epoch, as history() returns them")
         present = self._subscriptions.lasting(user, directive.channel)
-        kept = Options(msgspec.json.decode(info), expires=options.expires, id=present.id if present else directive.id)
-
+        subscription_id = present.id if present else directive.id
+        kept = Options(info=msgspec.json.decode(info), expires=options.expires, id=subscription_id)
         directive = msgspec.structs.replace(
             directive,
             name=name,
@@ -219,13 +220,16 @@ class Directives:
             raise ValueError(f"the client must be a string of at most {_MAX_CLIENT} characters")
         channel = ""
         if name is not None:
-            self._rooms.shard_of(channel := self._rooms.rules.channel(name))
-        return Directive(action, secrets.token_hex(8), user, client or "", channel)
+            channel = self._rooms.rules.channel(name)
+            # This raises for a channel that the hub does not serve.
+            self._rooms.shard_of(channel)
+        return Directive(action, id=secrets.token_hex(8), user=user, client=client or "", channel=channel)
 
     async def _give(self, directive: Directive, announce: Callable[[Directive], Awaitable[object]]) -> None:
         """So with one hub, what the caller does next comes after the directive."""
         loop = asyncio.get_running_loop()
-        heard = self._own[directive.id] = loop.create_future()
+        heard: asyncio.Future[list[asyncio.Task[None]]] = loop.create_future()
+        self._own[directive.id] = heard
         try:
             await announce(directive)
             deadline = loop.time() + _OWN_WAIT
@@ -250,9 +254,8 @@ class Directives:
         if isinstance(directive, Disconnect):
             directive = Directive(
                 "disconnect",
-                "",
-                directive.user or "",
-                directive.client or "",
+                user=directive.user or "",
+                client=directive.client or "",
                 code=directive.code,
                 reason=directive.reason,
             )
@@ -342,22 +345,25 @@ class Directives:
         return task
 
     def _line_up(self, client: Client, directive: Directive) -> asyncio.Task[None] | None:
-        lines, member = self._lines.get(client, {}), client.members.get(directive.channel)
-        if (line := lines.get(directive.channel)) is not None:
+        """Returns the task that carries it out for this client, or None if there is nothing to do."""
+        is_subscribe = directive.action == "subscribe"
+        lines = self._lines.get(client, {})
+        line = lines.get(directive.channel)
+        if line is not None:
+            # It replaces all that waits. Only a subscribe lets an unsubscribe go first.
             leaving = [each for each in line.waiting if each.action != "subscribe"]
-            line.waiting[:] = [*leaving, directive] if directive.action == "subscribe" else [directive]
+            line.waiting[:] = [*leaving, directive] if is_subscribe else [directive]
             return line.task
-        if client not in self._subscriptions.connecting and not (
-            client.connected if directive.action == "subscribe" else member
-        ):
+        applies_now = client.connected if is_subscribe else directive.channel in client.members
+        may_apply_soon = client in self._subscriptions.connecting
+        if not applies_now and not may_apply_soon:
             return None
-        if directive.action == "subscribe" and len(lines) >= self._limits.subscriptions:
+        if is_subscribe and len(lines) >= self._limits.subscriptions:
             self._observe(HubRefused("limit_exceeded"))
             return None
-        line = self._lines.setdefault(client, {})[directive.channel] = _Line(
-            [directive], self._spawn(self._work(client, directive.channel))
-        )
-        return line.task
+        task = self._spawn(self._work(client, directive.channel))
+        self._lines.setdefault(client, {})[directive.channel] = _Line(waiting=[directive], task=task)
+        return task
 
     async def _work(self, client: Client, channel: str) -> None:
         lines = self._lines[client]
@@ -374,13 +380,15 @@ class Directives:
                 del self._lines[client]
 
     async def _subscribe(self, client: Client, directive: Directive) -> None:
-        if (connected := self._subscriptions.connecting.get(client)) is not None:
+        connected = self._subscriptions.connecting.get(client)
+        if connected is not None:
             await connected.wait()
         if not client.connected or directive.user not in ("", client.user):
             return
         options = Options(directive.info, directive.data.encode() or None, directive.expires)
         # This hub may have another default stream.
-        name = directive.name if self._rooms.rules.channel(directive.name) == directive.channel else directive.channel
+        name_fits = self._rooms.rules.channel(directive.name) == directive.channel
+        name = directive.name if name_fits else directive.channel
         present = client.members.get(directive.channel)
         line = self._lines[client][directive.channel]
         # The client would not learn that the hub has given up. So it goes on until a later directive takes over.
@@ -404,7 +412,8 @@ class Directives:
                 member.unsubscribe(_BLOCKED if directive.action == "block" else "")
         # A reconnect needs no note to end a subscription of the server, or to meet a block.
         is_for_user = directive.action == "unsubscribe" and not directive.client
-        if is_for_user and room is not None and member is not None and not member.by_server:
+        was_own_subscription = member is not None and not member.by_server
+        if is_for_user and was_own_subscription and room is not None:
             noted = msgspec.structs.replace(directive, offset=room.offset(), change=None)
             self._unconfirmed.expect(client, Note(noted, time.time()))
             self._unconfirmed.pushed(client, directive)
@@ -412,7 +421,8 @@ class Directives:
             self._unconfirmed.needs_no_push(client, directive)
 
     async def _send_last_events(self, client: Client, channel: str | None) -> None:
-        if (connected := self._subscriptions.connecting.get(client)) is not None:
+        connected = self._subscriptions.connecting.get(client)
+        if connected is not None:
             await connected.wait()
         members = [member for member in client.members.values() if channel in (None, member.channel)]
         await send_last_events(self._rooms, client, members, self._limits.kick_wait)
@@ -425,7 +435,9 @@ class Directives:
         for client in tuple(self._subscriptions.by_user.get(user, ())):
             self._make_up_subscribes(client, channel)
         room = self._rooms.get(channel)
-        for member in tuple(room.members_of(user)) if room else ():
+        if room is None:
+            return
+        for member in tuple(room.members_of(user)):
             if not member.by_server and self._unconfirmed.has_missed_unsubscribe(member):
                 member.unsubscribe()
 
@@ -442,16 +454,11 @@ class Directives:
                 )
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(work, name="zzol-relay-hub-order")
-        self._tasks.add(task)
-        task.add_done_callback(self._ended)
-        return task
+        return self._tasks.start(work, name="zzol-relay-hub-order")
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            _log.error("an order failed", exc_info=error)
-            self._observe(HubRefused("internal"))
+    def _failed(self, error: BaseException) -> None:
+        _log.error("an order failed", exc_info=error)
+        self._observe(HubRefused("internal"))
 
 
 def _as_text(user: User | None) -> str:

@@ -22,7 +22,7 @@ from zzol_relay.core.errors import BrokerError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubRefused, Observer
 from zzol_relay.hub.auth.tokens import Grant
-from zzol_relay.hub.client import Client, Member
+from zzol_relay.hub.client import Client, Member, send_backlog
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
 from zzol_relay.hub.rooms.rooms import Rooms
@@ -95,7 +95,8 @@ class ServerSubscriptions:
             return None
         client.grant = grant
         self.by_user.setdefault(client.user, {})[client] = None
-        if wanted := self._wanted(client, request):
+        wanted = self._wanted(client, request)
+        if wanted:
             self.connecting[client] = asyncio.Event()
             self.on_admitted(client)
             return functools.partial(self._connect, client, wanted, request, answer)
@@ -106,7 +107,8 @@ class ServerSubscriptions:
 
     def forget(self, client: Client) -> None:
         """It has gone, or its ``connect`` has failed."""
-        if client in (clients := self.by_user.get(client.user, {})):
+        clients = self.by_user.get(client.user, {})
+        if client in clients:
             del clients[client]
             if not clients:
                 del self.by_user[client.user]
@@ -147,17 +149,22 @@ class ServerSubscriptions:
     def lasting(self, user: str, channel: str) -> Options | None:
         """The subscription that a directive has given the user, while it lasts."""
         stored = self._lasting.get(user, channel)
-        options = msgspec.json.decode(stored, type=Options) if stored else None
-        return None if options is None or options.has_expired else options
+        if not stored:
+            return None
+        options = msgspec.json.decode(stored, type=Options)
+        return None if options.has_expired else options
 
     def _wanted(self, client: Client, request: Request) -> dict[str, Options]:
         """By the name that the client is told."""
-        grant, user = client.grant, client.user
+        grant = client.grant
+        user = client.user
         wanted: dict[str, Options] = {}
-        for stream in self._personal if user else ():
-            wanted[f"#{user}" if stream == self._rules.default_stream and ":" not in user else f"{stream}:#{user}"] = (
-                Options()
-            )
+        if user:
+            for stream in self._personal:
+                # A colon in the user would be taken for the end of a stream's name.
+                may_omit_stream = stream == self._rules.default_stream and ":" not in user
+                name = f"#{user}" if may_omit_stream else f"{stream}:#{user}"
+                wanted[name] = Options()
         wanted |= dict.fromkeys(grant.channels, Options())
         wanted |= {name: Options(given.get("info"), given.get("data")) for name, given in grant.subs.items()}
         for name in request.subs or ():
@@ -214,9 +221,10 @@ class ServerSubscriptions:
 
         async def enter(name: str) -> None:
             since = (request.subs or {}).get(name)
-            asked = (
-                Request(recover=True, offset=since.offset, epoch=since.epoch) if since and since.recover else Request()
-            )
+            if since and since.recover:
+                asked = Request(recover=True, offset=since.offset, epoch=since.epoch)
+            else:
+                asked = Request()
             try:
                 await self._enter(client, name, wanted[name], asked, functools.partial(answer, name))
             except _TooLargeError as large:
@@ -256,8 +264,18 @@ class ServerSubscriptions:
         channel = self._rules.channel(name)
         self._rooms.shard_of(channel)
         grant = Grant(client.user, channel, expires=options.expires or math.inf, info=options.info)
-        member = Member(client, channel, grant, None, False, self._membership.leave, self._rules.of(channel), name)
-        member.by_server, member.terms = True, grant
+        member = Member(
+            client=client,
+            channel=channel,
+            grant=grant,
+            data=None,
+            wants_join_leave=False,
+            on_end=self._membership.leave,
+            rules=self._rules.of(channel),
+            channel_name=name,
+        )
+        member.by_server = True
+        member.terms = grant
         given = {} if options.data is None else {"data": Raw(as_json(options.data))}
         await self._membership.enter(member, request, lambda result: answer(given | result))
 
@@ -266,7 +284,8 @@ class ServerSubscriptions:
         self._observe(HubRefused(name_of(ErrorCode, error.code)))
 
     def _end_connecting(self, client: Client) -> None:
-        if (ended := self.connecting.pop(client, None)) is not None:
+        ended = self.connecting.pop(client, None)
+        if ended is not None:
             ended.set()
 
 
@@ -274,14 +293,15 @@ class ServerSubscriptions:
 def _holding(client: Client) -> Iterator[Sequence[Frames]]:
     """What is written to the client during the block is collected instead. It counts for ``Limits.max_buffered``."""
     connection = client.connection
-    client.connection = held = _Held(connection)
+    held = _Held(connection)
+    client.connection = held
     try:
         yield held.frames
     finally:
         client.flush()
         # Also what it has put aside, because it took the connection for slow.
         held.buffered = 0
-        client._send_backlog()
+        send_backlog(client)
         client.connection = connection
 
 

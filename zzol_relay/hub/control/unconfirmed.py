@@ -25,6 +25,7 @@ from collections.abc import Iterator
 
 import msgspec
 
+from zzol_relay.core.batches import batched
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.streams.hub.announcements import Directive
 from zzol_relay.streams.hub.user_table import UserTable
@@ -123,8 +124,8 @@ class Unconfirmed:
                 del self._awaited[place]
         while self._obsolete:
             await asyncio.gather(*map(self._remove, list(itertools.islice(self._obsolete, _WRITES_AT_ONCE))))
-        for first in range(0, len(late), _WRITES_AT_ONCE):
-            await asyncio.gather(*itertools.starmap(self._store, late[first : first + _WRITES_AT_ONCE]))
+        for batch in batched(late, _WRITES_AT_ONCE):
+            await asyncio.gather(*itertools.starmap(self._store, batch))
 
     async def _store(self, place: tuple[str, str], awaited: _Awaited) -> None:
         note = awaited.note

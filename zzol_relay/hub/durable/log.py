@@ -64,7 +64,8 @@ class RoomLog:
         turns: Turns,
         spawn: Callable[[Any], asyncio.Task[None]],
     ) -> None:
-        self.head = self.last = 0
+        self.head = 0
+        self.last = 0
         self.closed = False
         self._channel = channel
         self._buffer = buffer
@@ -79,7 +80,8 @@ class RoomLog:
         self._wanted: dict[asyncio.Future[LogPage], int] = {}
         self._serving: asyncio.Task[None] | None = None
         self._one_question = asyncio.Lock()
-        self._whole_after, self._proven_at = 0, -_PROOF_LASTS
+        self._whole_after = 0
+        self._proven_at = -_PROOF_LASTS
         self._deleted_after = -1
 
     @property
@@ -96,7 +98,8 @@ class RoomLog:
     def append(self, publications: Sequence[Publication], head: int) -> None:
         """These are all publications between the present head and the new one."""
         self._buffer.extend(publications)
-        self.head, self.last = head, max(head, self.last)
+        self.head = head
+        self.last = max(head, self.last)
 
     def skip_to(self, head: int) -> None:
         """From now on, what came up to ``head`` is read from the outbox."""
@@ -109,12 +112,15 @@ class RoomLog:
 
     def in_memory(self, position: int) -> LogPage | None:
         publications = self._buffer.after(f"{position}-0")
-        return None if publications is None else self._fitted(LogPage(max(position, self.head), publications))
+        if publications is None:
+            return None
+        return self._fitted(LogPage(max(position, self.head), publications))
 
     async def after(self, position: int) -> LogPage:
         """The next page. It goes beyond ``position``, unless that is the head or a hole is there."""
         self._check_open()
-        if page := self.in_memory(position):
+        page = self.in_memory(position)
+        if page:
             return page
         answer: asyncio.Future[LogPage] = asyncio.get_running_loop().create_future()
         self._wanted[answer] = position
@@ -131,8 +137,12 @@ class RoomLog:
             return [each for each in reversed(self._buffer.publications) if _number(each) < position], self._start + 1
         async with self._one_question:
             found = await self._read(0, position - 1, reverse=True)
-        rendered = [each for row in found.rows if (each := self._render_row(row)) and each.data]
-        return rendered, 0 if not found.more else found.rows[-1].sequence if found.rows else position
+        rendered = [each for each in map(self._render_row, found.rows) if each is not None and each.data]
+        if not found.more:
+            return rendered, 0
+        if found.rows:
+            return rendered, found.rows[-1].sequence
+        return rendered, position
 
     async def is_whole_after(self, position: int) -> bool:
         """Whether no row after ``position`` is deleted. A crowd that comes back shares the proof."""
@@ -141,7 +151,8 @@ class RoomLog:
         async with self._one_question:
             now = asyncio.get_running_loop().time()
             if now - self._proven_at > _PROOF_LASTS:
-                self._whole_after, self._proven_at = self._start, now
+                self._whole_after = self._start
+                self._proven_at = now
             until = min(self._whole_after, self._start)
             if position <= self._deleted_after:
                 return False
@@ -153,7 +164,11 @@ class RoomLog:
 
     async def _serve(self) -> None:
         """One read at a time, for the caller that has waited longest and for all who are near it."""
-        while waiting := [position for answer, position in self._wanted.items() if not answer.done()]:
+        while True:
+            waiting = [position for answer, position in self._wanted.items() if not answer.done()]
+            if not waiting:
+                return
+            # With pages of 256 rows and callers at 1000, 900 and 200, the read begins at 900. It serves the first two.
             start = min(each for each in waiting if waiting[0] - self._rows // 2 <= each <= waiting[0])
             try:
                 page = self.in_memory(start) or await self._read_page(start)
@@ -167,27 +182,29 @@ class RoomLog:
                 return
             end = page.until if page.hole is None else page.hole.until
             for answer, position in self._wanted.items():
-                if not answer.done() and (start <= position < end or position == start):
+                is_on_page = start <= position < end or position == start
+                if is_on_page and not answer.done():
                     rest = after_sequence(page.publications, position)
                     answer.set_result(self._fitted(LogPage(max(position, page.until), rest, page.hole, page.source)))
 
     async def _read_page(self, after: int) -> LogPage:
         until = self._start
         found = await self._read(after, until)
-        position, publications = after, []
+        position = after
+        publications = []
         hole = None
         for row in found.rows:
+            # After event 7, the next row is 10 and names 9 as the one before it. So 8 and 9 are deleted.
             if row.before > position:
                 hole = Hole("deleted", row.before)
-            elif (publication := self._render_row(row)) is None:
-                position = row.sequence
-            elif publication.data:
-                position = row.sequence
-                publications.append(publication)
-            else:
-                hole = Hole("far", row.sequence)
-            if hole:
                 break
+            publication = self._render_row(row)
+            if publication is not None:
+                if not publication.data:
+                    hole = Hole("far", row.sequence)
+                    break
+                publications.append(publication)
+            position = row.sequence
         if not hole and not found.more and position < until:
             hole = Hole("deleted", until)
         if position == until:
@@ -195,7 +212,7 @@ class RoomLog:
         return LogPage(position, publications, hole, "outbox")
 
     async def _read(self, after: int, until: int, *, reverse: bool = False) -> Rows:
-        wanted = Range(self._channel, after, until, self._rows, self._read_size, reverse)
+        wanted = Range(self._channel, after, until, rows=self._rows, size=self._read_size, reverse=reverse)
         found = await asyncio.shield(self._reader.rows(wanted))
         if found.more:
             # The database reads each payload to measure it, so ask for few rows if they are large.

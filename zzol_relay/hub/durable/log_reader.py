@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import threading
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Sequence
-from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from zzol_relay.background.tasks import end_tasks
+from zzol_relay.background.threads import call_on_thread
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.log import get_logger
 from zzol_relay.database.hub.channel_log import ChannelLog, End, Range, Rows
@@ -20,7 +19,6 @@ __all__ = ["ENDS_AT_ONCE", "LogReader"]
 
 _log = get_logger("zzol_relay.hub")
 
-T = TypeVar("T")
 _Method = Callable[[Any, Sequence[Any]], Sequence[Any]]
 
 ENDS_AT_ONCE = 1000
@@ -93,16 +91,23 @@ class LogReader:
     def _next_batch(self) -> tuple[_Method, dict[Hashable, asyncio.Future[Any]]]:
         """The kinds of questions take turns."""
         method, asked = self._asked.popitem(last=False)
-        questions = list(itertools.islice(asked, ENDS_AT_ONCE if method == self._log.ends else _AT_ONCE))
+        most = ENDS_AT_ONCE if method == self._log.ends else _AT_ONCE
+        questions = list(itertools.islice(asked, most))
         batch = {question: asked.pop(question) for question in questions}
         if asked:
             self._asked[method] = asked
         return method, batch
 
     async def _answer(self, method: _Method, batch: dict[Hashable, asyncio.Future[Any]]) -> None:
-        number, questions, why = next(self._reads), list(batch), "the hub has stopped"
+        number = next(self._reads)
+        questions = list(batch)
+        why = "the hub has stopped"
+
+        def read() -> tuple[Sequence[Any], dict[str, str]]:
+            return self._log.read(lambda connection: method(connection, questions))
+
         try:
-            answers, epochs = await _on_thread(lambda: self._log.read(lambda connection: method(connection, questions)))
+            answers, epochs = await asyncio.wrap_future(call_on_thread(read, name="zzol-relay-hub-outbox"))
             self._failing = False
             if number > self._epochs_read:
                 self._epochs_read = number
@@ -122,7 +127,8 @@ class LogReader:
                 _fail(future, why)
 
     def _take_epochs(self, epochs: dict[str, str]) -> None:
-        before, self.epochs = self.epochs or {}, epochs
+        before = self.epochs or {}
+        self.epochs = epochs
         for stream in before.keys() | epochs.keys():
             if before.get(stream) != epochs.get(stream):
                 self._on_switch(stream)
@@ -142,26 +148,3 @@ def _fail(future: asyncio.Future[Any], why: str) -> None:
         future.set_exception(BrokerUnavailableError(why))
         # All who have asked may have gone, and asyncio would log the error.
         future.exception()
-
-
-async def _on_thread(work: Callable[[], T]) -> T:
-    """Not on the loop's executor: a database that hangs would take the application's threads, and hold up its exit."""
-    loop = asyncio.get_running_loop()
-    outcome: asyncio.Future[T] = loop.create_future()
-
-    def end(tell: Callable[[Any], None], value: Any) -> None:
-        if not outcome.done():
-            tell(value)
-
-    def run() -> None:
-        result: tuple[Callable[[Any], None], Any]
-        try:
-            result = outcome.set_result, work()
-        except Exception as error:
-            result = outcome.set_exception, error
-        # The loop may be closed by now.
-        with suppress(RuntimeError):
-            loop.call_soon_threadsafe(end, *result)
-
-    threading.Thread(target=run, name="zzol-relay-hub-outbox", daemon=True).start()
-    return await outcome

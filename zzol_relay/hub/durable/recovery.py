@@ -49,11 +49,13 @@ async def missed_since(
 async def oldest_position(room: DurableRoom) -> int:
     """Where a client gets the most events, and no gap. If the events 1, 2 and 500 are deleted, that is 500."""
     log = room.log
-    oldest = position = _first_position(room)
+    oldest = _first_position(room)
+    position = oldest
     while True:
         page = await log.after(position)
         if page.hole is not None:
-            oldest = position = page.hole.until
+            oldest = page.hole.until
+            position = oldest
         elif await log.is_whole_after(page.until):
             return oldest
         else:
@@ -97,12 +99,17 @@ async def history(
     protobuf: bool = False,
 ) -> Reply:
     """See ``Hub.history``."""
-    log, head = room.log, room.log.head
-    first, max_entries = _first_position(room), max(max_entries, room.history_size or 0)
+    log = room.log
+    head = room.log.head
+    first = _first_position(room)
+    max_entries = max(max_entries, room.history_size or 0)
     limit = max_entries if limit < 0 else min(limit, max_entries)
-    position, epoch = since or (head + 1 if reverse else 0, "")
-    if limit and since and (epoch not in ("", room.epoch) or not (reverse or await _exists(room, position))):
-        raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
+    if since:
+        position, epoch = since
+        if limit:
+            await _check_history_position(room, position, epoch, reverse=reverse)
+    else:
+        position = head + 1 if reverse else 0
     # Without a position, nothing can be missing behind it.
     across_holes = not position
     if limit and not reverse and position < first:
@@ -111,13 +118,17 @@ async def history(
         position = first
     found: list[Publication] = []
     size = 0
-    while len(found) < limit and size < log.max_size and (position > first + 1 if reverse else position < head):
+    while len(found) < limit and size < log.max_size:
+        is_at_end = position <= first + 1 if reverse else position >= head
+        if is_at_end:
+            break
         if reverse:
             publications, position = await log.before(position)
             publications = after_sequence(publications, first)
         else:
             page = await log.after(position)
-            publications, position = page.publications, page.until
+            publications = page.publications
+            position = page.until
             if page.hole is not None:
                 if not (across_holes or found or publications):
                     raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
@@ -132,8 +143,15 @@ async def history(
     return {"publications": [each.as_reply(protobuf) for each in found], "epoch": room.epoch, "offset": log.head}
 
 
+async def _check_history_position(room: DurableRoom, position: int, epoch: str, *, reverse: bool) -> None:
+    """Backwards, a client may begin at a position that the channel has not reached yet."""
+    is_usable = epoch in ("", room.epoch) and (reverse or await _exists(room, position))
+    if not is_usable:
+        raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
+
+
 def _first_position(room: DurableRoom) -> int:
-    """The oldest position from which ``Rules.history`` lets a client go on."""
+    """The oldest position from which ``Rules.history`` lets a client go on: 400, with a history of 100 at head 500."""
     return 0 if room.history_size is None else max(0, room.log.head - room.history_size)
 
 
@@ -157,7 +175,8 @@ async def _sequence_at(room: DurableRoom, entry_id: str, asked: Moment) -> int:
         return asked.head
     for pause in _MARKING:
         await asyncio.sleep(pause)
-        if (sequence := await asyncio.shield(room.reader.sequence_at(room.channel, entry_id))) is not None:
+        sequence = await asyncio.shield(room.reader.sequence_at(room.channel, entry_id))
+        if sequence is not None:
             if sequence == room.log.head and not room.head_entry:
                 room.head_entry = entry_id
             return sequence

@@ -57,7 +57,15 @@ class DurableRoom(Room):
         super().__init__(channel, shard, buffer, context)
         self.epoch = epoch
         self.reader = context.reader
-        self.log = RoomLog(channel, buffer, context.reader, context.render, context.limits, shard.turns, self._spawn)
+        self.log = RoomLog(
+            channel=channel,
+            buffer=buffer,
+            reader=context.reader,
+            render=context.render,
+            limits=context.limits,
+            turns=shard.turns,
+            spawn=self._spawn,
+        )
         self.opened = False
         self.head_entry = "0-0"
         """A reader of the shard has had the head at this entry; '' if that is not known."""
@@ -85,7 +93,8 @@ class DurableRoom(Room):
     def leave(self, member: Member) -> None:
         super().leave(member)
         self._returned.pop(member, None)
-        if task := self._behind.pop(member, None):
+        task = self._behind.pop(member, None)
+        if task:
             task.cancel()
 
     def on_loss(self) -> None:
@@ -172,8 +181,15 @@ class DurableRoom(Room):
     async def history(
         self, limit: int, since: tuple[int, str] | None, reverse: bool, wait_for_turn: WaitForTurn, *, protobuf: bool
     ) -> Reply:
-        most = self._context.limits.replay_entries
-        return await durable_recovery.history(self, limit, since, reverse, wait_for_turn, most, protobuf=protobuf)
+        return await durable_recovery.history(
+            self,
+            limit=limit,
+            since=since,
+            reverse=reverse,
+            wait_for_turn=wait_for_turn,
+            max_entries=self._context.limits.replay_entries,
+            protobuf=protobuf,
+        )
 
     def quiet_since(self) -> None:
         """Its positions do not depend on what Redis still has."""
@@ -230,7 +246,9 @@ class DurableRoom(Room):
             self._behind[member] = self._spawn(self._catch_up(member, position))
 
     async def _catch_up(self, member: Member, position: int) -> None:
-        client, log, hole = member.client, self.log, False
+        client = member.client
+        log = self.log
+        hole = False
         while position < log.head and not hole:
             try:
                 page = await log.after(position)
@@ -246,7 +264,8 @@ class DurableRoom(Room):
             if page.publications:
                 client.write(pushes(client.codec, member.channel_name, page.publications))
                 self._observe(HubDelivered(self.shard.stream, 0, len(page.publications)))
-            position, hole = page.until, page.hole is not None
+            position = page.until
+            hole = page.hole is not None
         del self._behind[member]
         if position < log.head:
             member.unsubscribe("insufficient state", code=UnsubscribeCode.SUBSCRIBE_AGAIN)
@@ -259,7 +278,8 @@ class DurableRoom(Room):
         """It counts for itself, because it delivers some entries later."""
         known: list[tuple[Entry, int | None]] = []
         for entry in entries:
-            sequence, before = _sequence_of(entry), previous_sequence(entry)
+            sequence = _sequence_of(entry)
+            before = previous_sequence(entry)
             if sequence and before is not None and 0 <= before < sequence:
                 known.append((entry, before))
             elif sequence and entry.replayed:
@@ -279,18 +299,26 @@ class DurableRoom(Room):
         for entry, before in entries:
             sequence = entry.sequence or 0
             if before is None:
-                if (direct := self._render(entry)) and direct.data:
-                    direct = replace(direct, id="0-0", sequence=None, former="", repeat=False)
-                    if self._returned and 0 < self._last_return - (at := self.shard.added_by(entry.id)) < _LONGEST_LAG:
+                direct = self._render(entry)
+                if direct is None or not direct.data:
+                    continue
+                direct = replace(direct, id="0-0", sequence=None, former="", repeat=False)
+                if self._returned:
+                    # A member that came back at 12.0 s does not get a direct event that Redis had at 11.8 s.
+                    added_at = self.shard.added_by(entry.id)
+                    is_older_than_a_return = 0 < self._last_return - added_at < _LONGEST_LAG
+                    if is_older_than_a_return:
                         self._publish(publications)
                         publications = []
-                        self._publish_older(direct, at)
-                    else:
-                        publications.append(direct)
+                        self._publish_older(direct, added_at)
+                        continue
+                publications.append(direct)
             elif sequence > log.head:
                 publication = log.render(entry, sequence)
                 unrecoverable = publication is not None and not publication.data
-                if before > log.head or unrecoverable:
+                # The head is 7, and event 10 names 9 as the one before it. Then 8 and 9 come from the outbox.
+                follows_a_gap = before > log.head
+                if follows_a_gap or unrecoverable:
                     self._publish(publications)
                     publications = []
                     self.skip_to(sequence if unrecoverable else before)
@@ -328,13 +356,14 @@ class DurableRoom(Room):
     async def _ask_outbox(self) -> None:
         while self._unsure:
             entries = list(self._unsure)
-            asked = {
-                entry: self.reader.predecessor(self.channel, sequence, entry.event_id)
-                for entry in entries
-                if (sequence := _sequence_of(entry))
-            }
+            asked: dict[Entry, asyncio.Future[int | None]] = {}
+            for entry in entries:
+                sequence = _sequence_of(entry)
+                if sequence:
+                    asked[entry] = self.reader.predecessor(self.channel, sequence, entry.event_id)
             if asked:
-                if (await asyncio.wait(asked.values(), timeout=_RETRY))[1]:
+                _, unanswered = await asyncio.wait(asked.values(), timeout=_RETRY)
+                if unanswered:
                     self._let_direct_events_pass()
                 await asyncio.wait(asked.values())
             if any(answer.exception() for answer in asked.values()):
@@ -342,7 +371,9 @@ class DurableRoom(Room):
                 await asyncio.sleep(_RETRY)
             else:
                 self._stuck = False
-                self._release({entry: asked[entry].result() if entry in asked else None for entry in entries})
+                answers: dict[Entry, int | None] = dict.fromkeys(entries)
+                answers |= {entry: answer.result() for entry, answer in asked.items()}
+                self._release(answers)
 
     def _let_direct_events_pass(self) -> None:
         self._stuck = True
@@ -355,10 +386,7 @@ class DurableRoom(Room):
         self._deliver([(entry, answers[entry]) for entry in released])
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(work, name="zzol-relay-hub-read")
-        self._context.reads.add(task)
-        task.add_done_callback(self._context.reads.discard)
-        return task
+        return self._context.reads.start(work, name="zzol-relay-hub-read")
 
 
 def _sequence_of(entry: Entry) -> int:

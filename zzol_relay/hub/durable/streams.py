@@ -11,6 +11,7 @@ import itertools
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
+from zzol_relay.core.batches import batched
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.events import MAX_SEQUENCE
 from zzol_relay.hub.durable.log_reader import ENDS_AT_ONCE, LogReader
@@ -60,7 +61,8 @@ class DurableStreams:
         Raises ``BrokerUnavailableError``. Clients of ordinary streams do not need the database.
         """
         unknown = self.reader.epochs is None and stream in self._declared
-        if unknown or (claimed.startswith(_EPOCH_PREFIX) and claimed != self.epoch(stream)):
+        client_knows_another = claimed.startswith(_EPOCH_PREFIX) and claimed != self.epoch(stream)
+        if unknown or client_knows_another:
             await asyncio.shield(self.reader.refresh())
 
     async def position(self, channel: str) -> tuple[int, str] | None:
@@ -82,13 +84,15 @@ class DurableStreams:
 
     async def check(self) -> None:
         """Read the epochs, and compare the next rooms. Raises ``BrokerUnavailableError``."""
-        hurry, self._hurry = self._hurry, False
+        hurry = self._hurry
+        self._hurry = False
         if hurry or not self._due:
             self._due = {room: None for room in self.rooms.values() if room.opened}
         rooms = list(itertools.islice(self._due, None if hurry else ENDS_AT_ONCE))
         for room in rooms:
             del self._due[room]
-        if rooms := [room for room in rooms if not room.removed]:
+        rooms = [room for room in rooms if not room.removed]
+        if rooms:
             await self._compare(rooms)
         elif self._declared or any(map(self.epoch, self._streams)):
             await asyncio.shield(self.reader.refresh())
@@ -98,8 +102,8 @@ class DurableStreams:
 
     async def _compare(self, rooms: Sequence[DurableRoom]) -> None:
         lagging: dict[DurableRoom, int] = {}
-        for start in range(0, len(rooms), ENDS_AT_ONCE):
-            asked = {room: (room.log.last, room.ask_end()) for room in rooms[start : start + ENDS_AT_ONCE]}
+        for batch in batched(rooms, ENDS_AT_ONCE):
+            asked = {room: (room.log.last, room.ask_end()) for room in batch}
             await asyncio.wait([answer for _, answer in asked.values()])
             for room, (known, answer) in asked.items():
                 end = room.log.note(answer.result())

@@ -8,10 +8,9 @@ import functools
 import itertools
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from zzol_relay.background.tasks import end_tasks
+from zzol_relay.background.tasks import TaskSet, wait_for_event
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubRefused, Observer
 from zzol_relay.hub.client import Client, Member
@@ -86,11 +85,11 @@ class Presence:
         self._asked: dict[str, _Asked] = {}
         self._stays: dict[MemberPlace, _Stay] = {}
         """The one that has changed last comes last."""
-        self._reads: set[asyncio.Task[Any]] = set()
+        self._reads = TaskSet()
         self._others: dict[tuple[str, ...], SharedRead[_Written]] = {}
 
     async def stop(self) -> None:
-        await end_tasks(tuple(self._reads))
+        await self._reads.end()
         await self._registry.stop()
         self._asked.clear()
         self._reported_at = 0.0
@@ -98,7 +97,8 @@ class Presence:
     def changed(self, member: Member) -> None:
         place = member.client.id, member.channel
         info = self._info_at(place)
-        if asked := self._asked.get(member.channel):
+        asked = self._asked.get(member.channel)
+        if asked:
             asked.roster.put(member.client.id, info)
         if member.rules.joins != "off":
             self._stays.pop(place, None)
@@ -114,7 +114,8 @@ class Presence:
             # Redis may not know yet who has just come or gone here.
             for member in self._rooms.members(channel):
                 asked.roster.put(member.client.id, _info(member))
-        self._asked[channel], asked.at = asked, time.monotonic()
+        self._asked[channel] = asked
+        asked.at = time.monotonic()
         await asked.refresh()
         return asked.roster
 
@@ -123,9 +124,11 @@ class Presence:
         tables = self._registry.tables_of(channel)
         if tables not in self._others:
             self._others[tables] = SharedRead(functools.partial(self._registry.others, tables), self._reads)
-        asked, others = self._asked.get(channel), await self._others[tables]()
+        asked = self._asked.get(channel)
+        others = await self._others[tables]()
         if asked is not None and others != asked.others:
-            asked.roster.replace_remote(await self._registry.members(tables, channel) if others else ())
+            remote = await self._registry.members(tables, channel) if others else []
+            asked.roster.replace_remote(remote)
             asked.others = others
 
     def _forget_rosters(self) -> None:
@@ -142,9 +145,7 @@ class Presence:
 
     async def wait_and_write(self) -> None:
         """Write as soon as something changes, or when the heartbeat is due."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self._reported_at + _HEARTBEAT - time.monotonic()):
-                await self._wake.wait()
+        await wait_for_event(self._wake, self._reported_at + _HEARTBEAT - time.monotonic())
         self._wake.clear()
         self._forget_rosters()
         self._forget_stays()
@@ -164,7 +165,8 @@ class Presence:
         changes = [each for each in news if self.public and isinstance(each, PresenceChange)]
         by_room: dict[Room, list[PresenceChange]] = {}
         for change in changes:
-            if room := self._rooms.get(change.channel):
+            room = self._rooms.get(change.channel)
+            if room:
                 by_room.setdefault(room, []).append(change)
         for room, of_room in by_room.items():
             _tell_members(room, of_room, [self._moment_of(change) for change in of_room])
@@ -190,8 +192,11 @@ class Presence:
                 self._observe(HubRefused("internal"))
 
     def _info_at(self, place: MemberPlace) -> ClientInfo | None:
-        client = self._clients.get(place[0])
-        member = None if client is None else client.members.get(place[1])
+        client_id, channel = place
+        client = self._clients.get(client_id)
+        if client is None:
+            return None
+        member = client.members.get(channel)
         return None if member is None else _info(member)
 
     def _report_if_due(self) -> HubReport | None:

@@ -24,7 +24,8 @@ class Roster:
     def put(self, client: str, info: ClientInfo | None) -> None:
         """Note who a client is, or that it has left (None)."""
         self._results.clear()
-        if (old := self.clients.pop(client, None)) is not None:
+        old = self.clients.pop(client, None)
+        if old is not None:
             self._users[old.user] -= 1
             if not self._users[old.user]:
                 del self._users[old.user]

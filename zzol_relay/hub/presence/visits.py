@@ -13,9 +13,9 @@ import math
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from typing import TypeVar
 
+from zzol_relay.background.tasks import wait_for_event
 from zzol_relay.core.log import get_logger
 from zzol_relay.database.hub.visits import BATCH, Visit, VisitStore, new_holder
 from zzol_relay.database.servers.errors import log_failure
@@ -53,11 +53,14 @@ class Visits:
         self._holder = b""
         self._lease = ""
         self._is_lost = False
-        self._written_at = self._healthy_since = self._looked_at = -math.inf
+        self._written_at = -math.inf
+        self._healthy_since = -math.inf
+        self._looked_at = -math.inf
 
     def changed(self, member: Member) -> None:
         """It has come, has gone, or has a new token, which may give an anonymous member a user."""
-        before, now = self._present.get(member), _visit(member) if member.subscribed else None
+        before = self._present.get(member)
+        now = _visit(member) if member.subscribed else None
         if before is not None and now is not None and before.data == now.data:
             return
         if before is not None:
@@ -74,9 +77,7 @@ class Visits:
     async def step(self) -> None:
         """Write as soon as something changes, or when the heartbeat is due. Raises the errors of the database."""
         if not self._waiting:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._written_at + _HEARTBEAT - time.monotonic()):
-                    await self._wake.wait()
+            await wait_for_event(self._wake, self._written_at + _HEARTBEAT - time.monotonic())
         self._wake.clear()
         await self._write()
         now = time.monotonic()
@@ -101,7 +102,11 @@ class Visits:
         except Exception as error:
             log_failure(_log, "could not record the last leaves; the next hub does it", error)
         finally:
-            self._present, self._waiting, self._holder, self._lease, self._is_lost = {}, {}, b"", "", False
+            self._present = {}
+            self._waiting = {}
+            self._holder = b""
+            self._lease = ""
+            self._is_lost = False
             if self._thread is not None:
                 self._thread.shutdown(wait=False, cancel_futures=True)
                 self._thread = None
@@ -110,7 +115,9 @@ class Visits:
         if self._is_lost:
             # All members leave before they join again.
             await self._end()
-            self._holder, self._lease, self._is_lost = b"", "", False
+            self._holder = b""
+            self._lease = ""
+            self._is_lost = False
             self._waiting = {(visit, True): False for visit in self._present.values()}
         if not self._lease:
             self._holder = self._holder or new_holder()

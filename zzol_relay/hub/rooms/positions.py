@@ -1,6 +1,7 @@
 """Turns entry ids into the offsets and epochs that clients remember, and back.
 
 An offset is an entry id as one number. It stays below 2**53, which JavaScript can count to, until the year 2094.
+It counts the milliseconds since 2025, with 4096 places in each: the entry 1735689600002-5 has the offset 2 × 4096 + 5.
 """
 
 from __future__ import annotations

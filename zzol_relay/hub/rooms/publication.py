@@ -76,7 +76,9 @@ class Publication(msgspec.Struct, gc=False):
         return len(self.data) + self.overhead
 
     def data_for(self, protobuf: bool) -> msgspec.Raw:
-        return msgspec.Raw(self.exact if protobuf and self.exact is not None else self.data)
+        if protobuf and self.exact is not None:
+            return msgspec.Raw(self.exact)
+        return msgspec.Raw(self.data)
 
     def as_reply(self, protobuf: bool = False) -> Reply:
         reply = {"data": self.data_for(protobuf), "offset": self.offset, "tags": self.tags}
@@ -87,8 +89,11 @@ def publication_of(data: Any, binary: bool | None) -> Publication:
     """For data of the application. Bytes must be JSON, unless ``binary`` is set."""
     if not isinstance(data, bytes):
         return Publication(as_json(data))
-    line = as_json(stored_form(data)[0] if binary else data)
-    return Publication(line) if line == data else Publication(line, exact=data, overhead=_ENVELOPE + len(data))
+    json = stored_form(data)[0] if binary else data
+    line = as_json(json)
+    if line == data:
+        return Publication(line)
+    return Publication(line, exact=data, overhead=_ENVELOPE + len(data))
 
 
 def pushes(codec: Codec, channel: str, publications: Sequence[Publication]) -> Frames:
@@ -137,30 +142,51 @@ class Renderer:
                 exact = None if line is data else data
             else:
                 made = publication_of(data, self._rules.of(entry.channel).binary)
-                line, exact = made.data, made.exact
+                line = made.data
+                exact = made.exact
         except NotRecoverableError:
             return Publication(b"", entry.id)
         except (Exception, asyncio.CancelledError) as error:
             self._report(entry, error)
             return None
         tags = {"type": entry.type, "id": entry.event_id}
-        if (sequence := entry.sequence) is not None:
+        sequence = entry.sequence
+        if sequence is not None:
             tags["sequence"] = str(sequence)
-        former, repeat = former_ids(entry), is_repeat(entry)
-        first = former[-1] if former else entry.id if repeat else ""
-        publication = Publication(line, entry.id, tags, sequence, entry.latest, first, repeat, False, exact)
+        former = former_ids(entry)
+        repeat = is_repeat(entry)
+        if former:
+            first_id = former[-1]
+        elif repeat:
+            first_id = entry.id
+        else:
+            first_id = ""
+        publication = Publication(
+            data=line,
+            id=entry.id,
+            tags=tags,
+            sequence=sequence,
+            latest=entry.latest,
+            former=first_id,
+            repeat=repeat,
+            exact=exact,
+        )
         if exact is not None or self._shows_senders or has_tags_or_bytes(entry):
             self._add_extras(publication, entry, data is entry.data)
         return publication
 
     def _add_extras(self, publication: Publication, entry: Entry, unchanged: bool) -> None:
         if has_tags_or_bytes(entry):
-            if unchanged and (sent := entry.data_bytes) is not entry.data:
-                publication.exact = sent
-            if tags := entry.tags:
+            if unchanged:
+                sent = entry.data_bytes
+                if sent is not entry.data:
+                    publication.exact = sent
+            tags = entry.tags
+            if tags:
                 publication.tags |= tags
                 publication.overhead += len(as_json(tags))
-        if self._rules.of(entry.channel).show_sender and (sender := entry.sender) is not None:
+        sender = entry.sender if self._rules.of(entry.channel).show_sender else None
+        if sender is not None:
             publication.info = info_as_reply(sender)
             publication.overhead += sum(map(len, publication.info.values()))
         publication.overhead += len(publication.exact or b"")

@@ -105,7 +105,10 @@ async def missed_since(
             return Missed("epoch")
         room.check_not_lost(epoch)
     epoch, counted = parse_epoch(epoch)
-    after, sequence, state = entry_id_of(offset), counted or 0, state if counted is None else State.COUNTED
+    after = entry_id_of(offset)
+    sequence = counted or 0
+    if counted is not None:
+        state = State.COUNTED
     if epoch != room.shard.epoch:
         return Missed("epoch")
     if after is None:
@@ -122,7 +125,8 @@ async def missed_since(
         return Missed("far")
     publications = missed.publications
     missed = _shorten(missed._replace(sequence=sequence, state=state), max_bytes)
-    if not by_directive and room.history_size is not None and len(missed.publications) > room.history_size:
+    exceeds_history = room.history_size is not None and len(missed.publications) > room.history_size
+    if exceeds_history and not by_directive:
         missed = Missed("far")
     if missed.how == "far" and not any(each.former for each in publications):
         room.too_far = entry_order(after), sequence
@@ -150,7 +154,8 @@ def continued(missed: Missed, position: str, newer: Sequence[Publication], max_b
     if not missed.complete or not newer:
         return missed
     longer = missed._replace(after=missed.after or position, publications=[*missed.publications, *newer])
-    if not (longer := _shorten(longer, max_bytes)).complete:
+    longer = _shorten(longer, max_bytes)
+    if not longer.complete:
         raise try_again("the room got too much meanwhile; try again")
     return longer
 
@@ -160,7 +165,8 @@ async def after_snapshot(room: StreamRoom, snapshot: Snapshot, position: str, ma
 
     Raises a temporary ``RefusedError`` if that is too much or in doubt: a newer snapshot will do.
     """
-    after, sequence = snapshot.id or position, int(snapshot.sequence or 0)
+    after = snapshot.id or position
+    sequence = int(snapshot.sequence or 0)
     state = State.COUNTED
     if snapshot.sequence is _Sequence.UNKNOWN or snapshot.sequence is None:
         is_behind = entry_order(after) < entry_order(position)
@@ -188,10 +194,14 @@ async def after_backend_state(room: StreamRoom, given: BackendState, max_bytes: 
     named = None
     if given.offset is not None and parse_epoch(given.epoch)[0] == room.shard.epoch:
         named = entry_id_of(given.offset)
-    missed = Missed("invalid") if named is None else await _read_after(room, named, ignore_trimmed=True)
+    if named is None:
+        missed = Missed("invalid")
+    else:
+        missed = await _read_after(room, named, ignore_trimmed=True)
     if not missed.complete:
         missed = await _read_after(room, given.asked.entry, ignore_trimmed=True)
-    if not (missed := _shorten(missed, max_bytes)).complete:
+    missed = _shorten(missed, max_bytes)
+    if not missed.complete:
         raise try_again("the state of the room is behind; try again")
     return missed
 
@@ -206,7 +216,9 @@ async def history(
     protobuf: bool = False,
 ) -> Reply:
     """See ``Hub.history``. It has what the replay buffer holds, so that clients cannot keep Redis busy with it."""
-    shard, buffer, known_epoch = room.shard, room.buffer, room.shard.epoch
+    shard = room.shard
+    buffer = room.buffer
+    known_epoch = room.shard.epoch
     if limit:
         await room.load_history()
     await wait_for_turn(room.channel, buffer.data_bytes if limit else 0)
@@ -218,19 +230,24 @@ async def history(
     if room.history_size is not None:
         del found[: max(0, len(found) - room.history_size)]
     # Repaired events belong to the history. The epoch of the answer keeps them in the next pages too.
-    sequence = 0 if limit and any(each.former for each in found) else None
+    has_repaired = limit and any(each.former for each in found)
+    sequence = 0 if has_repaired else None
     if since is not None and limit:
-        offset, (epoch, counted) = since[0], parse_epoch(since[1])
+        offset = since[0]
+        epoch, counted = parse_epoch(since[1])
         after = entry_id_of(offset)
         if after is None or epoch not in ("", shard.epoch):
             raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
         if reverse:
             found = [each for each in found if entry_order(each.id) < entry_order(after)]
-        elif (newer := buffer.after(after)) is not None and len(newer) <= len(found):
-            found = newer
-        elif offset:
-            raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
-        is_paging = reverse or not epoch or any(each.former and each.id == after for each in buffer.publications)
+        else:
+            newer = buffer.after(after)
+            if newer is not None and len(newer) <= len(found):
+                found = newer
+            elif offset:
+                raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
+        is_at_repaired_event = any(each.former and each.id == after for each in buffer.publications)
+        is_paging = reverse or not epoch or is_at_repaired_event
         if sequence is not None and not is_paging:
             # For a client at this position, they are old unless its snapshot lacks them.
             sequence = counted
@@ -238,13 +255,16 @@ async def history(
             found = [each for each in found if not each.former or (each.sequence or 0) > known]
     if reverse:
         found.reverse()
-    publications = [each.as_reply(protobuf) for each in (found if limit < 0 else found[:limit])]
+    if limit >= 0:
+        found = found[:limit]
+    publications = [each.as_reply(protobuf) for each in found]
     epoch = epoch_for_client(shard.epoch, sequence)
     return {"publications": publications, "epoch": epoch, "offset": offset_of(shard.position)}
 
 
 async def _read_after(room: StreamRoom, after: str, *, ignore_trimmed: bool = False) -> Missed:
-    shard, buffer = room.shard, room.buffer
+    shard = room.shard
+    buffer = room.buffer
     known = buffer.after(after)
     if known is not None and entry_order(after) <= entry_order(shard.position):
         return Missed("memory", after, known)
@@ -278,7 +298,11 @@ async def _whole_past(room: StreamRoom) -> tuple[str, list[Publication]]:
 
 
 def _is_too_far(room: StreamRoom, after: str, sequence: int) -> bool:
-    return room.too_far is not None and entry_order(after) <= room.too_far[0] and sequence <= room.too_far[1]
+    """If a client at the entry 500-0 had missed too much, then so has one at 400-0, unless its snapshot has more."""
+    if room.too_far is None:
+        return False
+    far_entry, far_sequence = room.too_far
+    return entry_order(after) <= far_entry and sequence <= far_sequence
 
 
 def _judged_by_id(publications: Sequence[Publication], after: str, position: str) -> list[Publication]:
@@ -295,11 +319,14 @@ def _judged_by_id(publications: Sequence[Publication], after: str, position: str
 def _shorten(missed: Missed, max_bytes: int) -> Missed:
     if not missed.complete:
         return missed
-    if (lacking := news(missed.publications, missed.state, missed.sequence)) is None:
+    lacking = news(missed.publications, missed.state, missed.sequence)
+    if lacking is None:
         return Missed("epoch")
     publications = latest_only(lacking)
     # The limit is for the data. Tags and offsets may add half as much, and a single event always fits.
-    data, whole = sum([len(each.data) for each in publications]), sum([each.size for each in publications])
+    # With 512 KiB, 5,000 events of 10 bytes are too many: each has 160 bytes more, so they take 830 of 768 KiB.
+    data = sum([len(each.data) for each in publications])
+    whole = sum([each.size for each in publications])
     if len(publications) > 1 and (data > max_bytes or whole > 1.5 * max_bytes):
         return Missed("far")
     return missed._replace(publications=publications)

@@ -2,6 +2,9 @@
 
 A repaired event is one that Redis had lost and has got again. Every loss makes clients load their room again, so the
 event is behind their position although it is older than their state. Whether the state has it depends on its source.
+
+For example, Redis loses the events 8 and 9, and a client loads a snapshot with the sequence 8. When both events come
+again, it gets only 9. If nothing says whether its snapshot has them, it needs a new one.
 """
 
 from __future__ import annotations
@@ -32,6 +35,9 @@ def news(publications: Sequence[Publication], state: State, sequence: int) -> li
     later = after_sequence(publications, sequence)
     if state is State.COUNTED:
         return later
-    if state is not State.OWN and any(each.former and not (each.repeat and state is State.MEMORY) for each in later):
-        return None
+    if state is not State.OWN:
+        for each in later:
+            # The memory of this process has a repaired event only if the process had read it before the loss.
+            if each.former and not (each.repeat and state is State.MEMORY):
+                return None
     return [each for each in later if not each.former]

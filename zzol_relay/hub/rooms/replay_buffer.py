@@ -70,7 +70,9 @@ class ReplayBuffer:
     def _grow(self, added: Sequence[Publication]) -> None:
         if not added:
             return
-        limits, kept, total = self._limits, self.publications, self._total
+        limits = self._limits
+        kept = self.publications
+        total = self._total
         for each in added:
             self.data_bytes += len(each.data)
             total.bytes += each.size
@@ -80,8 +82,12 @@ class ReplayBuffer:
             self._drop_oldest()
         while total.bytes > limits.replay_total_bytes:
             quietest = next(iter(total.buffers))
-            quietest._drop_oldest()
-            quietest.given_up += 1
+            quietest.give_way()
+
+    def give_way(self) -> None:
+        """Remove the oldest publication, because all buffers together are full."""
+        self._drop_oldest()
+        self.given_up += 1
 
     def _drop_oldest(self) -> None:
         oldest = self.publications.popleft()

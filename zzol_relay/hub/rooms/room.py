@@ -11,8 +11,9 @@ import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any, ClassVar
+from typing import ClassVar
 
+from zzol_relay.background.tasks import TaskSet
 from zzol_relay.core.errors import BrokerError
 from zzol_relay.core.events import MAX_SEQUENCE
 from zzol_relay.core.telemetry import Observer
@@ -46,7 +47,7 @@ class RoomContext:
     render: Callable[[Entry], Publication | None]
     reader: LogReader
     observe: Observer
-    reads: set[asyncio.Task[Any]]
+    reads: TaskSet
     """Tasks that end with the hub."""
     remove: Callable[[Room], None]
 
@@ -136,12 +137,14 @@ class Room(abc.ABC):
     # Members
 
     def add(self, member: Member) -> None:
-        self.members[member] = user = member.user
+        user = member.user
+        self.members[member] = user
         if user:
             self._by_user.setdefault(user, []).append(member)
 
     def discard(self, member: Member) -> None:
-        if user := self.members.pop(member):
+        user = self.members.pop(member)
+        if user:
             self._by_user[user].remove(member)
             if not self._by_user[user]:
                 del self._by_user[user]
@@ -165,7 +168,8 @@ class Room(abc.ABC):
 
     def publish(self, publications: Sequence[Publication]) -> int:
         """Write to all members. Returns the number of deliveries."""
-        lowest, size = MAX_SEQUENCE, 0
+        lowest = MAX_SEQUENCE
+        size = 0
         for each in publications:
             if each.former:
                 return self._publish_repaired(publications)
@@ -176,19 +180,25 @@ class Room(abc.ABC):
         write = self.writer(len(self.members), size)
         for member in self.members:
             client = member.client
+            # Of the events 7, 8 and 9, a member whose snapshot ends at 6 gets the shared frames. One at 8 gets only 9.
             if member.snapshot_sequence < lowest:
-                if (frames := encoded.get(member.form)) is None:
-                    frames = encoded[member.form] = pushes(client.codec, member.channel_name, publications)
+                frames = encoded.get(member.form)
+                if frames is None:
+                    frames = pushes(client.codec, member.channel_name, publications)
+                    encoded[member.form] = frames
                 write(client, frames)
-            elif later := after_sequence(publications, member.snapshot_sequence):
-                write(client, pushes(client.codec, member.channel_name, later))
+            else:
+                later = after_sequence(publications, member.snapshot_sequence)
+                if later:
+                    write(client, pushes(client.codec, member.channel_name, later))
         return len(self.members) * len(publications)
 
     def _publish_repaired(self, publications: Sequence[Publication]) -> int:
         deliveries = 0
         write = self.writer(len(self.members), sum([each.size for each in publications]))
         for member in tuple(self.members):
-            if (news := member.news(publications)) is None:
+            news = member.news(publications)
+            if news is None:
                 member.unsubscribe("insufficient state", code=UnsubscribeCode.SUBSCRIBE_AGAIN)
             elif news:
                 write(member.client, pushes(member.client.codec, member.channel_name, news))

@@ -8,9 +8,8 @@ import functools
 import time
 from collections.abc import AsyncIterator, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any
 
-from zzol_relay.background.tasks import end_tasks
+from zzol_relay.background.tasks import TaskSet, end_tasks
 from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerError, InvalidEventError
 from zzol_relay.core.events import validate_channel
@@ -32,7 +31,7 @@ from zzol_relay.hub.turns import Turns
 from zzol_relay.hub.wire.codes import ErrorCode, RefusedError, try_again
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.keys import key_among
-from zzol_relay.streams.live.subscription import Feed, Loss, Subscription
+from zzol_relay.streams.live.subscription import Feed, Loss, Subscription, is_behind
 
 __all__ = ["Room", "Rooms"]
 
@@ -65,7 +64,7 @@ class Rooms:
         self._rooms: dict[str, Room] = {}
         self._empty_since: dict[Room, float] = {}
         self._total = Total()
-        self._reads: set[asyncio.Task[Any]] = set()
+        self._reads = TaskSet()
         self._noted_epoch = noted_epoch
         self._feeds = {feed.stream: feed for feed in feeds}
         self._subscriptions = {
@@ -132,7 +131,7 @@ class Rooms:
         return () if room is None else tuple(room.members)
 
     def reader_is_behind(self) -> bool:
-        return any(subscription._is_behind() for subscription in self._subscriptions.values())
+        return any(is_behind(subscription) for subscription in self._subscriptions.values())
 
     def shard_of(self, channel: str) -> Shard:
         """Raises ``RefusedError`` if the hub does not serve the channel."""
@@ -168,7 +167,8 @@ class Rooms:
             shard.users -= 1
         if not self._running or self.durable.epoch(shard.stream) != durable_epoch:
             raise try_again("the stream has changed just now; try again")
-        if (present := self.shard_of(channel)) is not shard:
+        present = self.shard_of(channel)
+        if present is not shard:
             if durable_epoch is None:
                 raise try_again("the stream has changed just now; try again")
             shard = present
@@ -191,7 +191,9 @@ class Rooms:
         """Remove the rooms that have been empty for long, and stop reading shards without rooms."""
         limits = self._limits
         for room, since in tuple(self._empty_since.items()):
-            if now - since < limits.replay_linger and self._total.bytes < 0.9 * limits.replay_total_bytes:
+            may_linger = now - since < limits.replay_linger
+            buffers_have_space = self._total.bytes < 0.9 * limits.replay_total_bytes
+            if may_linger and buffers_have_space:
                 break
             self._remove(room)
         for shard in self._shards.values():
@@ -244,8 +246,10 @@ class Rooms:
 
     def _render(self, entry: Entry) -> Publication | None:
         publication = self._renderer(entry)
-        if publication is None and (room := self._rooms.get(entry.channel)):
-            room.last_hidden = max(room.last_hidden, entry.id, key=entry_order)
+        if publication is None:
+            room = self._rooms.get(entry.channel)
+            if room is not None:
+                room.last_hidden = max(room.last_hidden, entry.id, key=entry_order)
         return publication
 
     def _on_entries(self, key: str, entries: Sequence[Entry]) -> None:
@@ -256,7 +260,8 @@ class Rooms:
             if room is not None:
                 by_room.setdefault(room, []).append(entry)
         shard.note_time(entries[-1].id)
-        count = deliveries = 0
+        count = 0
+        deliveries = 0
         for room, its_entries in by_room.items():
             its_count, its_deliveries = room.take(shard, its_entries)
             count += its_count
@@ -281,16 +286,25 @@ class Rooms:
     def _follow_layout(self, stream: str) -> None:
         """Durable rooms move to their new shards. The positions in other rooms mean nothing there."""
         feed = self._feeds[stream]
-        keys = self._keys[stream] = feed.keys
+        keys = feed.keys
+        self._keys[stream] = keys
         self.shard_counts[stream] = len(keys)
         for key in keys:
             if key not in self._shards:
                 self._shards[key] = Shard(
-                    feed.settings, self._limits, self._subscriptions[stream], key, self._render, self.turns,
-                    self._noted_epoch,
-                )  # fmt: skip
+                    settings=feed.settings,
+                    limits=self._limits,
+                    subscription=self._subscriptions[stream],
+                    key=key,
+                    render=self._render,
+                    turns=self.turns,
+                    noted_epoch=self._noted_epoch,
+                )
         for room in self:
-            if room.shard.stream != stream or (shard := self.shard_of(room.channel)) is room.shard:
+            if room.shard.stream != stream:
+                continue
+            shard = self.shard_of(room.channel)
+            if shard is room.shard:
                 continue
             room.move_to(shard)
             if not room.removed:

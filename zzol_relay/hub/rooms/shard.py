@@ -8,9 +8,8 @@ import math
 import operator
 import time
 from collections.abc import Callable
-from typing import Any
 
-from zzol_relay.background.tasks import end_tasks
+from zzol_relay.background.tasks import TaskSet
 from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.telemetry import EntriesMissed
@@ -22,7 +21,7 @@ from zzol_relay.hub.wire.codes import try_again
 from zzol_relay.settings import Settings
 from zzol_relay.streams.entry import Entry
 from zzol_relay.streams.hub.history import HistoryReader, PastEntries
-from zzol_relay.streams.live.subscription import Loss, Subscription
+from zzol_relay.streams.live.subscription import Loss, Subscription, has_projection
 
 __all__ = ["NotedEpoch", "Shard"]
 
@@ -65,7 +64,7 @@ class Shard:
         self._noted_epoch = noted_epoch
         self._first_epoch: tuple[str, str] | None = None
         """The epoch in which it was asked for, and the answer."""
-        self._reads: set[asyncio.Task[Any]] = set()
+        self._reads = TaskSet()
         self._ask_first_epoch = SharedRead(self._read_first_epoch, self._reads)
         self._history = HistoryReader(
             settings, key, render, max_entries=limits.history_entries, max_bytes=limits.history_bytes
@@ -90,7 +89,7 @@ class Shard:
     @property
     def may_apply_repeats(self) -> bool:
         """Whether this process has a projection of the stream. Unlike listeners, it may need repeats."""
-        return self._subscription._feed.has_projection
+        return has_projection(self._subscription)
 
     def note_time(self, entry_id: str) -> None:
         """This entry was read just now, so the clock of Redis is at least at its id."""
@@ -131,7 +130,7 @@ class Shard:
         self._asked_epoch = ""
 
     async def stop(self) -> None:
-        await end_tasks(tuple(self._reads))
+        await self._reads.end()
         await self._history.close()
 
     def lost(self, loss: Loss) -> None:
@@ -162,17 +161,22 @@ class Shard:
         if all(map(_DATA, history.items)):
             return history
         index = max(index for index, item in enumerate(history.items) if not item.data)
-        since, items = history.items[index].id, history.items[index + 1 :]
+        since = history.items[index].id
+        items = history.items[index + 1 :]
         return dataclasses.replace(history, verdict="far", since=since, items=items)
 
     async def _read_first_epoch(self) -> str:
-        asked_in, first = self.epoch, await self._history.first_epoch()
+        asked_in = self.epoch
+        first = await self._history.first_epoch()
         if first:
             noted = await asyncio.to_thread(self._noted_epoch, self.key)
             if noted is None:
                 raise try_again("the database is unavailable; try again")
-            # Redis is asked again: a worker may have found it emptied, and noted this epoch, in the meantime.
-            first = await self._history.first_epoch() if noted in ("", first) else ""
+            if noted in ("", first):
+                # Redis is asked again: a worker may have found it emptied, and noted this epoch, in the meantime.
+                first = await self._history.first_epoch()
+            else:
+                first = ""
         self._first_epoch = asked_in, first
         return first
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
+from zzol_relay.background.tasks import TaskSet
 from zzol_relay.core.errors import BrokerUnavailableError
 
 __all__ = ["SharedRead"]
@@ -19,7 +20,7 @@ class SharedRead(Generic[T]):
     A caller that is cancelled does not end the read. ``tasks`` has the unfinished reads, for their owner to end.
     """
 
-    def __init__(self, read: Callable[[], Awaitable[T]], tasks: set[asyncio.Task[Any]]) -> None:
+    def __init__(self, read: Callable[[], Awaitable[T]], tasks: TaskSet) -> None:
         self._read = read
         self._tasks = tasks
         self._last: asyncio.Task[T] | None = None
@@ -28,9 +29,9 @@ class SharedRead(Generic[T]):
     async def __call__(self) -> T:
         task = self._last
         if task is None or self._begun or task.done():
-            task = self._last = asyncio.create_task(self._after(task), name="zzol-relay-hub-read")
+            task = self._tasks.start(self._after(task), name="zzol-relay-hub-read")
+            self._last = task
             self._begun = False
-            self._tasks.add(task)
             task.add_done_callback(self._ended)
         await asyncio.wait((task,))
         if task.cancelled():
@@ -44,7 +45,6 @@ class SharedRead(Generic[T]):
         return await self._read()
 
     def _ended(self, task: asyncio.Task[T]) -> None:
-        self._tasks.discard(task)
         if not task.cancelled():
             # All callers may have gone, and asyncio would log the error.
             task.exception()

@@ -89,7 +89,7 @@ class Start:
     offset: int
     recovered: bool
     how: str
-    """See ``HubSubscribed``."""
+    """Where the missed events came from, or why the client cannot recover. The package's docstring lists the words."""
     content: Reply
     """The ``data`` or the ``publications`` of the reply."""
     following: Sequence[Publication] = ()

@@ -85,13 +85,18 @@ class StreamRoom(Room):
         counted = following.sequence if following.state is State.COUNTED else None
         # If nothing follows, the newest position is best: it is the last to be trimmed.
         after = following.after if following.publications else self.shard.position
+        pushed = following.publications
+        if missed.complete:
+            # A client that recovers gets them in the reply.
+            content = joining.as_publications(following.publications)
+            pushed = ()
         return Start(
             epoch=epoch_for_client(epoch, counted),
             offset=offset_of(after),
             recovered=missed.complete,
             how=missed.how,
-            content=joining.as_publications(following.publications) if missed.complete else content,
-            following=() if missed.complete else following.publications,
+            content=content,
+            following=pushed,
             sequence=following.sequence,
             state=following.state,
         )

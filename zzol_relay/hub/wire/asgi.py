@@ -101,7 +101,10 @@ class AsgiConnection:
     async def _receive(self, on_message: Callable[[bytes], None]) -> None:
         while (message := await self._socket.receive())["type"] == "websocket.receive":
             text = message.get("text")
-            on_message(text.encode(errors="replace") if text is not None else message.get("bytes") or b"")
+            if text is not None:
+                on_message(text.encode(errors="replace"))
+            else:
+                on_message(message.get("bytes") or b"")
             # The server may have thousands of messages of this client ready. Others need their turn too.
             await asyncio.sleep(0)
         self._end()

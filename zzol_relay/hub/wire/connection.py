@@ -6,7 +6,7 @@ import functools
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Protocol
 
-__all__ = ["PROTOBUF_SUBPROTOCOL", "Connection", "Frames", "select_subprotocol"]
+__all__ = ["PROTOBUF_SUBPROTOCOL", "Connection", "Frames", "join_frames", "select_subprotocol"]
 
 PROTOBUF_SUBPROTOCOL = "centrifuge-protobuf"
 
@@ -33,19 +33,21 @@ class Frames:
         self.kinds = kinds
         self.wire = b"".join([_header(len(message), binary) + message for message in messages])
 
-    @staticmethod
-    def _join(parts: Sequence[Frames]) -> Frames:
-        """All their messages, without framing them again."""
-        messages: list[bytes] = []
-        kinds: dict[int, Hashable] = {}
-        for part in parts:
-            if part.kinds:
-                kinds |= {len(messages) + index: kind for index, kind in part.kinds.items()}
-            messages += part.messages
-        joined = Frames.__new__(Frames)
-        joined.messages, joined.binary, joined.kinds = messages, parts[0].binary, kinds
-        joined.wire = b"".join([part.wire for part in parts])
-        return joined
+
+def join_frames(parts: Sequence[Frames]) -> Frames:
+    """All their messages, without framing them again."""
+    messages: list[bytes] = []
+    kinds: dict[int, Hashable] = {}
+    for part in parts:
+        if part.kinds:
+            kinds |= {len(messages) + index: kind for index, kind in part.kinds.items()}
+        messages += part.messages
+    joined = Frames.__new__(Frames)
+    joined.messages = messages
+    joined.binary = parts[0].binary
+    joined.kinds = kinds
+    joined.wire = b"".join([part.wire for part in parts])
+    return joined
 
 
 @functools.lru_cache(4096)

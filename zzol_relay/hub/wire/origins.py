@@ -34,7 +34,8 @@ def _as_sent(origin: str) -> str:
     text = origin.strip().lower()
     if text in (_FILE, _FILE + "/"):
         return _FILE
-    scheme, host, port, path = parts.groups() if (parts := _WRITTEN.fullmatch(text)) else ("", text, "", "")
+    parts = _WRITTEN.fullmatch(text)
+    scheme, host, port, path = parts.groups() if parts else ("", text, "", "")
     if host in ("*", "null") or (re.fullmatch(r"\*\.[^.]*\.?", host) and host != "*.localhost"):
         raise refused("this would let every site connect; list yours as scheme://host or scheme://*.domain")
     if not host.isascii() and _AMBIGUOUS.isdisjoint(host):

@@ -74,7 +74,8 @@ def _message_classes() -> dict[str, Any]:
             field = message.field.add(name=field_name, number=int(number))
             field.label = field.LABEL_REPEATED if repeated else field.LABEL_OPTIONAL
             if kind in _SCHEMA:
-                field.type, field.type_name = field.TYPE_MESSAGE, f".{kind}"
+                field.type = field.TYPE_MESSAGE
+                field.type_name = f".{kind}"
             else:
                 field.type = getattr(field, f"TYPE_{kind.upper()}")
     return message_factory.GetMessages([file], descriptor_pool.DescriptorPool())
@@ -144,7 +145,8 @@ def _fill(message: Any, values: dict[str, Any]) -> None:
         if isinstance(field, Message):
             _fill(field, value)
         elif isinstance(value, dict | list):
-            for item in _pairs(value) if isinstance(value, dict) else value:
+            items = _pairs(value) if isinstance(value, dict) else value
+            for item in items:
                 _fill(field.add(), item)
         else:
             setattr(message, name, bytes(value) if isinstance(value, Raw) else value)

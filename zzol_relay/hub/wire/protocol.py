@@ -75,7 +75,8 @@ class Command(Struct):
     def request(self) -> tuple[str, Request]:
         """The request and its name. The name is '' if the command has none that we know."""
         for name in _REQUESTS:
-            if (request := getattr(self, name)) is not None:
+            request = getattr(self, name)
+            if request is not None:
                 return name, request
         return "", Request()
 
@@ -136,7 +137,8 @@ class _JsonCodec:
         except msgspec.ValidationError:
             raise
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            if not (outline := _OUTLINE.fullmatch(line)):
+            outline = _OUTLINE.fullmatch(line)
+            if not outline:
                 raise ValueError(str(error)) from None
         id_ = int(outline["before"] or outline["behind"] or 0)
         return msgspec.convert({"id": id_, outline["name"].decode(): {}}, UnreadableCommand)

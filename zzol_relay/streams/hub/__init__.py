@@ -2,6 +2,6 @@
 
 1. ``history``: the past entries of a room. ``quiet_channels`` proves that a room had none.
 2. ``registry``: a hub's heartbeat and members. It writes a ``member_table`` for each shard.
-3. ``announcements``: joins, leaves, and orders to other hubs. A ``user_table`` keeps those that last.
+3. ``announcements``: joins, leaves, and directives to all hubs. A ``user_table`` keeps those that last.
 4. ``member_sweeper``: removes the members of dead hubs.
 """

@@ -107,7 +107,8 @@ News = PresenceChange | Disconnect | Directive
 
 
 def announcement(prefix: str, directive: Disconnect | Directive) -> Command:
-    news, kind = f"{main_table(prefix)}:news", "order" if isinstance(directive, Directive) else "disconnect"
+    news = f"{main_table(prefix)}:news"
+    kind = "order" if isinstance(directive, Directive) else "disconnect"
     return ("XADD", news, "MAXLEN", "~", 20_000, "*", kind, msgspec.json.encode(directive))
 
 
@@ -148,7 +149,8 @@ class NewsReader:
 
         ``tables`` says for each since when (``time.monotonic``) its announcements are wanted.
         """
-        error, self._error = self._error, None
+        error = self._error
+        self._error = None
         if error is not None:
             raise error
         self._cursors = {key: self._cursors.get(key) or _Cursor(key, since) for key, since in tables.items()}
@@ -169,18 +171,25 @@ class NewsReader:
 
     async def stop(self) -> None:
         await self._tasks.stop()
-        self._cursors, self._error = {}, None
+        self._cursors = {}
+        self._error = None
         self._clients.close()
 
     async def _read(self, node: Address | None, tables: list[str]) -> _Read:
         cursors = {f"{table}:news": self._cursors[table] for table in tables}
         await asyncio.sleep(self._pauses.pop(node, 0.0))
-        if new := {news: cursor for news, cursor in cursors.items() if not cursor.position}:
+        new = {news: cursor for news, cursor in cursors.items() if not cursor.position}
+        if new:
             await self._find_positions(node, new)
         count = max(10, min(200, _ENTRIES // len(cursors)))
         polls = self._one_slot_at_a_time and len(cursors) > 1
-        read = ("XREAD", "COUNT", count, *(() if polls else ("BLOCK", round(self._block * 1000))), "STREAMS")
-        groups = [[news] for news in cursors] if polls else [list(cursors)]
+        read: Command
+        if polls:
+            read = ("XREAD", "COUNT", count, "STREAMS")
+            groups = [[news] for news in cursors]
+        else:
+            read = ("XREAD", "COUNT", count, "BLOCK", round(self._block * 1000), "STREAMS")
+            groups = [list(cursors)]
         commands = [(*read, *group, *[cursors[news].position for news in group]) for group in groups]
         try:
             *replies, (seconds, micros) = await self._clients.run(node, *commands, ("TIME",), wait=self._block)
@@ -208,7 +217,8 @@ class NewsReader:
             end = last[0][0] if last else b"0-0"
             start = now - int((time.monotonic() - cursor.since) * 1000) - 2
             # If the end is in the future, the clock was set back, and ids say nothing about the time.
-            cursor.position = b"%d-0" % start if 0 < start <= _milliseconds(end) <= now else end
+            can_go_back = 0 < start <= _milliseconds(end) <= now
+            cursor.position = b"%d-0" % start if can_go_back else end
 
     def _decode_or_skip(self, cursor: _Cursor, entry_id: bytes, fields: Sequence[bytes]) -> News | None:
         """The cursor has moved on, so an error would lose all other entries of the read."""
@@ -222,11 +232,11 @@ class NewsReader:
     def _decode(self, table: str, added_by: float, kind: bytes, value: bytes, *rest: bytes) -> News | None:
         if kind == b"order":
             directive = msgspec.json.decode(value, type=Directive)
-            return (
-                msgspec.structs.replace(directive, change=TableChange(rest[1].decode(), *rest[3:8:2]))
-                if rest
-                else directive
-            )
+            if not rest:
+                return directive
+            # Names and values take turns. The values are those of table, record, before and mark.
+            change = TableChange(rest[1].decode(), *rest[3:8:2])
+            return msgspec.structs.replace(directive, change=change)
         if kind == b"disconnect":
             written = msgspec.json.decode(value, type=_WrittenDisconnect)
             user = None if written.user is None else str(written.user)

@@ -109,7 +109,13 @@ class HistoryReader(Generic[T]):
         Raises ``BrokerUnavailableError``.
         """
         answer: asyncio.Future[PastEntries[T]] = asyncio.get_running_loop().create_future()
-        request = _Request(room, entry_order(after), entry_order(until) if until else None, partial, answer)
+        request = _Request(
+            room=room,
+            after=entry_order(after),
+            until=entry_order(until) if until else None,
+            partial=partial,
+            answer=answer,
+        )
         self._waiting.append(request)
         if self._task is None:
             self._task = asyncio.create_task(self._run(), name=f"zzol-relay-history-{self.key}")
@@ -145,7 +151,8 @@ class HistoryReader(Generic[T]):
 
     async def close(self) -> None:
         """Close the connection. Waiting callers get ``BrokerUnavailableError``."""
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         if task is not None:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
@@ -162,7 +169,8 @@ class HistoryReader(Generic[T]):
         # All that ask in this turn of the event loop share the first read.
         await asyncio.sleep(0)
         while self._waiting:
-            self._serving, self._waiting = self._waiting, []
+            self._serving = self._waiting
+            self._waiting = []
             try:
                 await self._serve(self._serving)
             except Exception as error:
@@ -192,12 +200,19 @@ class HistoryReader(Generic[T]):
             # If entries were trimmed during the read, they are missing from it.
             epoch, state = await self._state()
         # A whole room may ask, so a request must cost no more than a slice.
-        orders = {room: [at for at, _ in pairs] for room, pairs in found.items()}
+        ids_of = {room: [at for at, _ in pairs] for room, pairs in found.items()}
         items_of = {room: [item for _, item in pairs] for room, pairs in found.items()}
         for request in reading:
             since = max(state.complete_behind(request.after), reached)
-            verdict = "complete" if since == request.after else "far" if since == reached else "trimmed"
-            begin, end = (bisect.bisect(orders.get(request.room, ()), at) for at in (since, request.until or last))
+            if since == request.after:
+                verdict = "complete"
+            elif since == reached:
+                verdict = "far"
+            else:
+                verdict = "trimmed"
+            ids = ids_of.get(request.room, ())
+            begin = bisect.bisect(ids, since)
+            end = bisect.bisect(ids, request.until or last)
             items = items_of.get(request.room, [])[begin:end]
             request.settle(PastEntries(epoch, verdict, _text(since), items))
 
@@ -209,7 +224,9 @@ class HistoryReader(Generic[T]):
         found: dict[str, list[tuple[_Id, T]]] = {}
         oldest = min((request.after for request in reading), default=last)
         reached = max((min(request.until or last, last) for request in reading), default=last)
-        entries, size, count = 0, 0, _FIRST_CHUNK
+        entries = 0
+        size = 0
+        count = _FIRST_CHUNK
         while reached > oldest:
             # Only asking for one more shows that the last entry within the limits is also the oldest one wanted.
             count = min(count, self._max_entries + 1 - entries)
@@ -234,6 +251,7 @@ class HistoryReader(Generic[T]):
             entries += len(reply)
             size += chunk
             reached = _before(entry_order(reply[-1][0].decode()))
+            # The next chunk has about 2 MiB: 2,000 entries of 500 bytes, 512 of 4 KiB, but never under 100 that fit.
             mean = max(1, chunk // len(reply))
             fitting = (self._max_bytes - size) // mean + 1
             count = min(max(_FIRST_CHUNK, min(_LARGEST_CHUNK, _CHUNK_BYTES // mean)), fitting)
@@ -289,18 +307,25 @@ async def handled_until(settings: Settings, key: str, consumer: str) -> str:
     client = AsyncClient(settings.redis_url, timeout=settings.redis_timeout, key=key)
     try:
         (groups,) = await client.run(("XINFO", "GROUPS", key))
-        if (group := group_infos(groups).get(consumer)) is None:
+        group = group_infos(groups).get(consumer)
+        if group is None:
             return "0-0"
         ((_, oldest_pending, *_),) = await client.run(("XPENDING", key, consumer))
-        return group.last_read if oldest_pending is None else _text(_before(entry_order(oldest_pending.decode())))
+        if oldest_pending is None:
+            return group.last_read
+        return _text(_before(entry_order(oldest_pending.decode())))
     finally:
         client.close()
 
 
 def _before(order: _Id) -> _Id:
-    """The highest id below this one."""
+    """The highest id below this one: 5-2 for 5-3, and 4-18446744073709551615 for 5-0. None is below 0-0."""
     ms, number = order
-    return (ms, number - 1) if number else (max(0, ms - 1), _LARGEST_NUMBER if ms else 0)
+    if number:
+        return ms, number - 1
+    if ms:
+        return ms - 1, _LARGEST_NUMBER
+    return 0, 0
 
 
 def _text(order: _Id) -> str:

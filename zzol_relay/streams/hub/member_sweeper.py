@@ -51,7 +51,8 @@ class MemberSweeper:
 
     async def _look(self, ended: list[str], node: Address | None, tables: list[str]) -> None:
         try:
-            if (main := main_table(self._prefix)) in tables:
+            main = main_table(self._prefix)
+            if main in tables:
                 tables.remove(main)
                 await self._clients.run(node, ("ZREM", f"{main}:layouts", *ended))
             replies = await self._clients.run(node, *[("ZRANGE", table, 0, 0, "WITHSCORES") for table in tables])

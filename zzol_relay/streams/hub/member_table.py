@@ -100,8 +100,10 @@ class MemberTable:
         self._sent: set[MemberPlace] = set()
         self._passed: dict[MemberPlace, tuple[ClientInfo, float]] = {}
         """They have left before their join was written, at this ``time.monotonic()``."""
-        self._version = self._next_version = 0
-        self._written_at = self._healthy_since = -math.inf
+        self._version = 0
+        self._next_version = 0
+        self._written_at = -math.inf
+        self._healthy_since = -math.inf
 
     @property
     def pending(self) -> bool:
@@ -118,12 +120,16 @@ class MemberTable:
             if not self.members:
                 self.occupied_since = time.monotonic()
             self.members[place] = info
-        elif (gone := self.members.pop(place, None)) is None:
+        elif place not in self.members:
             return
-        elif place not in self._sent:
-            if self._changed.pop(place, False) and announce and len(self._passed) < _PASSERS:
-                self._passed[place] = gone, time.monotonic()
-            return
+        else:
+            gone = self.members.pop(place)
+            if place not in self._sent:
+                # Redis has never had it, so only the announcements are left to write.
+                owes_join = self._changed.pop(place, False)
+                if owes_join and announce and len(self._passed) < _PASSERS:
+                    self._passed[place] = gone, time.monotonic()
+                return
         self._changed[place] = announce or self._changed.get(place, False)
 
     def set_announces(self, announces: bool) -> None:
@@ -147,7 +153,34 @@ class MemberTable:
 
         With its last member, the hub leaves the table of a shard.
         """
+        changes = self._take_changes(limit)
+        stays = bool(self.layout is None or self.members or self._changed)
+        # Version 0 and lifetime 0 take the hub out of the table.
+        self._next_version = next(_versions) if stays else 0
+        lifetime = LIFETIME if stays else 0.0
+        # Until ``written`` gets the reply, Redis may or may not have these changes.
+        self.doubtful = True
+        # If Redis is back at 100 s, a hub that writes each second removes dead hubs only after 103 s.
+        now = time.monotonic()
+        has_written_recently = now - self._written_at < _PATIENCE
+        others_had_time = now - self._healthy_since > _PATIENCE
+        command = _script(
+            self.key,
+            hub=self._hub,
+            lifetime=lifetime,
+            version=self._next_version,
+            report=report,
+            announces=self.announces,
+            removes_dead=has_written_recently and others_had_time,
+            layouts=layouts,
+            changes=changes,
+        )
+        return command, bool(self._changed)
+
+    def _take_changes(self, limit: int) -> list[str | bytes | int]:
+        """Three values for each: the place, who the client is (empty for a leave), and whether to announce it."""
         changes: list[str | bytes | int] = []
+        # A client that has passed needs two changes, so these take at most half of the limit.
         for place, (gone, left_at) in itertools.islice(self._passed.items(), limit // 4):
             # After a write that failed, Redis may turn out to have it. Then its change is all that it needs.
             if place not in self._sent:
@@ -155,17 +188,14 @@ class MemberTable:
                 changes += " ".join(place), b"", 1
         self._passed.clear()
         for place in list(itertools.islice(self._changed, limit - len(changes) // 3)):
-            if (info := self.members.get(place)) is None:
+            info = self.members.get(place)
+            if info is None:
                 self._sent.discard(place)
             else:
                 self._sent.add(place)
             encoded = msgspec.json.encode(info, enc_hook=encode_model) if info else b""
             changes += " ".join(place), encoded, int(self._changed.pop(place))
-        stays = bool(self.layout is None or self.members or self._changed)
-        now, self._next_version, self.doubtful = time.monotonic(), next(_versions) if stays else 0, True
-        removes = now - self._written_at < _PATIENCE < now - self._healthy_since
-        own = (self._hub, round(LIFETIME * 1000) * stays, self._next_version, report, int(self.announces), int(removes))
-        return _script(self.key, *own, " ".join(map(str, layouts)), *changes), bool(self._changed)
+        return changes
 
     def written(self, reply: Sequence[Any]) -> bool:
         """Returns whether to write again at once: Redis has lost earlier writes, or has more members to remove."""
@@ -173,18 +203,23 @@ class MemberTable:
         now = time.monotonic()
         if expired or now - self._written_at >= _PATIENCE:
             self._healthy_since = now
-        self.doubtful = int(before) != self._version if self._next_version else bool(more)
-        self._version, self._written_at = self._next_version, now
+        if self._next_version:
+            # Our last write was number 41. If Redis knows only of 39, it has lost writes.
+            self.doubtful = int(before) != self._version
+        else:
+            self.doubtful = bool(more)
+        self._version = self._next_version
+        self._written_at = now
         return self.doubtful or bool(more)
 
     def sign_off(self) -> Command:
         """Removes this hub and its members. Repeat it while the second part of the reply is 1."""
-        return _script(self.key, self._hub, 0, 0, "", 0, 0, "")
+        return _script(self.key, hub=self._hub, lifetime=0.0)
 
 
 def removal(table: str) -> Command:
     """Removes some members of a dead hub. The second part of the reply is 1 if there are more."""
-    return _script(table, "", round(LIFETIME * 1000), 0, "", 0, 1, "")
+    return _script(table, hub="", lifetime=LIFETIME, removes_dead=True)
 
 
 def main_table(prefix: str) -> str:
@@ -244,5 +279,20 @@ def _as_passer(info: ClientInfo, left_at: float) -> bytes:
     return msgspec.json.encode(msgspec.structs.asdict(info) | late, enc_hook=encode_model)
 
 
-def _script(table: str, *arguments: str | bytes | int) -> Command:
-    return ("EVAL", scripts.HUB_REGISTRY, 1, table, *arguments)
+def _script(
+    table: str,
+    *,
+    hub: str,
+    lifetime: float,
+    version: int = 0,
+    report: bytes = b"",
+    announces: bool = False,
+    removes_dead: bool = False,
+    layouts: Iterable[PresenceLayout] = (),
+    changes: Sequence[str | bytes | int] = (),
+) -> Command:
+    """``registry.lua`` explains the arguments. ``lifetime`` is in seconds."""
+    lifetime_ms = round(lifetime * 1000)
+    layout_names = " ".join(map(str, layouts))
+    about_hub = (hub, lifetime_ms, version, report, int(announces), int(removes_dead), layout_names)
+    return ("EVAL", scripts.HUB_REGISTRY, 1, table, *about_hub, *changes)

@@ -17,7 +17,8 @@ _DIGITS = 20
 
 def write_notes(key: str, epoch: str, since: Mapping[str, str], until: str) -> Iterator[Command]:
     """Each room of the shard ``key`` got nothing after its entry in ``since``, up to and including ``until``."""
-    keys, ids = [f"{key}:quiet:{room}" for room in since], [_padded(each) for each in since.values()]
+    keys = [f"{key}:quiet:{room}" for room in since]
+    ids = [_padded(each) for each in since.values()]
     for first in range(0, len(keys), _BATCH):
         part = slice(first, first + _BATCH)
         yield ("EVAL", scripts.QUIET_CHANNELS, len(keys[part]), *keys[part], epoch, _padded(until), _KEPT, *ids[part])

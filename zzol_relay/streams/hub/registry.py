@@ -95,7 +95,8 @@ class HubRegistry:
         self._silent = silent
         self._prefix = settings.key_prefix
         # Questions of clients must not delay the heartbeat, and waiting for news occupies a connection.
-        self._writer, self._reader = NodeClients(settings), NodeClients(settings)
+        self._writer = NodeClients(settings)
+        self._reader = NodeClients(settings)
         self._news = NewsReader(settings, block=0.2 if announces else 2.0)
         self._writes: NodeTasks[bool] = NodeTasks("zzol-relay-hub-write")
         self._sweeper = MemberSweeper(self._prefix, self._writer)
@@ -110,7 +111,8 @@ class HubRegistry:
     def begin(self) -> None:
         """Take a new id. A hub that was created before a fork must not share one with its siblings."""
         self._hub = new_hub_id()
-        self._began_at = self._unwatched_at = time.monotonic()
+        self._began_at = time.monotonic()
+        self._unwatched_at = self._began_at
         self._members: dict[MemberPlace, ClientInfo] = {}
         self._main = MemberTable(main_table(self._prefix), self._hub, None, announces=self.announces)
         self._tables = {self._main.key: self._main}
@@ -158,7 +160,8 @@ class HubRegistry:
 
         ``shards`` has the number that each stream of this hub has now.
         """
-        more, failure = True, None
+        more = True
+        failure: BaseException | None = None
         while more:
             self._arrange(shards)
             report = report_if_due()
@@ -170,7 +173,8 @@ class HubRegistry:
             results, error = self._writes.collect()
             if report and self._sweeps:
                 await self._sweeper.sweep(self._listed)
-            more, failure = self._arrange(shards) or any(results + late), failure or error or late_error
+            more = self._arrange(shards) or any(results + late)
+            failure = failure or error or late_error
             if failure and report:
                 break
         if failure:
@@ -206,15 +210,20 @@ class HubRegistry:
         mine = {table.key for table in tables}
         self._writing |= mine
         try:
-            if doubtful := [table for table in tables if table.doubtful]:
+            doubtful = [table for table in tables if table.doubtful]
+            if doubtful:
                 stored = await self._writer.run(node, *[table.own_members() for table in doubtful])
                 for table, reply in zip(doubtful, stored, strict=True):
                     table.compare(reply)
-            limit = max(10, min(_BATCH, _ROUND // max(1, sum(table.pending for table in tables))))
-            own = (msgspec.json.encode(report), self._own.keys() | self._announcing) if report else (b"", ())
-            writes = [table.write(limit, *own) if table is self._main else table.write(limit) for table in tables]
-            looks = (*read_hubs(self._main.key), read_layouts(self._prefix)) if report and self._main in tables else ()
-            recent = set(self._recent) if looks else set()
+            # With changes in 2 tables, each may write 200. With changes in 20, each may write 50.
+            busy_tables = max(1, sum(table.pending for table in tables))
+            limit = max(10, min(_BATCH, _ROUND // busy_tables))
+            writes = [self._next_write(table, limit, report) for table in tables]
+            looks: tuple[Command, ...] = ()
+            recent: set[MemberPlace] = set()
+            if report and self._main in tables:
+                looks = (*read_hubs(self._main.key), read_layouts(self._prefix))
+                recent = set(self._recent)
             replies = await self._writer.run(node, *[command for command, _ in writes], *looks)
             again = [table.written(reply) for table, reply in zip(tables, replies, strict=False)]
         finally:
@@ -224,6 +233,12 @@ class HubRegistry:
             if self._copies_to_main or not self._earlier_release:
                 self._recent -= recent
         return any(again) or any(more for _, more in writes)
+
+    def _next_write(self, table: MemberTable, limit: int, report: HubReport | None) -> tuple[Command, bool]:
+        """Only the main table gets the report, and the layouts that this hub uses."""
+        if report and table is self._main:
+            return table.write(limit, msgspec.json.encode(report), self._own.keys() | self._announcing)
+        return table.write(limit)
 
     def _note_others(self, now: Sequence[Any], hubs: Sequence[Any], layouts: Sequence[Any]) -> None:
         self._listed = listed_layouts(now, layouts)
@@ -242,37 +257,60 @@ class HubRegistry:
     def _arrange(self, shards: Mapping[str, int]) -> bool:
         """Copy the members to where hubs look for them, and remove the other copies. Returns whether it had to."""
         now = time.monotonic()
-        self._own = {layout: self._own.get(layout, now) for layout in map(PresenceLayout._make, shards.items())}
-        former = {layout.stream: layout for layout in self._announcing}
-        announcing = {
-            layout if now - since >= _SETTLE else former.get(layout.stream, layout)
-            for layout, since in self._own.items()
-        }
-        used = {*self._own, *announcing, *(layout for layout, in_use in self._listed.items() if in_use)}
+        own = [PresenceLayout(stream, count) for stream, count in shards.items()]
+        self._own = {layout: self._own.get(layout, now) for layout in own}
+        announcing = self._layouts_to_announce_in(now)
+        listed = [layout for layout, in_use in self._listed.items() if in_use]
+        used = {*own, *announcing, *listed}
         layouts: dict[str, list[PresenceLayout]] = {}
         for layout in sorted(used):
             layouts.setdefault(layout.stream, []).append(layout)
         self._tables = {key: table for key, table in self._tables.items() if table is self._main or not table.unused}
-        if (layouts, announcing, self._earlier_release) == (self._layouts, self._announcing, self._copies_to_main):
+
+        has_same_layouts = layouts == self._layouts and announcing == self._announcing
+        if has_same_layouts and self._copies_to_main == self._earlier_release:
             return False
-        self._layouts, self._announcing, self._copies_to_main = layouts, announcing, self._earlier_release
+        self._layouts = layouts
+        self._announcing = announcing
+        self._copies_to_main = self._earlier_release
         self._all_tables = [key for layout in sorted(used) for key in layout.tables(self._prefix)]
+        self._empty_other_tables(used)
+        self._add_missing_copies(now)
+        return True
+
+    def _layouts_to_announce_in(self, now: float) -> set[PresenceLayout]:
+        """If a stream goes from 4 to 8 shards at 100 s, the hub announces in the tables of 4 until 105 s."""
+        former = {layout.stream: layout for layout in self._announcing}
+        announcing = set()
+        for layout, since in self._own.items():
+            has_settled = now - since >= _SETTLE
+            announcing.add(layout if has_settled else former.get(layout.stream, layout))
+        return announcing
+
+    def _empty_other_tables(self, used: Collection[PresenceLayout]) -> None:
+        """The tables that stay in use learn whether they announce now."""
         for table in self._tables.values():
-            if table.layout in used or (table is self._main and self._copies_to_main):
+            stays_in_use = table.layout in used or (table is self._main and self._copies_to_main)
+            if stays_in_use:
                 table.set_announces(self._announces_in(table.layout))
             else:
                 for place in tuple(table.members):
                     table.put(place, None, announce=False)
+
+    def _add_missing_copies(self, now: float) -> None:
         for place, info in self._members.items():
             for table in self._tables_to_write(place[1]):
                 if place not in table.members:
                     # The hub of an earlier release has been listening since some time after our last heartbeat.
-                    table.put(place, info, announce=table is self._main and table.announces and place in self._recent)
+                    is_news = table is self._main and table.announces and place in self._recent
+                    table.put(place, info, announce=is_news)
                     table.occupied_since = min(table.occupied_since, now - _LOOK_BACK)
-        return True
 
     def _announces_in(self, layout: PresenceLayout | None) -> bool:
-        return self.announces and (layout is None or (layout in self._announcing and layout.stream not in self._silent))
+        """None stands for the main table."""
+        if layout is None:
+            return self.announces
+        return self.announces and layout in self._announcing and layout.stream not in self._silent
 
     def _tables_to_write(self, channel: str) -> list[MemberTable]:
         found = [self._main] if self._copies_to_main else []
@@ -312,7 +350,8 @@ class HubRegistry:
 
     async def news(self, *, everywhere: bool) -> list[News]:
         """The next announcements of the shards in which this hub has members, or of all. Waits a moment for some."""
-        tables, now = {self._main.key: self._began_at}, time.monotonic()
+        tables = {self._main.key: self._began_at}
+        now = time.monotonic()
         if everywhere:
             tables |= dict.fromkeys(self._all_tables, max(self._unwatched_at, now - _LOOK_BACK))
         else:
@@ -326,7 +365,8 @@ class HubRegistry:
         news = await self._news.read(tables)
         if any(isinstance(each, PresenceChange) and is_earlier_release(each.info.hub) for each in news):
             # A client that hears of a join may ask who is there before our next heartbeat.
-            self._earlier_release, self._earlier_release_seen_at = True, time.monotonic()
+            self._earlier_release = True
+            self._earlier_release_seen_at = time.monotonic()
         return news
 
     async def _run_at_main(self, *commands: Command) -> list[Any]:

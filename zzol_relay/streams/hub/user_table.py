@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from zzol_relay.core.batches import batched
 from zzol_relay.core.log import get_logger
 from zzol_relay.streams import scripts
 from zzol_relay.streams.hub.announcements import Directive, TableChange
@@ -83,11 +84,13 @@ class UserTable:
         if 0 < self.changed_at(user, channel) < stored_before:
             key = user, channel
             removal = self._records[key]._replace(at=stored_before, value=b"")
-            self._records[key] = self._ended_here[key] = removal
+            self._records[key] = removal
+            self._ended_here[key] = removal
 
     async def put(self, directive: Directive, value: bytes, until: float) -> bool:
         """Store a value for the directive's user and channel, and announce it. False if the table is full."""
-        key, mode = msgspec.json.encode((directive.user, directive.channel)), "evict" if self._evicts else "refuse"
+        key = msgspec.json.encode((directive.user, directive.channel))
+        mode = "evict" if self._evicts else "refuse"
         (stored,) = await self._run(self._script(mode, key, value, int(until * 1000), msgspec.json.encode(directive)))
         return bool(stored)
 
@@ -112,7 +115,8 @@ class UserTable:
         ``on_new(user, channel)`` is called for each value that the copy lacked.
         """
         if time.monotonic() - self._purged_at > _PURGE_INTERVAL:
-            self._purged_at, now = time.monotonic(), time.time() * 1000
+            self._purged_at = time.monotonic()
+            now = time.time() * 1000
             for key in [key for key, record in self._records.items() if record.ends <= now]:
                 self._drop(key)
         ended = dict(self._ended_here)
@@ -121,7 +125,8 @@ class UserTable:
         known = self._mark
         mark = (await self._run(("HGET", self._key, "")))[0] or b""
         if self._mark is None or self._awaited is not None:
-            self._mark, self._awaited = mark, None
+            self._mark = mark
+            self._awaited = None
             try:
                 await self._compare(on_new)
             except BaseException:
@@ -131,7 +136,8 @@ class UserTable:
             self._awaited = mark
 
     async def _compare(self, on_new: Callable[[str, str], None]) -> None:
-        lacking, start = dict(self._records), b"-"
+        lacking = dict(self._records)
+        start = b"-"
         while start:
             (page,) = await self._run(("ZRANGE", f"{self._key}:ends", start, "+", "BYLEX", "LIMIT", 0, _PAGE))
             for key, record in self._readable(page):
@@ -143,14 +149,16 @@ class UserTable:
         await self._restore(list(lacking))
 
     async def _restore(self, keys: Sequence[Key]) -> None:
-        for first in range(0, len(keys), _PAGE):
+        for page in batched(keys, _PAGE):
             now = time.time() * 1000
-            present = [(key, self._records.get(key)) for key in keys[first : first + _PAGE]]
-            if texts := [_text(key, record) for key, record in present if record is not None and record.ends > now]:
+            present = [(key, self._records.get(key)) for key in page]
+            texts = [_text(key, record) for key, record in present if record is not None and record.ends > now]
+            if texts:
                 await self._run(self._script("restore", *texts))
 
     def _take(self, key: Key, record: _Record) -> bool:
-        if (old := self._records.get(key)) is not None:
+        old = self._records.get(key)
+        if old is not None:
             if old.at >= record.at:
                 return False
             if not record.value:
