@@ -57,7 +57,7 @@ from zzol_relay.hub.wire.websockets import WebSocketConnection, server_options
 from zzol_relay.streams.hub.registry import ClientInfo, HubRegistry
 from zzol_relay.streams.live.subscription import Feed
 
-__all__ = ["Hub", "check_channel", "full_channel_name", "is_overloaded"]
+__all__ = ["Hub", "check_channel", "full_channel_name", "is_overloaded", "note_overload"]
 
 _log = get_logger("zzol_relay.hub")
 
@@ -286,8 +286,10 @@ class Hub:
 
         It drops the headers of the handshake to save memory. If you need them, read them before.
         """
-        # An iterator, so that they are freed once they are read.
-        headers = iter(list(websocket.request.headers.raw_items()) if self._backend and websocket.request else ())
+        headers: Iterable[tuple[str, str]] = ()
+        if self._backend and websocket.request:
+            # An iterator, so that they are freed once they are read.
+            headers = iter(list(websocket.request.headers.raw_items()))
         connection = WebSocketConnection(websocket)
         query = websocket.request.path.partition("?")[2] if websocket.request else ""
         await self.serve(connection, websocket.subprotocol or _asked_in(query), headers=headers)
@@ -544,6 +546,11 @@ class Hub:
 def is_overloaded(hub: Hub) -> bool:
     """Whether it has refused work recently because of an overload."""
     return hub._overload.is_recent
+
+
+def note_overload(hub: Hub) -> None:
+    """The web server has refused a handshake without asking ``Hub.admission``."""
+    hub._note_overload()
 
 
 def full_channel_name(hub: Hub, name: str) -> str:

@@ -25,7 +25,7 @@ from zzol_relay.hub.rooms.publication import pushes
 from zzol_relay.hub.rooms.recovery import Snapshot
 from zzol_relay.hub.rooms.rooms import Room, Rooms
 from zzol_relay.hub.rooms.start import Joining
-from zzol_relay.hub.rules import is_among
+from zzol_relay.hub.rules import Subscribers, is_among
 from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, try_again
 from zzol_relay.hub.wire.protocol import Reply, Request
 from zzol_relay.streams.hub.user_table import UserTable
@@ -90,7 +90,7 @@ class Membership:
         await self._wait_for_turn(member)
         self.check_not_barred(member)
         self._check_space(member)
-        by_default = "token" if subscribe is None else "anyone"
+        by_default: Subscribers = "token" if subscribe is None else "anyone"
         who = member.rules.subscribe or by_default
         if who != "backend" and not is_among(who, member.user, member.granted):
             raise RefusedError("permission denied")

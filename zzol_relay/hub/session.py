@@ -171,11 +171,12 @@ class Session:
 
     def _on_publish(self, command: Command, name: str, request: Request) -> None:
         """A publication needs a task only for a callback, or to wait for an earlier command of its channel."""
-        must_wait = self._running and self._last_task(request.channel) is not None
-        if not must_wait and self._commands.forwards(request.channel):
-            self._forward(command.id, request)
-        else:
-            self._start(command, name, request)
+        if self._commands.forwards(request.channel):
+            must_wait = self._running and self._last_task(request.channel) is not None
+            if not must_wait:
+                self._forward(command.id, request)
+                return
+        self._start(command, name, request)
 
     def _connect(self, id_: int, request: Request) -> None:
         """The commands behind it depend on its outcome. So it runs at once, or they wait."""

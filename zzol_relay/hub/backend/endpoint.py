@@ -121,7 +121,8 @@ class BackendEndpoint(Generic[R]):
         try:
             answer = await self._http.post(msgspec.json.encode(request), {**client.passed_headers, **self._secret})
         except NoAnswerError as error:
-            raise self._failed("no_answer" if error.sent else "unreachable", str(error), sent=error.sent) from None
+            reason = "no_answer" if error.sent else "unreachable"
+            raise self._failed(reason, str(error), sent=error.sent) from None
         self._observe(BackendCalled(self._name, time.monotonic() - began))
         if answer.status != 200:
             raise self._failed("status", f"HTTP status {answer.status}; answer with 200, also to refuse", sent=True)

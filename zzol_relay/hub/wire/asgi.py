@@ -165,4 +165,6 @@ async def refuse(socket: AsgiSocket, status: int, text: str) -> None:
         await socket.send({"type": "websocket.http.response.start", "status": status, "headers": headers})
         await socket.send({"type": "websocket.http.response.body", "body": text.encode() + b"\n"})
     else:
-        await socket.send({"type": "websocket.close", "code": 1013 if status == 503 else 1008, "reason": text})
+        # These close codes mean "try again later" and "policy violation".
+        code = 1013 if status == 503 else 1008
+        await socket.send({"type": "websocket.close", "code": code, "reason": text})
