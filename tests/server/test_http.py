@@ -13,7 +13,7 @@ from zzol_relay.server.listener import Listener
 
 
 class NoHub:
-    websocket_options = _note_overload = None
+    websocket_options = None
 
 
 @pytest.fixture

@@ -1,0 +1,186 @@
+"""Guards: what keeps an HTTP connection from using up the server's memory, sockets or time.
+
+Private names of uvicorn that this file relies on:
+
+- ``HttpToolsProtocol``: ``config``, ``loop``, ``transport``, ``parser``, ``flow``, ``pipeline``, ``cycle``,
+  ``shutdown``, ``send_400_response``, ``handle_websocket_upgrade``, ``timeout_keep_alive_task``,
+  ``timeout_keep_alive_handler``, ``_unset_keepalive_if_required``, and the callbacks ``on_*``.
+- Its ``cycle``: ``scope``, ``more_body``, ``response_started`` and ``response_complete``.
+- ``FlowControl.resume_reading``.
+
+``tests/server/test_http.py`` and ``test_library_limits.py`` cover them, and ``pyproject.toml`` limits the version.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import Sized
+from typing import Any
+
+import httptools
+from uvicorn.protocols.http.flow_control import FlowControl
+
+from zzol_relay.hub.wire.request_limits import HEAD_TOO_LARGE, MAX_HEAD, RefusalLog
+from zzol_relay.server.handshakes import Handshakes
+from zzol_relay.server.http_parser import FastHttp
+from zzol_relay.server.websocket_server import SOCKET_PATH
+
+__all__ = ["GuardedHttp"]
+
+_HANDSHAKE = f"GET {SOCKET_PATH}".encode()
+
+
+class GuardedHttp(FastHttp):
+    """One HTTP connection, until it is closed or becomes a WebSocket.
+
+    - It is closed if it takes longer than ``timeout`` to send a request, or if its headers do not end.
+    - Its requests are not read faster than they are answered.
+    - A WebSocket handshake waits for its turn in ``handshakes``.
+    - It leaves neither a timer nor garbage behind, and does not hold up a shutdown.
+    """
+
+    def __init__(self, *, timeout: float, handshakes: Handshakes, log: RefusalLog, **options: Any) -> None:
+        super().__init__(**options)
+        self._timeout = timeout
+        self._handshakes = handshakes
+        self._log = log
+        self._has_sent_nothing = True
+        self._has_turn = False
+        """Whether ``handshakes`` is calling, so that the handshake need not wait again."""
+        self._deadline: asyncio.TimerHandle | None = None
+        self._head_bytes = 0
+        """Bytes that have come since the end of a head, the last piece of a body, or the end of a request."""
+        self._refusal = ""
+        """The answer to an invalid request. It waits for the answers to the requests before it."""
+
+    def connection_made(self, transport: Any) -> None:
+        super().connection_made(transport)
+        self.flow = _Flow(transport, self.pipeline)
+        self._start_deadline()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._cancel_deadline()
+        self._unset_keepalive_if_required()
+        super().connection_lost(exc)
+
+    def shutdown(self) -> None:
+        super().shutdown()
+        # An open dashboard has a response that never ends.
+        cycle = self.cycle
+        may_never_end = cycle is not None and cycle.response_started and cycle.scope["method"] == "GET"
+        if may_never_end:
+            self.transport.close()
+
+    def data_received(self, data: bytes) -> None:
+        begins_with_handshake = self._has_sent_nothing and data.startswith(_HANDSHAKE)
+        self._has_sent_nothing = False
+        if begins_with_handshake:
+            # Parsing waits too: thousands of handshakes can arrive in one turn.
+            self._cancel_deadline()
+            self._handshakes.add(self.transport, functools.partial(self._take_in_turn, data))
+        else:
+            self._take(data)
+
+    def _take_in_turn(self, data: bytes) -> None:
+        self._has_turn = True
+        self._take(data)
+        self._has_turn = False
+
+    def _take(self, data: bytes) -> None:
+        if self._refusal:
+            return
+        self._unset_keepalive_if_required()
+        self._head_bytes += len(data)
+        try:
+            self._feed(data)
+        except httptools.HttpParserError:
+            self._log.refused("a request", "it is not valid HTTP; if it is HTTPS, end TLS in your proxy")
+            self._refuse("Invalid HTTP request received.")
+            return
+        if self._head_bytes > MAX_HEAD:
+            self._log.refused("a request", HEAD_TOO_LARGE)
+            self._refuse(f"The headers have over {MAX_HEAD} bytes.")
+        if self._request_is_incomplete:
+            self._start_deadline()
+        else:
+            self._cancel_deadline()
+
+    def _on_handshake(self) -> None:
+        if self._has_turn:
+            self.handle_websocket_upgrade()
+        else:
+            self._handshakes.add(self.transport, self.handle_websocket_upgrade)
+
+    def handle_websocket_upgrade(self) -> None:
+        super().handle_websocket_upgrade()
+        # It refers back to this object, so both would stay until a full garbage collection.
+        self.parser = None  # type: ignore[assignment]
+
+    def _refuse(self, text: str) -> None:
+        """The requests before this one are carried out, and their callers must not take the 400 for their answer."""
+        # uvicorn's ``cycle`` is the newest request whose head was valid. Those in ``pipeline`` have not begun.
+        newest = self.cycle
+        fault_is_in_body = newest is not None and newest.more_body
+        if fault_is_in_body and self.pipeline:
+            # The invalid request waits behind others. It must never begin.
+            self.pipeline.popleft()
+            self._refusal = text
+        elif fault_is_in_body or newest is None or newest.response_complete:
+            self.send_400_response(text)
+        else:
+            self._refusal = text
+
+    def on_response_complete(self) -> None:
+        was_last = not self.pipeline
+        super().on_response_complete()
+        if self._refusal and was_last and not self.transport.is_closing():
+            self.send_400_response(self._refusal)
+
+    def on_headers_complete(self) -> None:
+        self._head_bytes = 0
+        super().on_headers_complete()
+
+    def on_body(self, body: bytes) -> None:
+        self._head_bytes = 0
+        super().on_body(body)
+
+    def on_message_complete(self) -> None:
+        if self.parser.should_upgrade():
+            return
+        self._head_bytes = 0
+        self._cancel_deadline()
+        if self.cycle.response_complete:
+            # It was refused before its body had come, and the rest of the body has stopped this timer.
+            self._unset_keepalive_if_required()
+            idle_time = self.config.timeout_keep_alive
+            self.timeout_keep_alive_task = self.loop.call_later(idle_time, self.timeout_keep_alive_handler)
+        super().on_message_complete()
+
+    def _start_deadline(self) -> None:
+        """A deadline that runs already stays, so that a client gains no time by sending byte after byte."""
+        if self._deadline is None:
+            self._deadline = self.loop.call_later(self._timeout, self._time_is_up)
+
+    def _cancel_deadline(self) -> None:
+        if self._deadline is not None:
+            self._deadline.cancel()
+            self._deadline = None
+
+    def _time_is_up(self) -> None:
+        # Browsers and load balancers open connections that they never use.
+        if not self._has_sent_nothing:
+            self._log.refused("a request", "it was not complete within the limit http_timeout")
+        self.transport.abort()
+
+
+class _Flow(FlowControl):
+    """Reads on only when no request of the connection waits. uvicorn would read on after each answer, without limit."""
+
+    def __init__(self, transport: asyncio.Transport, waiting: Sized) -> None:
+        super().__init__(transport)
+        self._waiting = waiting
+
+    def resume_reading(self) -> None:
+        if not self._waiting:
+            super().resume_reading()

@@ -1,0 +1,111 @@
+"""Takes each WebSocket over from uvicorn, and gives it to the hub as a connection of the websockets library.
+
+Private names of that library that this file relies on: ``ServerConnection.handshake`` and ``transport``, and what a
+connection asks of its server: ``is_serving``, ``handler``, ``handler_tasks`` and ``start_connection_handler``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from http import HTTPStatus
+from typing import Any
+
+from websockets.asyncio.server import ServerConnection
+from websockets.exceptions import ConnectionClosed
+from websockets.http11 import Request, Response
+from websockets.protocol import OPEN
+from websockets.server import ServerProtocol
+
+from zzol_relay.core.log import get_logger
+from zzol_relay.hub import Hub
+
+__all__ = ["SOCKET_PATH", "WebSocketServer"]
+
+_log = get_logger("zzol_relay.server")
+
+SOCKET_PATH = "/connection/websocket"
+
+_LOCAL_ORIGIN = re.compile(r"https?://(localhost|127\.0\.0\.1|\[::1\])(:\d+)?")
+_LOG_INTERVAL = 10.0
+_LONGEST_LOGGED_ORIGIN = 200
+_MAX_QUEUED_FRAMES = 16
+"""Frames of a client that the hub has not taken yet. With more, the connection stops reading."""
+_CLOSE_TIMEOUT = 10.0
+
+
+class WebSocketServer:
+    """Takes the place of ``websockets.serve()``, which cannot take over a connection of another server."""
+
+    def __init__(self, hub: Hub, *, local_pages: bool) -> None:
+        self._hub = hub
+        self._local_pages = local_pages
+        self._next_log = 0.0
+        self._options = hub.websocket_options
+        self.handler_tasks: set[asyncio.Task[Any] | None] = set()
+
+    def connection(self, **of_uvicorn: Any) -> ServerConnection:
+        """uvicorn calls this for each handshake, as if it were the class of its own WebSocket protocol."""
+        options = self._options
+        protocol = ServerProtocol(select_subprotocol=options["select_subprotocol"], max_size=options["max_size"])
+        connection: ServerConnection = options["create_connection"](
+            protocol,
+            self,
+            # The hub has pings of its own.
+            ping_interval=None,
+            max_queue=_MAX_QUEUED_FRAMES,
+            close_timeout=_CLOSE_TIMEOUT,
+        )
+        return connection
+
+    def _check(self, connection: ServerConnection, request: Request) -> Response | None:
+        if request.path.partition("?")[0] != SOCKET_PATH:
+            return connection.respond(HTTPStatus.NOT_FOUND, f"the WebSocket is at {SOCKET_PATH}\n")
+        if self._local_pages and _LOCAL_ORIGIN.fullmatch(_origin_of(request)):
+            del request.headers["Origin"]
+        refusal: Response | None = self._options["process_request"](connection, request)
+        if refusal and refusal.status_code == HTTPStatus.FORBIDDEN:
+            self._log_refused_page(request)
+        return refusal
+
+    def _log_refused_page(self, request: Request) -> None:
+        """Browsers do not show the reason. Not each time: everybody who can reach the port could fill the log."""
+        now = time.monotonic()
+        if now < self._next_log:
+            return
+        self._next_log = now + _LOG_INTERVAL
+        origin = _origin_of(request)[:_LONGEST_LOGGED_ORIGIN].encode("ascii", "replace").decode()
+        about = {"origin": origin}
+        if origin == "null":
+            _log.warning("refused a web page; if it is yours, serve it from an address, not a file", extra=about)
+        else:
+            _log.warning("refused a web page; if it is yours, add it to origins (--origin)", extra=about)
+
+    # A connection calls the following methods of its server.
+
+    def is_serving(self) -> bool:
+        return True
+
+    def start_connection_handler(self, connection: ServerConnection) -> None:
+        """Newer versions of the library do this themselves."""
+        self.handler_tasks.add(asyncio.create_task(self.handler(connection)))
+
+    async def handler(self, connection: ServerConnection) -> None:
+        try:
+            async with asyncio.timeout(self._options["open_timeout"]):
+                await connection.handshake(self._check, server_header=None)
+            if connection.state is OPEN:
+                await self._hub.websocket_handler(connection)
+        except (TimeoutError, ConnectionClosed):
+            _log.debug("a client did not finish its handshake")
+        except Exception:
+            _log.exception("a WebSocket failed")
+        finally:
+            connection.transport.abort()
+            self.handler_tasks.discard(asyncio.current_task())
+
+
+def _origin_of(request: Request) -> str:
+    """Repeated headers are joined, so that they match nothing."""
+    return ",".join(request.headers.get_all("Origin"))
