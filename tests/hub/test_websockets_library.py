@@ -1,7 +1,7 @@
-"""The hub uses parts of the websockets library that are not documented: a connection's ``transport``, ``protocol``,
-``loop``, ``recv_messages``, ``send_data``, ``data_received`` and ``process_event``, and its protocol's ``parser``.
+"""The hub uses parts of the websockets library that are not documented. The files that use them name them.
 
-If this fails after an update of the library, check ``zzol_relay/hub/websockets.py`` before you raise the version limit.
+If this fails after an update of the library, check ``zzol_relay/hub/wire/websockets*.py`` before you
+raise the version limit.
 """
 
 import asyncio

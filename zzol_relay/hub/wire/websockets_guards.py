@@ -1,0 +1,138 @@
+"""Guards: what keeps a client of the ``websockets`` library from using up the server's memory or time.
+
+Private names of the library that this file relies on:
+
+- ``ServerConnection``: ``protocol``, ``transport``, ``loop``, ``data_received``, ``process_event``, ``send_data`` and
+  ``connection_lost``.
+- Its ``protocol``: ``parser``, ``parser_exc``, ``close_sent``, ``close_rcvd_then_sent`` and ``select_subprotocol``.
+
+``test_websockets_library.py`` and ``test_library_limits.py`` cover them, and ``pyproject.toml`` limits the version.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from http import HTTPStatus
+from typing import Any
+
+from websockets.asyncio.server import Server, ServerConnection
+from websockets.exceptions import SecurityError
+from websockets.protocol import OPEN, Event
+from websockets.server import ServerProtocol
+
+from zzol_relay.hub.limits import Limits, TokenBucket
+from zzol_relay.hub.wire.codes import CloseCode
+from zzol_relay.hub.wire.request_limits import HEAD_TOO_LARGE, MAX_HEAD, RefusalLog
+
+__all__ = ["BoundedServerConnection"]
+
+_FLOOD_CLOSE_TIMEOUT = 1.0
+_MAX_PIECE = 16 * 1024
+_OVER_A_LIMIT = "it has too many headers (WEBSOCKETS_MAX_NUM_HEADERS), or too long a line (WEBSOCKETS_MAX_LINE_LENGTH)"
+
+
+class BoundedServerConnection(ServerConnection):
+    """A server connection that closes a client with 3013 if it sends too many frames.
+
+    The library answers pings and collects fragments before the hub sees a message. Without a limit, one client could
+    block the event loop with pings, and fill the memory with answers that it does not read.
+
+    It also limits the size of the whole handshake, and logs what the library refuses because of a limit.
+    """
+
+    flood_code: int = CloseCode.FLOOD  # compat
+
+    def __init__(
+        self,
+        protocol: ServerProtocol,
+        server: Server,
+        *,
+        limits: Limits,
+        refused: Callable[[str], None],
+        log: RefusalLog,
+        **options: Any,
+    ) -> None:
+        super().__init__(protocol, server, **options)
+        self._frames = TokenBucket(limits.frames_per_second, limits.frames_burst, time.monotonic())
+        self._refused = refused
+        self._log = log
+        self._head_bytes_left = MAX_HEAD
+        self._flooded = False
+
+    def data_received(self, data: bytes) -> None:
+        if self.request is None:
+            data = self._read_head(data)
+        self._parse(data)
+
+    def _parse(self, data: bytes) -> None:
+        # One read can contain 40,000 frames. Pass it on in pieces, to stop in time.
+        for begin in range(0, len(data), _MAX_PIECE):
+            if self._flooded:
+                return
+            super().data_received(data[begin : begin + _MAX_PIECE])
+
+    def _read_head(self, data: bytes) -> bytes:
+        """Parse as much as the handshake may still have. Returns the rest, unless the handshake is refused."""
+        allowed = data[: self._head_bytes_left]
+        if not allowed:
+            return b""
+        self._head_bytes_left -= len(allowed)
+        self._parse(allowed)
+        if self.request is not None:
+            return data[len(allowed) :]
+        error = self.protocol.handshake_exc
+        if error is not None:
+            # The library has refused it.
+            self._head_bytes_left = 0
+            is_over_a_limit = isinstance(error, SecurityError) or isinstance(error.__cause__, SecurityError)
+            reason = _OVER_A_LIMIT if is_over_a_limit else "it is not valid HTTP"
+            self._log.refused("a handshake", reason)
+        elif not self._head_bytes_left:
+            self._log.refused("a handshake", HEAD_TOO_LARGE)
+            text = f"The handshake is refused: {HEAD_TOO_LARGE}.\n"
+            self.protocol.send_response(self.respond(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, text))
+            self.send_data()
+        return b""
+
+    def process_event(self, event: Event) -> None:
+        """The library calls this with the handshake, and with each frame."""
+        if self._admits_frame():
+            self._process_admitted(event)
+
+    def _process_admitted(self, event: Event) -> None:
+        super().process_event(event)
+
+    def _admits_frame(self) -> bool:
+        """Count a frame. If it is one too many, close the connection."""
+        if self._flooded:
+            return False
+        if self._frames.take(time.monotonic()):
+            return True
+        self._close_for_flood()
+        return False
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        closed = self.protocol.close_sent
+        is_our_decision = not self.protocol.close_rcvd_then_sent
+        if closed is not None and closed.code == CloseCode.TOO_BIG and is_our_decision:
+            self._log.refused("a message", "it is over the limit max_message, or has too many parts")
+        self._break_reference_cycles(exc)
+
+    def _break_reference_cycles(self, exc: Exception | None) -> None:
+        """These refer back to the connection. It would stay in memory until a full garbage collection, which would then
+        stop the server for a tenth of a millisecond for each client that has left."""
+        vars(self.protocol).pop("select_subprotocol", None)
+        self.protocol.parser.close()
+        for error in (self.protocol.parser_exc, exc):
+            if isinstance(error, EOFError | OSError):
+                error.__traceback__ = None
+
+    def _close_for_flood(self) -> None:
+        self._flooded = True
+        self._refused("frames")
+        if self.protocol.state is OPEN:
+            self.protocol.send_close(self.flood_code, "far too many frames")
+            self.send_data()
+        self.loop.call_later(_FLOOD_CLOSE_TIMEOUT, self.transport.abort)
