@@ -153,7 +153,7 @@ async def test_a_forwarded_input_needs_no_task_timer_or_future(serve, players, m
     """One after the other, so that they can share nothing."""
     monkeypatch.setattr("zzol_relay.streams.direct.pipeline._GATHER", 0)
     # The timers and loops that the whole hub shares would count more the longer this takes.
-    monkeypatch.setattr("zzol_relay.hub.overload.gate._PERIOD", 600)
+    monkeypatch.setattr("zzol_relay.hub.overload.watch._PERIOD", 600)
     monkeypatch.setattr("zzol_relay.hub.turns._SHORTLY", 600)
     server = await serve(publish=Forward(), messages_per_second=1000)
     (wire,) = await players(server, 1, "A")

@@ -47,7 +47,7 @@ async def test_refused_inputs_have_no_effect_and_all_else_goes_on(serve, redis_c
 
 @pytest.mark.parametrize("adapter", ["websockets", "asgi"])
 async def test_connections_are_refused_while_many_clients_are(serve, adapter, monkeypatch):
-    monkeypatch.setattr("zzol_relay.hub.overload.gate._PERIOD", 600)
+    monkeypatch.setattr("zzol_relay.hub.overload.watch._PERIOD", 600)
     server = await serve(adapter)
     gate = server.hub._overload._gate
     for _ in range(5):

@@ -138,3 +138,20 @@ def test_a_thousand_clients_may_connect_in_one_go():
 
 def test_it_can_be_turned_off():
     assert Loop(max_delay=math.inf).run(2, 2).last_refusal is None
+
+
+@pytest.mark.parametrize(("max_delay", "entries"), [(0.25, 300), (60, 3000)])
+def test_a_batch_of_the_backend_that_is_read_well_within_max_delay_is_no_overload(max_delay, entries):
+    loop = Loop(cost=0.0001, reads=100, max_delay=max_delay).run(0.1, 0.4)
+    loop.unread += entries
+    assert loop.run(1, 0.4).last_refusal is None
+
+
+def test_a_reader_that_is_behind_in_short_turns_catches_up():
+    loop = Loop(cost=0.0001, reads=50).run(1, 1).run(2, 1)
+    assert max(loop.delays) < 0.25
+
+
+def test_two_pauses_in_a_row_are_no_overload():
+    loop = Loop(cost=0.0004).run(0.2, 0.5).run(0.001, 0.5, paused_work=0.1)
+    assert loop.run(1, 0.5, paused_work=0.1).last_refusal is None

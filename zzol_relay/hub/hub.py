@@ -37,7 +37,7 @@ from zzol_relay.hub.forwarding import Forward, Forwarder, PublishJson
 from zzol_relay.hub.keepalive import Maintenance
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
-from zzol_relay.hub.overload.gate import Overload
+from zzol_relay.hub.overload.watch import Overload
 from zzol_relay.hub.presence.presence import Presence, PresenceListener
 from zzol_relay.hub.presence.visits import Visits
 from zzol_relay.hub.rooms.positions import offset_of

@@ -19,7 +19,7 @@ from zzol_relay.hub.control.server_subscriptions import Connecting
 from zzol_relay.hub.forwarding import Forwarded
 from zzol_relay.hub.keepalive import close_if_late
 from zzol_relay.hub.limits import CommandLimiter, Limits
-from zzol_relay.hub.overload.gate import Overload
+from zzol_relay.hub.overload.watch import Overload
 from zzol_relay.hub.refusals import INPUTS, Closing, answer_to, closing_after, is_unexpected
 from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, name_of, try_again
 from zzol_relay.hub.wire.protocol import Command, Request, UnreadableCommand

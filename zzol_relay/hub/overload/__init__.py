@@ -1,1 +1,48 @@
-"""The hub's overload."""
+"""Refuses inputs and new connections while more arrive than the process can do.
+
+``docs/overload.md`` says what users see. This note says how the hub decides. Times are for ``max_delay = 0.25``.
+
+Work queues in two places: in the sockets, which makes each turn of the event loop longer, and in the streams, when the
+hub's reader does not get to their end. The hub looks at both in *periods* of 10 ms, or of one turn if that is longer.
+A period is *late* if it had over 36 ms of work, or if the reader is behind. *Work* is the CPU time of the loop's
+thread. So time in which the process was stopped, or had to leave the machine to others, is no overload by itself.
+
+The states::
+
+    IDLE <--> WATCHING <--> LATE --> OVERLOADED --(a second without a refusal)--> WATCHING
+
+- IDLE: nothing arrives, and no timer runs.
+- WATCHING: all is accepted and counted.
+- LATE: all is still accepted. One period that is not late ends this state. An overload begins after three late periods
+  in a row, unless there were only few inputs and connections, the periods are getting shorter, or the process is
+  catching up after a pause. If the second period was far too long, it can begin in the middle of the third.
+- OVERLOADED: each period has an *allowance* of inputs, which is steered towards 16 ms of work. Clients that have sent
+  less than the average come first. A few new connections get in, unless the inputs of several clients are refused.
+
+What must always hold:
+
+1. The gate is asked before an input has any effect, so a client can safely send a refused input again.
+2. Only inputs and new connections are refused. Deliveries, pings and other commands never ask the gate.
+3. One pause or one burst is no overload, if the process catches up soon.
+4. What would not begin an overload does not keep one going. The allowance falls only while inputs are refused or queue.
+5. One client cannot crowd out the inputs of the others, or keep new clients out.
+6. ``Gate`` has no clock and does no I/O, so tests can run it against a model of the loop.
+
+An example: an input costs 0.2 ms, so the process can do 5,000 a second, and 10,000 a second begin to arrive.
+
+1. Each turn does what arrived during the last, and takes twice as long: 20, 40, 80 and 160 ms. The last three are late.
+2. The overload begins. 800 inputs made 160 ms of work, and the aim is a tenth of that. So the allowance is 80.
+3. 1,600 inputs have piled up meanwhile. 80 are accepted, and the others get a temporary error. A refusal costs time
+   too, so this period is still long, and the allowance falls further.
+4. The pile is gone. The allowance rises again until periods have 16 ms of work. A third of the inputs get through.
+5. The load drops, and all inputs fit. A second later the overload ends, and the clients' shares are forgotten.
+
+The files that take part:
+
+- ``gate``: the decisions, and the constants. Each constant says what goes wrong without it.
+- ``watch``: ``Overload`` has the timer and the clocks, runs the gate, and logs when refusals begin.
+- ``hub/session.py`` asks for each input, and ``Hub.admission`` for each connection. The hub's rooms say whether the
+  reader is behind.
+- ``server/handshakes.py`` spreads the handshakes of a crowd over several turns, before the gate sees them.
+- ``tests/hub/test_overload_gate.py`` has the model. The judge of a change is ``python -m loadtest bench taps``.
+"""

@@ -1,51 +1,80 @@
-"""Refuses inputs and new connections while more arrive than the process can do.
+"""Decides which inputs and new connections to accept. The package's docstring has the design.
 
-Work queues in two places: in the sockets, which makes each turn of the event loop longer, and in the streams, when the
-hub's reader does not get to their end. The hub looks at both in periods of 10 ms, or of one turn if that is longer.
-
-It measures a period by the CPU time of the loop's thread. So time in which the process was stopped, or had to leave
-the machine to others, is no overload by itself. It counts only through the work that has piled up meanwhile.
+The figures in the constants' docstrings come from a simulated event loop like that of
+``tests/hub/test_overload_gate.py``, with the default ``max_delay`` of 250 ms. A "load" of 0.5 is half of what the loop
+can do. On an "unsteady" machine, the cost of a turn varies by about half.
 """
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 import math
-import time
-from collections.abc import Callable
 
-from zzol_relay.core.log import get_logger
+__all__ = ["Gate"]
 
-__all__ = ["Gate", "Overload"]
+# When an overload begins.
 
-_log = get_logger("zzol_relay.hub")
-
-_PERIOD = 0.01
-_FEW_PERIODS = _FEW_CLIENTS = 3
-_FEW_INPUTS = 32
-"""With no more inputs in a period, there is no queue to shorten, however slow the process is."""
-_FEW_CONNECTIONS = 1000
-"""So many may connect in one go, however long it takes."""
-_GROWTH = 1.25
+_LATE = 1 / 7
+"""Of ``max_delay``: 36 ms. A period with more work is late, because an input needs up to seven turns from its socket to
+those of its room. With a third, steady turns of 80 ms would not be late, though inputs wait up to 560 ms."""
+_FEW_PERIODS = 3
+"""Late periods in a row. Without this, two pauses of 100 ms in a row at load 0.5 cost 200 refusals, not none."""
+_PATIENCE = 1 / 4
+"""Of ``max_delay``: 62 ms of work in late periods. It matters when short periods are late because the reader is behind.
+Without it, a batch of 300 entries costs 59 refusals, not none, and even ``max_delay = 60`` does not stop refusals."""
 _SHRINKING = 0.75
-"""If each period is so much shorter than the last, the process is catching up."""
+"""If a period has less than this part of the last one's work, the process is catching up. Without this, one pause of
+200 ms at load 0.6 costs about 50 refusals, not none."""
+_CATCH_UP = 3
+"""After a pause of over ``max_delay``, the process has so many times its length to catch up. Without this, a pause of
+1 s at load 0.8 costs about 1,500 refusals, not none."""
+_LONGEST_CATCH_UP = 5.0
+"""Seconds. Without this, a pause of 10 s excuses the next 30 s. An overload in that time gets turns of 330 ms, not
+110 ms."""
+_FEW_INPUTS = 32
+"""With no more inputs in a period, there is no queue to shorten, however slow the process is. Without this, a machine
+that needs 30 ms for an input refuses 54 of 3,600 at load 0.9, not none."""
+_FEW_CONNECTIONS = 1000
+"""So many may connect in one go, however long it takes. With 0, a crowd that brings 100 in a turn is refused after
+300. With no limit, a crowd that sends no inputs is never slowed down."""
+_GROWTH = 1.25
+"""After a period far too long, the next may have so many times its inputs before an overload begins in its middle.
+Without this, the longest turn at load 10 takes 10 s, not 3.5 s. With 1, an unsteady machine at load 0.9 refuses three
+times as much."""
+
+# How much is accepted in an overload.
+
+_AIM = 1 / 16
+"""Of ``max_delay``: 16 ms of work in a period. It leaves room for swings. With ``_LATE`` as the aim, inputs at load 2
+wait up to 170 ms, not 80 ms."""
+_FASTEST_RISE = 1.2
+"""The allowance grows by at most this factor in a period. Without this, one quick period lets a flood in: on an
+unsteady machine at load 2, the p99 of the delay is 500 ms, not 250 ms."""
+_READER_BRAKE = 0.7
+"""While the reader is behind, the allowance shrinks at least by this factor, also in short periods. Without this, the
+backlog in the streams grows without end: inputs wait 3 s after 3 s, not 50 ms."""
 _LEAST_INPUTS = 4
-_LEAST_CONNECTIONS = 20
-"""Accepted in each period of an overload. Refusing a handshake costs almost half as much as accepting it."""
+"""The lowest allowance. If other work fills the turns, 140 inputs a second still get through. With 1, only 37 do."""
 _CONNECTION_WORK = 5
-"""A new client costs about as much as so many inputs."""
+"""A new client costs about as much as so many inputs. Without this, players pay for a crowd that connects: 85 % of
+their inputs are refused, not none."""
+_LEAST_CONNECTIONS = 20
+"""Accepted in each period of an overload. Refusing a handshake costs almost half as much as accepting it. With 1, a
+crowd gets in at 30 clients a second, not 400."""
+_FEW_CLIENTS = 3
+"""If more clients had an input refused in the last period, no new connection is accepted. With 0, one greedy client
+keeps all others out. With no limit, new clients at load 2 leave the inputs 10 % of the time, not 50 %."""
+
+# When it ends.
+
 _CALM = 1.0
-"""Seconds without a refusal that end an overload. The clients' shares are counted over the same time."""
-_CATCH_UP, _LONGEST_CATCH_UP = 3, 5.0
-"""After a pause, the process has three times its length to catch up, but no more seconds than this."""
-_RECENT = 60.0
-"""Seconds for which an overload is reported after its last refusal."""
+"""Seconds without a refusal that end an overload. The clients' shares are counted over the same time. With 10 ms, the
+overload ends and begins again and again: on an unsteady machine at load 2, the p99 is 1.7 s, not 250 ms."""
 
 
 @dataclasses.dataclass(slots=True)
 class _Period:
-    """``modest`` are the inputs of clients that are below their share."""
+    """What arrived in one period. ``modest`` are the inputs of clients that are below their share."""
 
     inputs: int = 0
     modest: int = 0
@@ -53,10 +82,14 @@ class _Period:
     taken_others: int = 0
     connections: int = 0
     refused_clients: set[str] = dataclasses.field(default_factory=set)
+    # These are known when it has ended.
+    length: float = 0.0
+    work: float = 0.0
+    reader_is_behind: bool = False
 
 
 @dataclasses.dataclass(slots=True)
-class _Queueing:
+class _LateRun:
     """Late periods in a row. ``work`` leaves out the ``longest``, which may be a pause."""
 
     periods: int = 0
@@ -65,181 +98,180 @@ class _Queueing:
     work: float = 0.0
     longest: float = 0.0
 
+    def add(self, period: _Period) -> None:
+        self.periods += 1
+        self.inputs += period.inputs
+        self.connections += period.connections
+        self.work += min(period.work, self.longest)
+        self.longest = max(period.work, self.longest)
+
 
 class Gate:
     """Decides what to accept. It has no clock: ``end_period`` tells it what happened. Times are in seconds."""
 
     def __init__(self, max_delay: float) -> None:
         self.overloaded = False
-        self._pause = max_delay
-        # An input needs up to seven turns from its socket to those of its room. The aim leaves room for swings.
-        self._late, self._aim, self._patience = max_delay / 7, max_delay / 16, max_delay / 4
-        self._now, self._last = _Period(), _Period()
-        self._queueing = _Queueing()
-        self._excused = self._calm = self._shared_for = 0.0
+        self._max_delay = max_delay
+        self._now = _Period()
+        self._last = _Period()
+        self._late_run = _LateRun()
+        self._catch_up_left = 0.0
+        self._steep_from = math.inf
+        """With more inputs than these, this period would be longer still than the last, which was far too long."""
         self._allowance = math.inf
         """Inputs in a period."""
+        self._calm_for = 0.0
         self._taken: dict[str, int] = {}
-        """The accepted inputs of each client that has sent any lately."""
+        """The accepted inputs of each client that has sent any in the last ``_shared_for`` seconds."""
         self._all_taken = 0
-        self._last_work = 0.0
-        self._growing_from = math.inf
-        """With more inputs than these, a period would be longer still than one that was far too long."""
+        self._shared_for = 0.0
 
     def takes_input(self, client: str) -> bool:
         period = self._now
         period.inputs += 1
         if not self.overloaded:
-            if period.inputs <= self._growing_from:
+            if period.inputs <= self._steep_from:
                 return True
-            self._begin(period, self._last_work, reader_is_behind=False)
-        taken = self._taken.setdefault(client, 0)
-        if not taken or taken * len(self._taken) < self._all_taken:
-            period.modest += 1
-            accepted = period.taken_modest < self._allowance
-            period.taken_modest += accepted
-        else:
-            # They get what the modest ones leave.
-            accepted = period.taken_others < self._allowance - max(self._last.modest, period.modest)
-            period.taken_others += accepted
-        if accepted:
-            self._taken[client] += 1
-            self._all_taken += 1
-        else:
+            # This period has not ended, so its work is not known. It has at least that of the last.
+            period.work = self._last.work
+            self._begin_overload(period)
+        if not self._fits_allowance(client):
             period.refused_clients.add(client)
-            self._calm = 0.0
-        return accepted
+            self._calm_for = 0.0
+            return False
+        self._taken[client] += 1
+        self._all_taken += 1
+        return True
+
+    def _fits_allowance(self, client: str) -> bool:
+        """Modest clients come first. With an allowance of 50 and 30 modest inputs in a period, the others get 20."""
+        period = self._now
+        taken = self._taken.setdefault(client, 0)
+        is_below_average = taken * len(self._taken) < self._all_taken
+        if taken == 0 or is_below_average:
+            period.modest += 1
+            if period.taken_modest >= self._allowance:
+                return False
+            period.taken_modest += 1
+            return True
+        # The modest inputs of this period may not have been read yet, so room is kept for as many as in the last.
+        kept_for_modest = max(self._last.modest, period.modest)
+        if period.taken_others >= self._allowance - kept_for_modest:
+            return False
+        period.taken_others += 1
+        return True
 
     def takes_connection(self) -> bool:
         """Clients that are connected come first, but a few of them cannot keep all others out."""
         self._now.connections += 1
         if not self.overloaded:
             return True
-        if self._now.connections <= _LEAST_CONNECTIONS and len(self._last.refused_clients) <= _FEW_CLIENTS:
+        has_room = self._now.connections <= _LEAST_CONNECTIONS
+        few_are_refused = len(self._last.refused_clients) <= _FEW_CLIENTS
+        if has_room and few_are_refused:
             return True
-        self._calm = 0.0
+        self._calm_for = 0.0
         return False
 
     def end_period(self, length: float, work: float, reader_is_behind: bool) -> bool:
         """``work`` is the CPU time of the period. Returns whether there is anything left to watch."""
-        period = self._last = self._now
-        self._now = _Period()
+        period = self._now
+        period.length = length
+        period.work = work
+        period.reader_is_behind = reader_is_behind
         if self.overloaded:
-            # Once all inputs fit again, one long period must not lower the limit, or the overload might never end.
-            presses = bool(period.refused_clients) or self._is_queueing(period, length, work, reader_is_behind)
-            if presses:
-                self._calm, self._queueing = 0.0, _Queueing()
-            self._adjust(period, work, reader_is_behind, may_lower=presses)
-            self._grow_older(length)
-        elif self._is_queueing(period, length, work, reader_is_behind):
-            self._begin(period, work, reader_is_behind)
-        # After a pause each period is shorter than the last. In a steep overload the next one may take many seconds.
-        is_steep = self._queueing.periods >= _FEW_PERIODS - 1 and work > self._pause and period.inputs > _FEW_INPUTS
-        self._growing_from, self._last_work = _GROWTH * period.inputs if is_steep else math.inf, work
-        return self.overloaded or bool(period.inputs or period.connections or self._queueing.periods or self._excused)
-
-    def _begin(self, period: _Period, work: float, reader_is_behind: bool) -> None:
-        self.overloaded, self._calm, self._queueing = True, 0.0, _Queueing()
-        period.taken_others = period.inputs
-        self._adjust(period, work, reader_is_behind, may_lower=True)
-
-    def _is_queueing(self, period: _Period, length: float, work: float, reader_is_behind: bool) -> bool:
-        self._excused = max(0.0, self._excused - length)
-        # A queue that grows shows in shorter periods first.
-        if length > self._pause and not self._queueing.periods:
-            self._excused = max(self._excused, min(_CATCH_UP * length, _LONGEST_CATCH_UP))
-        if work <= self._late and not reader_is_behind:
-            self._queueing = _Queueing()
-            return False
-        queueing = self._queueing
-        queueing.periods += 1
-        queueing.inputs += period.inputs
-        queueing.connections += period.connections
-        queueing.work += min(work, queueing.longest)
-        queueing.longest = max(work, queueing.longest)
-        if self._excused or queueing.periods < _FEW_PERIODS or queueing.work < self._patience:
-            return False
-        if work < _SHRINKING * self._last_work and not reader_is_behind:
-            return False
-        many_inputs = period.inputs > _FEW_INPUTS and queueing.inputs > _FEW_INPUTS * queueing.periods
-        return many_inputs or queueing.connections > _FEW_CONNECTIONS
-
-    def _adjust(self, period: _Period, work: float, reader_is_behind: bool, *, may_lower: bool) -> None:
-        factor = min(self._aim / max(work, 1e-6), 0.7 if reader_is_behind else 1.2)
-        # If new clients make most of the work, those who are connected do not pay for it.
-        if factor >= 1 or not may_lower or period.inputs <= _CONNECTION_WORK * period.connections:
-            self._allowance = self._allowance * max(factor, 1.0) + 1
+            self._continue_overload(period)
         else:
+            self._note_lateness(period)
+            if self._is_queueing(period):
+                self._begin_overload(period)
+        self._steep_from = _GROWTH * period.inputs if self._may_be_steep(period) else math.inf
+        self._last = period
+        self._now = _Period()
+        has_arrivals = period.inputs > 0 or period.connections > 0
+        is_undecided = self._late_run.periods > 0 or self._catch_up_left > 0
+        return self.overloaded or has_arrivals or is_undecided
+
+    def _note_lateness(self, period: _Period) -> None:
+        self._catch_up_left = max(0.0, self._catch_up_left - period.length)
+        # A queue that grows shows in shorter periods first. So a long period out of the blue is a pause.
+        is_pause = period.length > self._max_delay and self._late_run.periods == 0
+        if is_pause:
+            catch_up = min(_CATCH_UP * period.length, _LONGEST_CATCH_UP)
+            self._catch_up_left = max(self._catch_up_left, catch_up)
+        is_late = period.work > _LATE * self._max_delay or period.reader_is_behind
+        if is_late:
+            self._late_run.add(period)
+        else:
+            self._late_run = _LateRun()
+
+    def _is_queueing(self, period: _Period) -> bool:
+        """Whether work piles up. Call ``_note_lateness`` first."""
+        run = self._late_run
+        is_only_a_burst = run.periods < _FEW_PERIODS or run.work < _PATIENCE * self._max_delay
+        if is_only_a_burst or self._catch_up_left > 0:
+            return False
+        is_catching_up = period.work < _SHRINKING * self._last.work and not period.reader_is_behind
+        if is_catching_up:
+            return False
+        many_inputs = period.inputs > _FEW_INPUTS and run.inputs > _FEW_INPUTS * run.periods
+        many_connections = run.connections > _FEW_CONNECTIONS
+        return many_inputs or many_connections
+
+    def _may_be_steep(self, period: _Period) -> bool:
+        """Whether the next period might take many seconds, so that the gate cannot wait for its end.
+
+        At load 10, periods take 0.1 s, 1 s and 10 s. After a pause, each would be shorter than the last.
+        """
+        next_would_decide = self._late_run.periods >= _FEW_PERIODS - 1
+        is_far_too_long = period.work > self._max_delay
+        return next_would_decide and is_far_too_long and period.inputs > _FEW_INPUTS
+
+    def _begin_overload(self, period: _Period) -> None:
+        self.overloaded = True
+        self._note_pressure()
+        # So far all inputs were accepted. The first allowance is a part of them.
+        period.taken_others = period.inputs
+        self._adjust_allowance(period, may_lower=True)
+
+    def _continue_overload(self, period: _Period) -> None:
+        is_under_pressure = bool(period.refused_clients)
+        if not is_under_pressure:
+            self._note_lateness(period)
+            is_under_pressure = self._is_queueing(period)
+        if is_under_pressure:
+            self._note_pressure()
+        # Once all inputs fit again, one long period must not lower the allowance, or the overload might never end.
+        self._adjust_allowance(period, may_lower=is_under_pressure)
+        self._grow_older(period.length)
+
+    def _note_pressure(self) -> None:
+        self._calm_for = 0.0
+        self._late_run = _LateRun()
+
+    def _adjust_allowance(self, period: _Period, *, may_lower: bool) -> None:
+        """If 200 accepted inputs made a period of 64 ms, and the aim is 16 ms, the next period takes 50."""
+        # A coarse clock may have measured no work at all.
+        to_the_aim = _AIM * self._max_delay / max(period.work, 1e-6)
+        highest_factor = _READER_BRAKE if period.reader_is_behind else _FASTEST_RISE
+        factor = min(to_the_aim, highest_factor)
+        # If new clients make most of the work, those who are connected do not pay for it.
+        inputs_make_the_work = period.inputs > _CONNECTION_WORK * period.connections
+        if factor < 1 and may_lower and inputs_make_the_work:
             taken = min(self._allowance, period.taken_modest + period.taken_others)
             self._allowance = max(_LEAST_INPUTS, taken * factor)
+        else:
+            # One more, so that it also grows while other work keeps the periods at the aim.
+            self._allowance = self._allowance * max(factor, 1.0) + 1
 
     def _grow_older(self, length: float) -> None:
-        self._calm += length
+        # This period does not count yet: the last refusal may have been at its end.
+        if self._calm_for >= _CALM:
+            self.overloaded = False
+            self._allowance = math.inf
+        self._calm_for += length
         self._shared_for += length
-        # The last refusal may have been at the end of this period.
-        if self._calm - length >= _CALM:
-            self.overloaded, self._allowance = False, math.inf
         if self._shared_for >= _CALM or not self.overloaded:
-            self._taken, self._all_taken, self._shared_for = {}, 0, 0.0
-
-
-class Overload:
-    """Runs the ``Gate`` of a hub. Its timer runs only while inputs or connections arrive."""
-
-    work_clock = staticmethod(time.thread_time)
-
-    def __init__(self, max_delay: float, reader_is_behind: Callable[[], bool]) -> None:
-        self._refused_at = self._late_at = self._began = -math.inf
-        self._max_delay = max_delay
-        self._reader_is_behind = reader_is_behind
-        self._gate = Gate(max_delay)
-        self._timer: asyncio.TimerHandle | None = None
-
-    @property
-    def is_recent(self) -> bool:
-        """Whether it has refused something in the last minute. Any thread may ask."""
-        return time.monotonic() - self._refused_at < _RECENT
-
-    @property
-    def is_late(self) -> bool:
-        """Whether commands may have piled up in the sockets, because a turn has just taken long."""
-        now = time.monotonic()
-        return now - self._late_at < _CALM or (self._timer is not None and now - self._began > _CALM)
-
-    def takes_input(self, client: str) -> bool:
-        if self._timer is None:
-            self._begin_period(time.monotonic(), self.work_clock())
-        return self._gate.takes_input(client) or self.refuse()
-
-    def takes_connection(self) -> bool:
-        if self._timer is None:
-            self._begin_period(time.monotonic(), self.work_clock())
-        return self._gate.takes_connection() or self.refuse()
-
-    def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._gate, self._timer = Gate(self._max_delay), None
-
-    def refuse(self) -> bool:
-        """Note a refusal. Returns False."""
-        if not self.is_recent:
-            _log.warning("the hub is overloaded, and refuses some inputs and new connections; add servers")
-        self._refused_at = time.monotonic()
-        return False
-
-    def _begin_period(self, now: float, worked: float) -> None:
-        self._began = now
-        try:
-            self._timer = asyncio.get_running_loop().call_later(_PERIOD, self._end_period, now, worked)
-        except RuntimeError:
-            # A web server may ask for admission in a thread of its own.
-            return
-
-    def _end_period(self, began: float, worked_before: float) -> None:
-        self._timer = None
-        now, worked = time.monotonic(), self.work_clock()
-        if now - began > _CALM:
-            self._late_at = now
-        if self._gate.end_period(now - began, worked - worked_before, self._reader_is_behind()):
-            self._begin_period(now, worked)
+            self._taken = {}
+            self._all_taken = 0
+            self._shared_for = 0.0

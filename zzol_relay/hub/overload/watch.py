@@ -1,0 +1,101 @@
+"""Measures the periods of the event loop for the ``Gate``, and reports its refusals."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable
+
+from zzol_relay.core.log import get_logger
+from zzol_relay.hub.overload.gate import Gate
+
+__all__ = ["Overload"]
+
+_log = get_logger("zzol_relay.hub")
+
+_PERIOD = 0.01
+"""Seconds. A period ends with the first turn after this time, so it is longer if that turn is."""
+_LONG_TURN = 1.0
+"""Seconds. During such a turn, and for as long after it, the hub counts as late."""
+_RECENT = 60.0
+"""Seconds for which an overload is reported after its last refusal."""
+
+
+class Overload:
+    """Runs the ``Gate`` of a hub. Its timer runs only while inputs or connections arrive."""
+
+    work_clock = staticmethod(time.thread_time)
+
+    def __init__(self, max_delay: float, reader_is_behind: Callable[[], bool]) -> None:
+        self._max_delay = max_delay
+        self._reader_is_behind = reader_is_behind
+        self._gate = Gate(max_delay)
+        self._timer: asyncio.TimerHandle | None = None
+        self._period_began = -math.inf
+        self._refused_at = -math.inf
+        self._late_at = -math.inf
+
+    @property
+    def is_recent(self) -> bool:
+        """Whether it has refused something in the last minute. Any thread may ask."""
+        return time.monotonic() - self._refused_at < _RECENT
+
+    @property
+    def is_late(self) -> bool:
+        """Whether commands may have piled up in the sockets, because a turn has just taken long."""
+        now = time.monotonic()
+        is_after_long_turn = now - self._late_at < _LONG_TURN
+        is_in_long_turn = self._timer is not None and now - self._period_began > _LONG_TURN
+        return is_after_long_turn or is_in_long_turn
+
+    def takes_input(self, client: str) -> bool:
+        if self._timer is None:
+            self._begin_period(time.monotonic(), self.work_clock())
+        if self._gate.takes_input(client):
+            return True
+        self.refuse()
+        return False
+
+    def takes_connection(self) -> bool:
+        if self._timer is None:
+            self._begin_period(time.monotonic(), self.work_clock())
+        if self._gate.takes_connection():
+            return True
+        self.refuse()
+        return False
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None
+        self._gate = Gate(self._max_delay)
+
+    def refuse(self) -> None:
+        """Note a refusal."""
+        if not self.is_recent:
+            _log.warning("the hub is overloaded, and refuses some inputs and new connections; add servers")
+        self._refused_at = time.monotonic()
+
+    def _begin_period(self, now: float, worked: float) -> None:
+        self._period_began = now
+        try:
+            self._timer = asyncio.get_running_loop().call_later(_PERIOD, self._end_period, now, worked)
+        except RuntimeError:
+            # A web server may ask for admission in a thread of its own.
+            return
+
+    def _end_period(self, began: float, worked_before: float) -> None:
+        self._timer = None
+        now = time.monotonic()
+        worked = self.work_clock()
+        length = now - began
+        if length > _LONG_TURN:
+            self._late_at = now
+        keeps_watching = self._gate.end_period(
+            length=length,
+            work=worked - worked_before,
+            reader_is_behind=self._reader_is_behind(),
+        )
+        if keeps_watching:
+            self._begin_period(now, worked)
