@@ -13,6 +13,7 @@ from tests.support.outbox import execute
 from tests.support.streams import statuses
 from tests.support.waiting import wait_until
 from zzol_relay import Stream, stream_keys
+from zzol_relay.migrations import migrate
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables")]
 
@@ -78,6 +79,31 @@ def test_a_backup_from_before_the_first_start(engine, shop, effects, start_consu
     start_consumer(lambda session, event: (write(session, event), deliveries.append(event.deliveries)))
     effects.wait_for(2)
     assert (effects.of("A"), deliveries) == ([1, 2], [1, 1])
+
+
+def test_a_backup_from_before_any_process(database_server, make_relay, make_engine, start_consumer, redis_client):
+    engine = make_engine(database_server.create_database("unused"))
+    migrate(engine)
+    effects = Effects(engine)
+    record(make_relay(engine, [ORDERS], start=False), engine, [order("A", 1)])
+    restore = back_up_all(engine, effects)
+    shop = make_relay(engine, [ORDERS])
+    consumer = start_consumer(on=engine)
+    sell(shop, engine, -2, -3)
+    effects.wait_for(3)
+    for each in (consumer, shop):
+        each.stop()
+
+    restore()
+    consumer = start_consumer(on=engine)
+    effects.wait_for(1)
+    shop = make_relay(engine, [ORDERS])
+    sell(shop, engine, 2)
+    wait_until(lambda: group_is_done(redis_client))
+    assert (effects.of("A"), [data for _, _, data in undone(engine)]) == ([1, 2], [-2, -3])
+    for each in (consumer, shop):
+        each.stop()
+    database_server.drop_database("unused")
 
 
 def test_lost_work_comes_before_the_next_event(engine, effects, start_consumer, redis_client):

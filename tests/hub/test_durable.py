@@ -173,6 +173,8 @@ async def test_render_gets_the_same_entry_from_the_outbox_as_from_the_stream(on_
     second = await on_mysql.serve(render=lambda entry: seen.append((entry.id, entry.fields)))
     reply = await (await second.peer()).subscribe(**START)
     assert (reply["recovered"], reply["offset"], reply["publications"]) == (True, 1, [])
+    # The outbox does not store on which server a row was when it was sent.
+    del seen[0][1]["zzolorigin"]
     assert seen[1:] == seen[:1]
 
 

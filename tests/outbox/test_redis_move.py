@@ -1,5 +1,7 @@
 """A rolling deploy changes ``redis_url`` to another, empty Redis."""
 
+from datetime import UTC, datetime, timedelta
+
 import pytest
 
 from tests.support.consumers import ORDERS, order, record
@@ -7,6 +9,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.losses import wait_until_seen
 from tests.support.streams import entries, statuses
 from tests.support.waiting import wait_until
+from zzol_relay import ConfigurationError, ReshardError
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables")]
 
@@ -65,6 +68,25 @@ def test_the_retired_redis_does_not_come_back_by_itself(engine, make_relay, redi
     own_client.flushall()
     make_relay(engine, [ORDERS], redis_url=own_redis.url)
     wait_until(lambda: sent(own_client) == [1])
+
+
+def test_tools_refuse_a_redis_that_is_not_the_current_one(engine, make_relay, redis_client, own_redis):
+    def assert_refused(url, reason):
+        tool = make_relay(engine, [ORDERS], redis_url=url, start=False)
+        with pytest.raises(ReshardError, match=reason):
+            tool.reshard("orders", 2)
+        with pytest.raises(ConfigurationError, match=reason):
+            tool.republish(datetime.now(UTC) - timedelta(hours=1))
+
+    old = make_relay(engine, [ORDERS])
+    sell(old, engine, 1)
+    wait_until_seen(engine, "orders")
+    wait_until(lambda: old.status().instances)
+    assert_refused(own_redis.url, "publish to another Redis")
+    old.stop()
+    new = make_relay(engine, [ORDERS], redis_url=own_redis.url)
+    wait_until(lambda: standing(new) == "current")
+    assert_refused(old.settings.redis_url, "moved away")
 
 
 def test_two_addresses_of_one_redis_are_no_move(engine, make_relay, redis_client, proxied_url):

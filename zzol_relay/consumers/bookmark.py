@@ -69,6 +69,7 @@ class Bookmark:
         """Every entry before this one has been handled."""
         self.is_suspect = False
         """The proof has failed. Nothing of the shard is handled until ``resume``."""
+        self.has_gone_back = False
         self._consumer = consumer
         self._group = group
         self._store = store
@@ -147,6 +148,7 @@ class Bookmark:
             if not is_same_tables or self._consumer.start == "end":
                 return
             start = "0-0"
+        self.has_gone_back = True
         with self._noting:
             self._noted.clear()
         count = await self._group.deliver_again(start)

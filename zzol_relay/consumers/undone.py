@@ -11,7 +11,7 @@ from contextlib import suppress
 from sqlalchemy import Connection
 
 from zzol_relay.consumers.bookmark import Bookmark
-from zzol_relay.core.delivery.timeline import ABSENCE_MS, Identity
+from zzol_relay.core.delivery.timeline import ABSENCE_MS, Identity, Timeline
 from zzol_relay.core.delivery.undone import is_listed
 from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.database.consumers.bookmarks import BookmarkStore, Traces
@@ -68,7 +68,7 @@ class UndoneCheck:
 
             without_row = [one for one, id_ in recorded.items() if not _is_explained(one, id_, traces)]
             if without_row:
-                unjudged = self._unjudged(connection, without_row)
+                unjudged = self._unjudged(connection, without_row, bookmark)
                 ready = min([ready, *map(entries.index, unjudged)])
                 # The worker lists an entry before it moves the timeline. So read them in the other order.
                 traces = self._store.traces(connection, key, (), list(recorded.values()))
@@ -92,11 +92,13 @@ class UndoneCheck:
         inbox_would_know = time.time() - received.entry.milliseconds / 1000 < self._memory
         return is_first_sending(received.entry) and is_beyond_bookmark and inbox_would_know
 
-    def _unjudged(self, connection: Connection, without_row: Sequence[Received]) -> list[Received]:
+    def _unjudged(self, connection: Connection, without_row: Sequence[Received], bookmark: Bookmark) -> list[Received]:
         """Those that come from this database, and that no look has passed yet."""
         timeline = self._store.timeline(connection)
-        if timeline is None:
+        if timeline is None and not bookmark.has_gone_back:
             return []
+        # A database from before the worker's first round has passed no entry.
+        timeline = timeline or Timeline(origin="", count=-1, checked_to=0)
         ours = {timeline.origin, *(each.origin for each in self._used())}
         unjudged = [
             one

@@ -27,6 +27,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from zzol_relay.core.errors import SchemaError
 from zzol_relay.core.servers.server_requirements import PXC_FIX
 from zzol_relay.database.early_tables import EARLY, has_early_tables
+from zzol_relay.database.schema.identity import name_new_tables
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.tables import Tables
 from zzol_relay.settings import Settings
@@ -118,6 +119,8 @@ def _upgrade(
     pending = _pending(revision, to)
     if pending:
         _run_alembic(settings, to, connection=connection)
+        if revision is None:
+            name_new_tables(connection, Tables(settings.table_prefix, settings.schema))
     return pending
 
 

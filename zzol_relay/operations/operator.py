@@ -36,6 +36,7 @@ from zzol_relay.operations.pauses import OwnNames, Pauses
 from zzol_relay.operations.republish import Republisher
 from zzol_relay.operations.retries import Retries
 from zzol_relay.operations.undone import UndoneEvents
+from zzol_relay.outbox.timeline.current_redis import why_not_current
 from zzol_relay.settings import Settings
 from zzol_relay.streams.keys import stream_keys
 from zzol_relay.streams.operations.diagnostics import Inspector
@@ -90,6 +91,7 @@ class OperatorTools:
             publisher=publisher,
             settings=settings,
             observe=observe,
+            why_not_current=functools.partial(why_not_current, database, publisher.servers, settings),
         )
 
     def shards(self) -> list[str]:

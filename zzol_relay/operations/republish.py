@@ -79,7 +79,9 @@ class Republisher:
         publisher: OutboxPublisher,
         settings: Settings,
         observe: Observer,
+        why_not_current: Callable[[], str] = lambda: "",
     ) -> None:
+        self._why_not_current = why_not_current
         self._store = store
         self._losses = losses
         self._audit = audit
@@ -108,12 +110,16 @@ class Republisher:
         if you repeat an interrupted run within the dedup window. A loss that lies completely within the given time is
         not reported any more. The audit names ``actor`` (default: the user of this process).
 
-        Raises ``BrokerUnavailableError`` if Redis cannot be reached; then run it again.
+        Raises ``BrokerUnavailableError`` if Redis cannot be reached; then run it again. Raises
+        ``ConfigurationError`` if the deployment publishes to another Redis.
         """
         report = progress or (lambda so_far: None)
         start = _utc("since", since)
         end = self._store.now() if until is None else _utc("until", until)
         window = start, end
+        wrong_redis = self._why_not_current()
+        if wrong_redis:
+            raise ConfigurationError(wrong_redis)
         search = self._search(window, stream, include_trimmed, report)
         if dry_run:
             return search.counts

@@ -6,11 +6,12 @@ import secrets
 from contextlib import suppress
 
 from sqlalchemy import Connection, select, text
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from zzol_relay.database.servers.connection import Database
+from zzol_relay.database.tables import Tables
 
-__all__ = ["DEPLOYMENT", "read_identity", "read_processes"]
+__all__ = ["DEPLOYMENT", "name_new_tables", "read_identity", "read_processes"]
 
 DEPLOYMENT = "deployment"
 
@@ -36,6 +37,15 @@ def read_identity(database: Database, *, create: bool) -> tuple[str, str]:
         return bytes(found or b"").hex(), f"{place} (tables {database.tables.prefix}*)"
 
     return database.run("identity", work)
+
+
+def name_new_tables(connection: Connection, tables: Tables) -> None:
+    """Give them their id now. A backup without it would look like tables that were made anew.
+
+    A user that may only migrate cannot. Then the first process does it.
+    """
+    with suppress(DBAPIError):
+        connection.execute(tables.lease.insert().values(name=DEPLOYMENT, holder=secrets.token_bytes(16)))
 
 
 def read_processes(database: Database) -> set[str]:

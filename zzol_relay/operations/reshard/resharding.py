@@ -23,6 +23,7 @@ from zzol_relay.database.servers.connection import Database
 from zzol_relay.operations.formatting import format_error
 from zzol_relay.operations.reshard.drafts import LOOK_EVERY, Change, Drafts, StartAgainError, change_id
 from zzol_relay.operations.reshard.moved_rows import update_moved_rows
+from zzol_relay.outbox.timeline.current_redis import why_not_current
 from zzol_relay.settings import Settings
 from zzol_relay.streams.formats import UnknownFormatError
 from zzol_relay.streams.keys import stream_keys
@@ -62,6 +63,7 @@ class Resharding:
         self._present()
         with self._store.alone(self.stream) as self._keep_lock:
             self._redis.look(self._keys(1))
+            self._require_current_redis()
             interrupted = self._pause()
             if interrupted:
                 change = self._change(*change_of(interrupted))
@@ -73,6 +75,16 @@ class Resharding:
             if present != self.shards:
                 self._carry_out(self._change(present, self.shards))
             return self._tidy_up() or bool(interrupted) or present != self.shards
+
+    def _require_current_redis(self) -> None:
+        reason = why_not_current(self.database, self.servers, self.settings)
+        if reason:
+            raise ReshardError(reason)
+
+    def _check_for_losses(self) -> None:
+        # In another Redis, every event would seem to be lost.
+        self._require_current_redis()
+        self.check_for_losses()
 
     def _tidy_up(self) -> bool:
         """The steps that the stream need not wait for. Returns whether there was something to do."""
@@ -96,7 +108,7 @@ class Resharding:
                 database=self.database,
                 servers=self.servers,
                 settings=self.settings,
-                check_for_losses=self.check_for_losses,
+                check_for_losses=self._check_for_losses,
             )
             try:
                 try:

@@ -22,7 +22,7 @@ from zzol_relay.streams.operations.resharding.shards import ShardMover
 from zzol_relay.streams.outbox.timeline.marks import RedisId
 from zzol_relay.streams.servers.cluster import Servers
 
-__all__ = ["CurrentRedis", "Standing"]
+__all__ = ["CurrentRedis", "Standing", "why_not_current"]
 
 _log = get_logger("zzol_relay")
 
@@ -54,7 +54,7 @@ class CurrentRedis:
         self._settings = settings
         self._on_change = on_change
         self._store = TimelineStore(database, settings)
-        self._address = short_hash(mask_url(settings.redis_url))
+        self._address = _address_of(settings)
         self._lock = threading.Lock()
         self._announced = Standing.CURRENT
         self.standing = Standing.CURRENT
@@ -92,18 +92,12 @@ class CurrentRedis:
             found = key.offer(self.id)
         self.id = found
         self.follow(named)
-        is_our_turn = named is None or (self.standing is Standing.NEXT and not self._is_in_use(named))
+        is_our_turn = named is None or (
+            self.standing is Standing.NEXT and not _is_in_use(named, self._database, self._settings)
+        )
         if is_our_turn:
             self.id = key.offer(secrets.token_hex(8))
             self._take_over(state)
-
-    def _is_in_use(self, named: NamedRedis) -> bool:
-        for process in InstanceStore(self._database).all():
-            # Processes of earlier releases do not say which Redis they use.
-            uses_it = process.counters.get("redis", named.id) == named.id
-            if uses_it and not process.is_silent(self._settings.heartbeat_interval):
-                return True
-        return False
 
     def _take_over(self, state: DatabaseState) -> None:
         former = state.redis.value
@@ -134,3 +128,33 @@ class CurrentRedis:
                 "the deployment has moved away from this Redis, so this process publishes no recorded events",
                 extra={"fix": "correct redis_url. To move back, stop the processes that use this Redis, and empty it"},
             )
+
+
+def why_not_current(database: Database, redis: Servers, settings: Settings) -> str:
+    """For the tools of operators: why they must not write what they see in this Redis to the database; '' if they may.
+
+    It changes nothing. Raises the errors of both servers.
+    """
+    state = TimelineStore(database, settings).read()
+    named = state.redis.value
+    if named is None or named.address == _address_of(settings):
+        return ""
+    found = RedisId(redis, settings.key_prefix, state.identity.deployment).read()
+    if found in named.retired:
+        return "the deployment has moved away from this Redis; correct redis_url"
+    if found != named.id and _is_in_use(named, database, settings):
+        return "the deployment's processes publish to another Redis; correct redis_url, or wait until the move is over"
+    return ""
+
+
+def _address_of(settings: Settings) -> str:
+    return short_hash(mask_url(settings.redis_url))
+
+
+def _is_in_use(named: NamedRedis, database: Database, settings: Settings) -> bool:
+    for process in InstanceStore(database).all():
+        # Processes of earlier releases do not say which Redis they use.
+        uses_it = process.counters.get("redis", named.id) == named.id
+        if uses_it and not process.is_silent(settings.heartbeat_interval):
+            return True
+    return False
