@@ -1,4 +1,7 @@
-"""Consumers: your handler runs once for each event, in a database transaction.
+"""Consumers: your handler runs in a database transaction, and its changes are committed once for each event.
+
+The handler itself may run again for the same event, for example after a rollback or a crash. So what it does outside
+the database can happen more than once.
 
 An entry's way from Redis to the commit of your handler, file by file:
 
@@ -13,7 +16,9 @@ An entry's way from Redis to the commit of your handler, file by file:
    the session that a handler gets.
 
 A webhook is a consumer without a handler. ``webhook_execution`` takes the place of steps 5 and 8 for it.
-``webhook`` makes its requests.
+``webhook`` makes its requests. ``webhook_sender`` finds out whether the events or the backend are to blame for a
+failure, and ``webhook_inputs`` keeps one player's bad inputs from holding up a room. A request is not a part of a
+transaction, so the backend may get an event twice.
 
 ``bookkeeping`` has what steps 5 and 6 keep in the database. ``repaired`` handles entries that were sent again after a
 loss in Redis. ``bookmark`` and ``undone`` are for a database that goes back. ``state_machine`` is a help for your

@@ -28,7 +28,8 @@ __all__ = ["ConsumerDeadLetter", "DeadLetterQueue", "to_dead_letter"]
 class ConsumerDeadLetter:
     """A stream entry that a consumer could not handle.
 
-    ``event_id``, ``event_type`` and ``sequence`` are None if the entry is not a valid event.
+    ``event_id``, ``event_type`` and ``sequence`` are None if the entry is not a valid event. ``channel`` is only
+    the name of the stream, without a colon, if the entry has no key.
     """
 
     id: int

@@ -91,6 +91,7 @@ class ReshardStore:
         return [Unsent(id_, key, str(uuid.UUID(bytes=bytes(event))), *rest) for id_, key, event, *rest in rows]
 
     def channels_with_dead_letters(self) -> set[str]:
+        """The channels of all streams that have dead letters in the outbox. Those of consumers do not count."""
         c = self._t.outbox.c
         chosen = select(c.channel).where(c.status == Status.DEAD_LETTER.value).distinct()
         return {channel for (channel,) in self._db.read("reshard", chosen)}

@@ -33,7 +33,11 @@ _MARKING = (0.0, 0.02, 0.05, 0.1, 0.25, 0.5)
 async def missed_since(
     room: DurableRoom, offset: int, epoch: str, *, by_directive: bool = False
 ) -> LogPage | Literal["epoch", "future", "deleted", "far"]:
-    """The first page of what a client has missed, or why it cannot get all of it. See ``recovery.missed_since``."""
+    """The first page of what a client has missed, or why it cannot get all of it.
+
+    ``by_directive``: the position is that of ``Hub.subscribe``, which ``Rules.history`` does not limit. The note of
+    ``hub.rooms`` says how to add a reason.
+    """
     if epoch not in ("", room.epoch):
         return "epoch"
     if not await _exists(room, offset):
@@ -47,7 +51,11 @@ async def missed_since(
 
 
 async def oldest_position(room: DurableRoom) -> int:
-    """Where a client gets the most events, and no gap. If the events 1, 2 and 500 are deleted, that is 500."""
+    """Where a client gets the most events, and no gap. If the events 1, 2 and 500 are deleted, that is 500.
+
+    A client that asks for all events begins here if ``missed_since`` refuses it. So a new limit on how far a client
+    may go back belongs here too, or this client gets the old events anyway.
+    """
     log = room.log
     oldest = _first_position(room)
     position = oldest

@@ -29,7 +29,8 @@ What must always hold
 The reasons for ``recovered: false``
 ------------------------------------
 
-A reason is one word, ``Start.how``. Clients never see it. It is the label ``how`` of ``zzol_hub_subscribed_total``.
+A reason is one word, ``Start.how``. It is the label ``how`` of ``zzol_hub_subscribed_total``. Only clients of the old
+protocol see it: ``compat.hub.attachments`` puts it into their message ``attached``.
 
 - ``recovery.missed_since`` decides for an ordinary stream: ``epoch``, ``invalid``, ``trimmed`` or ``far``. It also
   passes on the ``Verdict`` of ``streams.hub.history`` (``trimmed``, ``future``, ``far``), and that of ``_shorten``.

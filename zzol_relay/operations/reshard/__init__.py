@@ -32,7 +32,14 @@ next call goes on where a killed one has stopped::
 - Where a consumer has begun stays as it is. After a change, its latest start counts for all shards.
 - A shard's memory of events and of last sequences is deleted for the channels that have left it.
 - The states of projections move. Of a snapshot from before, a shard keeps only the channels that it still has.
-- Scheduled events and dead letters get their shard when they are sent. Checkpoints and the inbox go by channel.
+- Scheduled events and the dead letters of the outbox get their shard when they are sent.
+- A consumer's dead letter keeps its old shard and entry id. It has a copy of the entry, so its replay needs no shard.
+- Checkpoints and the inbox go by channel.
+
+**What stops a change.** ``Drafts.prepare`` checks the conditions at the start of each attempt, and some of them again
+during the pause. A ``ReshardError`` there cancels the change, and a ``_NotYetError`` in the pause makes it wait until
+the timeout. Do not put a new condition into ``Resharding.run``: a change that was interrupted must always be able to
+finish. ``docs/scaling.md`` lists the messages, and the privileges that the command has for its queries.
 
 **A failure.** Four shards become two. The command installs shard 0 and is killed. The stream stays paused, and events
 wait in the outbox. The next call finds the pause, which names both numbers, and the plan in the hash of shard 0. It

@@ -135,6 +135,7 @@ class Drafts:
             time.sleep(LOOK_EVERY)
 
     def _refuse_if_impossible(self) -> None:
+        """Runs before the copy, and again when the paused stream is drained. So it can also cancel a change late."""
         earlier = [each.name for each in self._change.running() if not each.counters.get("follows_layouts")]
         if earlier:
             raise ReshardError(f"these processes run an earlier release; upgrade or stop them: {', '.join(earlier)}")

@@ -43,6 +43,11 @@ next one misses the same witness, and finds nothing left to do but to save.
 - *A repair only makes rows pending again.* So there is one way to send events, and a repair that is interrupted needs
   no state of its own.
 
+**What is left to the operator.** ``Repair._refusal`` has the reasons that concern a shard. ``budget`` leaves what does
+not fit into ``restore_bytes``, which all shards of a stream share. ``loss_check`` reports events whose rows the cleanup
+has deleted. Each reason is a free text, which ends in ``LossStore.open``. To add one, call ``ShardLoss.leave``: rule 5
+then holds by itself. Also add it to the table "Losses that need an operator" in ``docs/failures.md``.
+
 **The files.**
 
 1. ``loss_check``: a round, which asks the database and Redis.
@@ -54,5 +59,5 @@ next one misses the same witness, and finds nothing left to do but to save.
 6. ``database/outbox/losses``: the SQL. ``database/outbox/cleanup.py`` keeps the rows that consumer groups still need.
 7. ``streams/outbox/verification.py``, with ``verify_entries.lua`` and ``streams/epochs.lua``: the questions to Redis.
 8. ``streams/live/seen_events.py`` and ``consumers/repaired.py``: what readers do with an event that comes again.
-9. ``operations/republish.py``: what is left to the operator.
+9. ``operations/republish.py``: the command with which the operator sends the events that were left.
 """

@@ -43,8 +43,9 @@ class ShardLoss:
 class Repair:
     """The repair of one loss: ``take`` all missing rows, ``send`` them, and ``end`` each shard.
 
-    Nothing is sent before all are known, because the newest may need the room. ``on_pending`` is called when rows wait
-    for the poller.
+    ``take`` gets a shard's rows page by page, so no single call sees the whole loss. Nothing is sent until the search
+    has ended, because the newest rows may need the room in the budget. ``on_pending`` is called when rows wait for the
+    poller.
     """
 
     def __init__(
@@ -112,7 +113,11 @@ class Repair:
         return timedelta(seconds=max(self._settings.retention, self._store.keep(logical_stream(key))))
 
     def _refusal(self, *, knows_shard: bool, was_deleted: bool) -> str:
-        """Why a shard's events are left to the operator; '' if they are not."""
+        """Why a shard's events are left to the operator; '' if they are not.
+
+        A reason holds for this page of the shard and for all later ones. The rows of earlier pages are in the budget
+        already, and are still sent.
+        """
         if self._settings.restore == "manual":
             return 'the setting restore is "manual"'
         if self._earlier_release:
