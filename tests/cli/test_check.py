@@ -53,8 +53,9 @@ def test_good_servers_pass_and_do_not_change(engine, migrated, durable_redis, da
     assert re.match(r"(Redis|Valkey) \d", found(answer, "redis version"))
     assert found(answer, "persistence").startswith("AOF")
 
-    for table in ("outbox_event", "outbox_channel", "relay_instance", "relay_duty", "relay_audit"):
+    for table in ("outbox_event", "outbox_channel", "relay_instance", "relay_audit"):
         assert column(engine, f"SELECT COUNT(*) FROM zzol_{table}") == [0]
+    assert column(engine, "SELECT name FROM zzol_relay_duty") == ["deployment"], "migrate has written it"
     with redis.Redis.from_url(durable_redis.url, decode_responses=True) as client:
         left: Any = client.keys()
         assert left in ([], ["zzol:{zzol-check:0}:probe"])
