@@ -36,7 +36,7 @@ def main(point: str) -> None:
     if point == "before_ack":
         from zzol_relay.streams.consumers.group import Group
 
-        async def ack(self: Group, ids: Any) -> None:
+        async def ack(self: Group, ids: Any, proof: Any) -> None:
             if ids:
                 reach(point)
 
