@@ -115,8 +115,10 @@ class KeySet:
         known = [key.id for key in self.keys if key.is_exposed]
         for key in keys:
             if key.is_exposed and key.id not in known:
-                text = "a key of the JWKS URL has its private part; everybody who can read the URL can sign tokens"
-                _log.warning(text, extra={"kid": str(key.id)[:100]})
+                _log.warning(
+                    "a key of the JWKS URL has its private part; everybody who can read the URL can sign tokens",
+                    extra={"kid": str(key.id)[:100]},
+                )
 
     def _usable(self, published: list[Any]) -> list[PublicKey]:
         """The log names each of the others once, unless it is meant for encryption."""

@@ -414,9 +414,11 @@ class ClientAuthenticator:
         return None if self.tokens is None else self.tokens._key_set
 
     def log_warnings(self) -> None:
-        warning = audience_warning(self.tokens)
-        if warning is not None:
-            _log.warning(warning)
+        if audience_warning(self.tokens) is not None:
+            _log.warning(
+                "the server has a JWKS URL, but no audience: it also accepts the tokens of other projects",
+                extra={"fix": _SET_THE_AUDIENCE},
+            )
 
     async def with_new_keys(self, check: Callable[[], T]) -> T:
         """The result of ``check``, which runs again if the JWKS URL may have a new key.
