@@ -158,7 +158,7 @@ def test_an_undone_entry_from_between_two_restarts_waits_too(
     assert effects.all() == [("B", 1)]
 
 
-def test_trimmed_entries_come_from_the_outbox(engine, make_relay, effects, start_consumer, redis_client):
+def test_trimmed_entries_come_from_the_outbox(engine, make_relay, effects, start_consumer, redis_client, caplog):
     shop = make_relay(engine, [ORDERS], worker=False)
     first = start_consumer()
     sell(shop, engine, 1)
@@ -174,6 +174,8 @@ def test_trimmed_entries_come_from_the_outbox(engine, make_relay, effects, start
     redis_client.xtrim(KEY, maxlen=0, approximate=False)
 
     restore()
+    # The consumer notices before a worker does.
+    wait_until(lambda: "the database has lost work of this consumer" in caplog.text)
     make_relay(engine, [ORDERS])
     wait_until(lambda: redis_client.hget(f"{KEY}:shard", "setback"))
     sell(shop, engine, 4)

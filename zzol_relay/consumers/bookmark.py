@@ -21,6 +21,7 @@ from datetime import datetime
 import msgspec
 
 from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.core.delivery.timeline import ABSENCE_MS
 from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.log import get_logger
 from zzol_relay.database.consumers.bookmarks import BookmarkStore, SavedBookmark
@@ -32,6 +33,9 @@ __all__ = ["Bookmark", "Proof"]
 _log = get_logger("zzol_relay.consumer")
 
 _MOST_FOUND = 64
+_HOLD = ABSENCE_MS / 1000
+"""Seconds for which a bookmark stays where it went back to. A worker reads it there, and sends again what has been
+trimmed behind it."""
 
 
 class Proof(msgspec.Struct, frozen=True):
@@ -81,6 +85,7 @@ class Bookmark:
         self._noting = threading.Lock()
         self._saving = asyncio.Lock()
         self._save_at = 0.0
+        self._held_until = 0.0
 
     @property
     def kept_proof(self) -> KeptProof:
@@ -112,9 +117,9 @@ class Bookmark:
             saved = await asyncio.to_thread(self._store.read, self._group.key, events)
             current = [proof for proof in proofs if not proof.is_outdated_by(saved)]
             failed = [proof for proof in current if not proof.holds(saved.saved_at, saved.handled)]
+            self.position = saved.position
             if failed:
                 await self._go_back(saved, failed[0])
-            self.position = saved.position
             self._take(saved, without=own.events)
             # What was found must still be there when the new bookmark is saved.
             self.is_suspect = not await self._save(also=saved.handled)
@@ -148,7 +153,9 @@ class Bookmark:
             if not is_same_tables or self._consumer.start == "end":
                 return
             start = "0-0"
+        self.position = start
         self.has_gone_back = True
+        self._held_until = time.monotonic() + _HOLD
         with self._noting:
             self._noted.clear()
         count = await self._group.deliver_again(start)
@@ -162,7 +169,8 @@ class Bookmark:
         proof = msgspec.structs.replace(self.proof, found=(*self.proof.found, *also))
         # A group that Redis has lost begins again at 0. But a bookmark from the future means that its clock went back.
         stays = entry_order(oldest) < entry_order(self.position) and entry_order(self.position)[0] <= now_ms
-        position = self.position if stays else oldest
+        is_held = time.monotonic() < self._held_until
+        position = self.position if stays or is_held else oldest
 
         def holds(saved: SavedBookmark) -> bool:
             return proof.holds(saved.saved_at, saved.handled)
