@@ -106,6 +106,6 @@ class _AsRelay:
             oldest_unpublished_age=backlog.oldest_unpublished_age,
             last_published_at=backlog.last_published_at,
             # A Watched does not know these.
-            scheduled_late=math.nan, unverified_age=math.nan, worker_beat_age=math.nan,
+            scheduled_late=math.nan, unverified_age=math.nan, worker_beat_age=math.nan, undone_events=math.nan,
             data_loss=None, repaired=None, consumer_dead_letters={},
         )  # fmt: skip
