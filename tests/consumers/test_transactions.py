@@ -16,7 +16,7 @@ from tests.support.facts import failure_of
 from tests.support.outbox import column, execute
 from tests.support.waiting import until, wait_until
 from zzol_relay import RejectedError
-from zzol_relay.core.telemetry import ConsumerBehind, ConsumerFailed, ConsumerHandled
+from zzol_relay.core.telemetry import ConsumerFailed, ConsumerHandled
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_MARIADB_11_TOO]
 
@@ -217,12 +217,13 @@ def test_refusals_of_a_cluster_or_a_proxy_are_no_attempts(code, handle_all, effe
 def test_offline_mode_is_an_outage(engine, make_engine, start_consumer, redis_client, effects):
     url = create_user(engine)
     relay = start_consumer(on=make_engine(url, pool_pre_ping=True), max_attempts=1)
-    relay.facts.wait_for(ConsumerBehind)
+    add_numbers(redis_client, "B", [1])
+    effects.wait_for(1)
     execute(engine, "SET GLOBAL offline_mode = ON")
     try:
         add_numbers(redis_client, "A", [1])
         relay.facts.wait_for(failure_of("consumer billing"), count=3)
     finally:
         execute(engine, "SET GLOBAL offline_mode = OFF")
-    effects.wait_for(1)
+    effects.wait_for(2)
     assert relay.facts.of(ConsumerFailed) == []

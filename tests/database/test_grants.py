@@ -270,7 +270,7 @@ async def test_an_application(make_user, engine, producer, make_relay, redis_cli
         await asyncio.to_thread(facts.wait_for, ConsumerDeadLettered)
         with relay.begin(user.engine) as connection:
             relay.record(connection, "room:A", "t", at=timedelta(hours=1))
-        execute(engine, "UPDATE zzol_inbox_dead_letter SET status = 'PENDING'")
+        execute(engine, "UPDATE zzol_inbox_dead_letter SET status = 'PENDING' WHERE consumer = 'billing'")
         await asyncio.to_thread(user.check, "del", "zrem")
     user.check()
 

@@ -95,7 +95,7 @@ def test_nothing_is_lost_with_every_fault(tmp_path):
         "kill-worker@14:0.5", "flush-redis@19",
     )  # fmt: skip
     ran = loadtest(
-        *("run", "--rooms", "3", "--players", "3", "--seconds", "28", "--creations", "2", "--instances", "2", *PACE),
+        *("run", "--rooms", "3", "--players", "3", "--seconds", "50", "--creations", "2", "--instances", "2", *PACE),
         *(part for fault in faults for part in ("--fault", fault)),
         *("--json", str(report)),
     )
