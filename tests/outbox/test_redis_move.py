@@ -4,12 +4,14 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.support.consumers import ORDERS, order, record
+from tests.support.consumers import KEY, ORDERS, order, record
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.losses import wait_until_seen
 from tests.support.streams import entries, statuses
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, ReshardError
+from zzol_relay.core.entries.entry_ids import entry_order
+from zzol_relay.streams.epochs import epoch_command
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables")]
 
@@ -51,6 +53,31 @@ def test_the_new_redis_takes_over_when_the_old_one_has_no_process(
     effects.wait_for(10)
     assert effects.of("A") == sent(own_client) == list(range(1, 11))
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 10})
+
+
+def test_what_the_new_redis_has_trimmed_says_nothing_about_the_old_one(
+    engine, make_relay, effects, start_consumer, own_redis, own_client
+):
+    old = make_relay(engine, [ORDERS])
+    consumer = start_consumer()
+    sell(old, engine, 1)
+    effects.wait_for(1)
+    consumer.stop()
+    make_relay(engine, [ORDERS], redis_url=own_redis.url)
+    own_client.execute_command(*epoch_command(KEY, ""))
+
+    # The new Redis gets a direct event while the old one gets a recorded one.
+    began_ms, _ = entry_order(own_client.hget(f"{KEY}:shard", "lost_to"))
+    wait_until(lambda: own_client.time()[0] * 1000 > began_ms)
+    sell(old, engine, 2)
+    wait_until_seen(engine, "orders", groups=["billing"])
+    own_client.xadd(KEY, {"id": "direct"})
+    own_client.xtrim(KEY, maxlen=0, approximate=False)
+
+    old.stop()
+    start_consumer(redis_url=own_redis.url)
+    effects.wait_for(2)
+    assert effects.of("A") == [1, 2]
 
 
 def test_the_retired_redis_does_not_come_back_by_itself(engine, make_relay, redis_client, own_redis, own_client):

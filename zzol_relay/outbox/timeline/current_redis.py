@@ -104,18 +104,18 @@ class CurrentRedis:
         retired: tuple[str, ...] = ()
         if former is not None:
             retired = (former.id, *former.retired)[:_RETIRED]
-            self._tell_readers()
+            self._announce_loss()
         named = NamedRedis(id=self.id, address=self._address, retired=retired)
         if self._store.save_redis(state, named):
             self.follow(named)
             if former is not None:
                 _log.warning("the deployment has moved to this Redis; its streams are filled from the outbox")
 
-    def _tell_readers(self) -> None:
-        """Those who read this Redis already have missed the direct events of the other one."""
+    def _announce_loss(self) -> None:
+        """This Redis lacks all that the other one has got until now, even if it has had entries of its own."""
         for name, shards in LayoutStore(self._database).shards().items():
             for key in stream_keys(self._settings.key_prefix, name, shards):
-                ShardMover(self._redis).fence(key)
+                ShardMover(self._redis).fence_as_loss(key)
 
     def _announce(self) -> None:
         if self.standing is self._announced:

@@ -143,6 +143,15 @@ class ShardMover:
         _, before = self.ask(key, epoch_command(key, ""), ("EVAL", _FENCE, 1, ShardKeys(key).shard, epoch))
         return epoch if follows in ("", before) else ""
 
+    def fence_as_loss(self, key: str) -> None:
+        """Begin a new epoch, in which the shard may lack any entry from before now. Trimming does not explain those."""
+        shard = ShardKeys(key).shard
+        (_, last, _), earlier_loss = self.ask(key, epoch_command(key, ""), ("HGET", shard, "lost_to"))
+        until_now = f"{self.now(key)}-{2**64 - 1}"
+        lost_to = max(until_now, last, earlier_loss or last, key=entry_order)
+        self.ask(key, ("HSET", shard, "lost_to", lost_to))
+        self.fence(key)
+
     def since_loss(self, key: str) -> float | None:
         """Seconds since Redis may last have lost entries of this shard. None if its shards were changed after that."""
         ((lost_to, moved),) = self.ask(key, ("HMGET", ShardKeys(key).shard, "lost_to", "moved"))
