@@ -317,7 +317,7 @@ def listed_events(events: Iterable[Event]) -> list[Event]:
     for event in listed:
         if isinstance(event, list | tuple) and any(isinstance(each, Event) for each in event):
             # record() was given several events, and this error says so.
-            validate(event)  # type: ignore[arg-type]
+            validate(event)
         if not isinstance(event, Event):
             kind = type(event).__name__
             raise InvalidEventError("event", f"a {kind} is not an Event; pass {example}, with Event from zzol_relay")
