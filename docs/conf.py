@@ -52,6 +52,17 @@ def list_errors(app, page, source):
         source[0] = source[0].replace("ALL_ERRORS", ", ".join(ERRORS)).replace("EACH_ERROR", each)
 
 
+def offer_outside_pages(app, page, source):
+    """A page of the repository outside of docs/ is no part of the site, so a link to it becomes a download."""
+    outside = re.escape("../" * (page.count("/") + 1))
+
+    def download(link):
+        text = " ".join(link["text"].replace("`", "").split())
+        return f"{{download}}`{text} <{link['path']}>`"
+
+    source[0] = re.sub(rf"\[(?P<text>[^]]+)]\((?P<path>{outside}[\w/.-]+\.md)(#[\w-]+)?\)", download, source[0])
+
+
 def inline_pictures(app, page, template, context, doctree):
     """Put our SVG files into the page itself, so that they follow the page's choice of light or dark."""
 
@@ -71,4 +82,5 @@ def shorten_signature(app, kind, name, thing, options, signature, returns):
 def setup(app):
     app.connect("autodoc-process-signature", shorten_signature)
     app.connect("source-read", list_errors)
+    app.connect("source-read", offer_outside_pages)
     app.connect("html-page-context", inline_pictures)

@@ -13,7 +13,7 @@ functions, so a player may sit at any process. Read the files in this order:
 Around them:
 
 - ``rules/``: the game itself, without any I/O. It begins in ``reducer.py``.
-- ``messages.py``: calls, answers and errors (docs/game-protocol.md). ``tables.py``: the game's tables.
+- ``messages.py``: calls, answers and errors (game_server/PROTOCOL.md). ``tables.py``: the game's tables.
 - ``web.py`` and ``static/``: the page.
 - ``__main__.py``: the command line. ``workers.py``: several processes on one port. ``runtime.py``: speed.
   ``monitoring.py``: probes and metrics.

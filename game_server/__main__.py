@@ -59,7 +59,7 @@ def _parse(argv: list[str] | None) -> argparse.Namespace:
     option("max-connections", "10000", "connections of one process; further ones are refused with 503", int)
     option("probe-host", "127.0.0.1", "the address of the probes")
     option("probe-port", None, "serve /live, /ready, /status and /metrics here; each worker adds its number", int)
-    option("rules", "{}", 'durations and limits of rooms as JSON, e.g. {"roulette": 5000}; see docs/game-protocol.md')
+    option("rules", "{}", 'durations and limits of rooms as JSON, e.g. {"roulette": 5000}; see game_server/PROTOCOL.md')
     option("name", None, "the name of this process in relay_instance")
     option("log-level", "WARNING", "the log level")
     parser.add_argument(

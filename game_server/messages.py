@@ -1,6 +1,6 @@
 """What clients and the server say to each other, inside the hub's protocol: calls, answers, publications and errors.
 
-docs/game-protocol.md is written from these definitions.
+game_server/PROTOCOL.md is written from these definitions.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ export class GameConnection extends EventTarget {
     this.#sit(await this.ask({ op: "join", v: VERSION, code, name }));
   }
 
-  /** Call the server. Rejects with { code }, which is the name of an error of docs/game-protocol.md, or "lost". */
+  /** Call the server. Rejects with { code }, which is the name of an error of game_server/PROTOCOL.md, or "lost". */
   async ask({ op, ...data }) {
     try {
       return await this.#hub.rpc(op, data);

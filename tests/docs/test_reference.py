@@ -70,13 +70,6 @@ def test_defaults_of_the_hub():
     assert Limits(**stated) == Limits()
 
 
-def test_the_links_of_the_readme_lead_to_files():
-    """Sphinx does not read the README."""
-    links = re.findall(r"\]\(([\w./-]+)[#)]", (ROOT / "README.md").read_text(encoding="utf-8"))
-    assert links
-    assert [link for link in links if not (ROOT / link).exists()] == []
-
-
 @pytest.mark.timeout(400)
 def test_the_website_builds_without_warnings(tmp_path):
     """Sphinx checks every link between the pages, and every docstring of the public API."""

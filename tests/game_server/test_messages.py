@@ -10,8 +10,8 @@ from zzol_relay.hub import RefusedError
 
 
 def test_docs_protocol_md_is_up_to_date():
-    page = (ROOT / "docs" / "game-protocol.md").read_text(encoding="utf-8")
-    assert page == render(), "python -m tests.support.protocol_page > docs/game-protocol.md"
+    page = (ROOT / "game_server" / "PROTOCOL.md").read_text(encoding="utf-8")
+    assert page == render(), "python -m tests.support.protocol_page > game_server/PROTOCOL.md"
 
 
 def test_every_refusal_of_the_rules_has_an_error_message():

@@ -210,7 +210,7 @@ def test_a_comparison_counts_lost_invented_and_duplicated_events():
 
 def documented() -> list[list[str]]:
     found = []
-    for page in (ROOT / "docs/loadtest.md", ROOT / "README.md", ROOT / "docs/performance.md"):
+    for page in (ROOT / "loadtest/README.md", ROOT / "README.md", ROOT / "docs/performance.md"):
         for line in page.read_text().splitlines():
             line = line.strip().strip("`").split("`")[0]
             if line.startswith("python -m loadtest "):
@@ -236,6 +236,7 @@ def test_documented_load_tests_have_valid_options():
 
 def test_docs_list_every_fault():
     page = (ROOT / "docs/loadtest.md").read_text().split("\n## Faults\n")[1].split("\n## ")[0]
+    page += (ROOT / "loadtest/README.md").read_text().split("\n### Faults in the game\n")[1].split("\n## ")[0]
     rows = {row[1]: row[2].strip() for row in re.finditer(r"^\| `([a-z-]+)` \|([^|]*)\|", page, re.MULTILINE)}
     usual = {kind: "" if seconds is None else f"{seconds:g}" for kind, (seconds, _) in FAULTS.items()}
     assert {kind: rows.get(kind) for kind in FAULTS} == usual

@@ -1,4 +1,4 @@
-"""Writes the page of the game's protocol: ``python -m tests.support.protocol_page > docs/game-protocol.md``."""
+"""Writes the page of the game's protocol: ``python -m tests.support.protocol_page > game_server/PROTOCOL.md``."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _INTRODUCTION = f"""\
 
 This page is generated from `game_server/messages.py` and `game_server/rules`.
 
-The game is an application of the [hub](websockets.md), so any client of the Centrifuge protocol can play it.
+The game is an application of the [hub](../docs/websockets.md), so any client of the Centrifuge protocol can play it.
 
 1. Connect to `/ws`. You need no token.
 2. Call the RPC `create` or `join`, with `"v": {VERSION}`. The answer has a join code and a token.
