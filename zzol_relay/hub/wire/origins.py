@@ -27,6 +27,14 @@ def checked_origins(origins: Collection[str]) -> frozenset[str]:
     return frozenset(map(_as_sent, [origins] if isinstance(origins, str) else origins))
 
 
+def _parts(text: str) -> tuple[str, ...]:
+    """Scheme, host, port and path. A text that has none of the usual forms counts as a host."""
+    written = _WRITTEN.fullmatch(text)
+    if written is None:
+        return "", text, "", ""
+    return written.groups()
+
+
 def _as_sent(origin: str) -> str:
     def refused(advice: str) -> ConfigurationError:
         return ConfigurationError(f"origin {origin!r}: {advice}")
@@ -34,8 +42,7 @@ def _as_sent(origin: str) -> str:
     text = origin.strip().lower()
     if text in (_FILE, _FILE + "/"):
         return _FILE
-    parts = _WRITTEN.fullmatch(text)
-    scheme, host, port, path = parts.groups() if parts else ("", text, "", "")
+    scheme, host, port, path = _parts(text)
     if host in ("*", "null") or (re.fullmatch(r"\*\.[^.]*\.?", host) and host != "*.localhost"):
         raise refused("this would let every site connect; list yours as scheme://host or scheme://*.domain")
     if not host.isascii() and _AMBIGUOUS.isdisjoint(host):

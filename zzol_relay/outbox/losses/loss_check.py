@@ -140,6 +140,15 @@ class _Shard:
         return self.holdings.trim_ms if self.layout is None else self.layout.retention_ms
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Pass:
+    """How far a pass over the rows has got, the markings that it has passed, and whether more rows wait."""
+
+    cursor: Cursor
+    markings: list[Marking]
+    has_more: bool
+
+
 class _Round:
     """Begins with the progress in the database, looks up rows, and saves the new progress."""
 
@@ -170,23 +179,24 @@ class _Round:
         looked_up = self._check.looked_up
         # At 12:03:00 the first pass goes up to the rows marked at 12:02:59, and the second up to those of 12:00:00.
         first_until = old.now if at_once else old.now - _USUAL_MARKING
-        checked, passed, more = self._follow(old.checked, first_until, sent)
-        second_until = min(checked.at, old.now - SLOWEST_MARKING)
-        rechecked, _, more_again = self._follow(old.rechecked, second_until, looked_up)
+        first = self._follow(old.checked, first_until, sent)
+        second_until = min(first.cursor.at, old.now - SLOWEST_MARKING)
+        second = self._follow(old.rechecked, second_until, looked_up)
+        more_rows_wait = first.has_more or second.has_more
         self._search()
         if self._redis_is_away():
             return False
         for shard in self._shards.values():
-            self._end(shard, caught_up=not (more or more_again))
-        new = dataclasses.replace(old, checked=checked, rechecked=rechecked, shards=self._states)
+            self._end(shard, caught_up=not more_rows_wait)
+        new = dataclasses.replace(old, checked=first.cursor, rechecked=second.cursor, shards=self._states)
         if not self._check.store.save(old, new):
             return False
-        sent.forget(checked)
-        looked_up.forget(rechecked)
+        sent.forget(first.cursor)
+        looked_up.forget(second.cursor)
         if not self._is_in_doubt:
-            for marking in passed:
+            for marking in first.markings:
                 looked_up.add(marking)
-        return more or more_again
+        return more_rows_wait
 
     @functools.cached_property
     def _resharded(self) -> dict[str, int]:
@@ -251,8 +261,8 @@ class _Round:
                 about = {"stream_key": shard.key, "group": name, "error": error}
                 _log.warning("could not create a consumer group that Redis has lost", extra=about)
 
-    def _follow(self, cursor: Cursor, until: datetime, known: KnownMarkings) -> tuple[Cursor, list[Marking], bool]:
-        """Pass the rows behind ``cursor``. Returns the new cursor, their markings, and whether more rows wait."""
+    def _follow(self, cursor: Cursor, until: datetime, known: KnownMarkings) -> _Pass:
+        """Pass the rows behind ``cursor``."""
         passed: list[Marking] = []
         for number, markings in enumerate(self._steps(cursor, until, known), 1):
             for marking in markings:
@@ -262,8 +272,8 @@ class _Round:
                     passed.append(marking)
             cursor = passed[-1].cursor
             if number == _PAGES or not self._may_continue():
-                return cursor, passed, True
-        return cursor, passed, False
+                return _Pass(cursor, passed, has_more=True)
+        return _Pass(cursor, passed, has_more=False)
 
     def _steps(self, cursor: Cursor, until: datetime, known: KnownMarkings) -> Iterator[list[Marking]]:
         """Prove known markings, and look up the rows of all others. Yields what each step has passed, in order."""

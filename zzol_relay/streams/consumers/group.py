@@ -152,7 +152,8 @@ class Group:
 
         ``lease`` numbers the leases of this member, and ``number`` is the shard's. It also renews the membership.
         """
-        ours, due, life = await self._lease_script(_ShardAction.TAKE, self._lease_ms, number, token=token, lease=lease)
+        reply = await self._lease_script(_ShardAction.TAKE, self._lease_ms, number, token=token, lease=lease)
+        ours, due, life = reply
         self._shard_life = life.decode()
         return ShardLease(bool(ours), bool(due))
 
