@@ -18,6 +18,7 @@ from zzol_relay import DeadLetterFilter, Event, Stream, stream_keys
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.telemetry import DataLossDetected
 from zzol_relay.database.app.durable_streams import DurableStore
+from zzol_relay.database.outbox.timeline.undone import UndoneStore
 from zzol_relay.streams.keys import key_among
 from zzol_relay.streams.outbox.timeline.shards import SetbackShards
 
@@ -367,6 +368,34 @@ async def test_subscriptions_are_told_and_get_the_new_events_as_news(engine, mak
         assert await heard.wait(4) == [1, 2, 3, 4]
     assert [loss.reason for loss in losses] == ["the database went back, and may have undone events that were sent"]
     assert not any(entry.replayed for entry in heard.entries)
+
+
+@ON_ONE_DATABASE
+async def test_a_subscription_gets_an_event_that_is_recorded_again_with_its_id(engine, make_relay, heard):
+    relay = make_relay(engine, [Stream(name="room")])
+    same = uuid.uuid4()
+    async with relay.subscribe("room", heard):
+        send(relay, engine, 1)
+        await until(lambda: statuses(engine) == {"PUBLISHED": 1})
+        restore = back_up(engine)
+        send(relay, engine, 7, event_id=same)
+        await heard.wait(2)
+        restore()
+        send(relay, engine, 2, 3)
+        send(relay, engine, 7, event_id=same)
+        send(relay, engine, 9)
+        await until(lambda: heard.entries[-1].json() == 9)
+    assert heard.numbers == [1, 7, 2, 3, 7, 9]
+
+
+@ON_ONE_DATABASE
+def test_run_once_does_not_read_its_own_entries_again(engine, relay):
+    settle(relay, engine)
+    send(relay, engine, "a", "b")
+    assert relay.run_once() == 2
+    with mock.patch.object(UndoneStore, "judge", autospec=True, return_value=[]) as judge:
+        relay.run_once()
+    judge.assert_not_called()
 
 
 @ON_ONE_DATABASE

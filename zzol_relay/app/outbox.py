@@ -292,11 +292,17 @@ class Outbox:
         self._following.declare()
         if not self.circuit.is_broken:
             self._following.settle_redis(always=True)
-        if self.circuit.check() and self.watch.run_once(look=True):
+        # Nobody has watched since the last call, so the database may have gone back without a trace but the entries.
+        is_watched = self.circuit.check() and self.watch.run_once(look=True)
+        if is_watched:
             self.loss_check.run_once(at_once=True)
         self.scheduled.run_once(always=True)
         self.claims.search_from_start()
-        return self.poller.run_once()
+        published = self.poller.run_once()
+        if is_watched and published:
+            # As in a worker that runs all the time. The next call need not look at these entries.
+            self.watch.run_once()
+        return published
 
     def recover(self) -> int:
         """See ``Relay.recover``."""

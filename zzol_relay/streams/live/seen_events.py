@@ -97,8 +97,12 @@ class SeenEvents(msgspec.Struct, array_like=True):
         """Redis may have lost entries up to this id. Some of those that we have not read may still be there."""
         self.lost_to = max(lost_to, self.lost_to, "0-0", key=entry_order)
 
-    def is_repeat(self, entry: Entry) -> bool:
-        """Whether we have had this event. Call it with each entry, in order."""
+    def is_repeat(self, entry: Entry, *, by_row: bool = False) -> bool:
+        """Whether we have had this event. Call it with each entry, in order.
+
+        After the database went back, an event may be recorded again with the same id. With ``by_row`` that is news, as
+        its sequence or its time differs. Projections go by the id alone: they keep what they applied the first time.
+        """
         # This runs for every entry that a process reads, so it takes the fields without a call.
         fields = entry._by_name
         # A recorded event has a sequence, unless its channel has no key.
@@ -108,6 +112,8 @@ class SeenEvents(msgspec.Struct, array_like=True):
         if self.lost_to and entry_order(entry.id) > entry_order(self.lost_to):
             self._close()
         name = fields.get(b"id", b"")
+        if by_row:
+            name += fields.get(b"sequence", b"") + fields.get(b"time", b"")
         if b"reusedsequence" not in fields:
             # Each replay by an operator is news.
             name += fields.get(b"replay", b"")

@@ -391,7 +391,7 @@ class LiveShard:
         new = self._delivered.new(entries)
         self.has_repeats = False
         for entry in new:
-            if self._seen.is_repeat(entry):
+            if self._seen.is_repeat(entry, by_row=True):
                 mark_as_repeat(entry)
                 self.has_repeats = True
         if new:
