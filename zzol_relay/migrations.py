@@ -39,7 +39,7 @@ def migrate(
     process migrates for more than 60 seconds.
 
     Tables from before release 0.1 are converted together with their streams. That needs ``redis_url``, and commits by
-    itself. See "From before release 0.1" in ``docs/releases.md``.
+    itself. See "From before release 0.1" in ``docs/upgrading.md``.
     """
     return _upgrade(engine, settings or Settings.load(**options))
 

@@ -1,5 +1,6 @@
-"""The names and arguments of early releases, and their adapters in ``compat``. ``docs/old-names.md`` explains them.
+"""The names and arguments of early releases, and their adapters in ``compat``.
 
+``zzol_relay/compat/README.md`` explains them.
 You need not read this file to understand the others. It imports nothing of ``compat``.
 
 ``add_arguments``, ``add_factory`` and ``add_fields`` wrap or replace a function of today. So a comment above its

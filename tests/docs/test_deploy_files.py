@@ -17,7 +17,7 @@ from zzol_relay.cli.program import app
 from zzol_relay.settings import Settings
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-PAGES = ("deploy.md", "operations.md", "cli.md", "migrations.md", "releases.md")
+PAGES = ("deploy.md", "operations.md", "cli.md", "migrations.md", "upgrading.md")
 
 
 def commands() -> Iterator[list[str]]:
@@ -50,6 +50,7 @@ def test_every_command_exists(words):
 def test_every_variable_exists():
     texts = [path.read_text() for path in (*(DOCS / name for name in PAGES), *(DOCS / "deploy").glob("*"))]
     known = {field.upper() for field in Settings.__struct_fields__}
+    known |= {"OLD_METRICS", "OLD_ROOMS"}  # zzol_relay.compat reads these
     for name in {name for text in texts for name in re.findall(r"\bZZOL_([A-Z_]+)", text)}:
         assert name.removesuffix("_FILE") in known, name
 

@@ -1,6 +1,6 @@
-"""All that 676a3a6 and release 0.1 offered is still there, or ``docs/old-names.md`` names it.
+"""All that 676a3a6 and release 0.1 offered is still there, or the dictionary of old names or the manual names it.
 
-What that page names works through ``zzol_relay.compat``, unless it stands under "What is not coming back".
+What they name works through ``zzol_relay.compat``, unless it stands under "What is not coming back".
 """
 
 import importlib
@@ -19,7 +19,9 @@ from zzol_relay.core.early.old_settings import OLD_SETTINGS
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated:DeprecationWarning")
 
-PAGE = (ROOT / "docs" / "old-names.md").read_text(encoding="utf-8")
+DICTIONARY = (ROOT / "zzol_relay" / "compat" / "README.md").read_text(encoding="utf-8")
+UPGRADING = (ROOT / "docs" / "upgrading.md").read_text(encoding="utf-8")
+PAGE = DICTIONARY + UPGRADING.partition("\n## From release 0.1\n")[2].partition("\n## ")[0]
 # These have their own folder, because their processes cannot run beside today's.
 EARLY = sorted((LISTS / "early").glob("*.txt"))
 WORD = re.compile(r"--?[a-z][\w-]*|/[\w/{}-]*|<\d>|\w[\w-]*")

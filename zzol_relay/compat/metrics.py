@@ -38,7 +38,7 @@ _REFUSED_BY_STREAM = "refused by stream"
 def switch(metrics: Metrics, value: str) -> None:
     """Let ``metrics`` have the old names too, if this value of the variable says so."""
     if value and read("ZZOL_OLD_METRICS", value, bool):
-        deprecated("ZZOL_OLD_METRICS", "Use the metrics that docs/old-names.md names in your alerts and charts.")
+        deprecated("ZZOL_OLD_METRICS", "Use today's metrics in alerts and charts; see zzol_relay/compat/README.md.")
         metrics._samples, metrics._families = _OldSamples(), _with_old_names
 
 
