@@ -1,4 +1,4 @@
-"""The pages of WebSocket clients: all servers and rooms, and one room."""
+"""The pages of the hubs' clients: all servers and rooms, and one room."""
 
 from __future__ import annotations
 
@@ -17,11 +17,13 @@ from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.operations.formatting import parse_number
+from zzol_relay.streams.hub.registry import transport_of
 
 __all__ = ["client_routes"]
 
 _PAGE = 30
 _SLOWEST = 10
+_TRANSPORTS = {"websocket": "WebSocket", "http_stream": "HTTP stream", "sse": "SSE", "events": "EventSource"}
 _REASONS = {
     "left": "The client left, or its network broke",
     "application": "Your application closed it",
@@ -66,6 +68,7 @@ class _ClientPages:
         return site.render(
             request, "clients.html", viewer, hubs=hubs, rooms=rooms, total=total, first=first, page=_PAGE,
             slowest=slowest[:_SLOWEST], closed=[(_REASONS.get(why, why), count) for why, count in closed.most_common()],
+            transport=_transport,
         )  # fmt: skip
 
     async def room(self, request: Request, viewer: Viewer) -> Response:
@@ -74,7 +77,7 @@ class _ClientPages:
         members, hubs = await site.ask(site.parts.clients.members, channel), await site.ask(site.parts.clients.hubs)
         return site.render(
             request, "room.html", viewer, channel=channel, members=members[first : first + _PAGE], hubs=hubs,
-            total=len(members), first=first, page=_PAGE, done=request.query_params.get("done"),
+            total=len(members), first=first, page=_PAGE, done=request.query_params.get("done"), transport=_transport,
         )  # fmt: skip
 
     async def disconnect(self, request: Request, viewer: Viewer, form: Form) -> Response:
@@ -91,6 +94,11 @@ class _ClientPages:
         publish = self._site.parts.clients.publish_test
         await self._site.ask(publish, form.get("channel"), data, actor=f"{viewer.name} (dashboard)")
         return _back(request, form, "publish")
+
+
+def _transport(client_id: str) -> str:
+    name = transport_of(client_id)
+    return _TRANSPORTS.get(name, name)
 
 
 def _first(request: Request) -> int:

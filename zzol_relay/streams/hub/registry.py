@@ -41,7 +41,9 @@ from zzol_relay.streams.servers.async_client import Command
 from zzol_relay.streams.servers.node_clients import NodeClients, NodeTasks
 from zzol_relay.streams.servers.url import Address
 
-__all__ = ["ClientInfo", "Disconnect", "HubRegistry", "HubReport", "SlowClient"]
+__all__ = ["ClientInfo", "Disconnect", "HubRegistry", "HubReport", "SlowClient", "transport_of"]
+
+_WEBSOCKET = "websocket"
 
 _BATCH = 200
 """Changes in one script, because Redis serves nobody else meanwhile."""
@@ -56,6 +58,12 @@ _LOOK_BACK = 3.0
 """A hub hears of another's layout with its next heartbeat. It then reads the announcements of so many seconds."""
 _SWEEPERS = 2
 """So many hubs look for dead ones in all shards. With one, its own death would be noticed late."""
+
+
+def transport_of(client_id: str) -> str:
+    """The transport that ``HubRegistry.new_client_id`` has put into an id."""
+    parts = client_id.split("-")
+    return parts[2] if len(parts) > 2 else _WEBSOCKET
 
 
 class SlowClient(Struct, frozen=True):
@@ -132,8 +140,10 @@ class HubRegistry:
         self._recent: set[MemberPlace] = set()
         """The members that have come since the last heartbeat."""
 
-    def new_client_id(self) -> str:
-        return f"{self._hub}-{secrets.token_hex(8)}"
+    def new_client_id(self, transport: str = _WEBSOCKET) -> str:
+        """The id names the hub, and any other transport than a WebSocket. So operators learn both from presence."""
+        client_id = f"{self._hub}-{secrets.token_hex(8)}"
+        return client_id if transport == _WEBSOCKET else f"{client_id}-{transport}"
 
     # Writing
 
