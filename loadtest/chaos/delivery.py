@@ -31,7 +31,7 @@ def once_in_order(evidence: Evidence, path: str, who: str, got: Iterable[str]) -
                 yield Finding(path, "invented", event_id, f"{what}, which was refused")
         elif event_id not in evidence.committed:
             yield Finding(path, "invented", event_id, f"{what}, which was never committed, or was cancelled")
-        elif row is not None:
+        elif row is not None and event_id not in evidence.unordered.get(path, ()):
             if row.sequence < last.get(row.channel, 0):
                 yield Finding(path, "out_of_order", event_id, f"{what} after #{last[row.channel]}")
             last[row.channel] = max(row.sequence, last.get(row.channel, 0))

@@ -169,6 +169,7 @@ class Evidence:
     - ``heard_entries``: ``heard`` with all fields. ``last_posted``: when the backend last got each event.
     - ``retention``: by stream, the seconds for which it keeps its entries.
     - ``projected_from``: projections may lack what was recorded earlier, because no process and no Redis kept it.
+    - ``unordered``: by path of the verdict, the events whose place in their channel is not promised after a setback.
     """
 
     committed: Collection[str]
@@ -197,6 +198,7 @@ class Evidence:
     last_posted: Mapping[str, float] = dataclasses.field(default_factory=dict)
     retention: Mapping[str, float] = dataclasses.field(default_factory=dict)
     projected_from: float = 0.0
+    unordered: Mapping[str, Collection[str]] = dataclasses.field(default_factory=dict)
 
     @functools.cached_property
     def sent(self) -> dict[str, Direct]:

@@ -10,7 +10,7 @@ import collections
 import dataclasses
 import itertools
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from loadtest.chaos.facts import (
     Applied,
@@ -58,13 +58,14 @@ def without_undone(evidence: Evidence) -> Evidence:
         evidence,
         entries=valid(evidence.entries),
         earlier=[valid(view) for view in evidence.earlier],
-        heard=None if evidence.heard is None else [one for one in evidence.heard if one not in void],
+        heard=None if evidence.heard is None else _surviving_hearings(evidence, evidence.heard, void),
         posted=None if evidence.posted is None else _surviving_posts(evidence, evidence.posted),
         states={
             process: {channel: _surviving_state(evidence, channel, applied) for channel, applied in states.items()}
             for process, states in evidence.states.items()
         },
         clients=[_surviving_client(evidence, client) for client in evidence.clients],
+        unordered=_unordered(evidence),
     )
 
 
@@ -153,6 +154,70 @@ def _void_entries(evidence: Evidence) -> set[tuple[str, str]]:
     """(entry id, event id) of the undone entries, and of those that were sent again because they followed one."""
     undone = {(one.id, one.event_id) for one in _all_entries(evidence) if _is_undone(evidence, one)}
     return undone | {(one.entry_id, one.event_id) for one in _ever_listed(evidence)}
+
+
+def _unordered(evidence: Evidence) -> dict[str, set[str]]:
+    """The two limits of order in docs/failovers.md.
+
+    Subscriptions and projections take a new event that has slipped in behind an undone one where they find it. The
+    others get it again in its place, unless Redis no longer had the undone one. And an event that a consumer needs
+    after Redis has trimmed it comes behind newer ones.
+    """
+    slipped: set[str] = set()
+    for_everybody: set[str] = set()
+    for setback in evidence.setbacks:
+        for entry, undone in _behind_undone(evidence, setback):
+            slipped.add(entry.event_id)
+            if evidence.may_be_gone(undone.channel, undone.id, setback):
+                for_everybody.add(entry.event_id)
+        for_everybody.update(_trimmed_and_sent_again(evidence, setback))
+    return {
+        "subscription": slipped,
+        "projection": slipped | for_everybody,
+        "outbox": for_everybody,
+        "consumer": for_everybody,
+        "webhook": for_everybody,
+    }
+
+
+def _behind_undone(evidence: Evidence, setback: Setback) -> Iterator[tuple[Entry, Entry]]:
+    """Each new event that was sent before the relay had judged the setback, with the last undone one before it."""
+    last_undone: dict[str, Entry] = {}
+    for entry in evidence.heard_entries:
+        if entry.event_id in setback.lost and _is_undone(evidence, entry):
+            last_undone[entry.channel] = entry
+            continue
+        undone = last_undone.get(entry.channel)
+        if undone is None or entry.event_id not in evidence.rows:
+            continue
+        continues_its_numbers = (entry.sequence or 0) > (undone.sequence or 0)
+        if continues_its_numbers and time_of(entry.id) < evidence.settled_at(setback):
+            yield entry, undone
+
+
+def _trimmed_and_sent_again(evidence: Evidence, setback: Setback) -> Iterator[str]:
+    for event_id, row in evidence.rows.items():
+        if not row.first_entry_id:
+            continue
+        first_sent = time_of(row.first_entry_id)
+        retention = evidence.retention.get(row.channel.partition(":")[0], math.inf)
+        if first_sent < setback.over and first_sent + retention < evidence.settled_at(setback):
+            yield event_id
+
+
+def _surviving_hearings(
+    evidence: Evidence, heard: Sequence[tuple[str, str]], void: Collection[tuple[str, str]]
+) -> list[tuple[str, str]]:
+    """A listener that has got a replaced entry need not get its replacement."""
+    undone = {(one.id, one.event_id) for one in evidence.heard_entries if _is_undone(evidence, one)}
+    with_valid_entry = {event_id for entry_id, event_id in heard if (entry_id, event_id) not in void}
+
+    def counts(entry_id: str, event_id: str) -> bool:
+        if (entry_id, event_id) not in void:
+            return True
+        return (entry_id, event_id) not in undone and event_id in evidence.rows and event_id not in with_valid_entry
+
+    return [one for one in heard if counts(*one)]
 
 
 def _surviving_posts(evidence: Evidence, posted: Sequence[str]) -> list[str]:

@@ -59,6 +59,8 @@ def _judge_entries(evidence: Evidence, entries: Sequence[Entry]) -> Iterator[Fin
         if direct is None:
             if entry.event_id not in evidence.committed:
                 yield Finding(path, "invented", entry.event_id, f"{where}, but was never committed, or was cancelled")
+            if entry.event_id in evidence.unordered.get(path, ()):
+                continue
             before = last.get(entry.channel, 0)
             if entry.sequence is not None and entry.sequence <= before:
                 yield Finding(path, "out_of_order", entry.event_id, f"{where}, after #{before}")

@@ -94,7 +94,7 @@ def test_a_setback_that_the_relay_has_handled_has_no_findings():
         (heard("auCc"), ["subscription lost b"]),
         (state("auCc"), ["projection lost b"]),
         (state("auuCbc"), ["projection invented room:A#2"]),
-        (state("auCb"), ["projection out_of_order b"]),
+        (heard("aucb") | state("aucb"), ["subscription out_of_order b", "projection out_of_order b"]),
         (client(span("aubc")), ["durable_client invented u"]),
         (client(span("auC"), span("c", began=8.5, after=1)), ["durable_client lost b"]),
         (client(span("aau"), span("bc", began=8.5, after=1)), ["durable_client duplicated a"]),
@@ -107,6 +107,26 @@ def test_a_setback_excuses_no_broken_promise(changes, findings):
 
 def test_an_entry_that_followed_an_undone_one_must_be_listed():
     assert {"outbox out_of_order b", "outbox duplicated c"} <= set(found(listed=[U]))
+
+
+def test_listeners_and_projections_may_take_only_the_entry_that_has_slipped_in():
+    assert found(**heard("auCb"), **state("auCb")) == []
+
+
+@pytest.mark.parametrize(("retention", "is_excused"), [(4.0, True), (60.0, False)])
+def test_an_entry_stays_where_it_has_slipped_in_if_the_undone_one_was_trimmed(retention, is_excused):
+    of_all = found(
+        entries=entries("Cb"), listed=[], handled=Handled("room", pairs("aCb")), retention={"room": retention}
+    )
+    assert ({"outbox out_of_order b", "consumer out_of_order b"} & set(of_all) == set()) == is_excused
+
+
+@pytest.mark.parametrize(("retention", "findings"), [(4.0, []), (60.0, ["outbox out_of_order a"])])
+def test_a_trimmed_event_that_is_sent_again_may_come_behind_newer_ones(retention, findings):
+    again = Entry("room:0", "11000-0", "a", "room:A", 1)
+    rows = ROWS | {"a": Row("room:A", 1, 1.0, again.id, first_entry_id="1000-0")}
+    changes = {"entries": [*entries("bc"), again], "rows": rows, "notices": ["repaired"]}
+    assert found(**changes, retention={"room": retention}) == findings
 
 
 @pytest.mark.parametrize(
