@@ -1,4 +1,4 @@
-"""The relay's tables in a database of their own, as docs/schema-tools.md recommends, with the least privileges."""
+"""The relay's tables in a database of their own, as docs/migrations.md recommends, with the least privileges."""
 
 import re
 import uuid
@@ -17,7 +17,7 @@ from tests.support.procedures import connect, run
 from tests.support.streams import entries
 from tests.support.waiting import wait_until
 
-_, GRANT, TRANSACTION = re.findall(r"```sql\n(.*?)```", Page("schema-tools.md").text, re.S)
+_, GRANT, TRANSACTION, _ = re.findall(r"```sql\n(.*?)```", Page("migrations.md").text, re.S)
 
 
 @pytest.fixture

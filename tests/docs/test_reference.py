@@ -11,7 +11,6 @@ import pytest
 from tests.support.processes import ROOT
 from zzol_relay import Event, EventError, Settings
 from zzol_relay.core.events import encode_data, entry_fields, validate
-from zzol_relay.hub import Limits
 
 EVENTS = (ROOT / "docs" / "events.md").read_text(encoding="utf-8")
 
@@ -63,11 +62,11 @@ def test_settings_on_the_pages_exist(name):
     assert mentioned <= known
 
 
-def test_defaults_of_the_hub():
-    page = (ROOT / "docs" / "websockets.md").read_text(encoding="utf-8").partition("\n## Limits\n")[2]
-    stated = dict(re.findall(r"^\| `(\w+)` \| ([^|]+) \|", page, re.MULTILINE))
-    assert stated
-    assert Limits(**stated) == Limits()
+def test_the_links_of_the_readme_lead_to_files():
+    """Sphinx does not read the README."""
+    links = re.findall(r"\]\(([\w./-]+)[#)]", (ROOT / "README.md").read_text(encoding="utf-8"))
+    assert links
+    assert [link for link in links if not (ROOT / link).exists()] == []
 
 
 @pytest.mark.timeout(400)

@@ -66,7 +66,7 @@ Give these to `Stream(name=...)`, or write them under `[streams.NAME]`. In the f
 | `shards` | 1 | How many Redis keys share the stream, up to 1024. [`reshard`]({reshard}) changes it later. |
 | `retention` | 600 (10 min) | How long Redis keeps the events. 0 keeps them all. |
 | `groups` | `false` | Redis keeps the events until all [consumers](consumers.md) have handled them. |
-| `durable` | off | Clients get the recorded events that they have missed [from the database](durable.md). |
+| `durable` | off | Clients get the recorded events that they have missed [from the database](recovery.md). |
 | `keep` | 0 | How long the database keeps the events, if that is longer than the setting `retention`. |
 
 The database remembers `durable` and `keep`. A process that leaves them out does not change them.

@@ -1,4 +1,4 @@
-"""What the server does to clients. See ``docs/subscriptions.md`` and ``docs/kicks.md``.
+"""What the server does to clients. See ``docs/subscriptions.md``.
 
 A *directive* tells all hubs to do something with a user or a client: subscribe, unsubscribe, disconnect, refresh, block
 or unblock. In Redis and in the log it is called ``order``, which other releases and operators rely on.

@@ -1,6 +1,6 @@
 """Refuses inputs and new connections while more arrive than the process can do.
 
-``docs/overload.md`` says what users see. This note says how the hub decides. Times are for ``max_delay = 0.25``.
+``docs/scaling.md`` says what users see. This note says how the hub decides. Times are for ``max_delay = 0.25``.
 
 Work queues in two places: in the sockets, which makes each turn of the event loop longer, and in the streams, when the
 hub's reader does not get to their end. The hub looks at both in *periods* of 10 ms, or of one turn if that is longer.

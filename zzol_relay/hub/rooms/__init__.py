@@ -48,8 +48,8 @@ To add a reason:
 3. Decide whether it holds for ``history`` too. That is a function of its own in both ``recovery`` modules.
 4. If it can also arise after the client has joined, end the subscription with ``UnsubscribeCode.SUBSCRIBE_AGAIN``, as
    ``Room.close`` does. The client comes back, and ``missed_since`` must then give the reason.
-5. Name it in the table of ``how`` in ``docs/metrics.md``, and in the list of reasons in ``docs/websockets.md`` or
-   ``docs/durable.md``. Test it in ``tests/hub/test_recovery.py`` or ``tests/hub/test_durable.py``.
+5. Name it in the table of ``how`` in ``docs/metrics.md``, and in the list of reasons in ``docs/recovery.md``.
+   Test it in ``tests/hub/test_recovery.py`` or ``tests/hub/test_durable.py``.
 
 Nothing else lists the words. The snapshot, error 112 for ``getState``, the metric and ``compat`` follow by themselves.
 Only two words have a further effect: ``far`` is remembered in ``StreamRoom.too_far``, and ``epoch`` lets

@@ -1,11 +1,11 @@
-"""The snippets of docs/durable.md run as they are written."""
+"""The snippets of docs/recovery.md run as they are written."""
 
 from sqlalchemy.orm import Session
 
 
 async def test_durable_streams(page, engine, relay_tables, redis_server, monkeypatch):
     monkeypatch.setenv("ZZOL_REDIS_URL", redis_server.url)
-    durable = page("durable.md")
+    durable = page("recovery.md")
     durable.names |= {"engine": engine, "Session": Session, "read_messages": lambda session, key: [key]}
     await durable.run()
     async with durable.names["relay"] as relay, relay.hub("chat", tokens=None) as hub:
