@@ -2,7 +2,7 @@
 
 To read the code, begin with ``app``, which makes the parts. ``outbox`` publishes events, and ``consumers``, ``hub`` and
 ``projections`` read them. Only ``database`` and ``streams`` talk to the servers. Each package says in which order to
-read it, and ``docs/architecture.md`` lists them all.
+read it, and ``DESIGN.md`` lists them all.
 """
 
 from zzol_relay import old_names

@@ -1,7 +1,5 @@
 """The snippets of the pages run as they are written."""
 
-import asyncio
-
 import pytest
 from sqlalchemy import Column, Integer, event, text
 from sqlalchemy.orm import Session, declarative_base, sessionmaker
@@ -58,9 +56,12 @@ async def test_direct_events(page, redis_client, capsys, relay_tables):
 async def test_events(page, engine, relay, redis_client, capsys):
     events = page("events.md")
     events.names |= {
-        "asyncio": asyncio, "engine": engine, "relay": relay,
-        "Event": Event, "InvalidEventError": InvalidEventError, "Session": Session,
-    }  # fmt: skip
+        "engine": engine,
+        "relay": relay,
+        "Event": Event,
+        "InvalidEventError": InvalidEventError,
+        "Session": Session,
+    }
     await events.run()
     assert "NaN and infinities are not JSON" in capsys.readouterr().out
     upcast = events.names["upcast"]
@@ -86,7 +87,7 @@ async def test_sqlalchemy_core_and_a_listener(page, engine, relay):
     core.names |= {"engine": engine, "relay": relay, "text": text}
     core.names |= {"event": event, "sessionmaker": sessionmaker, "Order": Order}
     await core.run()
-    assert column(engine, "SELECT channel FROM zzol_outbox_event ORDER BY id") == ["room:CORE", "room:shop"]
+    assert column(engine, "SELECT channel FROM zzol_outbox_event ORDER BY id") == ["room:shop", "room:CORE"]
 
 
 async def test_projections(page, capsys, relay_tables):

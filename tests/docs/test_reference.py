@@ -13,6 +13,7 @@ from zzol_relay import Event, EventError, Settings
 from zzol_relay.core.events import encode_data, entry_fields, validate
 
 EVENTS = (ROOT / "docs" / "events.md").read_text(encoding="utf-8")
+ENTRIES = (ROOT / "docs" / "read-streams.md").read_text(encoding="utf-8")
 
 
 def names(fields):
@@ -20,7 +21,7 @@ def names(fields):
 
 
 def test_fields_of_an_entry():
-    rows = re.findall(r"^\| `(\w+)` \| (yes|recorded events|if set|if sent again) \|", EVENTS, re.MULTILINE)
+    rows = re.findall(r"^\| `(\w+)` \| (yes|recorded events|if set|if sent again) \|", ENTRIES, re.MULTILINE)
     event_id, now = uuid.uuid4(), datetime.now(UTC)
     small = Event("room", "created", event_id=event_id, occurred_at=now)
     assert names(entry_fields(small, b"null", "x")) == [name for name, when in rows if when == "yes"]
@@ -53,7 +54,7 @@ def test_the_largest_value_is_allowed_and_one_more_is_not(field):
         check(LIMITS[field] + 1)
 
 
-@pytest.mark.parametrize("name", ["architecture", "consumers", "direct", "embedding", "failures", "guarantees", "sql"])
+@pytest.mark.parametrize("name", ["architecture", "consumers", "direct", "embedding", "guarantees", "sql", "webhooks"])
 def test_settings_on_the_pages_exist(name):
     text = (ROOT / "docs" / f"{name}.md").read_text(encoding="utf-8")
     known = set(Settings.__struct_fields__)

@@ -1,4 +1,4 @@
-"""The format of what is stored in Redis. ``formats.lua`` is the same for scripts; docs/formats.md has the rules.
+"""The format of what is stored in Redis. ``formats.lua`` is the same for scripts; DESIGN.md has the rules.
 
 A shard and a snapshot name their format in the field ``format`` of their hash, and an entry in ``zzolformat``. Without
 that field, the format is 1.

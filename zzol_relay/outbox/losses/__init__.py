@@ -46,7 +46,7 @@ next one misses the same witness, and finds nothing left to do but to save.
 **What is left to the operator.** ``Repair._refusal`` has the reasons that concern a shard. ``budget`` leaves what does
 not fit into ``restore_bytes``, which all shards of a stream share. ``loss_check`` reports events whose rows the cleanup
 has deleted. Each reason is a free text, which ends in ``LossStore.open``. To add one, call ``ShardLoss.leave``: rule 5
-then holds by itself. Also add it to the table "Losses that need an operator" in ``docs/failures.md``.
+then holds by itself. Also add it to the table "Losses that need an operator" in ``docs/guarantees.md``.
 
 **The files.**
 
