@@ -5,7 +5,10 @@ from __future__ import annotations
 import contextlib
 import itertools
 import math
+import os
 import random
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 
@@ -60,6 +63,14 @@ class Operator:
         for stream in self._shards:
             self._resume_stream(stream)
             self._change_shards(stream)
+
+    def report_restore(self) -> None:
+        """Run ``zzol-relay database-restored``."""
+        self._log.write("database-restored")
+        environment = {**os.environ, "ZZOL_DATABASE_URL": self._settings.database_url}
+        environment["ZZOL_REDIS_URL"] = self._settings.redis_url
+        command = [sys.executable, "-m", "zzol_relay", "database-restored"]
+        subprocess.run(command, env=environment, check=True, capture_output=True, timeout=120)
 
     def status(self, lost: Collection[str]) -> tuple[list[str], set[str]]:
         """The texts of the alerts, and the names of the notices. The alert ``UNDONE`` counts as a notice.

@@ -15,7 +15,7 @@ import redis
 from sqlalchemy.exc import SQLAlchemyError
 
 from loadtest.chaos.evidence import collect, count_actions
-from loadtest.chaos.facts import Entry, Evidence, Finding, during
+from loadtest.chaos.facts import Entry, Evidence, Finding, Period, during
 from loadtest.chaos.operations import UNDONE, Operator
 from loadtest.chaos.plan import SETBACKS, Plan, operations, schedule
 from loadtest.chaos.shared import CALM, DURABLE, GENTLE, ActionLog, streams
@@ -116,6 +116,8 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
             log.write(f"{one.fault} {' '.join(one.killed)} lasted from {one.began:.3f} to {one.over:.3f}")
             if one.went_wrong or not one.over:
                 troubles.append(f"{one.fault}: {one.went_wrong or 'never ended'}")
+        if _has_lost_the_evidence(plan, stack, happened):
+            operator.report_restore()
         evidence = Evidence((), {}, ())
 
         def look() -> list[Finding]:
@@ -223,6 +225,19 @@ def _repeat_last_commands(operator: Operator) -> list[str]:
     return []
 
 
+def _has_lost_the_evidence(plan: Plan, stack: Stack, happened: Sequence[Occurrence]) -> bool:
+    """Whether Redis was emptied or replaced before the relay had judged a setback. The manual then asks for a word."""
+    if stack.setbacks is None:
+        return False
+    evidence = Evidence((), {}, (), setbacks=stack.setbacks.happened)
+    lossy = _lossy(plan, happened)
+    return any(during(lossy, setback.since, evidence.settled_at(setback)) for setback in evidence.setbacks)
+
+
+def _lossy(plan: Plan, happened: Sequence[Occurrence]) -> list[Period]:
+    return [(one.began, one.over) for one in happened if plan.loses_entries(one.fault.kind)]
+
+
 def _gather(
     plan: Plan,
     stack: Stack,
@@ -233,7 +248,7 @@ def _gather(
 ) -> Evidence:
     evidence = collect(stack.engine, stack.redis_url, directory)
     now = time.time()
-    lossy = [(one.began, one.over) for one in happened if plan.loses_entries(one.fault.kind)]
+    lossy = _lossy(plan, happened)
     before_a_loss = {id_ for id_, event in evidence.sent.items() if any(event.sent <= over for _, over in lossy)}
     alerts, notices = operator.status(lost=before_a_loss - {entry.event_id for entry in evidence.entries})
     retention = {stream.name: stream.retention for stream in streams(plan.activities)}
