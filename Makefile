@@ -40,7 +40,7 @@ CHECK_WHEN_IDLE := nice -n 19 $(MAKE) --no-print-directory check MYPY_NUM_WORKER
 BENCH_ARGS ?= --quick
 
 # mypy checks the source. ruff checks the tests too.
-SOURCE := zzol_relay game_server loadtest migrations
+SOURCE := zzol_relay game_server loadtest migrations hatch_build.py
 CODE := $(SOURCE) tests
 SCRIPTS := .ci/run $(shell find $(CODE) docs -name '*.sh')
 

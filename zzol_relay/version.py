@@ -1,10 +1,5 @@
-"""The version of the installed package."""
-
-from importlib.metadata import PackageNotFoundError, version
+"""The version. The build reads it here, so a clone reports its own version also before you install it again."""
 
 __all__ = ["__version__"]
 
-try:
-    __version__ = version("zzol-relay")
-except PackageNotFoundError:
-    __version__ = "0.0.0"
+__version__ = "1.0.0"

@@ -5,7 +5,7 @@ RUN apt-get update \
     && rm -rf /var/lib/apt/lists/* \
     && useradd --uid 10001 --no-create-home zzol-relay
 WORKDIR /src
-COPY LICENSE pyproject.toml constraints.txt ./
+COPY LICENSE README.md hatch_build.py pyproject.toml constraints.txt ./
 COPY migrations migrations
 COPY zzol_relay zzol_relay
 COPY docs/alerts.yml docs/grafana.json docs/operations.md docs/

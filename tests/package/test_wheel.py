@@ -1,5 +1,6 @@
 """The wheel has all files that it needs, and works without the repository."""
 
+import email
 import json
 import os
 import re
@@ -8,6 +9,7 @@ import signal
 import subprocess
 import sys
 import sysconfig
+import tarfile
 import tomllib
 import zipfile
 from pathlib import Path
@@ -20,6 +22,7 @@ from tests.support.cli import run_cli
 from tests.support.processes import ROOT
 from tests.support.server import TOKEN_KEY
 from tests.support.streams import entries
+from zzol_relay import __version__
 from zzol_relay.cli.init.contents import runbooks
 from zzol_relay.settings_file import read_file
 
@@ -126,6 +129,24 @@ def test_it_has_the_files_of_the_package_and_no_others(wheel):
     assert f"{info}licenses/LICENSE" in names
 
 
+def test_the_description_needs_no_file_beside_it(wheel, tmp_path):
+    """A package index shows it alone. The files that it names are in the source package."""
+    metadata = email.message_from_string(
+        zipfile.ZipFile(wheel).read(f"zzol_relay-{__version__}.dist-info/METADATA").decode()
+    )
+    description = metadata.get_payload()
+    assert metadata["Description-Content-Type"] == "text/markdown"
+    assert "zzol-relay serve --dev" in description
+    assert re.findall(r"]\((?!https://).*", description) == []
+
+    build = (sys.executable, "-m", "hatchling", "build", "--target", "sdist", "--directory", tmp_path)
+    subprocess.run(build, cwd=ROOT, check=True, capture_output=True)
+    with tarfile.open(tmp_path / f"zzol_relay-{__version__}.tar.gz") as source:
+        packed = {name.partition("/")[2] for name in source.getnames()}
+    named = set(re.findall(r"`([\w/-]+\.md)`", description))
+    assert {"README.md", "docs/index.md", "docs/guarantees.md"} <= named <= packed
+
+
 def test_the_dockerfile_copies_all_that_the_wheel_is_built_from():
     copies = re.findall(
         r"(?m)^COPY (.*) (\S+)$", (ROOT / "docs/deploy/Dockerfile").read_text().partition("RUN python3")[0]
@@ -136,7 +157,8 @@ def test_the_dockerfile_copies_all_that_the_wheel_is_built_from():
         for source in sources.split()
         for path in ROOT.glob(source)
     }
-    assert [each for each in INCLUDED if copied.isdisjoint({Path(each), *Path(each).parents})] == []
+    needed = [*INCLUDED, "README.md", "hatch_build.py"]
+    assert [each for each in needed if copied.isdisjoint({Path(each), *Path(each).parents})] == []
 
 
 def test_the_image_of_a_clone_has_the_same_package(wheel, tmp_path):
