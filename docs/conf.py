@@ -1,31 +1,20 @@
 """How Sphinx builds the documentation: ``make docs``."""
 
-import logging
 import re
 from pathlib import Path
 
 import zzol_relay
-
-logging.getLogger("alembic").setLevel(logging.WARNING)
 
 project = "zzol_relay"
 author = "zzol_relay contributors"
 project_copyright = "zzol_relay contributors, MIT license"
 release = zzol_relay.__version__
 
-extensions = ["myst_parser", "sphinx.ext.autodoc"]
+extensions = ["myst_parser"]
 exclude_patterns = ["examples"]
 suppress_warnings = ["misc.highlighting_failure"]  # code with "…" in it, and Redis commands
 myst_heading_anchors = 4
 myst_enable_extensions = ["attrs_inline", "colon_fence", "tasklist"]
-
-autodoc_default_options = {"members": True}
-autodoc_type_aliases = {"Observer": "Observer"}
-autodoc_member_order = "bysource"
-autodoc_typehints_format = "short"
-python_maximum_signature_line_length = 80
-python_use_unqualified_type_names = True
-toc_object_entries_show_parents = "hide"
 
 html_theme = "furo"
 html_title = "zzol_relay"
@@ -40,16 +29,6 @@ html_theme_options = {
     "light_css_variables": {"color-brand-primary": "#0b6e4f", "color-brand-content": "#0b6e4f"},
     "dark_css_variables": {"color-brand-primary": "#5fd0a5", "color-brand-content": "#5fd0a5"},
 }
-
-
-ERRORS = [name for name in zzol_relay.__all__ if name.endswith("Error")]
-
-
-def list_errors(app, page, source):
-    """Errors have a page of their own. The list comes from the code."""
-    if page.startswith("api/"):
-        each = "\n".join(f".. autoexception:: {name}" for name in ERRORS)
-        source[0] = source[0].replace("ALL_ERRORS", ", ".join(ERRORS)).replace("EACH_ERROR", each)
 
 
 def offer_outside_pages(app, page, source):
@@ -74,13 +53,6 @@ def inline_pictures(app, page, template, context, doctree):
         context["body"] = re.sub(r'<img [^>]*src="[^"]*_images/([\w-]+\.svg)"[^>]*>', picture, context["body"])
 
 
-def shorten_signature(app, kind, name, thing, options, signature, returns):
-    """Show the name of an alias, and not how Sphinx writes it."""
-    return signature and re.sub(r"TypeAliasForwardRef\('(\w+)'\)", r"\1", signature), returns
-
-
 def setup(app):
-    app.connect("autodoc-process-signature", shorten_signature)
-    app.connect("source-read", list_errors)
     app.connect("source-read", offer_outside_pages)
     app.connect("html-page-context", inline_pictures)

@@ -38,8 +38,8 @@ def migrate(
     commit; with an ``AsyncConnection`` use ``await connection.run_sync(migrate)``. Raises ``SchemaError`` if another
     process migrates for more than 60 seconds.
 
-    Tables from before release 0.1 are converted together with their streams. That needs ``redis_url``, and commits by
-    itself. See "From before release 0.1" in ``docs/upgrading.md``.
+    If it finds the table ``zzol_outbox_aggregate``, it converts the tables together with their streams. That needs
+    ``redis_url``, and commits by itself. See ``docs/upgrading.md``.
     """
     return _upgrade(engine, settings or Settings.load(**options))
 
