@@ -234,6 +234,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """If a process dies in ``relay.guard()``, another one may run the effect after this time."""
     guard_retention: Seconds = 600.0
     """``relay.guard()`` remembers for this long that an effect has succeeded."""
+    http_transports: bool = False
+    """Clients may also connect without a WebSocket: with the fallbacks of centrifuge-js, or with a plain
+    ``EventSource``. ``zzol-relay serve --dev`` turns it on."""
 
     dashboard_password: Secret = ""
     """Password of the dashboard, with the right to change things. At least 8 characters."""

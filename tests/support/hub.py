@@ -17,6 +17,7 @@ from websockets.exceptions import ConnectionClosed
 from tests.support.waiting import until
 from zzol_relay.core.telemetry import HubClosed, HubRefused, HubSubscribed
 from zzol_relay.hub import Hub, Limits, Tokens
+from zzol_relay.server.listener import Listener
 from zzol_relay.streams.keys import shard_of, stream_key
 
 TOKENS = Tokens({"k": b"k" * 32}, leeway=0, subscriptions=True)
@@ -182,10 +183,14 @@ async def serving(relay: Any, adapter: str = "websockets", **options: Any) -> As
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65536)
         served = Served(relay, hub, listener.getsockname()[1])
         more = hub.websocket_options | {"compression": "deflate" if adapter == "deflate" else None, "close_timeout": 2}
-        async with (
-            hub,
-            _uvicorn(hub, listener) if adapter == "asgi" else serve(hub.websocket_handler, sock=listener, **more),
-        ):
+        if adapter == "asgi":
+            server = _running(_uvicorn(hub), listener)
+        elif adapter == "listener":
+            served.url += "connection/websocket"
+            server = _running(_listener(hub, relay.settings.http_transports), listener)
+        else:
+            server = serve(hub.websocket_handler, sock=listener, **more)
+        async with hub, server:
             try:
                 yield served
             finally:
@@ -193,15 +198,24 @@ async def serving(relay: Any, adapter: str = "websockets", **options: Any) -> As
                     await peer.cut()
 
 
-@asynccontextmanager
-async def _uvicorn(hub: Hub, listener: socket.socket) -> AsyncIterator[None]:
+def _uvicorn(hub: Hub) -> uvicorn.Server:
     app = FastAPI()
 
     @app.websocket("/")
     async def endpoint(websocket: WebSocket) -> None:
         await hub.asgi(websocket)
 
-    server = uvicorn.Server(uvicorn.Config(app, lifespan="off", log_config=None, timeout_graceful_shutdown=1))
+    app.mount("/", hub.http)
+    return uvicorn.Server(uvicorn.Config(app, lifespan="off", log_config=None, timeout_graceful_shutdown=1))
+
+
+def _listener(hub: Hub, http_transports: bool) -> uvicorn.Server:
+    """That of ``serve``."""
+    return Listener(FastAPI(), hub, http_timeout=30, local_pages=False, http_transports=http_transports)
+
+
+@asynccontextmanager
+async def _running(server: uvicorn.Server, listener: socket.socket) -> AsyncIterator[None]:
     task = asyncio.create_task(server.serve(sockets=[listener]))
     await until(lambda: server.started)
     try:

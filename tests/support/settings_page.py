@@ -91,6 +91,7 @@ _TOPICS = {
     "retention": "Cleanup",
     "dedup_window": "Duplicates and losses",
     "redis_timeout": "Redis, direct events and guards",
+    "http_transports": "Clients without a WebSocket",
     "dashboard_password": "Dashboard",
     "api_key": "Keys of the server",
     "database_pool": "The process",

@@ -74,7 +74,8 @@ def serve(
         raise typer.BadParameter("starts its own database and Redis; with yours, use --migrate", param_hint="--dev")
     file = options.file if path is None else read_file(path)
     given = {name: getattr(options.settings, name) for name in options.given}
-    settings = load_settings(file, given | _given(api_key=api_key, token_key=token_key))
+    defaults = {"http_transports": True} if dev else {}
+    settings = load_settings({**defaults, **file}, given | _given(api_key=api_key, token_key=token_key))
     values = {"presence": dev, **file, **server_variables(os.environ), **_given(host=host, port=port, origins=origin)}
     require_variables([values.get(name) for name in OF_THE_SERVER])
     names = stream or []

@@ -24,10 +24,11 @@ from zzol_relay.core.spellings.values import read
 from zzol_relay.database.servers.errors import outage_text
 from zzol_relay.django.config import alias_of
 from zzol_relay.django.data import plain
-from zzol_relay.django.handshakes import Message, Receive, Send, Socket, read_handshake
+from zzol_relay.django.handshakes import Message, Receive, Send, Socket, read_handshake, read_request
 from zzol_relay.django.hub_users import Login, Users, at_one_moment, with_user
 from zzol_relay.django.relays import get_relay, reset_relays, running_relay
 from zzol_relay.hub import Forward, Hub
+from zzol_relay.hub.http.paths import PATHS
 from zzol_relay.hub.wire.asgi import refuse
 from zzol_relay.hub.wire.origins import checked_origins
 
@@ -65,6 +66,10 @@ def with_hub(
     The session cookie says who a client is. It is checked again every ``recheck`` seconds. Only with ``anonymous`` may
     clients connect without a login. Pages of this site may connect, and those of ``CSRF_TRUSTED_ORIGINS`` and
     ``origins``.
+
+    With the setting ``http_transports``, it also serves ``/connection/http_stream``, ``/connection/sse``,
+    ``/connection/events`` and ``/emulation``. With ``path="/ws"`` or ``"/ws/connection/websocket"``, they are below
+    ``/ws``.
 
     The callbacks get Django's user first. A plain ``def`` runs on a thread, so it can use the ORM.
 
@@ -126,6 +131,7 @@ class HubApplication:
     ) -> None:
         self._application = application
         self._path = path.strip("/")
+        self._http_paths = _http_paths(self._path) if get_relay(alias).settings.http_transports else frozenset()
         self._alias = alias
         self._make_hub = make_hub
         self._make_users = make_users
@@ -140,6 +146,8 @@ class HubApplication:
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
             await self._lifespan(scope, receive, send)
+        elif scope["type"] == "http" and self._is_http_transport(scope):
+            await self._serve_http(scope, receive, send)
         elif scope["type"] != "websocket":
             await self._application(scope, receive, send)
         elif self._path in (each.strip("/") for each in _paths(scope)):
@@ -158,6 +166,20 @@ class HubApplication:
         socket = Socket(handshake[0], receive, send)
         await hub.asgi(socket, identify=Login(users, handshake[1], socket))
         await socket.finish()
+
+    def _is_http_transport(self, scope: Message) -> bool:
+        return any(each.strip("/") in self._http_paths for each in _paths(scope))
+
+    async def _serve_http(self, scope: Message, receive: Receive, send: Send) -> None:
+        request = read_request(scope)
+        if request is None:
+            headers = [(b"content-type", b"text/plain; charset=utf-8")]
+            await send({"type": "http.response.start", "status": 400, "headers": headers})
+            await send({"type": "http.response.body", "body": b"this host name is not in ALLOWED_HOSTS\n"})
+            return
+        checked_scope, session_key = request
+        hub, users = await self._running()
+        await hub.http(checked_scope, receive, send, identify=Login(users, session_key, socket=None))
 
     async def _running(self) -> tuple[Hub, Users]:
         task = self._starting
@@ -212,6 +234,12 @@ class HubApplication:
         if not begun:
             for _ in ("startup", "shutdown"):
                 await sending({"type": f"{(await receiving())['type']}.complete"})
+
+
+def _http_paths(websocket_path: str) -> frozenset[str]:
+    """Below the WebSocket's path, because a proxy may send only that to the ASGI server."""
+    prefix = f"/{websocket_path}".removesuffix("/connection/websocket")
+    return frozenset((prefix + path).strip("/") for path in PATHS)
 
 
 def _paths(scope: Message) -> tuple[str, str]:

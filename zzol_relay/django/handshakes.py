@@ -1,4 +1,4 @@
-"""A WebSocket of an ASGI server, checked with Django's settings."""
+"""A WebSocket or an HTTP transport's request, checked with Django's settings."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ from django.core.handlers.asgi import ASGIRequest
 from django.utils.http import is_same_domain
 
 from zzol_relay.hub.client import Client
+from zzol_relay.hub.http.request import TRUSTED_ORIGIN, cookies_count
 from zzol_relay.hub.wire.asgi import header
 from zzol_relay.hub.wire.codes import CloseCode
 
-__all__ = ["Message", "Receive", "Send", "Socket", "read_handshake"]
+__all__ = ["Message", "Receive", "Send", "Socket", "read_handshake", "read_request"]
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
@@ -33,18 +34,46 @@ def read_handshake(scope: Message) -> tuple[Message, str | None] | None:
 
     If Django trusts the page, the scope has no origin any more. The hub checks all other origins.
     """
-    scheme = "https" if scope.get("scheme") == "wss" else "http"
+    request = _request_of(scope)
+    if request is None:
+        return None
+    if _trusts_page(request, scope):
+        scope = _without(scope, b"origin")
+    return scope, request.COOKIES.get(settings.SESSION_COOKIE_NAME)
+
+
+def read_request(scope: Message) -> tuple[Message, str | None] | None:
+    """Like ``read_handshake``, for an HTTP transport. If a page of any site may have caused it, it has no session."""
+    if not cookies_count(scope):
+        scope = _without(scope, b"cookie", b"authorization")
+    request = _request_of(scope)
+    if request is None:
+        return None
+    # The origin stays, because the answer must name it.
+    scope = {**scope, TRUSTED_ORIGIN: _trusts_page(request, scope)}
+    return scope, request.COOKIES.get(settings.SESSION_COOKIE_NAME)
+
+
+def _request_of(scope: Message) -> ASGIRequest | None:
+    scheme = "https" if scope.get("scheme") in ("wss", "https") else "http"
     request = ASGIRequest({**scope, "method": "GET", "scheme": scheme, "query_string": b""}, io.BytesIO())
     try:
-        host = request.get_host().lower()
+        request.get_host()
     except DisallowedHost:
         return None
+    return request
+
+
+def _without(scope: Message, *names: bytes) -> Message:
+    return {**scope, "headers": [pair for pair in scope["headers"] if pair[0] not in names]}
+
+
+def _trusts_page(request: ASGIRequest, scope: Message) -> bool:
+    host = request.get_host().lower()
     origin = header(scope, "origin") or ""
     # Behind a proxy, Django may not know that the site has TLS.
     is_of_this_site = origin.lower() in (f"https://{host}", f"{request.scheme}://{host}")
-    if is_of_this_site or _is_trusted(origin):
-        scope = {**scope, "headers": [pair for pair in scope["headers"] if pair[0] != b"origin"]}
-    return scope, request.COOKIES.get(settings.SESSION_COOKIE_NAME)
+    return is_of_this_site or _is_trusted(origin)
 
 
 def _is_trusted(origin: str) -> bool:

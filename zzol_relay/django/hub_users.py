@@ -85,7 +85,7 @@ class Users:
 class Login:
     """The session of one client. The hub calls it to learn who the client is."""
 
-    def __init__(self, users: Users, session_key: str | None, socket: Socket) -> None:
+    def __init__(self, users: Users, session_key: str | None, socket: Socket | None) -> None:
         self.session_key = session_key
         self.user: Any = None
         self._users = users
@@ -93,7 +93,8 @@ class Login:
         self._turn = asyncio.Lock()
 
     async def __call__(self, client: Client) -> Grant:
-        self._socket.client = client
+        if self._socket is not None:
+            self._socket.client = client
         return await self.on_thread(self._load)
 
     async def on_thread(self, work: Callable[[], T]) -> T:

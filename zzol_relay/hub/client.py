@@ -38,8 +38,8 @@ Identify = Callable[["Client"], Awaitable[Grant]]
 
 
 class Client:
-    """One WebSocket connection. ``id`` is unique among all servers. ``members`` has its subscriptions by channel. Keep
-    in ``state`` whatever you like."""
+    """One connection. ``id`` is unique among all servers. ``members`` has its subscriptions by channel. Keep in
+    ``state`` whatever you like. ``transport`` is ``websocket``, ``http_stream``, ``sse`` or ``events``."""
 
     def __init__(self, id: str, connection: Connection, codec: Codec, limits: Limits, turns: Turns) -> None:
         self.id = id
@@ -47,6 +47,7 @@ class Client:
         self.members: dict[str, Member] = {}
         self.connection = connection
         self.codec = codec
+        self.transport = "websocket"
         self.grant = _NOBODY
         self.identify: Identify | None = None
         # What its calls to the backend carry.

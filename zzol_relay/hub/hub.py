@@ -1,4 +1,4 @@
-"""The hub: sends the events of streams to WebSocket clients, each once and in order."""
+"""The hub: sends the events of streams to its clients, each once and in order."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import functools
 import math
 import signal
+import threading
 import urllib.parse
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from http import HTTPStatus
@@ -34,6 +35,10 @@ from zzol_relay.hub.control.unconfirmed import Unconfirmed
 from zzol_relay.hub.drain import DrainSignal, close_all
 from zzol_relay.hub.durable.streams import CHECK_INTERVAL
 from zzol_relay.hub.forwarding import Forward, Forwarder, PublishJson
+from zzol_relay.hub.http.access import HubAccess
+from zzol_relay.hub.http.access_log import mask_access_logs
+from zzol_relay.hub.http.application import HttpApplication
+from zzol_relay.hub.http.sessions import Sessions
 from zzol_relay.hub.keepalive import Maintenance
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
@@ -48,10 +53,11 @@ from zzol_relay.hub.rules import Rulebook
 from zzol_relay.hub.session import Session
 from zzol_relay.hub.statistics import Statistics
 from zzol_relay.hub.wire import asgi
+from zzol_relay.hub.wire.codecs import codec_of
 from zzol_relay.hub.wire.codes import CloseCode, check_close_code, name_of
 from zzol_relay.hub.wire.connection import PROTOBUF_SUBPROTOCOL, Connection, select_subprotocol
 from zzol_relay.hub.wire.origins import checked_origins, origin_allowed
-from zzol_relay.hub.wire.protocol import JSON, Codec
+from zzol_relay.hub.wire.protocol import Codec, Reply
 from zzol_relay.hub.wire.request_limits import allow_long_header_lines
 from zzol_relay.hub.wire.websockets import WebSocketConnection, server_options
 from zzol_relay.streams.hub.registry import ClientInfo, HubRegistry
@@ -67,6 +73,9 @@ class Hub:
 
     Connect it to your server with ``websocket_handler`` (the websockets library), ``asgi`` (Starlette, FastAPI) or
     ``serve`` (anything else). Use it on one event loop. ``len(hub)`` is the number of its connections.
+
+    ``http`` is an ASGI application for clients without a WebSocket: ``app.mount("/realtime", hub.http)``. It needs the
+    setting ``http_transports``.
     """
 
     # old_names.attach() wraps the constructor: old calls go to compat.hub.methods.plain_rooms.
@@ -169,11 +178,24 @@ class Hub:
             backend=self._calls,
         )
         self._forwarder = forwarder
-        self._maintenance = Maintenance(self._clients, self._rooms, limits)
+        self._http_sessions = Sessions(feeds[0].settings)
+        self._maintenance = Maintenance(self._clients, self._rooms, limits, self._http_sessions.pong_may_be_lost)
         self._overload = Overload(limits.max_delay, self._rooms.reader_is_behind)
         self._running = False
         self._tasks: list[asyncio.Task[None]] = []
         self._signals: list[DrainSignal] = []
+        self._watched_signals: set[signal.Signals] = set()
+        self._serves_http = feeds[0].settings.http_transports
+        access = HubAccess(
+            limits=limits,
+            origins=self._origins,
+            admission=self.admission,
+            refused=self._refused,
+            drain_before_server_stops=self._drain_before_server_stops,
+            make_client=self._make_client,
+            serve_client=self._serve_client,
+        )
+        self.http = HttpApplication(access, self._http_sessions, is_on=self._serves_http)
 
     # Starting and stopping
 
@@ -183,6 +205,9 @@ class Hub:
             return self
         self._authenticator.log_warnings()
         allow_long_header_lines()
+        if self._serves_http:
+            mask_access_logs()
+            self._http_sessions.start()
         self._registry.begin()
         self._running = True
         self.draining = False
@@ -203,6 +228,9 @@ class Hub:
             loops.append(("hub joins", self._visits.step, 0.0))
         if self._key_set is not None:
             loops.append(("hub keys", self._key_set.keep_fresh, 0.0))
+        if self._serves_http:
+            loops.append(("hub sessions", self._http_sessions.write, 0.0))
+            loops.append(("hub inbox", self._http_sessions.read, 0.0))
         for name, step, interval in loops:
             loop = repeat(step, interval, LoopHealth(name, _log, self._observe, pauses=(0.5, 0.5), explain=_outage))
             self._tasks.append(asyncio.create_task(loop, name=f"zzol-relay-{name}"))
@@ -226,6 +254,7 @@ class Hub:
     async def _stop(self) -> None:
         while self._signals:
             self._signals.pop().restore()
+        self._watched_signals.clear()
         self._overload.stop()
         tasks = self._tasks
         self._tasks = []
@@ -237,6 +266,7 @@ class Hub:
             client.close(CloseCode.SHUTDOWN, "the server restarts")
         await self._rooms.stop()
         await self._calls.stop()
+        await self._http_sessions.stop()
         if self._key_set is not None:
             await self._key_set.stop()
         await self._visits.stop()
@@ -274,9 +304,21 @@ class Hub:
 
         Works in the main thread only. Elsewhere, for example under a test client, it logs a warning and does nothing.
         """
-        drain_signal = DrainSignal(lambda: self.drain(deadline), signals or (signal.SIGTERM,))
+        signals = signals or (signal.SIGTERM,)
+        drain_signal = DrainSignal(lambda: self.drain(deadline), signals)
         self._signals.append(drain_signal)
+        self._watched_signals.update(signals)
         return drain_signal
+
+    def _drain_before_server_stops(self) -> None:
+        """At a signal, uvicorn closes WebSockets. But it would wait for ever for a response that does not end."""
+        if threading.current_thread() is not threading.main_thread():
+            return
+        for number in {signal.SIGTERM, signal.SIGINT} - self._watched_signals:
+            # Without a handler of the server to call after the drain, the signal would no longer end the process.
+            handler = signal.getsignal(number)
+            if callable(handler) and handler is not signal.default_int_handler:
+                self.drain_on(number)
 
     # Connecting it to a web server
 
@@ -338,17 +380,33 @@ class Hub:
         ``await identify(client)`` takes the place of the connection's token, for example if a cookie says who the user
         is. It returns a ``Grant``, or raises ``TokenError`` to refuse the client.
         """
-        client = Client(self._registry.new_client_id(), connection, _codec(subprotocol), self.limits, self._rooms.turns)
+        codec = codec_of(binary=subprotocol == PROTOBUF_SUBPROTOCOL)
+        client = self._make_client(connection, codec, "websocket", headers, identify)
+        await self._serve_client(client, None)
+
+    def _make_client(
+        self,
+        connection: Connection,
+        codec: Codec,
+        transport: str,
+        headers: Iterable[tuple[str, str]],
+        identify: Identify | None,
+    ) -> Client:
+        client = Client(self._registry.new_client_id(transport), connection, codec, self.limits, self._rooms.turns)
+        client.transport = transport
         client.identify = identify
         if self._backend is not None:
             client.passed_headers = chosen_headers(self._backend, headers, self._origins)
+        return client
+
+    async def _serve_client(self, client: Client, connect_fields: Reply | None) -> None:
         if self.draining or not self._running:
             # It passed the handshake before the drain began, and drain() may not see it any more.
             client.close(CloseCode.SHUTDOWN, "the server restarts")
         self._clients[client.id] = client
         self._observe(HubConnected())
         try:
-            await Session(client, self._commands, self.limits, self._overload, self._observe).run()
+            await Session(client, self._commands, self.limits, self._overload, self._observe, connect_fields).run()
         except Exception:
             _log.exception("a session failed")
             client.close(CloseCode.SERVER_ERROR, "the server failed")
@@ -570,16 +628,6 @@ def _asked_in(query: str) -> str | None:
     asked = urllib.parse.parse_qsl(query)
     wants_protobuf = ("format", "protobuf") in asked or ("cf_protocol", "protobuf") in asked
     return PROTOBUF_SUBPROTOCOL if wants_protobuf else None
-
-
-@functools.cache
-def _codec(subprotocol: str | None) -> Codec:
-    if subprotocol != PROTOBUF_SUBPROTOCOL:
-        return JSON
-    # Processes without such clients need not load the protobuf package.
-    from zzol_relay.hub.wire.protobuf import PROTOBUF
-
-    return PROTOBUF
 
 
 def _outage(error: BaseException) -> str | None:

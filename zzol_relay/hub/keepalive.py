@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from zzol_relay.core.batches import batched
 from zzol_relay.hub.client import Client
@@ -20,11 +20,20 @@ _CLIENTS_AT_ONCE = 200
 
 
 class Maintenance:
-    def __init__(self, clients: Mapping[str, Client], rooms: Rooms, limits: Limits) -> None:
+    """``pong_may_be_lost(client, pinged_at)`` says whether a missing pong may be our own fault."""
+
+    def __init__(
+        self,
+        clients: Mapping[str, Client],
+        rooms: Rooms,
+        limits: Limits,
+        pong_may_be_lost: Callable[[Client, float], bool],
+    ) -> None:
         self.interval = min(1.0, limits.ping_interval / 4, limits.ping_timeout / 4, limits.handshake_timeout / 4)
         self._clients = clients
         self._rooms = rooms
         self._limits = limits
+        self._pong_may_be_lost = pong_may_be_lost
         self._checked_at = time.monotonic()
 
     async def check(self) -> None:
@@ -63,6 +72,10 @@ class Maintenance:
             if client.unsent:
                 # The ping waits behind what the client does not read.
                 client.close(CloseCode.SLOW, "too slow", abort=True)
+            elif self._pong_may_be_lost(client, client.owes_pong_since):
+                # The next pings take the numbers of the unanswered ones, so that pongs count right again.
+                client.pings = client.pongs
+                client.owes_pong_since = None
             else:
                 client.close(CloseCode.NO_PONG, "no pong")
         elif now - client.pinged_at >= limits.ping_interval - self.interval:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from typing import Any
 
 from zzol_relay.core.errors import BrokerError
 from zzol_relay.core.log import get_logger
@@ -22,7 +23,7 @@ from zzol_relay.hub.limits import CommandLimiter, Limits
 from zzol_relay.hub.overload.watch import Overload
 from zzol_relay.hub.refusals import INPUTS, Closing, answer_to, closing_after, is_unexpected
 from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, name_of, try_again
-from zzol_relay.hub.wire.protocol import Command, Request, UnreadableCommand
+from zzol_relay.hub.wire.protocol import Command, Reply, Request, UnreadableCommand
 
 __all__ = ["Session"]
 
@@ -37,10 +38,19 @@ _OVERLOADED = {"code": ErrorCode.INTERNAL.value, "message": "the server is overl
 
 
 class Session:
+    """``connect_fields`` are added to the answer to ``connect``."""
+
     def __init__(
-        self, client: Client, commands: Commands, limits: Limits, overload: Overload, observe: Observer
+        self,
+        client: Client,
+        commands: Commands,
+        limits: Limits,
+        overload: Overload,
+        observe: Observer,
+        connect_fields: Reply | None,
     ) -> None:
         self._client = client
+        self._connect_fields = connect_fields
         self._commands = commands
         self._limits = limits
         self._overload = overload
@@ -181,8 +191,12 @@ class Session:
     def _connect(self, id_: int, request: Request) -> None:
         """The commands behind it depend on its outcome. So it runs at once, or they wait."""
         client = self._client
+
+        def answer(result: Any) -> None:
+            client.reply({"id": id_, "connect": result | (self._connect_fields or {})})
+
         try:
-            rest = self._commands.connect(client, request, lambda result: client.reply({"id": id_, "connect": result}))
+            rest = self._commands.connect(client, request, answer)
             client.flush()
         except Exception as error:
             self._failed(id_, "connect", error)

@@ -7,7 +7,7 @@ It is a program, not a library: nothing here is public API.
    ``backend_checks``: what ``--check`` asks the servers that the file names.
 3. ``listener``: one port for WebSockets and HTTP. ``handshakes``: lets a crowd in step by step.
    ``http_guards``: the limits of an HTTP connection. ``http_parser``: its fast parser. ``websocket_server``: takes a
-   WebSocket over from uvicorn.
+   WebSocket over from uvicorn. ``http_transports`` and ``socket_response``: do the same for an endless response.
 4. ``api``: checks a request of the HTTP API. ``calls``, ``client_calls`` and ``batch``: carry it out.
 5. ``garbage``: when it stops for a full garbage collection. ``dev``: what ``--dev`` adds.
 """

@@ -1,4 +1,4 @@
-"""Spreads the WebSocket handshakes of a crowd over the turns of the event loop, so that connected clients go on.
+"""Spreads the handshakes of a crowd over the turns of the event loop, so that connected clients go on.
 
 A handshake costs as much as several inputs, also if the hub refuses it. Thousands in one turn would take seconds.
 """
@@ -6,8 +6,10 @@ A handshake costs as much as several inputs, also if the hub refuses it. Thousan
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections import deque
 from collections.abc import Callable
+from typing import NamedTuple
 
 __all__ = ["PER_TURN", "Handshakes"]
 
@@ -22,24 +24,48 @@ _REFUSAL = (
 )
 
 
+class _Waiting(NamedTuple):
+    transport: asyncio.Transport
+    begin: Callable[[], None]
+    give_up: Callable[[], None]
+    """Called in place of ``begin`` if it is refused, or if its client has gone."""
+
+
 class Handshakes:
     """If too many wait, the newest get 503, and ``refused`` is called for each."""
 
     def __init__(self, refused: Callable[[], None]) -> None:
         self._refused = refused
-        self._waiting: deque[tuple[asyncio.Transport, Callable[[], None]]] = deque()
+        self._waiting: deque[_Waiting] = deque()
         self._begun = 0
         """In this turn."""
         self._scheduled = False
 
     def add(self, transport: asyncio.Transport, begin: Callable[[], None]) -> None:
+        """For a WebSocket."""
+        self._add(_Waiting(transport, begin, give_up=functools.partial(_send_refusal, transport)))
+
+    async def wait_for_turn(self, transport: asyncio.Transport) -> bool:
+        """For an HTTP transport. It words its own refusal, because a 503 would end an ``EventSource`` for good."""
+        if transport.is_closing():
+            return False
+        has_turn: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+
+        def decide(result: bool) -> None:
+            if not has_turn.done():
+                has_turn.set_result(result)
+
+        self._add(_Waiting(transport, begin=lambda: decide(True), give_up=lambda: decide(False)))
+        return await has_turn
+
+    def _add(self, handshake: _Waiting) -> None:
         self._schedule()
         if self._begun < PER_TURN and not self._waiting:
             self._begun += 1
-            begin()
+            handshake.begin()
         else:
-            transport.pause_reading()
-            self._waiting.append((transport, begin))
+            handshake.transport.pause_reading()
+            self._waiting.append(handshake)
 
     def _schedule(self) -> None:
         if not self._scheduled:
@@ -47,18 +73,27 @@ class Handshakes:
             asyncio.get_running_loop().call_soon(self._next_turn)
 
     def _next_turn(self) -> None:
-        self._begun, self._scheduled = 0, False
+        self._begun = 0
+        self._scheduled = False
         if self._waiting:
             self._schedule()
         for _number in range(min(_REFUSALS_PER_TURN, len(self._waiting) - _MAX_WAITING)):
-            transport, _ = self._waiting.pop()
+            newest = self._waiting.pop()
             self._refused()
-            if not transport.is_closing():
-                transport.write(_REFUSAL)
-                transport.close()
+            if not newest.transport.is_closing():
+                newest.transport.resume_reading()
+            newest.give_up()
         while self._waiting and self._begun < PER_TURN:
-            transport, begin = self._waiting.popleft()
-            if not transport.is_closing():
+            oldest = self._waiting.popleft()
+            if oldest.transport.is_closing():
+                oldest.give_up()
+            else:
                 self._begun += 1
-                transport.resume_reading()
-                begin()
+                oldest.transport.resume_reading()
+                oldest.begin()
+
+
+def _send_refusal(transport: asyncio.Transport) -> None:
+    if not transport.is_closing():
+        transport.write(_REFUSAL)
+        transport.close()

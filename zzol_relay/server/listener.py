@@ -3,9 +3,9 @@
 uvicorn serves HTTP. It hands each WebSocket to the websockets library, not to ASGI: only there can the hub encode a
 frame once for a whole room, and limit the frames of a client.
 
-A connection begins in ``http_guards``, which builds on ``http_parser``. A WebSocket goes on in ``websocket_server``.
-Each of them names the private parts of the libraries that it relies on. This file relies on
-``uvicorn.Server.capture_signals``, and on uvicorn taking any callable in place of a protocol class.
+A connection begins in ``http_guards``, which builds on ``http_parser``. A WebSocket goes on in ``websocket_server``,
+and an endless response in ``http_transports``. Each of them names the private parts of the libraries that it relies on.
+This file relies on ``uvicorn.Server.capture_signals``, and on uvicorn taking any callable in place of a protocol class.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, cast
 
 import uvicorn
@@ -25,6 +25,7 @@ from zzol_relay.hub.hub import Hub, note_overload
 from zzol_relay.hub.wire.request_limits import RefusalLog
 from zzol_relay.server.handshakes import PER_TURN, Handshakes
 from zzol_relay.server.http_guards import GuardedHttp
+from zzol_relay.server.http_transports import OfferingHttp, with_http_transports
 from zzol_relay.server.websocket_server import SOCKET_PATH, WebSocketServer
 
 __all__ = ["SOCKET_PATH", "Listener", "listen"]
@@ -49,9 +50,15 @@ def listen(host: str, port: int) -> socket.socket:
 class Listener(uvicorn.Server):
     """Serves ``app`` and the hub until ``should_exit`` is set. ``local_pages`` allows all origins on this machine."""
 
-    def __init__(self, app: ASGIApp, hub: Hub, *, http_timeout: float, local_pages: bool) -> None:
+    def __init__(
+        self, app: ASGIApp, hub: Hub, *, http_timeout: float, local_pages: bool, http_transports: bool = False
+    ) -> None:
         handshakes = Handshakes(refused=functools.partial(note_overload, hub))
-        http = functools.partial(GuardedHttp, timeout=http_timeout, handshakes=handshakes, log=RefusalLog(_log))
+        protocol: Callable[..., GuardedHttp] = GuardedHttp
+        if http_transports:
+            protocol = functools.partial(OfferingHttp, limits=hub.limits)
+            app = with_http_transports(app, hub, local_pages=local_pages)
+        http = functools.partial(protocol, timeout=http_timeout, handshakes=handshakes, log=RefusalLog(_log))
         websockets = WebSocketServer(hub, local_pages=local_pages)
         config = uvicorn.Config(
             app,

@@ -75,7 +75,13 @@ async def _serve(settings: Settings, config: Config, dev: bool) -> None:
             page = await DevPage(relay, hub, address).start()
             routes += page.routes()
         app = api.before(Starlette(routes=routes))
-        listener = Listener(app, hub, http_timeout=config.limits.http_timeout, local_pages=dev)
+        listener = Listener(
+            app,
+            hub,
+            http_timeout=config.limits.http_timeout,
+            local_pages=dev,
+            http_transports=settings.http_transports,
+        )
         collections = garbage.FullCollections(hub)
         stack.enter_context(collections.instead_of_python())
         health = LoopHealth("garbage", _log, metrics, pauses=(garbage.INTERVAL, garbage.INTERVAL))

@@ -21,13 +21,13 @@ from websockets.server import ServerProtocol
 from zzol_relay.core.log import get_logger
 from zzol_relay.hub import Hub
 
-__all__ = ["SOCKET_PATH", "WebSocketServer"]
+__all__ = ["LOCAL_ORIGIN", "SOCKET_PATH", "WebSocketServer"]
 
 _log = get_logger("zzol_relay.server")
 
 SOCKET_PATH = "/connection/websocket"
 
-_LOCAL_ORIGIN = re.compile(r"https?://(localhost|127\.0\.0\.1|\[::1\])(:\d+)?")
+LOCAL_ORIGIN = re.compile(r"https?://(localhost|127\.0\.0\.1|\[::1\])(:\d+)?")
 _LOG_INTERVAL = 10.0
 _LONGEST_LOGGED_ORIGIN = 200
 _MAX_QUEUED_FRAMES = 16
@@ -62,7 +62,7 @@ class WebSocketServer:
     def _check(self, connection: ServerConnection, request: Request) -> Response | None:
         if request.path.partition("?")[0] != SOCKET_PATH:
             return connection.respond(HTTPStatus.NOT_FOUND, f"the WebSocket is at {SOCKET_PATH}\n")
-        if self._local_pages and _LOCAL_ORIGIN.fullmatch(_origin_of(request)):
+        if self._local_pages and LOCAL_ORIGIN.fullmatch(_origin_of(request)):
             del request.headers["Origin"]
         refusal: Response | None = self._options["process_request"](connection, request)
         if refusal and refusal.status_code == HTTPStatus.FORBIDDEN:

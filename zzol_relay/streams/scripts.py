@@ -12,6 +12,7 @@ __all__ = [
     "FORGET",
     "GUARD",
     "HUB_REGISTRY",
+    "INBOX",
     "LAYOUT_NOTES",
     "MARKS",
     "MEMBER_LEASE",
@@ -48,6 +49,7 @@ FIND_MOVED = _read("operations/resharding/find_moved.lua")
 FORGET = _read("outbox/forget.lua")
 GUARD = _read("direct/guard.lua")
 HUB_REGISTRY = _read("hub/registry.lua")
+INBOX = _read("hub/inbox.lua")
 LAYOUT_NOTES = _read("app/layout_notes.lua")
 MARKS = _read("outbox/timeline/marks.lua")
 MEMBER_LEASE = _read("consumers/member_lease.lua")

@@ -184,7 +184,7 @@ class BackendCalls:
     def _body(self, client: Client, request: Request, binary: bool) -> dict[str, Any]:
         body: dict[str, Any] = {
             "client": client.id,
-            "transport": "websocket",
+            "transport": client.transport,
             "protocol": "protobuf" if client.codec.binary else "json",
             "encoding": "binary" if binary else "json",
         }

@@ -18,7 +18,7 @@ from msgspec import Raw
 
 from zzol_relay.hub.wire.protocol import Codec, Command, Reply, UnreadableCommand
 
-__all__ = ["PROTOBUF"]
+__all__ = ["PROTOBUF", "parse_emulation_request"]
 
 # The messages and fields that the hub uses. A map is sent as a list of pairs. Strings of requests are read as bytes.
 _SCHEMA = {
@@ -36,13 +36,14 @@ _SCHEMA = {
     "History": "bytes channel 1, int32 limit 7, Position since 8, bool reverse 9",
     "Position": "uint64 offset 1, bytes epoch 2",
     "Rpc": "bytes data 1, bytes method 2",
+    "EmulationRequest": "bytes node 1, bytes session 2, bytes data 3",
     "Reply": "uint32 id 1, Error error 2, Push push 4, Connected connect 5, Subscribed subscribe 6,"
     " Empty unsubscribe 7, Empty publish 8, bytes presence 9, PresenceStats presence_stats 10,"
     " HistoryResult history 11, Rpc rpc 13, Connected refresh 14, Subscribed sub_refresh 15",
     "Empty": "",
     "Error": "uint32 code 1, string message 2, bool temporary 3",
     "Connected": "string client 1, string version 2, bool expires 3, uint32 ttl 4, bytes data 5,"
-    " repeated SubscribedPair subs 6, uint32 ping 7, bool pong 8",
+    " repeated SubscribedPair subs 6, uint32 ping 7, bool pong 8, string session 9, string node 10",
     "SubscribedPair": "string key 1, Subscribed value 2",
     "Subscribed": "bool expires 1, uint32 ttl 2, bool recoverable 3, string epoch 6,"
     " repeated Publication publications 7, bool recovered 8, uint64 offset 9, bool positioned 10, bytes data 11,"
@@ -118,6 +119,15 @@ class _ProtobufCodec:
 
 
 PROTOBUF: Codec = _ProtobufCodec()
+
+
+def parse_emulation_request(body: bytes) -> tuple[str, str, bytes]:
+    """Its node, session and data. Raises ``ValueError`` if it is malformed."""
+    try:
+        request = _CLASSES["EmulationRequest"].FromString(body)
+    except DecodeError as error:
+        raise ValueError(str(error)) from None
+    return request.node.decode(), request.session.decode(), request.data
 
 
 def _command_of(message: Any) -> Command:

@@ -33,12 +33,12 @@ if TYPE_CHECKING:
     from websockets.asyncio.connection import Connection as WebSocket
 
 
-__all__ = ["WebSocketConnection", "server_options"]
+__all__ = ["KERNEL_UNSENT", "WebSocketConnection", "server_options"]
 
 _log = get_logger("zzol_relay.hub")
 
 _CLOSE_TIMEOUT = 5.0
-_KERNEL_UNSENT = 128 * 1024
+KERNEL_UNSENT = 128 * 1024
 """Without this limit the kernel takes megabytes, and the hub does not see that a client lags."""
 
 
@@ -91,7 +91,7 @@ class WebSocketConnection:
         # Unix sockets and some systems have no such option.
         with suppress(OSError, AttributeError):
             connected = websocket.transport.get_extra_info("socket")
-            connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _KERNEL_UNSENT)
+            connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, KERNEL_UNSENT)
 
     @property
     def buffered(self) -> int:

@@ -1,0 +1,21 @@
+"""Clients that cannot open a WebSocket. The server talks to them in an HTTP response that does not end.
+
+Each such response is one more ``Connection`` of the hub. So tokens, rules, limits and recovery know nothing of HTTP.
+
+1. ``application``: finds the endpoint of one of the ``paths``, and answers what all endpoints answer alike.
+2. ``request``: checks origin, cookies and sizes, and adds the headers of CORS. ``access``: lets a client into the hub.
+3. ``response``: the endless response, on any ASGI server. ``connection``: makes a ``Connection`` of it.
+4. ``fallbacks``: the endpoints of centrifuge-js. ``sessions``: finds the client of a command, also at another hub.
+5. ``access_log``: keeps the tokens in addresses out of the web server's log.
+
+Design decisions:
+
+- **A cookie counts only if the browser says which page sends it.** An ``<img>`` on any site can cause a GET with
+  cookies and without ``Origin``, and the address can hold commands. A WebSocket always has an origin.
+- **``serve`` writes straight to the socket.** ASGI's ``send`` needs a task that wakes up for each delivery, hides how
+  much is unsent, and cannot drop a client. A web server offers its socket as a ``SocketOffer``.
+- **A command for another hub waits in a Redis stream of that hub** (``streams.hub.inbox``). Pub/Sub would need further
+  rights, and could not give each session room of its own. A command is never sent twice, because it may be an input.
+- **A lost command is the client's to notice.** It gets no answer, as after a broken WebSocket. Only pongs are excused
+  while Redis is down, so that clients stay connected.
+"""

@@ -1,0 +1,34 @@
+"""An ``EventSource`` cannot set headers, so its token is in its address. Web servers log addresses."""
+
+from __future__ import annotations
+
+import logging
+import re
+
+from zzol_relay.hub.http.paths import PATHS
+
+__all__ = ["mask_access_logs"]
+
+_LOGGERS = ("uvicorn.access", "django.channels.server")
+"""The second is that of ``manage.py runserver`` with Daphne."""
+_QUERY = re.compile(rf"((?:{'|'.join(PATHS)})/?\?)\S+")
+"""All of the query, because ``token`` has many spellings, such as ``%74oken``."""
+
+
+def mask_access_logs() -> None:
+    """From now on, these logs show ``/connection/sse?***``. Other addresses stay as they are."""
+    for name in _LOGGERS:
+        logging.getLogger(name).addFilter(_mask)
+
+
+def _mask(record: logging.LogRecord) -> bool:
+    # The servers' formatters take the arguments apart, so these keep their shape.
+    if isinstance(record.args, tuple):
+        record.args = tuple(map(_masked, record.args))
+    elif record.args:
+        record.args = {name: _masked(value) for name, value in record.args.items()}
+    return True
+
+
+def _masked(value: object) -> object:
+    return _QUERY.sub(r"\1***", value) if isinstance(value, str) else value

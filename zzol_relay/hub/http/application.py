@@ -1,0 +1,108 @@
+"""``Hub.http``: the ASGI application of the HTTP transports."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from http import HTTPStatus
+from typing import NamedTuple
+
+from zzol_relay.core.log import get_logger
+from zzol_relay.hub.client import Identify
+from zzol_relay.hub.http import paths
+from zzol_relay.hub.http.access import HubAccess
+from zzol_relay.hub.http.fallbacks import Fallbacks
+from zzol_relay.hub.http.request import HttpError, HttpRequest
+from zzol_relay.hub.http.response import Message, Receive, Send
+from zzol_relay.hub.http.sessions import Sessions
+from zzol_relay.hub.wire.request_limits import MAX_HEAD, RefusalLog
+
+__all__ = ["HttpApplication"]
+
+_log = get_logger("zzol_relay.hub")
+
+_HEADER_NAMES = re.compile(r"[\w\-, ]+", re.ASCII)
+_PREFLIGHT_LIFETIME = b"7200"
+"""Seconds; the most that Chromium allows. Without it, each command of another origin would take two requests."""
+
+
+class _Endpoint(NamedTuple):
+    methods: tuple[str, ...]
+    serve: Callable[[HttpRequest, HubAccess], Awaitable[None]]
+
+
+class HttpApplication:
+    """Serves ``/connection/http_stream``, ``/connection/sse``, ``/connection/events`` and ``/emulation``, behind any
+    prefix. It answers 404 to other paths, and to all while the setting ``http_transports`` is off."""
+
+    def __init__(self, hub: HubAccess, sessions: Sessions, *, is_on: bool) -> None:
+        self._hub = hub
+        self._is_on = is_on
+        self._refusals = RefusalLog(_log)
+        fallbacks = Fallbacks(sessions)
+        self._endpoints: dict[str | None, _Endpoint] = {
+            paths.HTTP_STREAM: _Endpoint(("POST",), fallbacks.http_stream),
+            paths.SSE: _Endpoint(("GET", "POST"), fallbacks.sse),
+            paths.EMULATION: _Endpoint(("POST",), fallbacks.emulation),
+        }
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send, *, identify: Identify | None = None) -> None:
+        """``Hub.serve`` explains ``identify``. With it, a request is refused if it has cookies that do not count."""
+        if scope["type"] == "websocket":
+            await send({"type": "websocket.close"})
+        if scope["type"] != "http":
+            return
+        request = HttpRequest(scope, receive, send, self._hub.origins, identify)
+        try:
+            endpoint = self._endpoint_of(scope["path"])
+            self._check(request)
+            if request.method in endpoint.methods:
+                await endpoint.serve(request, self._hub)
+            else:
+                await _answer_other_method(request, endpoint)
+        except HttpError as error:
+            await self._refuse(request, error)
+        finally:
+            if request.response is not None:
+                await request.response.finish()
+
+    def _endpoint_of(self, path: str) -> _Endpoint:
+        endpoint = self._endpoints.get(paths.endpoint_of(path))
+        if endpoint is None:
+            raise HttpError(HTTPStatus.NOT_FOUND, "Not Found")
+        if not self._is_on:
+            raise HttpError(HTTPStatus.NOT_FOUND, "the setting http_transports is off")
+        return endpoint
+
+    def _check(self, request: HttpRequest) -> None:
+        if request.address_size > MAX_HEAD:
+            raise HttpError(HTTPStatus.REQUEST_URI_TOO_LONG, f"the address has over {MAX_HEAD} bytes")
+        if not request.is_origin_allowed:
+            self._hub.refused("origin")
+            raise HttpError(HTTPStatus.FORBIDDEN, "this origin may not connect")
+        # We cannot take the cookies away from identify: it has the application's own copy of the request.
+        if request.identify is not None and request.has_doubtful_login:
+            self._hub.refused("origin")
+            raise HttpError(HTTPStatus.FORBIDDEN, "cookies need an allowed Origin, or Sec-Fetch-Site: same-origin")
+
+    async def _refuse(self, request: HttpRequest, error: HttpError) -> None:
+        is_ordinary = error.status in (HTTPStatus.NOT_FOUND, HTTPStatus.SERVICE_UNAVAILABLE)
+        if not is_ordinary:
+            # Browsers and the client library do not show the reason.
+            self._refusals.refused("a request", error.text)
+        await request.answer(error.status, error.text.encode() + b"\n")
+
+
+async def _answer_other_method(request: HttpRequest, endpoint: _Endpoint) -> None:
+    methods = ", ".join((*endpoint.methods, "OPTIONS")).encode()
+    headers = [(b"allow", methods)]
+    if request.method != "OPTIONS":
+        await request.answer(HTTPStatus.METHOD_NOT_ALLOWED, b"the methods are %b\n" % methods, headers=headers)
+        return
+    headers.append((b"access-control-allow-methods", methods))
+    headers.append((b"access-control-max-age", _PREFLIGHT_LIFETIME))
+    # The page is allowed, so it may send what it likes. With cookies, a * would not say so.
+    wanted = request.header("access-control-request-headers") or ""
+    if _HEADER_NAMES.fullmatch(wanted):
+        headers.append((b"access-control-allow-headers", wanted.encode()))
+    await request.answer(HTTPStatus.NO_CONTENT, headers=headers)

@@ -1,0 +1,135 @@
+"""The endpoints with which centrifuge-js does without a WebSocket. Formats and statuses are those of Centrifugo.
+
+``http_stream`` or ``sse`` brings the first commands, and its response carries all messages of the server. Each later
+batch of commands is a request to ``emulation``.
+"""
+
+from __future__ import annotations
+
+import abc
+from collections.abc import Sequence
+from http import HTTPStatus
+
+from zzol_relay.core.errors import BrokerError
+from zzol_relay.hub.http.access import HubAccess
+from zzol_relay.hub.http.connection import ResponseConnection
+from zzol_relay.hub.http.request import HttpError, HttpRequest
+from zzol_relay.hub.http.sessions import Sessions
+from zzol_relay.hub.wire.codecs import codec_of, decode_emulation_request
+from zzol_relay.hub.wire.connection import Frames
+from zzol_relay.streams.hub.inbox import Outcome
+
+__all__ = ["Fallbacks"]
+
+_BINARY = "application/octet-stream"
+_PONGS = (b"{}", b"\x00")
+"""In JSON and in Protobuf."""
+
+
+class _FallbackConnection(ResponseConnection):
+    content_type: str
+    binary = False
+
+    @abc.abstractmethod
+    def framed(self, messages: Sequence[bytes]) -> bytes:
+        """The messages in a form in which the client can tell them apart."""
+
+    def write(self, frames: Frames) -> None:
+        self.response.write(self.framed(frames.messages))
+
+    def farewell(self, code: int, reason: str) -> bytes:
+        push = {"push": {"disconnect": {"code": code, "reason": reason}}}
+        return self.framed([codec_of(binary=self.binary).encode(push)])
+
+
+class _JsonLines(_FallbackConnection):
+    content_type = "application/json"
+
+    def framed(self, messages: Sequence[bytes]) -> bytes:
+        return b"\n".join((*messages, b""))
+
+
+class _ProtobufStream(_FallbackConnection):
+    content_type = _BINARY
+    binary = True
+
+    def framed(self, messages: Sequence[bytes]) -> bytes:
+        # Each begins with its length.
+        return b"".join(messages)
+
+
+class _ServerSentEvents(_FallbackConnection):
+    content_type = "text/event-stream; charset=utf-8"
+
+    def framed(self, messages: Sequence[bytes]) -> bytes:
+        events = b"".join([b"data: %b\n\n" % message for message in messages])
+        # Here a carriage return ends a line too. In JSON it can only stand between values.
+        return events.replace(b"\r", b" ")
+
+
+class Fallbacks:
+    def __init__(self, sessions: Sessions) -> None:
+        self._sessions = sessions
+
+    async def http_stream(self, request: HttpRequest, hub: HubAccess) -> None:
+        kind = _ProtobufStream if _is_binary(request) else _JsonLines
+        await self._serve(request, hub, kind, "http_stream")
+
+    async def sse(self, request: HttpRequest, hub: HubAccess) -> None:
+        await self._serve(request, hub, _ServerSentEvents, "sse")
+
+    async def emulation(self, request: HttpRequest, hub: HubAccess) -> None:
+        """It also works while the hub drains: the command may be for a client of another one."""
+        body = await request.body(hub.limits.max_message, hub.limits.handshake_timeout)
+        try:
+            sent = decode_emulation_request(body, binary=_is_binary(request))
+        except ValueError:
+            raise HttpError(HTTPStatus.BAD_REQUEST, "the body needs session, node, and the commands as data") from None
+        if not self._sessions.is_running:
+            raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, "the server restarts; come back")
+        try:
+            outcome = await self._sessions.deliver(sent.node, sent.session, sent.data)
+        except BrokerError:
+            if sent.data.strip() not in _PONGS:
+                raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, "temporarily unavailable") from None
+            # An error would make the client connect again. Its own hub knows that pongs get lost now.
+            outcome = Outcome.ACCEPTED
+        if outcome is Outcome.NO_HUB:
+            raise HttpError(HTTPStatus.NOT_FOUND, "the server of this session has gone; connect again")
+        if outcome is Outcome.FULL:
+            hub.refused("too_many_requests")
+            raise HttpError(HTTPStatus.TOO_MANY_REQUESTS, "too many commands of one client wait for its server")
+        # Also if the session has ended. After an error, a client that was kicked would come back without reading why.
+        await request.answer(HTTPStatus.NO_CONTENT)
+
+    async def _serve(
+        self, request: HttpRequest, hub: HubAccess, kind: type[_FallbackConnection], transport: str
+    ) -> None:
+        commands = await _first_commands(request, hub)
+        await hub.admit(request)
+        connection = kind(request.begin(kind.content_type), commands)
+        # This function runs for as long as the client stays.
+        del commands
+        client = hub.new_client(request, connection, codec_of(binary=kind.binary), transport)
+        with self._sessions.open(client, connection) as connect_fields:
+            await hub.run(client, connect_fields)
+
+
+async def _first_commands(request: HttpRequest, hub: HubAccess) -> bytes:
+    max_size = hub.limits.max_message
+    if request.method == "POST":
+        commands = await request.body(max_size, hub.limits.handshake_timeout)
+    else:
+        commands = dict(request.query).get("cf_connect", "").encode()
+        if len(commands) > max_size:
+            raise HttpError(
+                HTTPStatus.REQUEST_URI_TOO_LONG, f"cf_connect is over the limit max_message, {max_size} bytes"
+            )
+    if not commands:
+        raise HttpError(HTTPStatus.BAD_REQUEST, "send the command connect: as the body of a POST, or in ?cf_connect=")
+    return commands
+
+
+def _is_binary(request: HttpRequest) -> bool:
+    media_type = (request.header("content-type") or "").partition(";")[0]
+    return media_type.strip().lower() == _BINARY

@@ -1,0 +1,173 @@
+"""A request to one of the HTTP transports: what of it can be trusted, and how it is answered."""
+
+from __future__ import annotations
+
+import asyncio
+import urllib.parse
+from collections.abc import Collection, Mapping
+from http import HTTPStatus
+from typing import Any
+
+from zzol_relay.hub.client import Identify
+from zzol_relay.hub.http.response import (
+    SOCKET_OFFER,
+    AsgiResponse,
+    EndlessResponse,
+    Headers,
+    Message,
+    Receive,
+    Send,
+    SocketOffer,
+)
+from zzol_relay.hub.wire import asgi
+from zzol_relay.hub.wire.origins import origin_allowed
+
+__all__ = ["TRUSTED_ORIGIN", "HttpError", "HttpRequest", "cookies_count"]
+
+TRUSTED_ORIGIN = "zzol_relay.trusted_origin"
+"""True in the scope of a request whose origin is allowed by other rules than the hub's, such as Django's."""
+
+_TEXT = "text/plain; charset=utf-8"
+_OF_EVERY_ANSWER = (
+    # no-transform: a proxy that compresses would hold messages back.
+    (b"cache-control", b"no-cache, no-store, no-transform"),
+    (b"x-content-type-options", b"nosniff"),
+    (b"vary", b"Origin"),
+)
+_NO_BUFFERING = (b"x-accel-buffering", b"no")
+
+
+class HttpError(Exception):
+    """Raise it in an endpoint to refuse the request. ``text`` never quotes the request."""
+
+    def __init__(self, status: int, text: str) -> None:
+        super().__init__(text)
+        self.status = int(status)
+        self.text = text
+
+
+def cookies_count(scope: Mapping[str, Any]) -> bool:
+    """Whether the browser says which page sends the request. An origin that is not allowed is refused elsewhere."""
+    has_origin = asgi.header(scope, "origin") is not None
+    return has_origin or asgi.header(scope, "sec-fetch-site") == "same-origin"
+
+
+class HttpRequest:
+    """``origins`` are the web pages that may connect. ``identify``: see ``Hub.serve``."""
+
+    def __init__(
+        self, scope: Message, receive: Receive, send: Send, origins: Collection[str], identify: Identify | None
+    ) -> None:
+        self.method: str = scope["method"]
+        self.identify = identify
+        # It refers to the scope. If it stayed there, both would wait for a full garbage collection.
+        self.socket_offer: SocketOffer | None = scope.pop(SOCKET_OFFER, None)
+        self.response: EndlessResponse | None = None
+        self._scope = scope
+        self._receive = receive
+        self._send = send
+        self._origin = self.header("origin")
+        self._is_trusted_elsewhere = bool(scope.get(TRUSTED_ORIGIN))
+        host = self.header("host") or ""
+        self.is_origin_allowed = self._is_trusted_elsewhere or origin_allowed(self._origin, host, origins)
+
+    def header(self, name: str) -> str | None:
+        """A header by its lower-case name. Repeated headers are joined."""
+        return asgi.header(self._scope, name)
+
+    @property
+    def address_size(self) -> int:
+        return len(self._scope["path"]) + len(self._scope.get("query_string", b""))
+
+    @property
+    def query(self) -> list[tuple[str, str]]:
+        """The names and values in the address, in their order."""
+        text = self._scope.get("query_string", b"").decode(errors="replace")
+        return urllib.parse.parse_qsl(text, keep_blank_values=True)
+
+    @property
+    def has_doubtful_login(self) -> bool:
+        """Whether it has a login that the browser adds by itself, and a page of any site may have caused it."""
+        if cookies_count(self._scope):
+            return False
+        return any(_is_automatic_login(name, value) for name, value in asgi.headers(self._scope))
+
+    def trusted_headers(self) -> list[tuple[str, str]]:
+        """The headers that may say who the client is."""
+        headers = list(asgi.headers(self._scope))
+        if self._is_trusted_elsewhere:
+            # The hub's own rules would refuse this origin.
+            headers = [(name, value) for name, value in headers if name != "origin"]
+        if cookies_count(self._scope):
+            return headers
+        if self.header("sec-fetch-site") is not None:
+            # It is from a browser, and not from our page. A proxy may have turned its cookie into any other header.
+            return []
+        return [(name, value) for name, value in headers if not _is_automatic_login(name, value)]
+
+    async def body(self, max_size: int, timeout: float) -> bytes:
+        """Raises ``HttpError``. A body that announces too many bytes is refused before it is read."""
+        too_large = f"the body is over the limit max_message, {max_size} bytes"
+        if _is_above(self.header("content-length") or "", max_size):
+            raise HttpError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, too_large)
+        body = bytearray()
+        try:
+            async with asyncio.timeout(timeout):
+                while True:
+                    message = await self._receive()
+                    if message["type"] != "http.request":
+                        raise HttpError(HTTPStatus.BAD_REQUEST, "the body is incomplete")
+                    body += message.get("body", b"")
+                    if len(body) > max_size:
+                        raise HttpError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, too_large)
+                    if not message.get("more_body"):
+                        return bytes(body)
+        except TimeoutError:
+            raise HttpError(HTTPStatus.REQUEST_TIMEOUT, "the body did not come within handshake_timeout") from None
+
+    async def answer(self, status: int, body: bytes = b"", content_type: str = _TEXT, headers: Headers = ()) -> None:
+        """Send a whole response."""
+        all_headers = [*self._common_headers(), *headers]
+        if status != HTTPStatus.NO_CONTENT:
+            all_headers.append((b"content-type", content_type.encode()))
+            all_headers.append((b"content-length", b"%d" % len(body)))
+        if status == HTTPStatus.SERVICE_UNAVAILABLE:
+            all_headers.append((b"retry-after", b"1"))
+        await self._send({"type": "http.response.start", "status": int(status), "headers": all_headers})
+        await self._send({"type": "http.response.body", "body": body})
+
+    def begin(self, content_type: str) -> EndlessResponse:
+        """Answer with a response that does not end. The application finishes it when the endpoint returns."""
+        headers = [*self._common_headers(), (b"content-type", content_type.encode()), _NO_BUFFERING]
+        if self.socket_offer is None:
+            self.response = AsgiResponse(self._receive, self._send, headers)
+        else:
+            self.response = self.socket_offer.take(headers)
+        return self.response
+
+    def forget_head(self) -> None:
+        """Free the address and the headers. With a browser's cookies, they take more memory than an idle client."""
+        self._scope = {}
+
+    def _common_headers(self) -> Headers:
+        if self._origin is None or not self.is_origin_allowed:
+            return _OF_EVERY_ANSWER
+        return (
+            *_OF_EVERY_ANSWER,
+            (b"access-control-allow-origin", self._origin.encode("latin-1")),
+            (b"access-control-allow-credentials", b"true"),
+        )
+
+
+def _is_automatic_login(name: str, value: str) -> bool:
+    """A browser repeats cookies and the passwords of HTTP by itself. Only a program can add a bearer token."""
+    if name == "authorization":
+        return value.lower().startswith(("basic", "digest", "negotiate", "ntlm"))
+    return name == "cookie"
+
+
+def _is_above(content_length: str, limit: int) -> bool:
+    try:
+        return int(content_length) > limit
+    except ValueError:
+        return False

@@ -1,0 +1,127 @@
+"""The sessions of ``http_stream`` and ``sse``: how a command that comes in a request of its own finds its client."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import math
+import re
+import secrets
+import time
+from collections.abc import Iterator
+
+from zzol_relay.background.tasks import wait_for_event
+from zzol_relay.hub.client import Client
+from zzol_relay.hub.http.connection import ResponseConnection
+from zzol_relay.hub.wire.protocol import Reply
+from zzol_relay.settings import Settings
+from zzol_relay.streams.hub.inbox import Inbox, InboxSender, Outcome
+
+__all__ = ["Sessions"]
+
+_NODE = re.compile(r"[0-9a-f]{16}")
+_HEARTBEAT = 0.5
+_PAUSES = (0.02, 0.1, 0.4, 0.5, 0.5)
+"""Before each further try of a command whose session Redis does not know. The session may be a moment old, or Redis was
+emptied. Together they are longer than a heartbeat and the pause after a failed one."""
+
+
+class Sessions:
+    """A session's id is all that a command needs to act as its client. So only its digest is kept.
+
+    Call ``start``, and then repeat ``write`` and ``read``.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._connections: dict[str, ResponseConnection] = {}
+        self._clients: set[Client] = set()
+        self._changed: set[str] = set()
+        self._failed_at = -math.inf
+        self.is_running = False
+
+    def start(self) -> None:
+        # Not earlier: a hub that was created before a fork must not share its name with its siblings.
+        self._node = secrets.token_hex(8)
+        self._inbox = Inbox(self._settings, self._node)
+        self._sender = InboxSender(self._settings)
+        self._has_new = asyncio.Event()
+        self._has_new.set()
+        self.is_running = True
+
+    async def stop(self) -> None:
+        if self.is_running:
+            self.is_running = False
+            self._inbox.close()
+            await self._sender.close()
+
+    @contextlib.contextmanager
+    def open(self, client: Client, connection: ResponseConnection) -> Iterator[Reply]:
+        """Yields what the client needs to send commands, as fields for the answer to its ``connect``."""
+        session = secrets.token_urlsafe(24)
+        digest = _digest_of(session)
+        self._connections[digest] = connection
+        self._clients.add(client)
+        self._changed.add(digest)
+        self._has_new.set()
+        try:
+            yield {"session": session, "node": self._node}
+        finally:
+            del self._connections[digest]
+            self._clients.remove(client)
+            self._changed.add(digest)
+
+    async def deliver(self, node: str, session: str, commands: bytes) -> Outcome:
+        """Give commands to the hub ``node``. Raises ``BrokerError``, but only if that is another hub."""
+        digest = _digest_of(session)
+        if node == self._node:
+            return self._deliver_here(digest, commands)
+        if not _NODE.fullmatch(node):
+            return Outcome.NO_HUB
+        outcome = await self._sender.send(node, digest, commands)
+        for pause in _PAUSES:
+            if outcome not in (Outcome.NO_HUB, Outcome.NO_SESSION):
+                break
+            await asyncio.sleep(pause)
+            if self.is_running:
+                outcome = await self._sender.send(node, digest, commands)
+        return outcome
+
+    def pong_may_be_lost(self, client: Client, pinged_at: float) -> bool:
+        """Whether the client's answer to a ping may have reached another hub, which could not pass it on."""
+        return self._failed_at > pinged_at and client in self._clients
+
+    async def write(self) -> None:
+        """Wait for a new session or the next heartbeat, and tell Redis."""
+        await wait_for_event(self._has_new, _HEARTBEAT)
+        self._has_new.clear()
+        changed = self._changed
+        self._changed = set()
+        try:
+            await self._inbox.write(self._connections.keys(), changed)
+        except Exception:
+            self._failed_at = time.monotonic()
+            self._has_new.set()
+            raise
+
+    async def read(self) -> None:
+        """Wait a moment for commands that have reached other hubs."""
+        try:
+            found = await self._inbox.read()
+        except Exception:
+            self._failed_at = time.monotonic()
+            raise
+        for digest, commands in found:
+            self._deliver_here(digest, commands)
+
+    def _deliver_here(self, digest: str, commands: bytes) -> Outcome:
+        connection = self._connections.get(digest)
+        if connection is None:
+            return Outcome.NO_SESSION
+        connection.deliver(commands)
+        return Outcome.ACCEPTED
+
+
+def _digest_of(session: str) -> str:
+    return hashlib.blake2b(session.encode(), digest_size=16).hexdigest()
