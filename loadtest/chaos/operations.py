@@ -57,11 +57,15 @@ class Operator:
         """Use this Redis from now on."""
         self._settings = msgspec.structs.replace(self._settings, redis_url=redis_url)
 
-    def repeat_last_commands(self) -> None:
-        """A database that went back may have lost a resume, or the end of a change of shards."""
+    def resume_again(self) -> None:
+        """A database that went back may have lost a resume."""
         self._insist("resume chaos", lambda relay: relay.pauses.resume("consumer", "chaos"))
         for stream in self._shards:
             self._resume_stream(stream)
+
+    def change_shards_again(self) -> None:
+        """A database that went back may have lost the end of a change of shards."""
+        for stream in self._shards:
             self._change_shards(stream)
 
     def report_restore(self) -> None:

@@ -181,10 +181,9 @@ def _break_things(
     began = time.time()
     faults = _Faults(stack, schedule(plan), stack.faults, began, plan.seed)
     # Pauses do not wait for a change of shards, which may take until the faults are over.
-    commands = [
-        _Faults(stack, [step for step in operations(plan) if step.kind.startswith(kind)], operator.actions, began, 0)
-        for kind in ("pause", "reshard")
-    ]
+    pauses = _commands(plan, stack, operator, "pause", began)
+    reshards = _commands(plan, stack, operator, "reshard", began)
+    commands = [pauses, reshards]
     for runner in (faults, *commands):
         runner.start()
     while (left := began + plan.seconds - time.time()) > 0:
@@ -202,12 +201,21 @@ def _break_things(
     troubles = stop_all(stack.producers)
     # On a busy machine, the consumer catches up only now. A change of shards waits for that.
     operator.give_up_in(_LONGEST_WAIT * plan.patience)
-    for runner in commands:
-        runner.wait(_LONGEST_WAIT * plan.patience + 90.0)
+    longest_command = _LONGEST_WAIT * plan.patience + 90.0
+    pauses.wait(longest_command)
     if plan.setbacks:
-        troubles += _repeat_last_commands(operator)
+        # First, because a change of shards would wait for a consumer whose pause has come back.
+        troubles += _failure_of(operator.resume_again)
+    reshards.wait(longest_command)
+    if plan.setbacks:
+        troubles += _failure_of(operator.change_shards_again)
     happened = (one for runner in (faults, *commands) for one in runner.occurrences)
     return sorted(happened, key=lambda one: one.began), troubles
+
+
+def _commands(plan: Plan, stack: Stack, operator: Operator, kind: str, began: float) -> _Faults:
+    steps = [step for step in operations(plan) if step.kind.startswith(kind)]
+    return _Faults(stack, steps, operator.actions, began, 0)
 
 
 def _wait_for_each_kind(faults: _Faults, kinds: set[str]) -> None:
@@ -217,9 +225,9 @@ def _wait_for_each_kind(faults: _Faults, kinds: set[str]) -> None:
         time.sleep(0.2)
 
 
-def _repeat_last_commands(operator: Operator) -> list[str]:
+def _failure_of(commands: Callable[[], None]) -> list[str]:
     try:
-        operator.repeat_last_commands()
+        commands()
     except (RelayError, SQLAlchemyError) as error:
         return [f"the operator's last commands fail: {error!r}"]
     return []
