@@ -63,7 +63,8 @@ class HttpRequest:
         # It refers to the scope. If it stayed there, both would wait for a full garbage collection.
         self.socket_offer: SocketOffer | None = scope.pop(SOCKET_OFFER, None)
         self.response: EndlessResponse | None = None
-        self._scope = scope
+        # A copy, because the server empties its own when it hands the socket over.
+        self._scope = dict(scope)
         self._receive = receive
         self._send = send
         self._origin = self.header("origin")

@@ -31,7 +31,8 @@ _ROOM = 512 * 1024
 """A session gets no further command while so many bytes wait for it: 4 large ones, or about 500 small ones."""
 _SMALL = 1024
 """Larger data goes to Redis only after it has confirmed the session."""
-_READ_AT_ONCE = 100
+_READ_AT_ONCE = 500
+"""As many as one session may have waiting, so its flood delays the others by one read at most."""
 _SENT_AT_ONCE = 200
 _BLOCK = 1.0
 
@@ -67,8 +68,6 @@ class Inbox:
         self._written: int | None = None
         """The version that Redis should have. None if that is not known."""
         self._last_read = b"0-0"
-        self._is_tidy = True
-        """Whether the stream surely has no command up to ``_last_read``. After a failover, they may be back."""
 
     async def write(self, sessions: Collection[str], changed: Collection[str]) -> None:
         """List the ``sessions``, of which ``changed`` have begun or ended since the last call. Call it every second.
@@ -90,19 +89,15 @@ class Inbox:
     async def read(self) -> list[tuple[str, bytes]]:
         """The next commands, each with its session. Waits a moment for some."""
         key = self._keys.commands
-        commands: list[Command] = []
-        if not self._is_tidy:
-            commands.append(self._keys.script("remove", self._last_read))
+        # Each time, because after a failover the commands that were removed may be back.
+        remove = self._keys.script("remove", self._last_read)
         # From the beginning, not from the last id: after a loss, Redis may give out smaller ones.
-        commands.append(("XREAD", "COUNT", _READ_AT_ONCE, "BLOCK", round(_BLOCK * 1000), "STREAMS", key, 0))
-        self._is_tidy = False
+        read = ("XREAD", "COUNT", _READ_AT_ONCE, "BLOCK", round(_BLOCK * 1000), "STREAMS", key, 0)
         (node,) = await self._reader.split([key])
-        *_, found = await self._reader.run(node, *commands, wait=_BLOCK)
+        _, found = await self._reader.run(node, remove, read, wait=_BLOCK)
         entries = found[0][1] if found else []
         if entries:
             self._last_read = entries[-1][0]
-        else:
-            self._is_tidy = True
         return [(fields[1].decode(), fields[3]) for _, fields in entries]
 
     def close(self) -> None:
