@@ -12,10 +12,10 @@ from typing import Any
 from django.conf import settings
 from django.utils import timezone
 
-from zzol_relay.core.errors import BrokerUnavailableError, InvalidEventError
+from zzol_relay.core.errors import BrokerUnavailableError, ConfigurationError, InvalidEventError
 from zzol_relay.core.events import Event, event_of
 from zzol_relay.database.outbox.positions import Position
-from zzol_relay.django.config import alias_of, configs, in_tests
+from zzol_relay.django.config import SETTING, alias_of, configs, in_tests
 from zzol_relay.django.data import plain
 from zzol_relay.django.databases import borrowed
 from zzol_relay.django.relays import running_relay
@@ -96,9 +96,21 @@ def cancel(event_id: uuid.UUID | str, *, using: str | None = None) -> bool:
 
 def position(channel: str, *, using: str | None = None) -> Position:
     """Where a channel of a durable stream stands. Call it first in the atomic block that reads the channel's state."""
-    alias = alias_of(using, str(channel).partition(":")[0])
+    stream = str(channel).partition(":")[0]
+    alias = alias_of(using, stream)
     with statements(alias) as wrapper:
-        return running_relay(alias).position(borrowed(wrapper), channel)
+        relay = running_relay(alias)
+        connection = borrowed(wrapper)
+        try:
+            return relay.position(connection, channel)
+        except ConfigurationError as error:
+            if "is not durable" not in str(error):
+                raise
+            # The relay advises Stream(...) and relay.snapshot(), which a Django project does not use.
+            raise ConfigurationError(
+                f"the stream {stream} is not durable, so the database has no position for it. In {SETTING}, write"
+                f' "streams": {{"{stream}": {{"durable": True}}}}, and restart your server'
+            ) from None
 
 
 def publish(
