@@ -151,7 +151,8 @@ def _faults(procedures: Procedures, known: str, streams: list[Stream]) -> list[F
 
 
 def _as_check(verdict: Literal["warn", "fail"], faults: list[Fault]) -> Check:
-    steps = faults[0].steps or "run 'zzol-relay sql-api install' as the owner of the procedures; see docs/sql.md"
+    install = "run 'zzol-relay sql-api install' as the owner of the procedures; see docs/migrations.md"
+    steps = faults[0].steps or install
     return Check("procedures", verdict, "; ".join(each.found for each in faults), steps)
 
 
