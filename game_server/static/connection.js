@@ -1,5 +1,5 @@
 // A small client of the Centrifuge protocol (version 2, JSON) for plain pages. It needs no build step and no other file.
-// It connects again by itself, and gets what its channels have missed. See docs/plain-pages.md.
+// It connects again by itself, and gets what its channels have missed. See game_server/README.md#the-client.
 
 const FIRST_WAIT = 400;
 const LONGEST_WAIT = 8000;

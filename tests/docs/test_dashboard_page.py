@@ -25,6 +25,6 @@ def test_the_dashboard_inside_an_application(page, run_program, engine, relay_ta
 def test_every_finding_is_explained():
     source = Path(diagnose.__code__.co_filename).read_text(encoding="utf-8")
     findings = set(re.findall(r'Finding\(\s*f?"([a-z-]+:?)', source))
-    table = Page("dashboard.md").text.partition("| Finding |")[2].partition("\n\n")[0]
+    table = Page("metrics.md").text.partition("| Finding |")[2].partition("\n\n")[0]
     first_column = " ".join(re.findall(r"^\| ([^|]+) \|", table, re.MULTILINE))
     assert set(re.findall(r"`([a-z-]+:?)…?`", first_column)) == findings

@@ -12,7 +12,7 @@ import msgspec
 from tests.support.processes import ROOT
 from zzol_relay.hub import Limits
 from zzol_relay.server.config import ServerLimits
-from zzol_relay.settings import ENV_PREFIX, Settings
+from zzol_relay.settings import Settings
 
 PATH = ROOT / "docs" / "settings.md"
 
@@ -23,15 +23,14 @@ _PAGE = """# Settings
 A setting comes from the first of these that has it:
 
 1. an argument, as in `Relay(engine, streams, poll_interval=1.0)` or `Settings.load(…)`, or an option of `zzol-relay`
-2. its environment variable. To keep a password out of the environment, write it into a file, and add `_FILE` to the
-   variable's name: `ZZOL_DATABASE_URL_FILE=/run/secrets/url`.
+2. its environment variable, which is `ZZOL_` and the name in capitals: `ZZOL_REDIS_URL`. To read a secret from a file,
+   add `_FILE` to the variable's name: `ZZOL_DATABASE_URL_FILE=/run/secrets/url`.
 3. for `zzol-relay`, the [file of `--config`](serve.md#configuration)
 4. the default
 
-`zzol-relay settings` shows the current values and where each one comes from. Passwords are masked.
-
-Unknown names and values out of range are refused when the relay is created. Variables that Kubernetes sets for a
-service named `zzol-...` (`ZZOL_RELAY_SERVICE_HOST`) are ignored.
+`zzol-relay settings` shows the current values and their sources. Unknown names and values out of range are refused
+when the relay is created. Variables that Kubernetes sets for a service named `zzol-...` (`ZZOL_RELAY_SERVICE_HOST`)
+are ignored.
 
 ## How to write a value
 
@@ -50,7 +49,8 @@ with and without them, and the log has a warning. Tokens are signed with the key
 
 ## Settings of a relay
 
-Some of these depend on each other:
+Durations are in seconds and sizes in bytes. Each number must be above 0, unless its row says otherwise. Some settings
+depend on each other:
 
 - `dedup_window` must be longer than `poller_delay` and `claim_lease` together. An event may be sent again in that time.
 - `sequence_ttl` and `retention` must not be shorter than `dedup_window`.
@@ -124,9 +124,8 @@ def _settings() -> str:
     for field in msgspec.structs.fields(Settings):
         name, kind = field.name, kinds[field.name]
         if name in _TOPICS:
-            text += f"\n### {_TOPICS[name]}\n\n" + _header("Setting", "Variable", "Default", "Values", "Meaning")
-        variable = f"`{ENV_PREFIX}{name.upper()}`"
-        text += _row(f"`{name}`", variable, _default(field.default, _unit(kind)), _values(kind), meanings[name])
+            text += f"\n### {_TOPICS[name]}\n\n" + _header("Setting", "Default", "Values", "Meaning")
+        text += _row(f"`{name}`", _default(field.default, _unit(kind)), _values(kind), meanings[name])
     return text
 
 
@@ -185,7 +184,8 @@ def _values(kind: Any) -> str:
         return name
     if meta.pattern is not None:
         return str((meta.extra or {})["example"])
-    bounds = [(">", meta.gt), ("≥", meta.ge), ("<", meta.lt), ("≤", meta.le)]
+    # The page says once that numbers are above 0.
+    bounds = [(">", meta.gt or None), ("≥", meta.ge), ("<", meta.lt), ("≤", meta.le)]
     limits = ", ".join(f"{sign} {bound:.15g}" for sign, bound in bounds if bound is not None)
     unit = {"s": "duration", "bytes": "size"}.get(_unit(kind), name)
     return f"{unit} {limits}" if limits else name
