@@ -190,7 +190,12 @@ def _break_things(
         progress(f"{plan.seconds - left:.0f} of {plan.seconds:g} s")
         time.sleep(min(0.5, left))
     if plan.setbacks:
-        _wait_for_each_kind(faults, {fault.kind for fault in schedule(plan)} & SETBACKS.keys())
+        planned = {fault.kind for fault in schedule(plan)} & SETBACKS.keys()
+        _wait_for_each_kind(faults, planned - {"move-redis"})
+        # A move restarts every process. At the full rate, a slow machine would need minutes to catch up afterwards.
+        (directory / GENTLE).touch()
+        _wait_for_each_kind(faults, planned)
+        (directory / GENTLE).unlink()
     progress("waiting until everything is published and handled")
     for runner in commands:
         runner.cancel()
