@@ -11,7 +11,7 @@ import pytest
 def installed(name: str) -> Path:
     """A path such as ``node_modules/ws``. Without the libraries the test is skipped; in CI it fails."""
     root = Path(sys.prefix) / "clients"
-    if shutil.which("node") and (root / "installed").exists():
+    if shutil.which("node") and (root / "installed").exists() and (root / name).exists():
         return root / name
     reason = "Node or the client libraries are missing (loadtest/harness/prepare.sh clients)"
     if os.environ.get("CI") == "true":

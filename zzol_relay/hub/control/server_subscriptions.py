@@ -2,6 +2,9 @@
 
 They enter their rooms like all others. But one reply to ``connect`` answers for all channels, so what the first rooms
 send is held back until the client has entered the last one.
+
+An ``EventSource`` gets none, because its id has a place only for the channels of its address. It may name those that
+the server would give it when it connects.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ import dataclasses
 import functools
 import math
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -31,12 +34,15 @@ from zzol_relay.hub.wire.connection import Connection, Frames
 from zzol_relay.hub.wire.protocol import Reply, Request, as_json
 from zzol_relay.streams.hub.user_table import UserTable
 
-__all__ = ["Connecting", "Options", "ServerSubscriptions"]
+__all__ = ["EVENT_SOURCE", "Connecting", "Options", "ServerSubscriptions"]
 
 _log = get_logger("zzol_relay.hub")
 
 Connecting = Callable[[], Awaitable[None]]
 """The rest of a ``connect`` that could not be answered at once."""
+
+EVENT_SOURCE = "events"
+"""The ``Client.transport`` of ``/connection/events``."""
 
 _FIRST_RETRY = 0.25
 _LONGEST_RETRY = 2.0
@@ -96,7 +102,9 @@ class ServerSubscriptions:
         client.grant = grant
         self.by_user.setdefault(client.user, {})[client] = None
         wanted = self._wanted(client, request)
-        if wanted:
+        if wanted and client.transport == EVENT_SOURCE:
+            client.grant = self._allowing(grant, wanted)
+        elif wanted:
             self.connecting[client] = asyncio.Event()
             self.on_admitted(client)
             return functools.partial(self._connect, client, wanted, request, answer)
@@ -119,6 +127,8 @@ class ServerSubscriptions:
 
         Returns False if it was not possible in time, and may be possible later.
         """
+        if client.transport == EVENT_SOURCE:
+            return True
 
         def answer(result: Reply) -> None:
             client.reply(
@@ -153,6 +163,12 @@ class ServerSubscriptions:
             return None
         options = msgspec.json.decode(stored, type=Options)
         return None if options.has_expired else options
+
+    def _allowing(self, grant: Grant, names: Iterable[str]) -> Grant:
+        channels = [self._rules.channel(name) for name in names]
+        # In ``allow``, a name without a key would stand for its whole stream.
+        with_key = [channel for channel in channels if ":" in channel]
+        return dataclasses.replace(grant, allow=(*grant.allow, *with_key))
 
     def _wanted(self, client: Client, request: Request) -> dict[str, Options]:
         """By the name that the client is told."""

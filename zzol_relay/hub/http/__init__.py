@@ -6,7 +6,9 @@ Each such response is one more ``Connection`` of the hub. So tokens, rules, limi
 2. ``request``: checks origin, cookies and sizes, and adds the headers of CORS. ``access``: lets a client into the hub.
 3. ``response``: the endless response, on any ASGI server. ``connection``: makes a ``Connection`` of it.
 4. ``fallbacks``: the endpoints of centrifuge-js. ``sessions``: finds the client of a command, also at another hub.
-5. ``access_log``: keeps the tokens in addresses out of the web server's log.
+5. ``event_source``: the endpoint of a page without a library. ``event_address`` reads its query and its id,
+   ``event_messages`` what the hub writes to it, and ``event_format`` has the text that it gets.
+6. ``access_log``: keeps the tokens in addresses out of the web server's log.
 
 Design decisions:
 

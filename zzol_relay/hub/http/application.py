@@ -11,6 +11,7 @@ from zzol_relay.core.log import get_logger
 from zzol_relay.hub.client import Identify
 from zzol_relay.hub.http import paths
 from zzol_relay.hub.http.access import HubAccess
+from zzol_relay.hub.http.event_source import serve_events
 from zzol_relay.hub.http.fallbacks import Fallbacks
 from zzol_relay.hub.http.request import HttpError, HttpRequest
 from zzol_relay.hub.http.response import Message, Receive, Send
@@ -43,6 +44,7 @@ class HttpApplication:
         self._endpoints: dict[str | None, _Endpoint] = {
             paths.HTTP_STREAM: _Endpoint(("POST",), fallbacks.http_stream),
             paths.SSE: _Endpoint(("GET", "POST"), fallbacks.sse),
+            paths.EVENTS: _Endpoint(("GET",), serve_events),
             paths.EMULATION: _Endpoint(("POST",), fallbacks.emulation),
         }
 

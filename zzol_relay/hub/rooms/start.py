@@ -17,9 +17,9 @@ from zzol_relay.hub.wire.protocol import Reply, Request
 if TYPE_CHECKING:
     from zzol_relay.hub.rooms.recovery import Snapshot
 
-__all__ = ["Joining", "Start"]
+__all__ = ["REFUSE_IF_NOT_RECOVERED", "Joining", "Start"]
 
-_REFUSE_IF_NOT_RECOVERED = 2
+REFUSE_IF_NOT_RECOVERED = 2
 """A flag of clients that load their state themselves."""
 
 
@@ -49,7 +49,7 @@ class Joining:
     @property
     def loads_own_state(self) -> bool:
         """As with ``getState`` of the SDKs. Such a client has no use for a snapshot."""
-        return self.request.recover and bool(self.request.flag & _REFUSE_IF_NOT_RECOVERED)
+        return self.request.recover and bool(self.request.flag & REFUSE_IF_NOT_RECOVERED)
 
     @property
     def goes_on_from(self) -> float:

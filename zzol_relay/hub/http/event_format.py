@@ -1,0 +1,96 @@
+"""The text that an ``EventSource`` reads. An event here lacks its ``id``, because that differs between clients.
+
+A line break ends a field, so every text from outside passes ``_one_line``, ``_html_lines`` or ``_name_of``.
+"""
+
+from __future__ import annotations
+
+import random
+import urllib.parse
+from contextlib import suppress
+from typing import Any, Literal
+
+import msgspec
+from msgspec import Raw
+
+from zzol_relay.hub.http.event_address import Format
+
+__all__ = ["KEEP_ALIVE", "LATER", "SOON", "Notice", "come_back", "notice", "publication", "stay_away"]
+
+Notice = Literal["subscribed", "reload", "expired", "refused"]
+
+KEEP_ALIVE = b":\n"
+SOON = (500, 3000)
+"""Milliseconds until a client comes back after its connection has ended, at least and at most."""
+LATER = (2000, 8000)
+"""The same after a temporary refusal."""
+
+_ONE_DAY = 24 * 3600 * 1000
+_OF_THE_BROWSER = ("open", "error")
+# No line breaks for a browser, but for libraries that use Python's splitlines().
+_UNICODE_BREAKS = {each.encode(): b"\\u%04x" % ord(each) for each in "\x85\u2028\u2029"}
+_MARKUP = {each.encode(): b"\\u%04x" % ord(each) for each in "<>&"}
+
+
+def publication(format: Format, data: Raw, *, channel: str, type: str, event_id: str) -> bytes:
+    if format == "data":
+        return b"data: %b\n\n" % _one_line(bytes(data))
+    if format == "full":
+        full = {"channel": channel, "type": type, "id": event_id, "data": data}
+        return b"data: %b\n\n" % _one_line(msgspec.json.encode(full))
+    return b"event: %b\ndata: %b\n\n" % (_name_of(type), _html_lines(bytes(data)))
+
+
+def notice(name: Notice, about: dict[str, Any]) -> bytes:
+    """An event of the hub itself. The type of an application's event cannot have a colon, so it cannot fake one."""
+    return b"event: zzol:%b\ndata: %b\n\n" % (name.encode(), _without_markup(msgspec.json.encode(about)))
+
+
+def come_back(after: tuple[int, int], reason: str = "") -> bytes:
+    """Sets a random delay, so that the clients of one server do not all return at once.
+
+    No empty line follows. By the letter of the standard, one would clear the client's id if no ``id`` came before it.
+    """
+    comment = b": %b\n" % b" ".join(reason.encode(errors="replace").splitlines()) if reason else b""
+    return b"%bretry: %d\n" % (comment, random.randint(*after))
+
+
+def stay_away(format: Format) -> bytes:
+    """The browser comes back once with its final id, and the status 204 then closes the ``EventSource``.
+
+    But htmx replaces a closed one at once, without its id. So its browser is left waiting instead.
+    """
+    return come_back((_ONE_DAY, _ONE_DAY) if format == "html" else SOON)
+
+
+def _one_line(json: bytes) -> bytes:
+    """The same value. In valid JSON, CR and LF can only stand between values."""
+    json = json.replace(b"\r", b" ").replace(b"\n", b" ")
+    return json if json.isascii() else _escaped(json, _UNICODE_BREAKS)
+
+
+def _without_markup(json: bytes) -> bytes:
+    """The same value, which does no harm if a page inserts it as HTML."""
+    return _escaped(_one_line(json), _MARKUP)
+
+
+def _escaped(json: bytes, escapes: dict[bytes, bytes]) -> bytes:
+    """For characters that can only stand within strings."""
+    for character, escape in escapes.items():
+        json = json.replace(character, escape)
+    return json
+
+
+def _html_lines(json: bytes) -> bytes:
+    """A string is HTML, and each of its lines gets a field. Other data stays JSON, and may hold what users wrote."""
+    with suppress(msgspec.DecodeError):
+        html = msgspec.json.decode(json, type=str).encode()
+        return html.replace(b"\r\n", b"\n").replace(b"\r", b"\n").replace(b"\n", b"\ndata: ")
+    return _without_markup(json)
+
+
+def _name_of(type: str) -> bytes:
+    if type in _OF_THE_BROWSER:
+        return b"type:" + type.encode()
+    # Valid types stay as they are. But any producer can write an entry to Redis.
+    return urllib.parse.quote(type, safe="").encode() or b"message"

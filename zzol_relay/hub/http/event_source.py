@@ -1,0 +1,216 @@
+"""The connection of a plain ``EventSource``. A page sends no commands, so the connection does that in its place.
+
+For the hub it is a client like any other, which connects, subscribes, and answers pings. It never tries anything twice:
+it ends the response, and the browser comes back with the id of its last event.
+
+    the hub says                             the page gets
+    subscribed                               zzol:subscribed, so that it has an id before the first event
+    subscribed, but not recovered            zzol:reload before that
+    a temporary error, or "come back"        the end of the response
+    the token has expired                    zzol:expired, and the end for good
+    any other error, a kick, "stay away"     zzol:refused, and the end for good
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from http import HTTPStatus
+from typing import Any
+
+import msgspec
+
+from zzol_relay.hub.control.server_subscriptions import EVENT_SOURCE
+from zzol_relay.hub.http import event_format
+from zzol_relay.hub.http.access import HubAccess
+from zzol_relay.hub.http.connection import ResponseConnection
+from zzol_relay.hub.http.event_address import FINAL, Address, AddressError, Position, is_final, read_address
+from zzol_relay.hub.http.event_messages import Error, Events, Message, Subscribed, read_message
+from zzol_relay.hub.http.request import HttpError, HttpRequest
+from zzol_relay.hub.http.response import EndlessResponse
+from zzol_relay.hub.rooms.start import REFUSE_IF_NOT_RECOVERED
+from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, UnsubscribeCode
+from zzol_relay.hub.wire.connection import Frames
+from zzol_relay.hub.wire.protocol import JSON
+
+__all__ = ["serve_events"]
+
+_CONTENT_TYPE = "text/event-stream; charset=utf-8"
+_CONNECT = 1
+_FIRST_SUBSCRIBE = 2
+"""The ids of the commands. Each channel has its own, in the order of the address."""
+_PING = b"{}"
+_MAX_HELD = 64 * 1024
+"""With more bytes than this, the response begins although some channels are not entered yet."""
+
+_events_of = functools.cache(Events)
+
+
+async def serve_events(request: HttpRequest, hub: HubAccess) -> None:
+    """``GET /connection/events``. A browser comes back after the status 200, and after no other."""
+    last_event_id = request.header("last-event-id") or ""
+    if is_final(last_event_id):
+        await request.answer(HTTPStatus.NO_CONTENT)
+        return
+    try:
+        address = read_address(request.query, last_event_id)
+    except AddressError as error:
+        raise HttpError(HTTPStatus.BAD_REQUEST, str(error)) from None
+    try:
+        await hub.admit(request)
+    except HttpError as error:
+        await request.answer(HTTPStatus.OK, event_format.come_back(event_format.LATER, error.text), _CONTENT_TYPE)
+        return
+    connection = _EventSourceConnection(request.begin(_CONTENT_TYPE), address)
+    await hub.run(hub.new_client(request, connection, JSON, EVENT_SOURCE))
+
+
+class _EventSourceConnection(ResponseConnection):
+    """The response begins when all channels are entered, so a page misses nothing that happens after ``onopen``."""
+
+    def __init__(self, response: EndlessResponse, address: Address) -> None:
+        super().__init__(response, msgspec.json.encode({"id": _CONNECT, "connect": {"token": address.token}}))
+        self._address = address
+        self._events = _events_of(address.format)
+        self._positions = {name: str(position or "").encode() for name, position in address.channels.items()}
+        """The parts of the id."""
+        self._epochs: dict[str, bytes] = {}
+        """Of the channels that it has entered."""
+        self._unwritten = [event_format.come_back(event_format.SOON)]
+        self._has_begun = False
+
+    def write(self, frames: Frames) -> None:
+        if self.closed:
+            return
+        for message in frames.messages:
+            event = self._events.of(message)
+            if event is not None:
+                self._add_event(*event)
+                continue
+            self._on_other(message)
+            if self.closed:
+                return
+        is_waiting_for_channels = not self._has_begun and len(self._epochs) < len(self._positions)
+        if not is_waiting_for_channels or sum(map(len, self._unwritten)) > _MAX_HELD:
+            self._flush()
+
+    def farewell(self, code: int, reason: str) -> bytes:
+        if _means_stay_away(code):
+            last = self._final_event("refused", {"code": code, "reason": reason})
+        else:
+            # Also if its time has run out. Only the next connect shows whether it needs a token for that.
+            last = event_format.come_back(event_format.SOON, reason)
+        return b"".join([*self._unwritten, last])
+
+    # What the hub says
+
+    def _on_other(self, encoded: bytes) -> None:
+        if encoded == _PING:
+            self._unwritten.append(event_format.KEEP_ALIVE)
+            self._send({})
+            return
+        message = read_message(encoded)
+        if message.id == _CONNECT:
+            self._on_connect_reply(message)
+        elif message.id:
+            self._on_subscribe_reply(message)
+        elif message.push is not None and message.push.unsubscribe is not None:
+            ended = message.push.unsubscribe
+            if ended.code >= UnsubscribeCode.SUBSCRIBE_AGAIN:
+                self._end(event_format.come_back(event_format.SOON, ended.reason))
+            else:
+                about = {"channel": message.push.channel, "code": ended.code, "reason": ended.reason}
+                self._end(self._final_event("refused", about))
+
+    def _on_connect_reply(self, reply: Message) -> None:
+        if reply.error is not None:
+            self._on_error(reply.error, {})
+            return
+        for id_, (channel, position) in enumerate(self._address.channels.items(), _FIRST_SUBSCRIBE):
+            self._subscribe(id_, channel, position)
+
+    def _on_subscribe_reply(self, reply: Message) -> None:
+        channel = list(self._positions)[reply.id - _FIRST_SUBSCRIBE]
+        if reply.subscribe is not None:
+            self._on_subscribed(channel, reply.subscribe)
+            return
+        assert reply.error is not None
+        if reply.error.code == ErrorCode.UNRECOVERABLE_POSITION:
+            self._subscribe(reply.id, channel, None)
+        else:
+            self._on_error(reply.error, {"channel": channel})
+
+    def _on_subscribed(self, channel: str, result: Subscribed) -> None:
+        asked = self._address.channels[channel]
+        # A page that has asked for the start would load the same position again, for ever.
+        has_missed_events = asked is not None and not asked.is_the_start and not result.recovered
+        if has_missed_events:
+            # With the old id. If the connection breaks here, the client must still get its snapshot.
+            self._add(event_format.notice("reload", {"channel": channel}))
+        self._epochs[channel] = result.epoch.encode()
+        self._positions[channel] = str(Position(result.offset, result.epoch)).encode()
+        snapshot = {"data": result.data} if result.data else {}
+        self._add(event_format.notice("subscribed", {"channel": channel, **snapshot}))
+        for publication in result.publications:
+            self._add_event(*self._events.make(channel, publication))
+
+    def _on_error(self, error: Error, about: dict[str, Any]) -> None:
+        about = about | {"code": error.code, "reason": error.message}
+        if error.code == ErrorCode.TOKEN_EXPIRED:
+            self._end(self._final_event("expired", about))
+        elif error.temporary or error.code == ErrorCode.INTERNAL:
+            self._end(event_format.come_back(event_format.LATER, error.message))
+        else:
+            self._end(self._final_event("refused", about))
+
+    # What it tells the hub
+
+    def _subscribe(self, id_: int, channel: str, position: Position | None) -> None:
+        request: dict[str, Any] = {"channel": channel}
+        if position is not None:
+            request |= {"recover": True, "offset": position.offset, "epoch": position.epoch}
+            if self._address.has_loaded_state:
+                # Otherwise the hub could take a new page for one that has missed its kick.
+                request["flag"] = REFUSE_IF_NOT_RECOVERED
+        self._send({"id": id_, "subscribe": request})
+
+    def _send(self, command: dict[str, Any]) -> None:
+        # Not at once, because the hub may be in the middle of writing to this connection.
+        message = msgspec.json.encode(command)
+        asyncio.get_running_loop().call_soon(self._deliver_if_open, message)
+
+    def _deliver_if_open(self, message: bytes) -> None:
+        if not self.closed:
+            self.deliver(message)
+
+    # What the page gets
+
+    def _add_event(self, channel: str, offset: int, text: bytes) -> None:
+        # An event without an offset, such as a direct one in a durable stream, leaves the position as it is.
+        if offset:
+            self._positions[channel] = b"%d:%b" % (offset, self._epochs[channel])
+        self._add(text)
+
+    def _add(self, text: bytes) -> None:
+        self._unwritten.append(b"id: %b\n%b" % (b",".join(self._positions.values()), text))
+
+    def _flush(self) -> None:
+        if self._unwritten:
+            self._has_begun = True
+            self.response.write(b"".join(self._unwritten))
+            self._unwritten.clear()
+
+    def _final_event(self, name: event_format.Notice, about: dict[str, Any]) -> bytes:
+        final_id = b",".join(self._positions.values()) + FINAL.encode()
+        retry = event_format.stay_away(self._address.format)
+        return b"%bid: %b\n%b" % (retry, final_id, event_format.notice(name, about))
+
+    def _end(self, last: bytes) -> None:
+        self._unwritten.append(last)
+        self._flush()
+        self.response.close()
+
+
+def _means_stay_away(code: int) -> bool:
+    """As client libraries read a ``CloseCode``."""
+    return code == CloseCode.TOO_BIG or 3500 <= code < 4000 or code >= 4500
