@@ -1,5 +1,6 @@
 # `zzol-relay serve`, twice. First create the secret "zzol-relay" with ZZOL_DATABASE_URL, ZZOL_REDIS_URL, ZZOL_TOKEN_KEY,
-# ZZOL_API_KEY and ZZOL_DASHBOARD_PASSWORD. Let your ingress pass on /connection/websocket only.
+# ZZOL_API_KEY and ZZOL_DASHBOARD_PASSWORD. Let your ingress pass on only /connection/ and /emulation, without
+# buffering, as docs/deploy/kubernetes-ingress.yml does.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -8,6 +9,7 @@ data:
   relay.toml: |
     host = "0.0.0.0"
     probe_port = 9100
+    http_transports = true
     origins = ["https://game.example"]
 
     [streams.room]

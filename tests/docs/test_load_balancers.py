@@ -1,24 +1,20 @@
-"""The configurations of ``docs/deploy`` in real nginx and HAProxy, in front of three hub processes."""
+"""The configurations of ``docs/deploy`` in real nginx and HAProxy, in front of hubs."""
 
 import asyncio
-import os
-import socket
-import ssl
 import zlib
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import contextmanager
-from pathlib import Path
+from collections.abc import AsyncIterator
 from typing import Any
 
+import aiohttp
 import pytest
+from aiohttp import web
 from websockets.exceptions import InvalidStatus
 
+from tests.support.balancers import balancer
+from tests.support.event_source import listeners
 from tests.support.hub import Peer
-from tests.support.processes import ROOT
-from tests.support.tls import Authority
-from tests.support.waiting import wait_until
+from tests.support.waiting import until
 from zzol_relay.embedded import free_port
-from zzol_relay.embedded.process import ChildProcess, find_program
 from zzol_relay.streams.keys import stream_key
 
 SHARDS = 64
@@ -53,43 +49,6 @@ def key(room: str) -> str:
     return stream_key("zzol", "room", shard(room))
 
 
-def listens(port: int) -> bool:
-    with socket.socket() as client:
-        return client.connect_ex(("127.0.0.1", port)) == 0
-
-
-@contextmanager
-def balancer(name: str, directory: Path, ports: Sequence[int]) -> Iterator[tuple[str, ssl.SSLContext]]:
-    """Changes only addresses, files, and what needs root. Yields its URL, and a context that trusts it."""
-    program = find_program(name)
-    if program is None:
-        assert os.environ.get("CI") != "true", f"{name} is missing"
-        pytest.skip(f"{name} is missing (loadtest/harness/prepare.sh)")
-    authority, port, pem, file = Authority(directory), free_port(), directory / "game.pem", directory / "config"
-    certificate = authority.issue()
-    pem.write_text(certificate.cert.read_text() + certificate.key.read_text())
-    temporary = (f"{each}_temp_path {each};" for each in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
-    changes = {
-        "listen 443": f"listen 127.0.0.1:{port}",
-        "bind :443": f"bind 127.0.0.1:{port}",
-        "/etc/ssl/private/game.pem": str(pem),
-        "user haproxy": "maxconn 400",
-        "http {": "http {" + " ".join(temporary),
-        **{f"10.0.0.{number}:8000": f"127.0.0.1:{hub}" for number, hub in enumerate(ports, 1)},
-    }
-    text = next((ROOT / "docs/deploy").glob(f"{name}.*")).read_text()
-    for old, new in changes.items():
-        text = text.replace(old, new)
-    file.write_text(text)
-    nginx = ["-p", str(directory), "-e", "stderr", "-g", "daemon off; master_process off; pid nginx.pid;", "-c"]
-    child = ChildProcess([program, *(nginx if name == "nginx" else ["-db", "-f"]), str(file)])
-    try:
-        wait_until(lambda: listens(port) or not child.running, 30)
-        yield f"wss://127.0.0.1:{port}", ssl.create_default_context(cafile=authority.ca)
-    finally:
-        child.end()
-
-
 @pytest.fixture
 async def peers() -> AsyncIterator[list[Peer]]:
     opened: list[Peer] = []
@@ -114,13 +73,13 @@ async def test_hubs_share_the_shards(name, tmp_path, run_child, redis_server, re
         return (await peer.ask("rpc", method=method, data=0))["data"]
 
     async def join(room: str, like: Peer | None = None, path: str = "") -> Peer:
-        peers.append(peer := await Peer.open(url + (path or f"/ws?shard={shard(room)}"), ssl=trust))
+        peers.append(peer := await Peer.open(proxy.socket_url + (path or f"/ws?shard={shard(room)}"), ssl=proxy.trust))
         peer.positions, peer.data = (like.positions, like.data) if like else ({}, [])
         await peer.ask("connect")
         assert bool((await peer.subscribe_patiently(room)).get("recovered")) == bool(like)
         return peer
 
-    with balancer(name, tmp_path, ports) as (url, trust):
+    with balancer(name, tmp_path, ports) as proxy:
         # Each shard is read by one process only.
         clients = {room: await join(room) for room in ROOMS}
         home = {room: await call(peer) for room, peer in clients.items()}
@@ -156,3 +115,47 @@ async def test_hubs_share_the_shards(name, tmp_path, run_child, redis_server, re
                 assert await call(await join(room)) == hubs[2].pid
         with pytest.raises(InvalidStatus, match="404"):
             await join(ROOMS[0], path="/metrics")
+
+
+@pytest.mark.parametrize("name", ["nginx", "haproxy"])
+async def test_http_transports_pass_at_once_and_leave_no_query_in_the_logs(name, tmp_path):
+    """The servers stand in for hubs. They do not ask the proxy not to buffer, and they drop each command."""
+    commands = []
+    ends = asyncio.Event()
+
+    async def answer(request):
+        if request.path == "/emulation":
+            commands.append(await request.text())
+            request.transport.close()
+            return web.Response()
+        response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+        await response.prepare(request)
+        await response.write(b"data: 1\n\n")
+        await ends.wait()
+        return response
+
+    runner = web.ServerRunner(web.Server(answer), shutdown_timeout=0.01)
+    await runner.setup()
+    for _ in range(3):
+        await web.TCPSite(runner, "127.0.0.1", 0).start()
+    with balancer(name, tmp_path, [port for _, port in runner.addresses]) as proxy:
+        connector = aiohttp.TCPConnector(ssl=proxy.trust)
+        async with aiohttp.ClientSession(proxy.url, connector=connector) as http, listeners() as listen:
+            for method, path in (("POST", "http_stream"), ("GET", "sse"), ("GET", "events")):
+                async with http.request(method, f"/connection/{path}?token=the-secret") as response:
+                    assert await asyncio.wait_for(response.content.readline(), 30) == b"data: 1\n"
+            async with http.post("/emulation?token=the-secret", data="tap") as response:
+                assert (response.status, commands) == (502, ["tap"])
+
+            # While no hub is up, only an EventSource gets a 200.
+            ends.set()
+            await runner.cleanup()
+            origin = "https://game.example"
+            page = await listen(proxy.url, "room:A", token="the-secret", headers={"Origin": origin}, ssl=proxy.trust)
+            await page.ended()
+            assert (page.status, page.response.content_type, page.text) == (200, "text/event-stream", b"retry: 3000\n")
+            assert page.response.headers["Access-Control-Allow-Origin"] == origin
+            async with http.get("/connection/sse?cf_connect=the-secret") as response:
+                assert response.status in (502, 503)
+        await until(lambda: "/connection/sse" in proxy.log)
+        assert "the-secret" not in proxy.log
