@@ -1,4 +1,4 @@
-"""What it costs to deliver a message to a WebSocket client: CPU, latency, and memory per connection."""
+"""What it costs to deliver a message to a client: CPU, latency, and memory per connection."""
 
 from __future__ import annotations
 
@@ -10,12 +10,16 @@ import redis
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.harness.hub_processes import (
+    EVENTS,
+    HTTP_STREAM,
     JSON,
     PLAIN,
     PROTOBUF,
+    SSE,
     Dialect,
     broadcast_server,
     clients,
+    http_server,
     hub_server,
     loop_name,
     publish,
@@ -35,7 +39,11 @@ _SERVERS: dict[str, tuple[Callable[..., None], Dialect]] = {
     "hub": (hub_server, JSON),
     "protobuf": (hub_server, PROTOBUF),
     "broadcast": (broadcast_server, PLAIN),
+    "http_stream": (http_server, HTTP_STREAM),
+    "sse": (http_server, SSE),
+    "events": (http_server, EVENTS),
 }
+_OVER_HTTP = ("http_stream", "sse", "events")
 
 
 def _run(services: Services, options: Options) -> Findings:
@@ -53,8 +61,15 @@ def _run(services: Services, options: Options) -> Findings:
     }
     hub = variants["hub"]
 
+    def ratio(key: str, name: str, baseline: str) -> float:
+        return median_ratio([one[key] for one in found[name]], [one[key] for one in found[baseline]])
+
     def to_broadcast(key: str) -> float:
-        return median_ratio([one[key] for one in found["hub"]], [one[key] for one in found["broadcast"]])
+        return ratio(key, "hub", "broadcast")
+
+    def http_to_websocket(key: str) -> float:
+        """Of the transport that costs most."""
+        return max(ratio(key, name, "hub") for name in _OVER_HTTP)
 
     return Findings(
         settings={
@@ -71,6 +86,9 @@ def _run(services: Services, options: Options) -> Findings:
             "paced.cpu_us_per_delivery": Aim(hub["paced.cpu_us_per_delivery"], "at most", 120.0),
             "paced.p99_ms": Aim(hub["paced.p99_ms"], "at most", 12.0),
             "kib_per_conn": Aim(hub["kib_per_conn"], "at most", 21.0),
+            "http.cpu_ratio_to_websocket": Aim(http_to_websocket("cpu_us_per_delivery"), "at most", 1.5),
+            "http.paced_cpu_ratio_to_websocket": Aim(http_to_websocket("paced.cpu_us_per_delivery"), "at most", 1.5),
+            "http.memory_ratio_to_websocket": Aim(http_to_websocket("kib_per_conn"), "at most", 2.0),
         },
         figures={
             "deliveries_per_s": hub["deliveries_per_s"],
@@ -135,5 +153,8 @@ BENCHMARK = Benchmark(
         "hub": "the hub with JSON clients; websockets' asyncio server",
         "protobuf": "the same with Protobuf clients",
         "broadcast": "XREAD by hand, websockets.broadcast of the bare data; the same server",
+        "http_stream": "the hub with clients of /connection/http_stream; the listener of serve",
+        "sse": "the same with /connection/sse",
+        "events": "the same with /connection/events",
     },
 )

@@ -12,6 +12,7 @@ import gc
 import re
 import socket
 import time
+import urllib.parse
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from multiprocessing.connection import Connection
@@ -22,22 +23,27 @@ import redis.asyncio
 from websockets.asyncio.server import Server, ServerConnection, broadcast, serve
 
 from game_server.runtime import event_loop_factory
+from loadtest.harness.listener import listening
 from loadtest.harness.measuring import percentile
 from zzol_relay import Relay, Stream, TelemetryEvent
 from zzol_relay.core.telemetry import HubClosed
-from zzol_relay.hub import Member
+from zzol_relay.hub import Limits, Member
 from zzol_relay.loadtest.processes import Processes
 
 __all__ = [
+    "EVENTS",
+    "HTTP_STREAM",
     "JSON",
     "KEY",
     "PLAIN",
     "PROTOBUF",
+    "SSE",
     "Dialect",
     "Received",
     "ServerUsage",
     "broadcast_server",
     "clients",
+    "http_server",
     "hub_server",
     "loop_name",
     "publish",
@@ -119,6 +125,20 @@ def hub_server(
             yield server
 
     _serve(pipe, running, lambda: len(dropped))
+
+
+def http_server(pipe: Connection, number: int, database_url: str, redis_url: str) -> None:
+    """The relay's hub behind the listener of ``zzol-relay serve``, for the transports over HTTP."""
+
+    @asynccontextmanager
+    async def running() -> AsyncIterator[asyncio.Server]:
+        relay = Relay(database_url, [_STREAM], redis_url=redis_url, worker=False, http_transports=True)
+        # These clients answer no ping.
+        hub = relay.hub("room", tokens=None, limits=Limits(ping_interval=3600))
+        async with hub, listening(hub, socket.create_server(("127.0.0.1", 0))) as listener:
+            yield listener.servers[0]
+
+    _serve(pipe, running, lambda: 0)
 
 
 def broadcast_server(pipe: Connection, number: int, database_url: str, redis_url: str) -> None:
@@ -220,6 +240,8 @@ class Dialect(NamedTuple):
     """With one, messages are binary."""
     path: str = "/?room="
     entry: Callable[[str, int, bytes], dict[Any, Any]] = _entry
+    request: Callable[[bytes], bytes] | None = None
+    """The HTTP request for a channel, if the client opens no WebSocket."""
 
 
 def _json_hello(channel: bytes) -> bytes:
@@ -232,6 +254,24 @@ def _protobuf_hello(channel: bytes) -> bytes:
     return b"\x04\x08\x01\x22\x00%c\x08\x02\x2a%c\x0a%c%b" % (size + 6, size + 2, size, channel)
 
 
+def _http_stream_request(channel: bytes) -> bytes:
+    body = _json_hello(channel)
+    head = b"POST /connection/http_stream HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: %d\r\n\r\n" % len(body)
+    return head + body
+
+
+def _sse_request(channel: bytes) -> bytes:
+    commands = urllib.parse.quote(_json_hello(channel)).encode()
+    return b"GET /connection/sse?cf_connect=%b HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n" % commands
+
+
+def _events_request(channel: bytes) -> bytes:
+    return b"GET /connection/events?channel=%b HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n" % channel
+
+
+HTTP_STREAM = Dialect(welcome=b'"subscribe"', request=_http_stream_request)
+SSE = Dialect(welcome=b'"subscribe"', request=_sse_request)
+EVENTS = Dialect(welcome=b"zzol:subscribed", request=_events_request)
 PLAIN = Dialect()
 JSON = Dialect(_json_hello, b'"subscribe"', b"{}", b"{}")
 PROTOBUF = Dialect(_protobuf_hello, b"\x08\x02\x32", b"\0", b"\0", "centrifuge-protobuf")
@@ -314,6 +354,24 @@ class _Client(asyncio.Protocol):
         self._transport.abort()
 
 
+class _HttpClient(_Client):
+    """Looks for the times in whole lines. A chunk of the response never ends within a line."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert isinstance(transport, asyncio.Transport)
+        assert self._dialect.request is not None
+        self._transport = transport
+        transport.write(self._dialect.request(f"room:{self._room}".encode()))
+
+    def data_received(self, data: bytes) -> None:
+        now = time.time_ns()
+        lines, _, self._rest = (self._rest + data).rpartition(b"\n")
+        for sent in _SENT.findall(lines):
+            self._latencies.append((now - int(sent)) / 1e6)
+        if not self.ready.done() and self._dialect.welcome in lines:
+            self.ready.set_result(None)
+
+
 def clients(
     pipe: Connection,
     number: int,
@@ -337,10 +395,9 @@ async def _clients(
     loop = asyncio.get_running_loop()
     latencies: list[float] = []
     connected: list[_Client] = []
+    kind = _Client if dialect.request is None else _HttpClient
     for start in range(0, count, at_once):
-        some = [
-            _Client(dialect, f"r{n % rooms}", latencies, n < deaf) for n in range(start, min(count, start + at_once))
-        ]
+        some = [kind(dialect, f"r{n % rooms}", latencies, n < deaf) for n in range(start, min(count, start + at_once))]
         for client in some:
             raw = socket.socket()
             if client.deaf:
