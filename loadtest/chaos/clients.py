@@ -5,6 +5,7 @@
 Each is in one ordinary and one durable channel. They come at different times, and go offline now and then. The
 server subscribes some of them, because their tokens name the channels.
 ``players`` has the clients that tap. One more client speaks the protocol ``attach`` of release 0.1.
+Some clients go through the ``http_bridge``, and ``pages`` has those without a library.
 """
 
 from __future__ import annotations
@@ -19,12 +20,15 @@ import time
 from pathlib import Path
 from typing import Any
 
+import aiohttp
 import centrifuge
 from sqlalchemy import Engine, text
 from sqlalchemy.exc import OperationalError
 from websockets.asyncio.client import connect
 from websockets.exceptions import WebSocketException
 
+from loadtest.chaos.http_bridge import http_bridge
+from loadtest.chaos.pages import PAGES, Page
 from loadtest.chaos.players import PLAYERS, Player
 from loadtest.chaos.shared import (
     BUSY_ROOMS,
@@ -43,9 +47,11 @@ from zzol_relay.cli.logs import configure
 
 __all__: list[str] = []
 
-_CLIENTS = 12
+_ON_WEBSOCKETS = 12
+_OVER_HTTP = ("http_stream", "sse", "sse", "http_stream")
+"""The transports of the further clients."""
 _MAX_DELAY = 1.0
-_BY_SERVER = (6, 9)
+_BY_SERVER = (6, 9, 15)
 """Among those that join the durable channel at its end."""
 
 
@@ -112,7 +118,9 @@ def _position(engine: Engine, channel: str) -> centrifuge.StreamPosition:
         time.sleep(0.2)
 
 
-async def _run_client(number: int, log: ActionLog, engine: Engine, rng: random.Random, calm: Path) -> centrifuge.Client:
+async def _run_client(
+    number: int, url: str, log: ActionLog, engine: Engine, rng: random.Random, calm: Path
+) -> centrifuge.Client:
     """Returns the client when the chaos is over. It stays online.
 
     A third join the durable channel at its end, a third at a position from the database, and a third at its start.
@@ -136,7 +144,6 @@ async def _run_client(number: int, log: ActionLog, engine: Engine, rng: random.R
     position = await asyncio.to_thread(_position, engine, durable)
     await wait(rng.uniform(0.0, 1.0))
     token = TOKENS.issue(f"client-{number}", channels=listeners, lifetime=86_400) if number in _BY_SERVER else ""
-    url = f"ws://{HOST}:{os.environ['CHAOS_PORT']}"
     client = centrifuge.Client(url, _ServerListener(listeners), token=token, max_reconnect_delay=_MAX_DELAY, proxy=None)
     for channel, listener in () if token else listeners.items():
         state = get_state if channel == durable and number % 3 else None
@@ -174,27 +181,51 @@ async def _run_attach_client(log: ActionLog, has_snapshots: bool, rng: random.Ra
         await asyncio.sleep(rng.uniform(0.0, _MAX_DELAY))
 
 
+async def _run_page(
+    number: int, page: Page, http: aiohttp.ClientSession, engine: Engine, rng: random.Random, calm: Path
+) -> None:
+    """Runs until it is cancelled. Every second page begins at a position from the database."""
+    await asyncio.sleep(rng.uniform(0.0, 3.0))
+    if number % 2:
+        position = await asyncio.to_thread(_position, engine, page.durable_channel)
+        page.start_from(position.offset, position.epoch)
+    await page.run(http, rng, calm)
+
+
 async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
     configure("warning", json=False)
     stop = stop_event()
     log, engine, calm = ActionLog(Path(directory, RECEIVED)), application_engine(), Path(directory, CALM)
     tapped = ActionLog(Path(directory, TAPPED))
+    actions = ActionLog(Path(directory, f"{name}.actions"))
     players = [Player(number, log, tapped, _Listener) for number in range(PLAYERS if "taps" in activities else 0)]
-    print("ready", flush=True)
-    old = asyncio.create_task(_run_attach_client(log, "snapshots" in activities, random.Random(seed), calm))
-    async with asyncio.TaskGroup() as tasks:
-        for player in players:
-            tasks.create_task(player.run(random.Random(f"{seed} {player.name}"), calm, stop))
-        clients = [
-            tasks.create_task(_run_client(number, log, engine, random.Random(f"{seed} {number}"), calm))
-            for number in range(_CLIENTS)
-        ]
-    await asyncio.to_thread(stop.wait)
-    old.cancel()
-    with contextlib.suppress(asyncio.CancelledError):
-        await old
-    for client in clients:
-        await client.result().disconnect()
+    http = aiohttp.ClientSession(
+        f"http://{HOST}:{os.environ['CHAOS_HTTP_PORT']}",
+        connector=aiohttp.TCPConnector(force_close=True),
+        timeout=aiohttp.ClientTimeout(total=None),
+    )
+    async with http, http_bridge(http, actions) as bridge:
+        urls = [f"ws://{HOST}:{os.environ['CHAOS_PORT']}"] * _ON_WEBSOCKETS
+        urls += [f"{bridge}/{transport}" for transport in _OVER_HTTP]
+        print("ready", flush=True)
+        endless = [asyncio.create_task(_run_attach_client(log, "snapshots" in activities, random.Random(seed), calm))]
+        for number in range(PAGES):
+            rng = random.Random(f"{seed} page {number}")
+            endless.append(asyncio.create_task(_run_page(number, Page(number, log, actions), http, engine, rng, calm)))
+        async with asyncio.TaskGroup() as tasks:
+            for player in players:
+                tasks.create_task(player.run(random.Random(f"{seed} {player.name}"), calm, stop))
+            clients = [
+                tasks.create_task(_run_client(number, url, log, engine, random.Random(f"{seed} {number}"), calm))
+                for number, url in enumerate(urls)
+            ]
+        await asyncio.to_thread(stop.wait)
+        for task in endless:
+            task.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await task
+        for client in clients:
+            await client.result().disconnect()
 
 
 if __name__ == "__main__":

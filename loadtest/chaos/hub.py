@@ -2,13 +2,14 @@
 
 ``python -m loadtest.chaos.hub DIRECTORY NAME SEED [ACTIVITY ...]``
 
-All hubs listen on the port ``CHAOS_PORT``, so a client that connects again may come to another one.
+All hubs listen on the ports ``CHAOS_PORT`` and ``CHAOS_HTTP_PORT``, so each new connection may come to another one.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import sys
 import time
 import warnings
@@ -21,6 +22,7 @@ from websockets.asyncio.server import ServerConnection, serve
 
 from loadtest.chaos.projection import project, report_states, write_states
 from loadtest.chaos.shared import TAPS, TOKENS, stop_event, streams
+from loadtest.harness.listener import listening
 from loadtest.harness.proxy import HOST
 from zzol_relay import Relay, Settings, Stream
 from zzol_relay.cli.logs import configure
@@ -51,7 +53,7 @@ async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
     warnings.filterwarnings("ignore", "hub.websocket_handler", DeprecationWarning)
     stop = stop_event()
     declared = (*streams(activities), Stream(name=TAPS, shards=4, retention=3600.0))
-    relay = Relay(Settings.load().database_url, declared, worker=False, name=name)
+    relay = Relay(Settings.load().database_url, declared, worker=False, name=name, http_transports=True)
 
     async def snapshot(member: Member | str) -> Snapshot:
         channel = f"room:{member}" if isinstance(member, str) else member.channel
@@ -74,11 +76,13 @@ async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
         await (of_old_clients if is_old else hub.websocket_handler)(websocket)
 
     port = int(os.environ["CHAOS_PORT"])
+    http_port = int(os.environ["CHAOS_HTTP_PORT"])
     async with (
         relay,
         projection,
         hub,
         serve(route, HOST, port, reuse_port=True, **hub.websocket_options),
+        listening(hub, socket.create_server((HOST, http_port), reuse_port=True)),
     ):
         write_states(projection, Path(directory), name)
         print("ready", flush=True)

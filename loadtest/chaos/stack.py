@@ -73,6 +73,7 @@ class Stack:
                 "ZZOL_DATABASE_URL": through(self.proxy, (self._pair or self.database).url),
                 "ZZOL_REDIS_URL": self.redis_url,
                 "CHAOS_PORT": str(free_port()),
+                "CHAOS_HTTP_PORT": str(free_port()),
                 "CHAOS_BACKEND_PORT": str(free_port()),
             }
             self.subscriber = self._program(plan, directory, "subscriber", 0)

@@ -41,6 +41,7 @@ def test_a_short_chaos_run_finds_no_fault(tmp_path):
     assert found["did"]["deadlock caught, then committed"] > 0
     assert found["restored"] > 0
     assert min(found["did"][f"{kind} client got an event"] for kind in ("durable", "ordinary")) > 0
+    assert min(found["did"][f"client connected by {each}"] for each in ("http_stream", "sse", "events")) > 0
 
 
 @pytest.mark.timeout(300)
