@@ -4,7 +4,9 @@ A client's offset is the sequence of its last event, and its epoch is that of th
 makes delivery quick. Direct events are live only. ``docs/recovery.md`` says what users see.
 
 A position does not show its age, because a sequence has no time in it. In the log, even the id of a publication is
-made of its sequence. A ``LogRow`` has the event's ``occurred_at``, but the application may set that to any time.
+made of its sequence. A ``LogRow`` has the event's ``occurred_at``, but the application may set that to any time. The
+database's own time is the column ``created_at``, which the log does not read, and a page from memory reads no row at
+all. In a quiet channel even the head is old, so a limit on age must go by the first event that the client has missed.
 
 The states
 ----------

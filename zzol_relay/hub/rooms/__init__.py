@@ -45,14 +45,16 @@ To add a reason:
    to the return type of the durable function.
 2. Decide whether it holds ``by_directive``. Such a position is that of ``Hub.subscribe``, and a client that is refused
    there begins at the present without being told. Limits on what clients may ask for do not apply to it.
-3. Decide whether it holds for ``history`` too. That is a function of its own in both ``recovery`` modules.
+3. Decide whether it holds for ``history`` too. That is a function of its own in both ``recovery`` modules. In a durable
+   room, ``oldest_position`` and the positions of snapshots and of the backend do not ask ``missed_since`` either.
 4. If it can also arise after the client has joined, end the subscription with ``UnsubscribeCode.SUBSCRIBE_AGAIN``, as
    ``Room.close`` does. The client comes back, and ``missed_since`` must then give the reason.
-5. Name it in the table of ``how`` in ``docs/metrics.md``, and in the list of reasons in ``docs/recovery.md``.
+5. Name it in the list for ``how`` in ``docs/metrics.md``, and in the list of reasons in ``docs/recovery.md``.
    Test it in ``tests/hub/test_recovery.py`` or ``tests/hub/test_durable.py``.
 
 Nothing else lists the words. The snapshot, error 112 for ``getState``, the metric and ``compat`` follow by themselves.
-Only two words have a further effect: ``far`` is remembered in ``StreamRoom.too_far``, and ``epoch`` lets
-``StreamRoom._first_state`` include repaired events. A new reason cannot cause a gap, because the client is told. But it
-must not hold for the position in the reply, or a client with ``getState`` would be sent back for ever.
+Two answers of ``missed_since`` have a further effect: ``far`` is remembered in ``StreamRoom.too_far``, and ``epoch``
+lets ``StreamRoom._first_state`` include repaired events. Except in step 2, a new reason cannot cause a gap, because the
+client is told. But it must not hold for the position in the reply, or for that of a state which was just loaded: a
+client with ``getState`` would be sent back for ever.
 """

@@ -34,12 +34,15 @@ next call goes on where a killed one has stopped::
 - The states of projections move. Of a snapshot from before, a shard keeps only the channels that it still has.
 - Scheduled events and the dead letters of the outbox get their shard when they are sent.
 - A consumer's dead letter keeps its old shard and entry id. It has a copy of the entry, so its replay needs no shard.
+  So dead letters of both kinds stop no change, and may name a shard that is gone. Look for them by stream.
 - Checkpoints and the inbox go by channel.
 
-**What stops a change.** ``Drafts.prepare`` checks the conditions at the start of each attempt, and some of them again
-during the pause. A ``ReshardError`` there cancels the change, and a ``_NotYetError`` in the pause makes it wait until
-the timeout. Do not put a new condition into ``Resharding.run``: a change that was interrupted must always be able to
-finish. ``docs/scaling.md`` lists the messages, and the privileges that the command has for its queries.
+**What stops a change.** ``Drafts._refuse_if_impossible`` runs at the start of each attempt, and again in the pause. A
+condition for the start alone belongs into ``Drafts.prepare``, before ``begun`` is set. A ``ReshardError`` cancels the
+change. Until the timeout, a ``StartAgainError`` begins another attempt, and a ``_NotYetError`` waits in the pause. Do
+not put a new condition into ``Resharding.run``: a change that was interrupted must always be able to finish.
+``docs/scaling.md`` lists what the command waits for, and the privileges that it needs beyond those of an operator in
+``docs/grants.md``. The tests are ``tests/operations/test_reshard*.py``.
 
 **A failure.** Four shards become two. The command installs shard 0 and is killed. The stream stays paused, and events
 wait in the outbox. The next call finds the pause, which names both numbers, and the plan in the hash of shard 0. It

@@ -22,7 +22,7 @@ UPDATE that makes it PUBLISHED) may commit up to three minutes late. For the sam
 1. A lookup checks the last witness and takes the next one in one script. So no loss fits between two lookups.
 2. Witnesses and cursors are saved together, and only if nobody else has saved since the round began.
 3. A row is made pending only while it names the entry that was found missing. So two checks send it once.
-4. An event does not overtake an earlier one of its channel that the shard owes.
+4. An event does not overtake an earlier one of its channel that the shard owes, unless ``restore`` is "manual".
 5. An owed event that is not sent again is reported before the shard stops owing it.
 6. The poller sends lost events like any others, with their former entry ids. Readers recognise repeats by those.
 
@@ -45,8 +45,13 @@ next one misses the same witness, and finds nothing left to do but to save.
 
 **What is left to the operator.** ``Repair._refusal`` has the reasons that concern a shard. ``budget`` leaves what does
 not fit into ``restore_bytes``, which all shards of a stream share. ``loss_check`` reports events whose rows the cleanup
-has deleted. Each reason is a free text, which ends in ``LossStore.open``. To add one, call ``ShardLoss.leave``: rule 5
-then holds by itself. Also add it to the table "Losses that need an operator" in ``docs/guarantees.md``.
+has deleted. Each reason is a free text, which ends in ``LossStore.open``. The shard then stops owing these events, so
+new ones overtake them, and the repair does not come back to them when the reason has passed. A pause is not a
+reason: the rows become pending, and wait. ``operations.reshard`` also runs the check itself, during its own pause.
+
+To add a reason, return it from ``_refusal``, worded to follow "because". Rule 5 then holds by itself. ``app/outbox.py``
+gives ``Repair`` what it needs to know. Add a row to "Losses that need an operator" in ``docs/guarantees.md``, and a
+case to ``tests/outbox/test_repair.py``.
 
 **The files.**
 
