@@ -65,6 +65,7 @@ def test_the_configuration_works_as_it_is(database_url, redis_server, tmp_path, 
     assert (answer.code, os.listdir(), mode(Path("relay.toml"))) == (0, ["relay.toml"], 0o600)
     assert "SQLite" not in answer.out
     assert read_file(Path("relay.toml")).items() >= {"table_prefix": "game_", "key_prefix": "game"}.items()
+    assert read_file(Path("relay.toml"))["http_transports"] is True
     monkeypatch.setattr("zzol_relay.server.run.run", lambda *arguments, dev: None)
     steps = [shlex.split(line) for line in re.findall(r"\d\. zzol-relay (.*)", answer.out)]
     assert [step[-1] for step in steps] == ["--migrate", "--check"]

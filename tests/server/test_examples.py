@@ -100,6 +100,13 @@ async def test_the_page_shows_what_its_commands_send(dev, page):
         assert (dev.get(path).status_code, dev.get(path, Host="evil.example").status_code) == (200, 421)
 
 
+def test_local_pages_may_connect_without_a_websocket(dev):
+    for origin, status in (("http://localhost:5173", 204), ("https://evil.example", 403)):
+        answer = requests.options(f"{dev.url}/connection/http_stream", headers={"Origin": origin}, timeout=60)
+        assert answer.status_code == status
+        assert (answer.headers.get("Access-Control-Allow-Origin") == origin) == (status == 204)
+
+
 @pytest.mark.parametrize(("room", "language"), list(enumerate(BACKENDS, start=101)))
 async def test_a_booking_appears_in_the_browser(dev, exported, database, page, room, language):
     with program(language, *BACKENDS[language].split(), directory=EXAMPLES, PORT="0", **exported) as backend:

@@ -3,13 +3,31 @@
 import asyncio
 import json
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
 
 from tests.support.hub import TOKENS, Peer, Served
+
+
+@asynccontextmanager
+async def http_session() -> AsyncIterator[aiohttp.ClientSession]:
+    """It closes the responses that a test has not read to their end."""
+    responses = []
+
+    async def keep(request, handler):
+        responses.append(await handler(request))
+        return responses[-1]
+
+    connector = aiohttp.TCPConnector(limit=0)
+    async with aiohttp.ClientSession(connector=connector, read_bufsize=1 << 20, middlewares=[keep]) as session:
+        try:
+            yield session
+        finally:
+            for response in responses:
+                response.close()
 
 
 def connect_command(user: str | None = "ann") -> str:
@@ -36,11 +54,14 @@ class Fallback:
                     return line.decode().removeprefix("data: ").strip()
         return None
 
-    async def send(self, commands: str, **fields: Any) -> int:
+    async def send(self, commands: str, **fields: Any) -> int | None:
+        """The status, or None if the server has stopped."""
         body = {"session": self.connected["session"], "node": self.connected["node"], "data": commands} | fields
-        async with self.http.post(f"http://127.0.0.1:{self.commands_to}/emulation", json=body) as response:
-            self.statuses.append(response.status)
-            return response.status
+        with suppress(aiohttp.ClientConnectionError):
+            async with self.http.post(f"http://127.0.0.1:{self.commands_to}/emulation", json=body) as response:
+                self.statuses.append(response.status)
+                return response.status
+        return None
 
     async def __aiter__(self) -> AsyncIterator[str]:
         while (message := await self.next_message()) is not None:

@@ -23,6 +23,7 @@ from zzol_relay.core.log import get_logger
 from zzol_relay.core.spellings.values import read
 from zzol_relay.database.servers.errors import outage_text
 from zzol_relay.django.config import alias_of
+from zzol_relay.django.daphne import waiting_send
 from zzol_relay.django.data import plain
 from zzol_relay.django.handshakes import Message, Receive, Send, Socket, read_handshake, read_request
 from zzol_relay.django.hub_users import Login, Users, at_one_moment, with_user
@@ -179,7 +180,8 @@ class HubApplication:
             return
         checked_scope, session_key = request
         hub, users = await self._running()
-        await hub.http(checked_scope, receive, send, identify=Login(users, session_key, socket=None))
+        with waiting_send(send) as send_and_wait:
+            await hub.http(checked_scope, receive, send_and_wait, identify=Login(users, session_key, socket=None))
 
     async def _running(self) -> tuple[Hub, Users]:
         task = self._starting

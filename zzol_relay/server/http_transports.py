@@ -1,7 +1,7 @@
 """Gives the requests of the HTTP transports to the hub, with what only our own listener can offer: its socket.
 
-Private names of uvicorn that this file relies on: those of ``http_guards``, ``HttpToolsProtocol.connections`` and
-``url``, and ``disconnected`` of its ``cycle``. ``tests/hub/http`` covers them.
+Private names of uvicorn that this file relies on: those of ``http_guards``, ``HttpToolsProtocol.connections``,
+``url`` and ``headers``, and ``disconnected`` of its ``cycle``. ``tests/hub/http`` covers them.
 """
 
 from __future__ import annotations

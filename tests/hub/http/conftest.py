@@ -1,16 +1,16 @@
-import aiohttp
 import pytest
+
+from tests.support.http_clients import http_session
 
 
 @pytest.fixture
 async def http():
-    connector = aiohttp.TCPConnector(limit=0)
-    async with aiohttp.ClientSession(connector=connector, read_bufsize=1 << 20) as session:
+    async with http_session() as session:
         yield session
 
 
 @pytest.fixture
-def serve_http(serve):
+def serve_http(http, serve):
     """``serve`` with the HTTP transports. By default it has the listener of ``zzol-relay serve``."""
 
     async def serve_http(adapter="listener", settings=None, **options):

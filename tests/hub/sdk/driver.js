@@ -17,11 +17,12 @@ function drive(Centrifuge, WebSocket, controlUrl) {
   let client;
 
   const commands = {
-    connect(url, token, next, patience) {
+    connect(url, token, next, patience, options = {}) {
       client = new Centrifuge(url, {
         websocket: WebSocket, timeout: 30000, minReconnectDelay: 50, maxReconnectDelay: 300,
-        maxServerPingDelay: patience * 1000, ...tokens("", token, next),
+        maxServerPingDelay: patience * 1000, ...tokens("", token, next), ...options,
       });
+      client.on("connected", (c) => tell("transport", "", c.transport));
       for (const event of ["connecting", "connected", "disconnected"]) client.on(event, (c) => tell(event, "", c.code));
       client.on("error", (c) => tell("error", "", c.error.code));
       client.connect();
