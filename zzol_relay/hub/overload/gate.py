@@ -2,7 +2,7 @@
 
 The figures in the constants' docstrings come from a simulated event loop like that of
 ``tests/hub/test_overload_gate.py``, with the default ``max_delay`` of 250 ms. A "load" of 0.5 is half of what the loop
-can do. On an "unsteady" machine, the cost of a turn varies by about half.
+can do. On an "unsteady" machine, the cost of a turn varies by about a third.
 """
 
 from __future__ import annotations
@@ -19,9 +19,6 @@ _LATE = 1 / 7
 those of its room. With a third, steady turns of 80 ms would not be late, though inputs wait up to 560 ms."""
 _FEW_PERIODS = 3
 """Late periods in a row. Without this, two pauses of 100 ms in a row at load 0.5 cost 200 refusals, not none."""
-_PATIENCE = 1 / 4
-"""Of ``max_delay``: 62 ms of work in late periods. It matters when short periods are late because the reader is behind.
-Without it, a batch of 300 entries costs 59 refusals, not none, and even ``max_delay = 60`` does not stop refusals."""
 _SHRINKING = 0.75
 """If a period has less than this part of the last one's work, the process is catching up. Without this, one pause of
 200 ms at load 0.6 costs about 50 refusals, not none."""
@@ -32,15 +29,15 @@ _LONGEST_CATCH_UP = 5.0
 """Seconds. Without this, a pause of 10 s excuses the next 30 s. An overload in that time gets turns of 330 ms, not
 110 ms."""
 _FEW_INPUTS = 32
-"""With no more inputs in a period, there is no queue to shorten, however slow the process is. Without this, a machine
-that needs 30 ms for an input refuses 54 of 3,600 at load 0.9, not none."""
+"""With no more inputs in a period, there is no queue to shorten, however slow the process is. Without this, an unsteady
+machine that needs 30 ms for an input refuses 17 of 1,800 at load 0.9, not none."""
 _FEW_CONNECTIONS = 1000
 """So many may connect in one go, however long it takes. With 0, a crowd that brings 100 in a turn is refused after
 300. With no limit, a crowd that sends no inputs is never slowed down."""
 _GROWTH = 1.25
 """After a period far too long, the next may have so many times its inputs before an overload begins in its middle.
-Without this, the longest turn at load 10 takes 10 s, not 3.5 s. With 1, an unsteady machine at load 0.9 refuses three
-times as much."""
+Without this, the longest turn at load 10 takes 10 s, not 3.5 s. With 1, a pause of 600 ms on an unsteady machine at
+load 0.85 costs half as many refusals again."""
 
 # How much is accepted in an overload.
 
@@ -49,10 +46,7 @@ _AIM = 1 / 16
 wait up to 170 ms, not 80 ms."""
 _FASTEST_RISE = 1.2
 """The allowance grows by at most this factor in a period. Without this, one quick period lets a flood in: on an
-unsteady machine at load 2, the p99 of the delay is 500 ms, not 250 ms."""
-_READER_BRAKE = 0.7
-"""While the reader is behind, the allowance shrinks at least by this factor, also in short periods. Without this, the
-backlog in the streams grows without end: inputs wait 3 s after 3 s, not 50 ms."""
+unsteady machine at load 2, the p99 of the delay is 240 ms, not 160 ms."""
 _LEAST_INPUTS = 4
 """The lowest allowance. If other work fills the turns, 140 inputs a second still get through. With 1, only 37 do."""
 _CONNECTION_WORK = 5
@@ -69,7 +63,7 @@ keeps all others out. With no limit, new clients at load 2 leave the inputs 10 %
 
 _CALM = 1.0
 """Seconds without a refusal that end an overload. The clients' shares are counted over the same time. With 10 ms, the
-overload ends and begins again and again: on an unsteady machine at load 2, the p99 is 1.7 s, not 250 ms."""
+overload ends and begins again and again: on an unsteady machine at load 2, the p99 is 550 ms, not 160 ms."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -208,7 +202,10 @@ class Gate:
     def _is_queueing(self, period: _Period) -> bool:
         """Whether work piles up. Call ``_note_lateness`` first."""
         run = self._late_run
-        is_only_a_burst = run.periods < _FEW_PERIODS or run.work < _PATIENCE * self._max_delay
+        # Short periods are late if the reader is behind. They must add up to the work of long ones, 71 ms without the
+        # longest. Otherwise a batch of 300 entries would begin an overload, whatever max_delay is.
+        least_work = (_FEW_PERIODS - 1) * _LATE * self._max_delay
+        is_only_a_burst = run.periods < _FEW_PERIODS or run.work < least_work
         if is_only_a_burst or self._catch_up_left > 0:
             return False
         is_catching_up = period.work < _SHRINKING * self._last.work and not period.reader_is_behind
@@ -253,7 +250,8 @@ class Gate:
         """If 200 accepted inputs made a period of 64 ms, and the aim is 16 ms, the next period takes 50."""
         # A coarse clock may have measured no work at all.
         to_the_aim = _AIM * self._max_delay / max(period.work, 1e-6)
-        highest_factor = _READER_BRAKE if period.reader_is_behind else _FASTEST_RISE
+        # While the reader is behind, the allowance falls also in short periods, or its backlog would grow without end.
+        highest_factor = 1 / _FASTEST_RISE if period.reader_is_behind else _FASTEST_RISE
         factor = min(to_the_aim, highest_factor)
         # If new clients make most of the work, those who are connected do not pay for it.
         inputs_make_the_work = period.inputs > _CONNECTION_WORK * period.connections
