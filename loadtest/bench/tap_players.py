@@ -18,7 +18,7 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 import uvloop
-from picows import WSError, WSFrame, WSListener, WSMsgType, WSTransport, ws_connect
+from picows import WSCloseCode, WSError, WSFrame, WSListener, WSMsgType, WSTransport, ws_connect
 
 __all__ = ["API_KEY", "CENTRIFUGE", "ROOM", "Dialect", "Taps", "players"]
 
@@ -146,6 +146,18 @@ class _Crowd:
         for task in outside:
             task.cancel()
         return time.monotonic() - began, self._refusals, len(outside)
+
+    async def leave(self) -> None:
+        """All go at once. Every other player says goodbye, like a tab that is closed. The others just hang up."""
+        players = self._players
+        self._players = []
+        for number, player in enumerate(players):
+            if number % 2:
+                player.transport.send_close(WSCloseCode.GOING_AWAY)
+            else:
+                player.transport.disconnect(graceful=False)
+        for player in players:
+            await player.transport.wait_disconnected()
 
     async def _connect(self, number: int) -> _Player:
         """Try again with a growing pause, as the SDKs do."""

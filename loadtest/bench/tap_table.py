@@ -54,7 +54,7 @@ class Plan:
     """``rate`` is the taps a second at which CPU is measured, for ``seconds`` in each turn. Latency is measured for
     half as long at each of the ``rates``. ``lead`` are the seconds before each measurement, and ``warm_up`` those
     before the first: Node.js compiles its code meanwhile. ``storm`` clients connect at once, and try for
-    ``storm_seconds``."""
+    ``storm_seconds``. Half as many leave at once."""
 
     rate: int
     rates: tuple[int, ...]
@@ -66,7 +66,7 @@ class Plan:
     storm_seconds: float
 
 
-FULL = Plan(1000, (*range(1000, 6000, 500), *range(6000, 30_000, 1000)), 2.0, 0.25, 5.0, 5000, 10_000, 45.0)
+FULL = Plan(1000, (*range(1000, 6000, 500), *range(6000, 30_000, 1000)), 2.0, 0.25, 5.0, 5000, 10_000, 20.0)
 QUICK = Plan(100, (100,), 0.3, 0.05, 0.05, 50, 20, 1.0)
 
 
@@ -156,10 +156,10 @@ class Table(contextlib.ExitStack):
         self.begin((self.plan.rate, self.plan.warm_up))
         self.end()
 
-    def cost(self) -> Figures:
-        """CPU and latency at the plan's rate."""
+    def cost(self, rate: int = 0) -> Figures:
+        """CPU and latency at this rate, or else at that of the plan."""
         plan = self.plan
-        _sleep_until(self.begin((plan.rate, plan.lead + plan.seconds)) + plan.lead)
+        _sleep_until(self.begin((rate or plan.rate, plan.lead + plan.seconds)) + plan.lead)
         since, before = time.monotonic(), self.cpu()
         _sleep_until(since + plan.seconds)
         cpu, taps = self.cpu() - before, self.end()

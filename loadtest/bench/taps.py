@@ -31,6 +31,7 @@ from loadtest.bench.tap_table import (
 )
 from loadtest.harness.servers import Services
 from zzol_relay import Relay, Stream
+from zzol_relay.loadtest.processes import Processes
 
 __all__ = ["BENCHMARK"]
 
@@ -49,13 +50,16 @@ def _run(services: Services, options: Options) -> Findings:
         serve.server.resume()
         curve = median_curve([_rested(serve).ladder() for _ in range(rounds)])
         capacity = highest_rate(curve, BEARABLE_MS) or plan.rate
-        overloads = [_overload(_rested(serve), capacity) for _ in range(min(rounds, 3))]
+        overloads = [_overload(_rested(serve), capacity) for _ in range(rounds)]
+        leavers = serve.another_crowd("L")
+        departures = [_departure(_rested(serve), leavers) for _ in range(rounds)]
         storm = _storm(_rested(serve))
     ours = {
         **medians(calls["serve"]), **medians(costs["serve"]), "taps_per_s": highest_rate(curve, QUICK_MS),
-        "capacity_per_s": capacity, **medians(overloads), **storm,
+        "capacity_per_s": capacity, **medians(overloads), **medians(departures), **storm,
     }  # fmt: skip
-    missing = sum(each[key] for each in (*costs["serve"], *overloads, storm) for key in each if "missing" in key)
+    all_turns = (*costs["serve"], *overloads, *departures, storm)
+    missing = sum(each[key] for each in all_turns for key in each if "missing" in key)
     return Findings(
         settings={"rounds": rounds, **dataclasses.asdict(plan)},
         variants={"serve": ours, "floor": medians(costs["floor"]), "asgi": medians(calls["asgi"])},
@@ -63,7 +67,9 @@ def _run(services: Services, options: Options) -> Findings:
             "cpu_ratio_to_floor": Aim(ratio(costs["serve"], costs["floor"], "cpu_us_per_tap"), "at most", 2.6),
             "calls_ratio_to_asgi": Aim(ratio(calls["serve"], calls["asgi"], "calls_per_s"), "at least", 0.5),
             "overload.p99_ms": Aim(ours["overload.p99_ms"], "at most", BEARABLE_MS),
+            "overload.first_second_p99_ms": Aim(ours["overload.first_second_p99_ms"], "at most", 2 * BEARABLE_MS),
             "overload.normal_after_s": Aim(ours["overload.normal_after_s"], "at most", 2.0),
+            "leave.longest_wait_ms": Aim(ours["leave.longest_wait_ms"], "at most", _NORMAL_MS),
             "storm.p99_ms": Aim(ours["storm.p99_ms"], "at most", BEARABLE_MS),
             "missing": Aim(missing, "at most", 0),
         },
@@ -117,6 +123,22 @@ def _is_refused(port: int) -> bool:
     ):
         return False
     return True
+
+
+def _departure(table: Table, leavers: Processes) -> Figures:
+    """Very many clients leave at once, while the players tap at the plan's rate."""
+    plan = table.plan
+    leavers.ask(("join", plan.storm // 2), 300.0)
+    table.begin((plan.rate, plan.lead + plan.seconds))
+    time.sleep(plan.lead)
+    began = time.monotonic()
+    leavers.ask(("leave",), 60.0)
+    taps = table.end()
+    return {
+        "leave.longest_wait_ms": ms_at(1.0, taps.seen, began),
+        "leave.refused_taps": len(taps.refused),
+        "leave.missing": taps.missing + taps.surplus,
+    }
 
 
 def _storm(table: Table) -> Figures:
