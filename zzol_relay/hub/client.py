@@ -17,12 +17,12 @@ from zzol_relay.hub.refusals import SILENT, Closing
 from zzol_relay.hub.rooms.publication import Publication, publication_of, pushes
 from zzol_relay.hub.rooms.repairs import State, news
 from zzol_relay.hub.rules import Rules
-from zzol_relay.hub.turns import Turns
+from zzol_relay.hub.turns import DEPARTURE, Turns
 from zzol_relay.hub.wire.codes import CloseCode, UnsubscribeCode, check_close_code, try_again
 from zzol_relay.hub.wire.connection import Connection, Frames, join_frames
 from zzol_relay.hub.wire.protocol import Codec, Reply
 
-__all__ = ["Client", "Identify", "Member", "send_backlog"]
+__all__ = ["Client", "Identify", "Member", "send_backlog", "wait_to_leave"]
 
 _log = get_logger("zzol_relay.hub")
 
@@ -257,6 +257,11 @@ class Client:
 def send_backlog(client: Client) -> None:
     """Write what was held back for a client, unless it still lags. As a method this would be public."""
     client._send_backlog()
+
+
+async def wait_to_leave(client: Client) -> None:
+    """A crowd leaves its rooms over several turns of the event loop. As a method this would be public."""
+    await client._turns.take("", DEPARTURE)
 
 
 class _HeldBack:

@@ -15,8 +15,8 @@ from zzol_relay.hub.wire.codes import CloseCode, UnsubscribeCode
 
 __all__ = ["Maintenance", "close_if_late"]
 
-_CLIENTS_AT_ONCE = 200
-"""After checking so many, let the event loop deliver messages."""
+_CLIENTS_AT_ONCE = 32
+"""After checking so many, let the event loop deliver messages. An input needs several turns, and waits in each."""
 
 
 class Maintenance:
@@ -41,7 +41,6 @@ class Maintenance:
         # After the process has stood still, a connect may wait unread. Its client must not be sent away for good.
         has_stood_still = began - self._checked_at > self._limits.handshake_timeout / 2
         self._checked_at = began
-        self._rooms.remove_unused(began)
         clients = tuple(self._clients.values())
         for batch in batched(clients, _CLIENTS_AT_ONCE):
             now = time.monotonic()
@@ -53,6 +52,7 @@ class Maintenance:
                     close_if_late(client, self._limits)
                 _check_tokens(client, expired)
             await asyncio.sleep(0)
+        await self._rooms.remove_unused(began)
 
     async def note_quiet_rooms(self) -> None:
         """Note in Redis up to where each room got nothing new. Its clients can then recover at any server, even if the

@@ -14,7 +14,7 @@ from typing import Any
 from zzol_relay.core.errors import BrokerError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import HubRefused, Observer
-from zzol_relay.hub.client import Client
+from zzol_relay.hub.client import Client, wait_to_leave
 from zzol_relay.hub.commands import Commands
 from zzol_relay.hub.control.server_subscriptions import Connecting
 from zzol_relay.hub.forwarding import Forwarded
@@ -76,6 +76,7 @@ class Session:
             if publishing:
                 # They need their members. A client may publish and close at once.
                 await asyncio.wait(publishing)
+            await wait_to_leave(client)
         finally:
             for task, (name, _) in self._running.items():
                 # Inputs have effects, so they run to their end even if the client has gone.

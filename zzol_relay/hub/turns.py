@@ -7,7 +7,7 @@ import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable
 
-__all__ = ["Turns"]
+__all__ = ["DEPARTURE", "Turns"]
 
 Step = Callable[[], int]
 """Does a piece of work, and returns its size: about the bytes that it has written. It must not raise."""
@@ -16,6 +16,8 @@ _PER_TURN = 1024 * 1024
 """A few milliseconds of work."""
 _SMALLEST = 32 * 1024
 """A step counts at least so much, for its system call and its bookkeeping."""
+DEPARTURE = _PER_TURN // 16
+"""The size of a client's leaving. So 16 clients leave in a turn."""
 _SHORTLY = 0.002
 
 
@@ -35,10 +37,11 @@ class Turns:
     def at_end(self, step: Step) -> None:
         """Run ``step`` when the event loop has handled all that has arrived in this turn."""
         if not self._at_end:
-            asyncio.get_running_loop().call_soon(self._end)
+            asyncio.get_running_loop().call_soon(self.end_now)
         self._at_end.append(step)
 
-    def _end(self) -> None:
+    def end_now(self) -> None:
+        """Run the steps of ``at_end``, also if the turn goes on."""
         steps = self._at_end
         self._at_end = []
         for step in steps:
@@ -61,10 +64,18 @@ class Turns:
         self._queues.setdefault(channel, deque()).append(step)
         self._schedule()
 
+    def call_or_run(self, channel: str, step: Step) -> None:
+        """Like ``call``, but a hub with little to do runs ``step`` at once."""
+        if self._has_time():
+            self._schedule()
+            self._spend(step())
+        else:
+            self.call(channel, step)
+
     async def take(self, channel: str, size: int = 0) -> None:
         """Wait until the caller may do work of this size. A hub with little to do does not wait."""
-        if not self._queues and self._spent < _PER_TURN:
-            self._spent += max(size, _SMALLEST)
+        if self._has_time():
+            self._spend(size)
             self._schedule()
             return
         turn = asyncio.Event()
@@ -75,6 +86,12 @@ class Turns:
 
         self.call(channel, begin)
         await turn.wait()
+
+    def _has_time(self) -> bool:
+        return not self._queues and self._spent < _PER_TURN
+
+    def _spend(self, size: int) -> None:
+        self._spent += max(size, _SMALLEST)
 
     def _schedule(self) -> None:
         if not self._scheduled:
@@ -91,4 +108,4 @@ class Turns:
             step = steps.popleft()
             if steps:
                 self._queues[channel] = steps
-            self._spent += max(step(), _SMALLEST)
+            self._spend(step())

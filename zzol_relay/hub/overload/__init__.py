@@ -37,6 +37,15 @@ An example: an input costs 0.2 ms, so the process can do 5,000 a second, and 10,
 4. The pile is gone. The allowance rises again until periods have 16 ms of work. A third of the inputs get through.
 5. The load drops, and all inputs fit. A second later the overload ends, and the clients' shares are forgotten.
 
+The gate accepts about the first quarter of a second of such an overload, because a burst looks the same: think of 3,000
+players who answer a question. No order of work can deliver these inputs before their CPU time has been spent, so they
+wait longest. But they need several turns on their way, and the turns are long by then. So they are passed on in the
+middle of a turn, and do not wait until all newer inputs have been read and refused:
+
+- ``streams/direct/pipeline.py`` sends 200 inputs to Redis as soon as it has them. It does not take a long turn of its
+  own for a Redis that hangs.
+- ``hub/rooms/rooms.py`` writes a read of 100 entries or more to the clients at once.
+
 The files that take part:
 
 - ``gate``: the decisions, and the constants. Each constant says what goes wrong without it.
@@ -44,5 +53,6 @@ The files that take part:
 - ``hub/session.py`` asks for each input, and ``Hub.admission`` for each connection. The hub's rooms say whether the
   reader is behind.
 - ``server/handshakes.py`` spreads the handshakes of a crowd over several turns, before the gate sees them.
+  ``hub/wire/websockets_departures.py`` and ``hub/session.py`` do the same for a crowd that leaves.
 - ``tests/hub/test_overload_gate.py`` has the model. The judge of a change is ``python -m loadtest bench taps``.
 """

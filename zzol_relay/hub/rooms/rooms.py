@@ -6,6 +6,7 @@ import asyncio
 import dataclasses
 import functools
 import time
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 
@@ -39,6 +40,9 @@ _log = get_logger("zzol_relay.hub")
 
 _OPENING = 1.0
 """Seconds that a client of a durable stream waits for Redis. It can join without."""
+_LARGE_READ = 100
+"""So many entries are written to their clients at once. They are a sign of long turns, and should not wait until the
+event loop has read all new inputs too."""
 
 
 class Rooms:
@@ -62,7 +66,7 @@ class Rooms:
         self._observe = observe
         self._running = False
         self._rooms: dict[str, Room] = {}
-        self._empty_since: dict[Room, float] = {}
+        self._empty_since: OrderedDict[Room, float] = OrderedDict()
         self._total = Total()
         self._reads = TaskSet()
         self._noted_epoch = noted_epoch
@@ -187,15 +191,18 @@ class Rooms:
         room.leave(member)
         self._note_if_empty(room)
 
-    def remove_unused(self, now: float) -> None:
+    async def remove_unused(self, now: float) -> None:
         """Remove the rooms that have been empty for long, and stop reading shards without rooms."""
         limits = self._limits
-        for room, since in tuple(self._empty_since.items()):
+        while self._empty_since:
+            room, since = next(iter(self._empty_since.items()))
             may_linger = now - since < limits.replay_linger
             buffers_have_space = self._total.bytes < 0.9 * limits.replay_total_bytes
             if may_linger and buffers_have_space:
                 break
             self._remove(room)
+            # The rooms of a crowd that has left are all due at the same time.
+            await self.turns.take(room.channel)
         for shard in self._shards.values():
             shard.close_if_unused()
 
@@ -268,6 +275,8 @@ class Rooms:
             deliveries += its_deliveries
         if count:
             self._observe(HubDelivered(shard.stream, count, deliveries))
+        if len(entries) >= _LARGE_READ:
+            self.turns.end_now()
 
     def _on_loss(self, loss: Loss) -> None:
         shard = self._shards[loss.stream_key]

@@ -5,6 +5,7 @@ connection's ``protocol``, ``transport``, ``loop`` and ``send_data``. ``test_web
 ``pyproject.toml`` limits the version.
 
 ``websockets_guards`` has the limits for a client, and ``websockets_shortcuts`` has what is there only for speed.
+``websockets_departures`` lets a crowd leave over several turns of the event loop.
 """
 
 from __future__ import annotations
@@ -25,8 +26,10 @@ from websockets.protocol import OPEN
 
 from zzol_relay.core.log import get_logger
 from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.turns import Turns
 from zzol_relay.hub.wire.connection import Frames, select_subprotocol
 from zzol_relay.hub.wire.request_limits import RefusalLog
+from zzol_relay.hub.wire.websockets_departures import DepartingServerConnection
 from zzol_relay.hub.wire.websockets_shortcuts import DirectServerConnection, write_frames
 
 if TYPE_CHECKING:
@@ -62,7 +65,9 @@ def server_options(
             response.headers["Retry-After"] = "1"
         return response
 
-    connection = functools.partial(DirectServerConnection, limits=limits, refused=refused, log=RefusalLog(_log))
+    connection = functools.partial(
+        DepartingServerConnection, turns=Turns(), limits=limits, refused=refused, log=RefusalLog(_log)
+    )
     return {
         "create_connection": connection,
         "process_request": process_request,

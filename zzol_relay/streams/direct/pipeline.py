@@ -3,6 +3,9 @@
 Everything that one turn of the event loop publishes goes out as one pipeline, in one write. Several pipelines may wait
 for their replies. They share the connection, which keeps the order of the calls. An event is never sent twice.
 
+The inputs of clients differ in two ways. A busy loop gathers those of several turns (``_GATHER``), and a flood of them
+leaves in the middle of its turn (``_ENOUGH``).
+
 Sending and answering are plain callbacks. A task does only what has to wait: it connects, and checks the shards.
 """
 
@@ -24,6 +27,7 @@ from zzol_relay.core.telemetry import DirectFailed, DirectPublished, Observer
 from zzol_relay.settings import Settings
 from zzol_relay.streams.direct.circuit_breaker import DirectCircuitBreaker
 from zzol_relay.streams.direct.commands import DirectCommands, Prepared, refusal
+from zzol_relay.streams.direct.loop_load import LoopLoad
 from zzol_relay.streams.keys import ShardKeys
 from zzol_relay.streams.servers.async_client import LAST_CHANCE, Connection, Connector, checked
 from zzol_relay.streams.servers.errors import describe, error_code
@@ -37,11 +41,15 @@ _MAX_BYTES = 4 * 1024 * 1024
 _MAX_PIPELINES = 4
 _STALLED = 0.025
 """No pipeline follows one that has no answer after so many seconds. If Redis hangs, the callers of events that were not
-sent learn that they can try again safely."""
+sent learn that they can try again safely. The time in which the loop works does not count: in a turn of 100 ms, it has
+not looked for the answer."""
+_ENOUGH = 200
+"""So many inputs are not gathered further, and do not wait for the end of the turn. Redis stores them while the loop
+reads the rest, so their rooms get them a turn earlier. That matters when turns are long, as an overload begins."""
 _GATHER = 0.004
-"""Events that may be gathered leave so many seconds after the last pipeline at the earliest. A round trip to Redis, and
-the read that follows it, cost more than the event. So a busy hub shares them, and a quiet one does not wait. At 1,000
-inputs a second this saves a quarter of the CPU time, and adds 3 ms to the median latency."""
+"""While the event loop is busy, events that may be gathered leave so many seconds after the last pipeline at the
+earliest. A round trip to Redis, and the read that follows it, cost more than the event. Sharing them saves a fifth of
+the CPU time, and adds up to 3 ms to the median latency. A loop with time to spare does not make that trade."""
 _SHORTEST_TIMER = 0.001
 
 _Reason = Literal["full", "circuit", "closed", "unavailable", "refused", "uncertain"]
@@ -50,6 +58,8 @@ _Reason = Literal["full", "circuit", "closed", "unavailable", "refused", "uncert
 class _Sent(NamedTuple):
     events: list[Prepared]
     at: float
+    worked: float
+    """The CPU time that the loop had used by then."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -113,6 +123,7 @@ class DirectPipeline:
         self._replies: list[Any] = []
         self._flush_is_due = False
         self._last_sent = 0.0
+        self._load = LoopLoad()
         self._gathering: asyncio.TimerHandle | None = None
         self._watchdog: asyncio.TimerHandle | None = None
         self._wake = asyncio.Event()
@@ -139,7 +150,10 @@ class DirectPipeline:
             self._disconnect("the publisher was closed")
 
     def put(self, prepared: Prepared, *, gather: bool = False) -> None:
-        """Queue one event. With ``gather``, it may wait a moment for others. Raises ``BrokerUnavailableError``."""
+        """Queue one event. With ``gather``, it waits for others if the loop is busy.
+
+        Raises ``BrokerUnavailableError``.
+        """
         self._admit(prepared.size)
         loop = asyncio.get_running_loop()
         if self._sender is None or self._sender.done():
@@ -151,12 +165,14 @@ class DirectPipeline:
             self._sender.add_done_callback(self._sender_ended)
         elif loop is not self._loop:
             raise ConfigurationError("this relay already publishes from another event loop; make one relay per loop")
+        if gather and len(self._pending) >= _ENOUGH:
+            self._send_pending()
         prepared.since = time.monotonic()
         self._pending.append(prepared)
         self._budget.add(prepared.size)
         if self._flush_is_due or (gather and self._gathering is not None):
             return
-        if gather:
+        if gather and self._load.is_busy(prepared.since):
             # If the last pipeline left 1 ms ago, the event waits 3 ms. If it left 3.5 ms ago, no timer is worth it.
             wait = self._last_sent + _GATHER - prepared.since
             if wait >= _SHORTEST_TIMER:
@@ -185,23 +201,29 @@ class DirectPipeline:
     # Sending, and taking the replies
 
     def _flush(self) -> None:
-        """Send what is queued, if that is possible now. Otherwise the next reply or the task goes on."""
         if self._gathering is not None:
             self._gathering.cancel()
         self._flush_is_due = False
         self._gathering = None
+        self._send_pending()
+
+    def _send_pending(self) -> None:
+        """Send what is queued, if that is possible now. Otherwise the next reply or the task goes on."""
         connection = self._connection
         keys = self._commands.keys
-        sent = self._sent
         if connection is None or connection.failed or keys.is_stale() or self._keys is not keys.by_stream:
             self._wake.set()
         elif self._sender is not None and not self._sender.cancelling():
             now = time.monotonic()
-            while self._pending:
-                is_stalled = sent and now - sent[0].at >= _STALLED
-                if is_stalled or len(sent) >= _MAX_PIPELINES:
-                    break
+            while self._pending and len(self._sent) < _MAX_PIPELINES and not self._is_stalled(now):
                 self._send(connection, now)
+
+    def _is_stalled(self, now: float) -> bool:
+        if not self._sent:
+            return False
+        oldest = self._sent[0]
+        worked = self._load.work_clock() - oldest.worked
+        return now - oldest.at - worked >= _STALLED
 
     def _send(self, connection: Connection, now: float) -> None:
         events: list[Prepared] = []
@@ -220,7 +242,7 @@ class DirectPipeline:
             _log.exception("a pipeline of direct events failed", extra={"events": len(events)})
             self._fail(events, "unavailable", describe(error))
             return
-        self._sent.append(_Sent(events, now))
+        self._sent.append(_Sent(events, now, self._load.work_clock()))
         self._last_sent = now
         if self._watchdog is None:
             self._watch()

@@ -80,7 +80,7 @@ class DirectPublisher:
         """Queue an event whose parts the caller has checked: see ``DirectCommands.prepare_json``.
 
         Raises ``EventError`` or ``BrokerUnavailableError`` if it is refused at once. Otherwise ``answer`` is told.
-        With ``gather``, the event may wait a few milliseconds to share its round trip.
+        With ``gather``, the event waits a few milliseconds to share its round trip, if the event loop is busy.
         """
         prepared = self._commands.prepare_json(channel, type, data, more)
         prepared.answer = answer

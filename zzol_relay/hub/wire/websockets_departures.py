@@ -1,0 +1,85 @@
+"""Spreads the ends of a crowd's connections over the turns of the event loop, so that the other clients go on.
+
+The ``websockets`` library needs as long for the end of a connection as the hub needs for an input. Thousands in one
+turn would take most of a second. So the library hears of an end only when it is that connection's turn. To the library
+and the hub, this looks like a slower network.
+
+This file relies on the same private names of the library as ``websockets_guards``.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+from websockets.protocol import CONNECTING
+
+from zzol_relay.hub.turns import DEPARTURE, Turns
+from zzol_relay.hub.wire.websockets_shortcuts import DirectServerConnection
+
+__all__ = ["DepartingServerConnection"]
+
+_CLOSE_FRAME = 0x88
+"""Its first byte: RFC 6455, section 5.2."""
+
+
+class DepartingServerConnection(DirectServerConnection):
+    """An end has up to three events: a close frame, the end of the data, and the loss of the connection.
+
+    The first one asks for a turn. They all keep their order, and those that come after the turn do not wait.
+    A connection that waits is still a client of the hub, so ``Limits.connections`` bounds the queue.
+    """
+
+    _held: tuple[Callable[[], None], ...] = ()
+    _has_had_its_turn = False
+
+    def __init__(self, *arguments: Any, turns: Turns, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._turns = turns
+
+    def data_received(self, data: bytes) -> None:
+        if self._held:
+            # Data does not pile up here. Only a faulty client sends any behind its close frame.
+            self._depart()
+        if self._between_frames and data[0] == _CLOSE_FRAME:
+            self._in_turn(functools.partial(super().data_received, data))
+        else:
+            super().data_received(data)
+
+    def eof_received(self) -> bool:  # type: ignore[override]
+        """Returns whether the transport stays open for now. With TLS it cannot."""
+        can_stay_open = self.transport.can_write_eof()
+        self._in_turn(super().eof_received)
+        if can_stay_open:
+            self._in_turn(self.transport.close)
+        return can_stay_open
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._in_turn(functools.partial(super().connection_lost, exc))
+
+    def send_data(self) -> None:
+        if self.transport.is_closing():
+            # The library may not know that yet. uvloop would raise, and asyncio would log.
+            self.protocol.data_to_send()
+        else:
+            super().send_data()
+
+    def _in_turn(self, event: Callable[[], None]) -> None:
+        # Refused handshakes do not wait. No limit counts them, so they could fill the queue.
+        if self.protocol.state is CONNECTING:
+            self._has_had_its_turn = True
+        if self._has_had_its_turn:
+            event()
+            return
+        self._held += (event,)
+        if len(self._held) == 1:
+            self._turns.call_or_run("", self._depart)
+
+    def _depart(self) -> int:
+        events = self._held
+        self._held = ()
+        self._has_had_its_turn = True
+        for event in events:
+            event()
+        return DEPARTURE
