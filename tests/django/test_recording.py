@@ -55,6 +55,23 @@ def sql(statement):
 
 
 @ON_MYSQLDB_TOO
+def test_a_commit_right_after_recording_reads_nothing():
+    def selects():
+        with connection.cursor() as cursor:
+            cursor.execute("SHOW SESSION STATUS LIKE 'Com_select'")
+            return cursor.fetchone()[1]
+
+    counts = []
+    # The first transaction also finds out what the server is.
+    for _ in range(2):
+        with transaction.atomic():
+            record("room:A", "ordered")
+        counts.append(selects())
+    assert counts[0] == counts[1]
+    assert published() == [("ordered", 1), ("ordered", 2)]
+
+
+@ON_MYSQLDB_TOO
 @ON_MARIADB_11_TOO
 def test_an_event_is_published_right_after_the_commit():
     seen_by_hook = []

@@ -18,13 +18,14 @@ from sqlalchemy.event import listens_for
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
+from tests.support.databases import ON_MYSQLDB_TOO
 from tests.support.facts import Facts
 from tests.support.outbox import execute
 from tests.support.streams import check_order, entries, outbox_rows, statuses
 from zzol_relay import Event, Relay
 from zzol_relay.database.servers.errors import error_code
 
-pytestmark = pytest.mark.usefixtures("relay_tables")
+pytestmark = [ON_MYSQLDB_TOO, pytest.mark.usefixtures("relay_tables")]
 
 Meet = Callable[[], object]
 

@@ -14,7 +14,8 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from zzol_relay.core.delivery.ordering import OutgoingEvent
 from zzol_relay.database.outbox.waiting_events import WaitingEvents
-from zzol_relay.database.outbox.writer import OutboxWriter, last_result
+from zzol_relay.database.outbox.writer import OutboxWriter
+from zzol_relay.database.servers.last_command import last_command
 
 __all__ = ["OpenTransaction", "events_of", "savepoint"]
 
@@ -45,7 +46,7 @@ class OpenTransaction:
     _at_commit: dict[uuid.UUID, tuple[int, OutgoingEvent]] = dataclasses.field(default_factory=dict)
     """The events that wait for the commit, each with the id of its row in ``waiting``."""
     _listener: Callable[[Connection], None] | None = None
-    _last_result: object | None = None
+    _last_command: object | None = None
 
     def insert(self, events: list[OutgoingEvent]) -> None:
         """Write these events to the outbox. Their channels stay locked until the commit."""
@@ -60,7 +61,7 @@ class OpenTransaction:
         undisturbed = not self.events or self._nothing_happened()
         write()
         self.events += events
-        self._last_result = last_result(self.connection) if undisturbed else None
+        self._last_command = last_command(self.connection) if undisturbed else None
 
     def add_at_commit(self, row: OutgoingEvent) -> None:
         """Leave it to ``finish`` to write this event to the outbox."""
@@ -92,8 +93,7 @@ class OpenTransaction:
             self.events = [row for row in self.events if row.event_id in present]
 
     def _nothing_happened(self) -> bool:
-        # None proves nothing: it is also what a failed statement leaves behind.
-        return self._last_result is not None and last_result(self.connection) is self._last_result
+        return self._last_command is not None and last_command(self.connection) is self._last_command
 
     def finish_last(self, session: Session) -> None:
         """Call ``finish`` when the connection commits: after the Session's last flush, and after all its listeners."""

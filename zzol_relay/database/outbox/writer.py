@@ -21,7 +21,7 @@ from zzol_relay.database.dialect import utc_after, utc_now
 from zzol_relay.database.servers.foreign_session import on_latest
 from zzol_relay.database.tables import Tables
 
-__all__ = ["OutboxRecord", "OutboxWriter", "in_stream", "last_result", "to_record"]
+__all__ = ["OutboxRecord", "OutboxWriter", "in_stream", "to_record"]
 
 _MAX_IDS = 1000
 """Row ids in one ``IN (...)``. With very many, MySQL would read the whole table."""
@@ -210,11 +210,6 @@ class OutboxWriter:
             rows = connection.exec_driver_sql(f"SELECT event_id FROM {table} WHERE id IN ({marks})", some)  # noqa: S608
             found.update(uuid.UUID(bytes=bytes(event_id)) for (event_id,) in rows)
         return found
-
-
-def last_result(connection: Connection) -> object | None:
-    """An object that the driver replaces with each command. None if the driver has none: only PyMySQL has."""
-    return getattr(connection.connection.dbapi_connection, "_result", None)
 
 
 def in_stream(stream_key: Any, prefix: str, stream: str) -> ColumnElement[bool]:

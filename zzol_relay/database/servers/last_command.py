@@ -1,0 +1,70 @@
+"""Tells whether anything was sent over the application's connection since our last INSERT, without asking the server.
+
+If nothing was, the transaction still has the row. The driver has to tell, because the application can use its cursors
+past SQLAlchemy and Django.
+"""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from typing import Any
+
+from sqlalchemy import Connection
+
+__all__ = ["last_command"]
+
+_KEY = "zzol_relay_tripwire"
+_SENDING = ("query", "send_query")
+"""The methods of a mysqlclient connection that send SQL."""
+
+
+def last_command(connection: Connection) -> object | None:
+    """An object that stays the same until the next command. None proves nothing: the driver cannot tell."""
+    driver: Any = connection.connection.dbapi_connection
+    if _is_mysqlclient(type(driver)):
+        return _tripwire_of(driver)
+    # PyMySQL replaces this with each command. One that fails leaves None.
+    return getattr(driver, "_result", None)
+
+
+@functools.cache
+def _is_mysqlclient(kind: type) -> bool:
+    """A wrapper does not count, even if it passes for its connection: its cursors would go past the tripwire."""
+    return any(base.__module__ == "MySQLdb.connections" for base in kind.__mro__)
+
+
+def _tripwire_of(driver: Any) -> _Tripwire | None:
+    # COMMIT, ROLLBACK and a new login do not pass the tripwire. But their reply has no row id.
+    follows_an_insert = driver.open and driver.insert_id() != 0
+    if not follows_an_insert:
+        return None
+    attributes = vars(driver)
+    if _KEY not in attributes and attributes.keys().isdisjoint(_SENDING):
+        _Tripwire(driver).set()
+    tripwire: _Tripwire | None = attributes.get(_KEY)
+    return tripwire
+
+
+class _Tripwire:
+    """Stands in for the methods that send SQL, and removes itself at their first call.
+
+    mysqlclient keeps nothing of a command but the numbers in its reply, and those are no proof. Our row may get the id
+    7 and be rolled back, and then a row in a table of the application may get the id 7 too.
+    """
+
+    def __init__(self, driver: Any) -> None:
+        # A connection that is dropped must close at once, without waiting for the garbage collector.
+        self._driver = weakref.proxy(driver)
+
+    def set(self) -> None:
+        attributes = vars(self._driver)
+        attributes[_KEY] = self
+        for method in _SENDING:
+            attributes[method] = functools.partial(self._send, method)
+
+    def _send(self, method: str, *arguments: Any, **keywords: Any) -> Any:
+        attributes = vars(self._driver)
+        for name in (_KEY, *_SENDING):
+            attributes.pop(name, None)
+        return getattr(self._driver, method)(*arguments, **keywords)
