@@ -15,6 +15,8 @@ batch is on its way, it claims the next.
   because of another one.
 - *An outage of Redis is no attempt.* Otherwise all events of a long outage would become dead letters. A test write to
   the same shard tells an outage from a fault of the event.
+- *An event need not wait until the one before it is marked,* if Redis has that one. Python marks its events some time
+  after it has sent them. The rows are then marked out of order, as when two processes record in one channel.
 - *Most polls read only recent rows.* While a long transaction is open anywhere, MySQL keeps the index entries of
   published rows, and a search from the start reads them all. Such searches take at most 2 % of the poller's time, or
   come once a minute.
@@ -31,12 +33,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 
-from zzol_relay.core.delivery.ordering import Mode, OutgoingEvent
+from zzol_relay.core.delivery.ordering import Mode, OutgoingEvent, Place
 from zzol_relay.core.delivery.pauses import KnownPauses
 from zzol_relay.core.delivery.retry_policy import backoff, is_last_attempt
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import Claimed, ClaimLost, DeadLettered, Deferred, Observer, PublishFailed
 from zzol_relay.database.outbox.poller.claims import Claim, ClaimStore, Failure
+from zzol_relay.database.outbox.poller.predecessor_query import short_wait
 from zzol_relay.database.servers.errors import is_outage
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.delivery import Delivery, DeliveryResult
@@ -109,8 +112,10 @@ class Poller:
                 if sending is not None:
                     marked = sending.result()
                     total += len(marked)
-                    unmarked = [row for row in sent if row.id not in marked]
-                    rows = self._without_stranded(claim.token, rows, unmarked)
+                    unmarked = [row.place for row in sent if row.id not in marked]
+                    # Such an event may be in its stream all the same. But nobody is about to mark it.
+                    rows, stranded = _split_off_followers(rows, unmarked)
+                    self._give_back(claim.token, stranded, "order")
                 sending = None
                 sent = ()
                 if not rows:
@@ -171,6 +176,8 @@ class Poller:
         self._observe(
             Claimed(tuple(row.event_id for row in claim.rows), sum(1 for row in claim.rows if row.retry_count))
         )
+        if claim.probably_sent:
+            claim = self._without_premature(claim)
         for row in claim.rows:
             row.epoch = epochs.get(row.stream_key, "")
         unknown = [row for row in claim.rows if not row.epoch]
@@ -182,25 +189,20 @@ class Poller:
             return dataclasses.replace(claim, rows=tuple(row for row in claim.rows if row.epoch), more=True)
         return claim
 
-    def _without_stranded(
-        self, token: bytes, rows: Sequence[OutgoingEvent], unmarked: Iterable[OutgoingEvent]
-    ) -> Sequence[OutgoingEvent]:
-        """Give back the rows that follow an event of the last batch that was not marked as published.
+    def _without_premature(self, claim: Claim) -> Claim:
+        """Give back the rows behind an event that another process has not sent yet.
 
-        The event may be in its stream all the same. But its row is open, so the rows behind it must not be closed.
-        If the last batch had a channel's events 4 and 5, and only 4 was marked, then 6 and 7 of this batch go back.
+        This asks for the event's id, because after a failover Redis may have its sequence from an undone event.
         """
-        open_places = {row.place for row in unmarked}
-        stranded = []
-        others = []
-        for row in rows:
-            if row.mode is Mode.NEXT and row.place_before in open_places:
-                open_places.add(row.place)
-                stranded.append(row)
-            else:
-                others.append(row)
-        self._give_back(token, stranded, "order")
-        return others
+        followers = [row for row in claim.rows if row.place_before in claim.probably_sent]
+        before = [(row.stream_key, str(claim.probably_sent[row.place_before])) for row in followers]
+        answers = zip(followers, self._publisher.remembers(before), strict=True)
+        unsent = [row.place_before for row, was_sent in answers if not was_sent]
+        rows, premature = _split_off_followers(claim.rows, unsent)
+        if premature:
+            delay = min(short_wait(row, self._settings) for row in premature)
+            self._give_back(claim.token, premature, "order", wait=delay)
+        return dataclasses.replace(claim, rows=rows)
 
     def _deliver(self, token: bytes, rows: Sequence[OutgoingEvent], claimed_at: float) -> frozenset[int]:
         """Publish claimed rows. Returns the ids of those that are marked as published."""
@@ -237,11 +239,14 @@ class Poller:
         for key, error in broken.items():
             self._give_back(token, [row for row in rows if row.stream_key == key], "shard", f"{key}: {error}")
 
-    def _give_back(self, token: bytes, rows: Sequence[OutgoingEvent], reason: str, error: str = "") -> None:
+    def _give_back(
+        self, token: bytes, rows: Sequence[OutgoingEvent], reason: str, error: str = "", *, wait: float | None = None
+    ) -> None:
+        """``wait`` replaces ``predecessor_wait``."""
         if not rows:
             return
         has_to_wait = reason in ("order", "gap", "setback")
-        delay = self._settings.predecessor_wait if has_to_wait else 0.0
+        delay = (wait or self._settings.predecessor_wait) if has_to_wait else 0.0
         # Nothing is wrong with these, so they can go next. After an outage they go to the end of the queue instead: a
         # shard that still does not answer must not delay all others.
         in_front = reason in ("epoch", "stopping", "shard")
@@ -277,3 +282,22 @@ class Poller:
         if len(kept) < len(rows):
             self._observe(ClaimLost("poller", len(rows) - len(kept)))
         return [row for row in rows if row.id in kept]
+
+
+def _split_off_followers(
+    rows: Sequence[OutgoingEvent], places: Iterable[Place]
+) -> tuple[Sequence[OutgoingEvent], Sequence[OutgoingEvent]]:
+    """The rows that can go without the events at ``places``, and those that cannot.
+
+    If a channel's event 5 is among the places, its rows 6 and 7 cannot go.
+    """
+    missing = set(places)
+    others = []
+    followers = []
+    for row in rows:
+        if row.mode is Mode.NEXT and row.place_before in missing:
+            missing.add(row.place)
+            followers.append(row)
+        else:
+            others.append(row)
+    return others, followers

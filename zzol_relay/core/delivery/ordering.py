@@ -117,6 +117,7 @@ def plan_batch(
     max_bytes: int,
     limit: Callable[[int], int],
     in_delivery: Collection[Place] = (),
+    probably_sent: Collection[Place] = (),
 ) -> BatchPlan:
     """Choose which of the locked ``rows`` to publish now. They are in claim order (``due_at, id``).
 
@@ -127,7 +128,10 @@ def plan_batch(
     ``in_delivery`` are the places of the batch that the same poller is still sending. Its followers may go next. But if
     the oldest event has failed before, this batch must wait: it may crash the process, or the other batch may, and each
     would cost the events of the other an attempt.
+
+    ``probably_sent`` are places that other processes have yet to mark. Their followers may go next too.
     """
+    on_their_way = {*in_delivery, *probably_sent}
     places = {row.place: row.id for row in rows}
     modes: dict[int, Mode] = {}
     follows: dict[int, int] = {}
@@ -135,7 +139,7 @@ def plan_batch(
     leave: list[OutgoingEvent] = []
     ready: list[OutgoingEvent] = []
     for row in sorted(rows, key=channel_order):
-        mode = _mode(row, predecessors.get(row.id), policy, in_delivery)
+        mode = _mode(row, predecessors.get(row.id), policy, on_their_way)
         before = places.get(row.place_before)
         if mode is None and before is not None and modes.get(before) in (Mode.HEAD, Mode.NEXT):
             mode = Mode.NEXT
@@ -170,7 +174,7 @@ def plan_batch(
 
 
 def _mode(
-    row: OutgoingEvent, predecessor: Status | None, policy: DeadLetterPolicy, in_delivery: Collection[Place]
+    row: OutgoingEvent, predecessor: Status | None, policy: DeadLetterPolicy, on_their_way: Collection[Place]
 ) -> Mode | None:
     """The mode to publish a row in, or None if nothing outside its batch proves its order."""
     if row.replays and policy == "skip":
@@ -178,6 +182,6 @@ def _mode(
         return None if row.former_entry_ids and not predecessor_done(predecessor, policy) else Mode.REPLAY
     if not row.event.ordered:
         return Mode.UNORDERED
-    if row.place_before in in_delivery:
+    if row.place_before in on_their_way:
         return Mode.NEXT
     return Mode.HEAD if predecessor_done(predecessor, policy) else None

@@ -215,6 +215,12 @@ class OutboxPublisher:
         ]
         self._exchange([key for key, _ in calls], lambda index: forget[index])
 
+    def remembers(self, events: Sequence[tuple[str, str]]) -> list[bool]:
+        """For each (stream key, event id), whether Redis says that it has added the event. Never raises."""
+        questions = [("GET", ShardKeys(key).seen(event_id)) for key, event_id in events]
+        replies = self._exchange([key for key, _ in events], lambda index: questions[index])
+        return [isinstance(reply, str) for reply in replies]
+
     def close(self) -> None:
         """Close every connection."""
         self.servers.close()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import os
 import uuid
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from sqlalchemy import BindParameter, Connection, bindparam, case, func, select, update
@@ -28,6 +28,7 @@ from zzol_relay.database.outbox.poller.predecessor_query import (
     Predecessor,
     postpone,
     predecessors_of_locked,
+    probably_sent,
     read_predecessors,
 )
 from zzol_relay.database.servers.connection import Database
@@ -49,12 +50,16 @@ class Claim:
 
     ``waiting`` are the events that have to wait for the event before them. ``more``: claim again at once, there may be
     other rows.
+
+    ``probably_sent`` has the ids of events that are not marked yet, by place. The rows behind such an event may be sent
+    only if Redis has it.
     """
 
     token: bytes
     rows: Sequence[OutgoingEvent]
     waiting: tuple[uuid.UUID, ...]
     more: bool
+    probably_sent: Mapping[Place, uuid.UUID] = dataclasses.field(default_factory=dict)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -124,6 +129,7 @@ class ClaimStore:
         if not rows:
             return Claim(token, (), (), False)
         before = predecessors_of_locked(connection, self._t, rows, in_delivery)
+        unmarked = probably_sent(rows, before)
         plan = plan_batch(
             rows,
             {id_: each.status for id_, each in before.items()},
@@ -131,6 +137,7 @@ class ClaimStore:
             max_bytes=self._settings.batch_bytes,
             limit=lambda attempts: batch_limit(attempts, self._settings.batch_rows, self._settings.max_attempts),
             in_delivery=in_delivery,
+            probably_sent=unmarked,
         )
         for row, mode in plan.send:
             row.mode = mode
@@ -141,7 +148,7 @@ class ClaimStore:
         if plan.wait:
             postpone(connection, self._t, plan.wait, before, self._settings)
         more = len(rows) == self._settings.batch_rows or bool(plan.leave) or self._due_rows.has_released
-        return Claim(token, send, tuple(row.event_id for row in plan.wait), more)
+        return Claim(token, send, tuple(row.event_id for row in plan.wait), more, probably_sent=unmarked)
 
     def _move(self, connection: Connection, rows: Sequence[OutgoingEvent]) -> None:
         """Correct the rows that were recorded for another number of shards."""

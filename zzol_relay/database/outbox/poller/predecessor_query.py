@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
+import uuid
 from collections.abc import Collection, Mapping, Sequence
 
 from sqlalchemy import Connection, Executable, Table, bindparam, select, update
@@ -20,7 +21,15 @@ from zzol_relay.database.dialect import from_now, seconds_since, utc_now
 from zzol_relay.database.tables import UNCLAIMED
 from zzol_relay.settings import Settings
 
-__all__ = ["Predecessor", "postpone", "predecessors_of_locked", "read_predecessors", "release_followers"]
+__all__ = [
+    "Predecessor",
+    "postpone",
+    "predecessors_of_locked",
+    "probably_sent",
+    "read_predecessors",
+    "release_followers",
+    "short_wait",
+]
 
 _RELEASED = 5000
 """Most waiting rows that one transaction makes due."""
@@ -29,6 +38,8 @@ _DELAY_STEP = 0.05
 """Delays are rounded up to steps of 50 ms, so that a few statements postpone many rows."""
 _SHORT_STEP = 0.005
 """The same for delays below 50 ms."""
+_NEW = 0.25
+"""Seconds. If the event before an older row is still not marked, it is unlikely to have been sent."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -41,6 +52,7 @@ class Predecessor:
     status: Status
     owned: bool
     due_in: float
+    event_id: uuid.UUID
 
     @property
     def held(self) -> bool:
@@ -48,7 +60,7 @@ class Predecessor:
         return self.owned and self.due_in > 0
 
 
-_LOCKED = Predecessor(Status.PENDING, False, 0.0)
+_LOCKED = Predecessor(Status.PENDING, owned=False, due_in=0.0, event_id=uuid.UUID(int=0))
 
 
 def read_predecessors(connection: Connection, outbox: Table, ids: Sequence[int]) -> dict[int, Predecessor]:
@@ -60,7 +72,10 @@ def read_predecessors(connection: Connection, outbox: Table, ids: Sequence[int])
     if not ids:
         return {}
     found = connection.execute(_select_predecessors(outbox), {"ids": ids})
-    return {id_: Predecessor(Status(status), bool(owned), -float(since)) for id_, status, owned, since in found}
+    return {
+        id_: Predecessor(Status(status), owned=bool(owned), due_in=-float(since), event_id=uuid.UUID(bytes=event_id))
+        for id_, status, owned, since, event_id in found
+    }
 
 
 @functools.lru_cache(16)
@@ -68,7 +83,8 @@ def _select_predecessors(outbox: Table) -> Executable:
     """Cached, because building this statement takes longer than running it."""
     row, before = outbox.alias("r"), outbox.alias("p")
     is_before = (before.c.channel == row.c.channel) & (before.c.sequence == row.c.prev_sequence)
-    statement = select(row.c.id, before.c.status, before.c.claim_token != UNCLAIMED, seconds_since(before.c.due_at))
+    is_owned = before.c.claim_token != UNCLAIMED
+    statement = select(row.c.id, before.c.status, is_owned, seconds_since(before.c.due_at), before.c.event_id)
     statement = statement.select_from(row.join(before, is_before)).where(before.c.status.not_in(sorted(SETTLED)))
     return statement.where(row.c.id.in_(bindparam("ids", expanding=True, literal_execute=True)))
 
@@ -91,6 +107,25 @@ def predecessors_of_locked(
     return found | read_predecessors(connection, outbox, others)
 
 
+def probably_sent(rows: Sequence[OutgoingEvent], predecessors: Mapping[int, Predecessor]) -> dict[Place, uuid.UUID]:
+    """By place, the ids of the events before new ``rows`` that still belong to the process that recorded them.
+
+    That process sends an event right after its commit, but marks it up to 50 ms later.
+    """
+    found = {}
+    for row in rows:
+        before = predecessors.get(row.id)
+        is_with_its_recorder = before is not None and before.status is Status.PENDING and before.held
+        if is_with_its_recorder and row.age < _NEW:
+            found[row.place_before] = predecessors[row.id].event_id
+    return found
+
+
+def short_wait(row: OutgoingEvent, settings: Settings) -> float:
+    """Seconds to wait behind a pending event, which may be published at any moment. The newer the row, the fewer."""
+    return min(settings.predecessor_wait, max(_SHORT_STEP, row.age / 4))
+
+
 def postpone(
     connection: Connection,
     outbox: Table,
@@ -107,10 +142,7 @@ def postpone(
     by_delay: dict[float, list[int]] = {}
     for row in rows:
         before = predecessors.get(row.id, _LOCKED)
-        wait = settings.predecessor_wait
-        if before.status is Status.PENDING:
-            # The event before a new row is often published already, and will be marked in a moment.
-            wait = min(wait, max(_SHORT_STEP, row.age / 4))
+        wait = short_wait(row, settings) if before.status is Status.PENDING else settings.predecessor_wait
         delay = max(wait, delays.get(row.place_before, 0.0))
         if before.status is Status.DEAD_LETTER:
             delay = max(delay, settings.retry_delay_max)
