@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine, event, text
 from sqlalchemy.orm import Session
 
 from tests.support.databases import ON_ONE_DATABASE, TABLES
@@ -154,6 +154,25 @@ def test_the_next_full_search_finds_rows_of_slow_transactions(engine, producer, 
     assert poll() == 0
     worker._process.outbox.claims._due_rows._next_full_search -= 600
     assert poll() == 1
+
+
+@ON_ONE_DATABASE
+def test_while_events_flow_a_claim_locks_without_looking_first(engine, producer, worker):
+    statements = []
+    event.listen(worker._process.database.engine, "before_cursor_execute", lambda *call: statements.append(call[2]))
+
+    def begins_with_a_lock():
+        statements.clear()
+        worker._process.outbox.poller.run_once()
+        return "FOR UPDATE" in statements[0]
+
+    record(producer, engine)
+    assert not begins_with_a_lock()
+    record(producer, engine)
+    assert begins_with_a_lock()
+    # One search finds nothing.
+    assert begins_with_a_lock()
+    assert not begins_with_a_lock()
 
 
 def test_an_open_claim_does_not_block_new_events(engine, producer, worker):

@@ -2,8 +2,8 @@
 
 During a long transaction elsewhere, such as a nightly dump, the server keeps the index entries of all rows that were
 published since. A search from the start of the index reads all of them. Most searches therefore start where the last
-one found its first row, and the longer a full search takes, the fewer there are. A plain read always comes first, since
-a locking read that finds nothing costs MariaDB 25 times as much.
+one found its first row, and the longer a full search takes, the fewer there are. A locking read that finds nothing costs
+MariaDB 25 times as much as a plain one. So a plain read comes first, unless the last search has found rows.
 """
 
 from __future__ import annotations
@@ -61,6 +61,7 @@ class DueRows:
         self.has_released = False
         """Whether rows were found that are parked and no longer held."""
         self._turn_of_released = False
+        self._expects_rows = False
 
     def search_from_start(self) -> None:
         """Make the next search a full one. Any thread may call this."""
@@ -105,9 +106,10 @@ class DueRows:
     ) -> list[OutgoingEvent]:
         any_row, lock = (query.where(*only) for query in queries) if only else queries
         if not only:
-            if connection.execute(any_row, values).first() is None:
-                return []
-            return [to_outgoing(*row) for row in connection.execute(lock, values).all()]
+            is_worth_locking = self._expects_rows or connection.execute(any_row, values).first() is not None
+            found = connection.execute(lock, values).all() if is_worth_locking else []
+            self._expects_rows = bool(found)
+            return [to_outgoing(*row) for row in found]
         # Many held rows may not be parked yet. Step over them once, and without locks.
         ids = connection.execute(any_row.limit(self._batch), values).scalars().all()
         if not ids:
