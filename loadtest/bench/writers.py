@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import random
+import statistics
 import threading
 import time
 from collections.abc import Callable
@@ -17,7 +19,7 @@ import redis
 from sqlalchemy import Engine
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
-from loadtest.harness.measuring import percentile
+from loadtest.harness.measuring import interleave, median_ratio, percentile
 from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, Stream, sql_api, stream_keys
 from zzol_relay.loadtest.processes import Processes
@@ -26,14 +28,24 @@ __all__ = ["BENCHMARK"]
 
 _STREAMS = [Stream(name="writers")]
 (_KEY,) = stream_keys("zzol", "writers", 1)
+_SELDOM = 5.0
+"""Seconds between two events that come seldom."""
+_CALMING = 1.5
+"""Seconds after an event until a worker is idle."""
+
+_Figures = dict[str, float]
 
 
-def _work(pipe: Connection, _number: int, database_url: str, redis_url: str, wake: str) -> None:
-    with Relay(database_url, _STREAMS, redis_url=redis_url, wake=wake), suppress(EOFError):
-        # A first full collection must not count as idle work.
-        gc.collect()
-        pipe.send("started")
-        pipe.recv()
+def _work(pipe: Connection, _number: int, database_url: str, redis_url: str) -> None:
+    """Runs a worker with the value of ``wake`` that it is sent, until the next message."""
+    with suppress(EOFError):
+        while True:
+            with Relay(database_url, _STREAMS, redis_url=redis_url, wake=pipe.recv()):
+                # A first full collection must not count as idle work.
+                gc.collect()
+                pipe.send("started")
+                pipe.recv()
+            pipe.send("stopped")
 
 
 class _Backend:
@@ -98,49 +110,86 @@ class _Backend:
         shared = [int(fields[b"data"]) for fields, _ in arrived if fields[b"subject"] == b"writers:A"]
         if len(arrived) != len(self._sent) or shared != sorted(shared):
             raise RuntimeError(f"{len(arrived)} of {len(self._sent)} events arrived, or their order is wrong")
-        times = [1000 * max(0.0, at - self._sent[int(fields[b"data"])]) for fields, at in arrived]
+        # Ratios divide by these.
+        times = [1000 * max(1e-6, at - self._sent[int(fields[b"data"])]) for fields, at in arrived]
         return {"events": len(times), "p50_ms": percentile(times, 0.5), "p99_ms": percentile(times, 0.99)}
 
 
-def _idle(seconds: float, **pids: int | None) -> dict[str, float]:
-    processes = {name: psutil.Process(pid) for name, pid in pids.items()}
-    for process in processes.values():
-        process.cpu_percent()
-    time.sleep(seconds)
-    return {f"idle_{name}_percent": process.cpu_percent() for name, process in processes.items()}
+class _Turns:
+    """Measures with one value of ``wake`` at a time. Each turn returns the figures of its variants."""
+
+    def __init__(self, backend: _Backend, worker: Processes, database_pid: int | None, options: Options) -> None:
+        self._backend = backend
+        self._worker = worker
+        self._options = options
+        self._processes = {"worker": psutil.Process(worker.pids[0]), "database": psutil.Process(database_pid)}
+        self.seconds = options.seconds or options.choose(0.1, 4.0)
+
+    def take(self, wake: str) -> dict[str, _Figures]:
+        backend = self._backend
+        self._worker.ask(wake, 120)
+        backend.measure(backend.call, self.seconds / 10)
+        time.sleep(self._options.choose(0.0, _CALMING))
+        self._cpu()
+        time.sleep(self.seconds)
+        idle = self._cpu("idle_")
+        found = {"seldom": self._seldom()} if wake == "probe" else {}
+        found[wake] = self._flow(backend.call, self.seconds / 2 if wake == "off" else self.seconds) | idle
+        if wake == "probe":
+            found["behind_python"] = self._flow(backend.behind_python, self.seconds / 2)
+            found["mixed"] = self._flow(backend.mixed, self.seconds / 2)
+            found["scheduled"] = self._flow(backend.schedule, self.seconds / 2)
+            found["burst"] = backend.measure(lambda: backend.schedule(self._options.choose(10, 1000)), 0)
+        self._worker.ask("stop")
+        return found
+
+    def _flow(self, write: Callable[[], None], seconds: float) -> _Figures:
+        self._cpu()
+        return self._backend.measure(write, seconds) | self._cpu()
+
+    def _seldom(self) -> _Figures:
+        """Two events, and the cost of the time from the first to the second."""
+        first = self._backend.measure(self._backend.call, 0)
+        time.sleep(self._options.choose(0.0, _SELDOM))
+        cost = self._cpu()
+        second = self._backend.measure(self._backend.call, 0)
+        return {"events": 2, "p50_ms": statistics.median([first["p50_ms"], second["p50_ms"]]), **cost}
+
+    def _cpu(self, prefix: str = "") -> _Figures:
+        """The shares of a core since the last call."""
+        shares = {f"{prefix}{name}_percent": process.cpu_percent() for name, process in self._processes.items()}
+        return shares | {f"{prefix}percent": sum(shares.values())}
 
 
 def _run(services: Services, options: Options) -> Findings:
-    seconds = options.seconds or options.choose(0.1, 20.0)
-    found: dict[str, dict[str, float]] = {}
-    engine, server = services.engine, services.database
+    rounds = options.rounds or options.choose(1, 5)
+    engine = services.engine
+    server = services.database
     assert server is not None
     create_tables(engine)
     sql_api.install(engine, _STREAMS)
     relay = Relay(engine, _STREAMS, redis_url=services.redis_url, worker=False)
-    with relay, redis.Redis.from_url(services.redis_url) as client:
+    with relay, redis.Redis.from_url(services.redis_url) as client, Processes() as worker:
+        worker.start(1, _work, server.url, services.redis_url)
         backend = _Backend(engine, relay, client)
-        for wake in ("off", "binlog", "probe"):
-            with Processes() as processes:
-                processes.start(1, _work, server.url, services.redis_url, wake)
-                processes.receive(120)
-                backend.measure(backend.call, seconds / 20)
-                idle = _idle(seconds / 2, worker=processes.pids[0], database=server.pid)
-                found[wake] = backend.measure(backend.call, seconds / 4 if wake == "off" else seconds) | idle
-                if wake == "probe":
-                    found["mixed"] = backend.measure(backend.mixed, seconds / 2)
-                    found["behind_python"] = backend.measure(backend.behind_python, seconds / 2)
-                    found["scheduled"] = backend.measure(backend.schedule, seconds)
-                    found["burst"] = backend.measure(lambda: backend.schedule(options.choose(10, 1000)), 0)
-    idle = {
-        wake: found[wake]["idle_worker_percent"] + found[wake]["idle_database_percent"] for wake in ("probe", "off")
+        turns = _Turns(backend, worker, server.pid, options)
+        takes = {wake: functools.partial(turns.take, wake) for wake in ("off", "binlog", "probe")}
+        by_wake = interleave(takes, rounds=rounds, warmup=0)
+    by_variant = {name: [turn[name] for turn in taken] for taken in by_wake.values() for name in taken[0]}
+    found = {
+        name: {figure: statistics.median(turn[figure] for turn in taken) for figure in taken[0]}
+        for name, taken in by_variant.items()
     }
+    p50 = {name: [turn["p50_ms"] for turn in taken] for name, taken in by_variant.items()}
+    cost_of_probe = max(0.0, found["probe"]["idle_percent"] - found["off"]["idle_percent"])
     return Findings(
-        settings={"seconds": seconds, "log_bin": 1, "sync_binlog": 1},
+        settings={"rounds": rounds, "seconds": turns.seconds, "log_bin": 1, "sync_binlog": 1},
         variants=found,
         aims={
             "probe_p99_ms": Aim(found["probe"]["p99_ms"], "at most", 80),
-            "probe_idle_percent": Aim(max(0.0, idle["probe"] - idle["off"]), "at most", 10),
+            "probe_ratio_to_binlog": Aim(median_ratio(p50["probe"], p50["binlog"]), "at most", 2.0),
+            "behind_python_ratio_to_probe": Aim(median_ratio(p50["behind_python"], p50["probe"]), "at most", 1.5),
+            "probe_idle_percent": Aim(cost_of_probe, "at most", 10),
             "binlog_p99_ms": Aim(found["binlog"]["p99_ms"], "at most", 20),
             "mixed_commit_p90_ms": Aim(percentile(backend.commits, 0.9), "at most", 25),
             "scheduled_p99_ms": Aim(found["scheduled"]["p99_ms"], "at most", 100),
@@ -156,6 +205,7 @@ BENCHMARK = Benchmark(
         "off": "from the commit to a reader of the stream, with the regular poll alone",
         "binlog": "the same with wake=binlog",
         "probe": "the same with the wake query, wake=probe",
+        "seldom": "the same with one event every five seconds",
         "mixed": "SQL, and Python right behind it, in one channel",
         "behind_python": "SQL right behind an event that Python has published",
         "scheduled": "from the due time to a reader of the stream",

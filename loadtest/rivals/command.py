@@ -50,12 +50,14 @@ def rivals(
         tapped = compare_taps(names) if (speed if taps is None else taps) else {}
         if svg is not None:
             svg.write_text(plot(tapped), encoding="utf-8")
+        outboxes = [name for name in results if name in OUTBOXES]
+        speeds = to_stream.speeds(outboxes, poll_ms, backlog) if speed else {}
         for name, found in results.items():
             console.print(name, style="bold")
             if name in tapped:
                 found["taps"] = tapped[name]
             if speed:
-                found["speed"] = to_stream.speed(name, poll_ms, backlog) if name in OUTBOXES else to_clients.speed(name)
+                found["speed"] = speeds[name] if name in OUTBOXES else to_clients.speed(name)
             if faults:
                 found |= to_stream.faults(name, poll_ms) if name in OUTBOXES else to_clients.faults(name)
             for trial, figures in found.items():

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import statistics
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -17,7 +19,7 @@ import redis
 from sqlalchemy import create_engine
 
 from loadtest.harness.hub_processes import KEY
-from loadtest.harness.measuring import percentile
+from loadtest.harness.measuring import interleave, percentile
 from loadtest.harness.proxy import TcpProxy
 from loadtest.harness.servers import start_database
 from loadtest.rivals.installed import environment
@@ -27,9 +29,12 @@ from zzol_relay.embedded.process import ChildProcess, tail
 from zzol_relay.loadtest.processes import Processes
 from zzol_relay.loadtest.tally import tally
 
-__all__ = ["faults", "speed"]
+__all__ = ["faults", "speeds"]
 
 _CHANNELS = 100
+_TURNS = 5
+_CALMING = 1.5
+"""Seconds after an event until a publisher is idle."""
 _PATIENCE = 90.0
 """An event is lost if nothing has arrived for this many seconds. Longer than any lease or retry delay."""
 
@@ -134,27 +139,53 @@ def _trial(name: str, poll_ms: int, *, through_proxy: bool) -> Iterator[_Trial]:
                 site.engine.dispose()
 
 
-def speed(name: str, poll_ms: int, backlog: int) -> dict[str, float]:
-    """The latency of 50 events a second. For a publisher in its own process also its cost, and a backlog."""
-    with _trial(name, poll_ms, through_proxy=False) as trial:
-        delays = trial.delays(trial.write(500, per_second=50))
+def speeds(names: Sequence[str], poll_ms: int, backlog: int) -> dict[str, dict[str, float]]:
+    """By outbox, the latency of 50 events a second. For a publisher in its own process also its cost, and a backlog.
+
+    Each outbox has servers of its own. They take turns for the latency.
+    """
+    with contextlib.ExitStack() as stack:
+        trials = {name: stack.enter_context(_trial(name, poll_ms, through_proxy=False)) for name in names}
+        takes = {name: functools.partial(_latency, trial) for name, trial in trials.items()}
         figures = {
-            "transaction_ms": percentile(trial.took[-500:], 0.5) * 1000,
-            "p50_ms": percentile(delays, 0.5) * 1000,
-            "p99_ms": percentile(delays, 0.99) * 1000,
+            name: {figure: statistics.median(turn[figure] for turn in turns) for figure in turns[0]}
+            for name, turns in interleave(takes, rounds=_TURNS, warmup=0).items()
         }
-        if trial.publisher:
-            figures["idle_cpu_percent"] = psutil.Process(trial.publisher.pid).cpu_percent(3.0)
-            trial.stop(grace=20.0)
-            numbers = trial.write(backlog // 100, 100)
-            started = time.monotonic()
-            trial.start()
-            trial.delays(numbers)
-            times = [trial.arrived[n] for n in numbers]
-            figures["start_s"] = min(times) - started
-            figures["backlog_per_s"] = len(times) / (max(times) - min(times))
-            figures["memory_mib"] = psutil.Process(trial.publisher.pid).memory_info().rss / 2**20
+        publishers = {name: trial.publisher for name, trial in trials.items() if trial.publisher}
+        for name, publisher in publishers.items():
+            time.sleep(_CALMING)
+            figures[name]["idle_cpu_percent"] = psutil.Process(publisher.pid).cpu_percent(3.0)
+            trials[name].stop(grace=20.0)
+        for name in publishers:
+            figures[name] |= _backlog(trials[name], backlog)
         return figures
+
+
+def _latency(trial: _Trial) -> dict[str, float]:
+    numbers = trial.write(150, per_second=50)
+    delays = trial.delays(numbers)
+    return {
+        "transaction_ms": percentile(trial.took[numbers.start :], 0.5) * 1000,
+        "p50_ms": percentile(delays, 0.5) * 1000,
+        "p99_ms": percentile(delays, 0.99) * 1000,
+    }
+
+
+def _backlog(trial: _Trial, backlog: int) -> dict[str, float]:
+    """The publisher is stopped before and afterwards."""
+    numbers = trial.write(backlog // 100, 100)
+    started = time.monotonic()
+    trial.start()
+    trial.delays(numbers)
+    assert trial.publisher is not None
+    memory = psutil.Process(trial.publisher.pid).memory_info().rss
+    trial.stop()
+    times = [trial.arrived[n] for n in numbers]
+    return {
+        "start_s": min(times) - started,
+        "backlog_per_s": len(times) / (max(times) - min(times)),
+        "memory_mib": memory / 2**20,
+    }
 
 
 def _hold_a_reply(trial: _Trial) -> None:
