@@ -33,6 +33,9 @@ _log = get_logger("zzol_relay.settings")
 
 ENV_PREFIX = "ZZOL_"
 
+DEFAULT_WAKE_INTERVAL = 0.025
+"""Settings have this very object unless ``wake_interval`` was set, even if it was set to the same value."""
+
 _OF_THE_SERVER = frozenset({"host", "port", "probe_port", "origins", "presence"})
 """Variables with these names are for ``zzol-relay serve``. Other processes may share its environment."""
 
@@ -165,8 +168,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """How the poller notices events of ``CALL zzol_record`` and scheduled events early. ``probe`` runs the wake query.
     ``binlog`` also reads the binary log. With ``off``, in the mode ``polling`` and on SQLite, they wait for the next
     poll."""
-    wake_interval: Seconds = 0.025
-    """The pause between two wake queries. Only the process that polls sends them. Keep it below ``poll_interval``."""
+    wake_interval: Seconds = DEFAULT_WAKE_INTERVAL
+    """The pause between two wake queries. Unless you set it, the pause shrinks to 2 ms while events of ``zzol_record``
+    flow. Only the process that polls sends them. Keep it below ``poll_interval``."""
     batch_rows: Annotated[int, Meta(ge=1, le=5000)] = 500
     """The poller claims at most this many events at a time."""
     batch_bytes: Bytes = 4 * 1024 * 1024
@@ -325,6 +329,12 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         if self.commit_wait >= self.poller_delay:
             raise ConfigurationError("commit_wait must be shorter than poller_delay")
         msgspec.structs.force_setattr(self, "cleanup_timezone", _time_zone(self.cleanup_timezone))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # A pickled default would come back as another object, and so count as set.
+        values = msgspec.structs.asdict(self)
+        given = {name: value for name, value in values.items() if value is not DEFAULT_WAKE_INTERVAL}
+        return functools.partial(type(self), **given), ()
 
     def __repr__(self) -> str:
         shown = {name: getattr(self, name) for name in self.__struct_fields__}

@@ -201,6 +201,8 @@ def test_the_wake_query_wakes_the_poller(caller, only_the_wake_query, redis_clie
     for number in range(3):
         commit_one(caller, data=str(number))
         wait_until(lambda: number in values(redis_client, 5))  # noqa: B023
+    # The poller tells the waker, which then asks more often.
+    wait_until(lambda: only_the_wake_query._process.outbox.waker._published_at > 0)
 
 
 @ON_ONE_DATABASE

@@ -329,7 +329,9 @@ class Outbox:
     def _poll(self) -> None:
         if self.poller_lease.held:
             with self.poller_lease.attempt("poller"):
-                self.poller.run_once(lambda: self.poller_lease.held)
+                published = self.poller.run_once(lambda: self.poller_lease.held)
+            if published:
+                self.waker.note_published()
         else:
             self.poller.stand_by()
 

@@ -1,10 +1,14 @@
 """Wakes the poller for events that no process publishes after their commit, such as those of ``CALL zzol_record``.
 
 It only saves time. If it fails, the regular poll finds the same rows.
+
+It asks often while such events flow, and seldom when none have come for a while. The pause is a fiftieth of the time
+since the last one: 2 ms for the first 100 ms, 10 ms after half a second, and ``wake_interval`` from 1.25 s on.
 """
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections import deque
@@ -20,7 +24,7 @@ from zzol_relay.database.outbox.wake_query import WakeQuery
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.servers.errors import outage_text
 from zzol_relay.outbox.poller_lease import PollerLease
-from zzol_relay.settings import Settings
+from zzol_relay.settings import DEFAULT_WAKE_INTERVAL, Settings
 
 __all__ = ["Waker"]
 
@@ -31,6 +35,8 @@ _STANDBY = 0.1
 _SHARE = 0.2
 """The share of the time that wake queries may take."""
 _LONGEST_REST = 1.0
+_SHORTEST_PAUSE = 0.002
+_PAUSE_PER_SILENCE = 1 / 50
 _LOOKS = (0.004, 0.004, 0.008)
 """Pauses before the wake queries after a sign in the binary log. A commit is in the log before others can see it."""
 
@@ -61,6 +67,11 @@ class Waker:
         self._stopping = threading.Event()
         self._look_soon = threading.Event()
         self._looks: Iterator[float] = iter(())
+        # Not ==, because an interval that the user has set holds, even if it is the usual one.
+        self._may_ask_sooner = settings.wake_interval is DEFAULT_WAKE_INTERVAL
+        self._has_published = threading.Event()
+        self._published_at = -math.inf
+        self._found_rows_at = -math.inf
         self._connected: bool | None = None
         self._durations = deque([0.0], maxlen=5)
         self._threads: list[threading.Thread] = []
@@ -84,8 +95,14 @@ class Waker:
         deadline = time.monotonic() + timeout
         self._stopping.set()
         self._look_soon.set()
+        self._has_published.set()
         for thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))
+
+    def note_published(self) -> None:
+        """The poller has finished a run in which it published events."""
+        self._published_at = time.monotonic()
+        self._has_published.set()
 
     def _run(self, loop: str) -> None:
         health = LoopHealth(loop, _log, self._observe, pauses=(0.5, 10.0), explain=outage_text)
@@ -110,15 +127,36 @@ class Waker:
             self._query.close()
             self._stopping.wait(_STANDBY)
             return
+        self._has_published.clear()
         started = time.monotonic()
         rows, scheduled = self._query.due(tuple(self._pauses.streams))
-        if rows and not self._pauses.of("all"):
-            self._wake("poller")
-        if scheduled:
-            self._wake("scheduled")
         # During a dump, queries can get slow. One slow answer alone means nothing.
         self._durations.append(time.monotonic() - started)
         rest = rest_after(min(self._durations), _SHARE, longest=_LONGEST_REST)
+        if rows and not self._pauses.of("all"):
+            self._found_rows_at = started
+            self._wake("poller")
+        if scheduled:
+            self._wake("scheduled")
+        if self._may_ask_sooner and not self._connected:
+            self._pause_by_flow(rest, has_found_work=rows or scheduled)
+        else:
+            self._pause_until_sign(rest, started)
+
+    def _pause_by_flow(self, rest: float, *, has_found_work: bool) -> None:
+        answered = time.monotonic()
+        longest = self._settings.wake_interval
+        if has_found_work:
+            # Until the work is done, a query would only find it again, and slow the poller down.
+            self._has_published.wait(longest)
+        # Events flow if the query finds them and the poller publishes them. Rows of a broken shard do only the first,
+        # and a repair does only the second.
+        silence = time.monotonic() - min(self._found_rows_at, self._published_at)
+        pause = min(longest, max(_SHORTEST_PAUSE, silence * _PAUSE_PER_SILENCE))
+        self._stopping.wait(answered + max(rest, pause) - time.monotonic())
+
+    def _pause_until_sign(self, rest: float, started: float) -> None:
+        """Pause for ``wake_interval``, or until the binary log has a sign of an event."""
         if self._look_soon.wait(max(rest, next(self._looks, self._settings.wake_interval))):
             self._stopping.wait(max(_LOOKS[0], started + rest - time.monotonic()))
             self._look_soon.clear()
