@@ -2,8 +2,8 @@
 
 During a long transaction elsewhere, such as a nightly dump, the server keeps the index entries of all rows that were
 published since. A search from the start of the index reads all of them. Most searches therefore start where the last
-one found its first row, and the longer a full search takes, the fewer there are. A locking read that finds nothing costs
-MariaDB 25 times as much as a plain one. So a plain read comes first, unless the last search has found rows.
+one found its first row, and the longer a full search takes, the fewer there are. A locking read that finds nothing
+costs MariaDB 25 times as much as a plain one. So a plain read comes first, unless the last search has found rows.
 """
 
 from __future__ import annotations
