@@ -83,7 +83,8 @@ class _Backlog:
                 for statement in (
                     "SELECT COUNT(*) FROM bench_result",
                     f"SELECT COUNT(*) FROM {self._tables.inbox.name} WHERE outcome = 'applied'",
-                    f"SELECT SUM(last_sequence) FROM {self._tables.checkpoint.name}",
+                    # The table also has the consumer's bookmark.
+                    f"SELECT SUM(last_sequence) FROM {self._tables.checkpoint.name} WHERE channel LIKE 'results:%'",
                 )
             ]
         found += [self.events - int(groups[0]["lag"]), self.events - int(groups[0]["pending"])]
