@@ -16,6 +16,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from zzol_relay.core.errors import RelayError
+from zzol_relay.database.consumers.savepoints import send_to_driver
 from zzol_relay.database.servers.errors import ConnectionLostError, RolledBackError, is_missing_savepoint
 
 __all__ = ["Ending", "run_in_savepoint"]
@@ -39,7 +40,7 @@ def run_in_savepoint(session: Session, handler: Callable[[], None], was_committe
     If the transaction has ended, ``was_committed`` must tell whether a row that it wrote earlier exists.
     """
     connection = session.connection()
-    connection.exec_driver_sql("SAVEPOINT zzol_handler")
+    send_to_driver(connection, "SAVEPOINT zzol_handler")
     error = None
     try:
         handler()
@@ -85,7 +86,7 @@ def _undo(session: Session, connection: Connection) -> bool:
 
 def _try(connection: Connection, statement: str) -> bool:
     try:
-        connection.exec_driver_sql(statement)
+        send_to_driver(connection, statement)
     except DBAPIError as error:
         if is_missing_savepoint(error):
             return False

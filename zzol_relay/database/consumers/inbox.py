@@ -12,13 +12,14 @@ A webhook holds no transaction while its backend works. It uses ``peek`` before 
 from __future__ import annotations
 
 import dataclasses
+import time
 import uuid
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
-from sqlalchemy import BindParameter, Connection, bindparam, case, delete, func, select
+from sqlalchemy import BindParameter, Connection, bindparam, case, delete, func, null, select, union_all
 from sqlalchemy.dialects import mysql, sqlite
 
 from zzol_relay.core.entries.inbound_event import InboundEvent
@@ -79,27 +80,40 @@ class Inbox:
         c, i = self._checkpoint.c, self._inbox.c
         of_lane = (c.consumer == consumer, c.channel == bindparam("lane"))
         ids: BindParameter[bytes] = bindparam("ids", expanding=True)
-        self._lock = select(c.last_sequence, utc_now()).where(*of_lane).with_for_update()
+        of_events = (i.consumer == consumer, i.event_id.in_(ids))
+        # A locking read of a missing row locks nothing. So insert the checkpoint, which also locks one that exists.
+        new_lane = {"consumer": consumer, "channel": bindparam("lane"), "last_sequence": 0, "updated_at": utc_now()}
+        unchanged = {"last_sequence": c.last_sequence}
+        self._lock = mysql.insert(self._checkpoint).values(new_lane).on_duplicate_key_update(unchanged)
+        self._lock_in_sqlite = sqlite.insert(self._checkpoint).values(new_lane).on_conflict_do_nothing()
         self._mark = self._checkpoint.update().where(*of_lane)
         self._marked = select(c.updated_at).where(*of_lane)
-        self._outcomes = select(i.event_id, i.outcome).where(i.consumer == consumer, i.event_id.in_(ids))
-        self._insert = self._inbox.insert().values(consumer=consumer, processed_at=utc_now())
+        self._outcomes = select(i.event_id, i.outcome).where(*of_events)
+        no_event = (null().label("event_id"), null().label("outcome"))
+        self._progress = union_all(
+            select(c.last_sequence, utc_now().label("now"), *no_event).where(*of_lane),
+            select(null(), null(), i.event_id, i.outcome).where(*of_events),
+        )
+        self._insert = self._inbox.insert()
         self._advance = self._checkpoint.update().where(*of_lane).values(updated_at=utc_now())
 
     @contextmanager
     def enter(self, connection: Connection, lane: str, event_ids: Sequence[uuid.UUID]) -> Iterator[LaneProgress]:
         """Lock the lane until the transaction ends, and read what was done in it. Write what the block adds."""
-        row = connection.execute(self._lock, {"lane": lane}).one_or_none()
-        if row is None:
-            # A locking read of a missing row locks nothing, so insert it.
-            connection.execute(self._new_checkpoint(connection, lane))
-            row = connection.execute(self._lock, {"lane": lane}).one()
-        last, now = row
+        is_sqlite = connection.dialect.name == "sqlite"
+        connection.execute(self._lock_in_sqlite if is_sqlite else self._lock, {"lane": lane})
         # Read after the lock, so that the rows of another process are committed.
-        found = connection.execute(self._outcomes, {"ids": [id_.bytes for id_ in event_ids]}) if event_ids else ()
-        outcomes = {uuid.UUID(bytes=bytes(id_)): outcome for id_, outcome in found}
-        blocked_at = self._blocked_at(connection, lane) if self._blocks else None
-        progress = LaneProgress(last, dict(outcomes), blocked_at, lane, now)
+        found = connection.execute(self._progress, {"lane": lane, "ids": [id_.bytes for id_ in event_ids]}).all()
+        began = time.monotonic()
+        (checkpoint,) = [row for row in found if row.event_id is None]
+        outcomes = {uuid.UUID(bytes=bytes(row.event_id)): row.outcome for row in found if row.event_id is not None}
+        progress = LaneProgress(
+            last=checkpoint.last_sequence,
+            outcomes=dict(outcomes),
+            blocked_at=self._blocked_at(connection, lane) if self._blocks else None,
+            lane=lane,
+            entered=checkpoint.now,
+        )
 
         yield progress
 
@@ -110,8 +124,11 @@ class Inbox:
             replaced = (i.consumer == self._consumer, i.event_id.in_(again), i.outcome.not_in(("applied", "discarded")))
             connection.execute(delete(self._inbox).where(*replaced))
         if progress.rows:
-            connection.execute(self._insert, list(progress.rows.values()))
-        if progress.last != last:
+            # The drivers send all rows in one statement only if it calls no function. So we compute the time.
+            now = progress.entered + timedelta(seconds=time.monotonic() - began)
+            processed = {"consumer": self._consumer, "processed_at": now}
+            connection.execute(self._insert, [row | processed for row in progress.rows.values()])
+        if progress.last != checkpoint.last_sequence:
             connection.execute(self._advance, {"lane": lane, "last_sequence": progress.last})
 
     def peek(self, connection: Connection, lanes: Collection[str], ids: Sequence[uuid.UUID]) -> dict[str, LaneProgress]:
@@ -167,13 +184,6 @@ class Inbox:
     def has_mark(self, connection: Connection, progress: LaneProgress) -> bool:
         """After the transaction has ended: whether it was committed."""
         return bool(connection.execute(self._marked, {"lane": progress.lane}).scalar() == progress.entered)
-
-    def _new_checkpoint(self, connection: Connection, lane: str) -> Any:
-        t = self._checkpoint
-        values = {"consumer": self._consumer, "channel": lane, "last_sequence": 0, "updated_at": utc_now()}
-        if connection.dialect.name == "sqlite":
-            return sqlite.insert(t).values(values).on_conflict_do_nothing()
-        return mysql.insert(t).values(values).on_duplicate_key_update(last_sequence=t.c.last_sequence)
 
     def _blocked_at(self, connection: Connection, lane: str) -> int | None:
         d = self._dead.c

@@ -1,0 +1,96 @@
+"""What a consumer sends to the database beside the statements of its handler."""
+
+import asyncio
+import uuid
+from datetime import timedelta
+
+import pytest
+from sqlalchemy import event, text
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from tests.support.consumers import add_numbers, group_is_done, inbox, write
+from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
+from tests.support.outbox import column, execute
+from tests.support.waiting import wait_until
+from zzol_relay import InboundEvent
+from zzol_relay.core.telemetry import ConsumerFailed
+from zzol_relay.database.consumers.inbox import Inbox
+from zzol_relay.database.consumers.savepoints import send_to_driver
+from zzol_relay.database.tables import Tables
+
+pytestmark = pytest.mark.usefixtures("relay_tables")
+
+
+def statements_so_far(connection):
+    """As the server counts them, with this one."""
+    return int(connection.execute(text("SHOW SESSION STATUS LIKE 'Questions'")).one()[1])
+
+
+@ON_MYSQLDB_TOO
+def test_the_inbox_needs_four_statements_for_a_batch_of_any_size(engine):
+    books = Inbox(Tables("zzol_", None), "billing")
+    for numbers in (range(1, 3), range(3, 51)):
+        events = [
+            InboundEvent(channel="orders:A", type="paid", sequence=number, event_id=uuid.uuid4(), entry_id="1-0")
+            for number in numbers
+        ]
+        with engine.begin() as connection:
+            before = statements_so_far(connection)
+            with books.enter(connection, "orders:A", [each.event_id for each in events]) as progress:
+                assert progress.last == numbers[0] - 1
+                for each in events:
+                    progress.note(each, "applied")
+                progress.last = numbers[-1]
+            assert statements_so_far(connection) - before - 1 == 4
+    assert inbox(engine) == {"applied": 50}
+
+
+def test_an_event_is_noted_with_the_time_at_which_its_batch_ends(engine):
+    books = Inbox(Tables("zzol_", None), "billing")
+    paid = InboundEvent(channel="orders:A", type="paid", event_id=uuid.uuid4(), entry_id="1-0")
+    with engine.begin() as connection, books.enter(connection, "orders:A", [paid.event_id]) as progress:
+        connection.execute(text("DO SLEEP(0.05)"))
+        progress.note(paid, "applied")
+    (noted,) = column(engine, "SELECT processed_at FROM zzol_inbox_event")
+    (now,) = column(engine, "SELECT UTC_TIMESTAMP(6)")
+    assert progress.entered + timedelta(seconds=0.04) < noted <= now
+
+
+@ON_ONE_DATABASE
+def test_savepoints_do_not_go_through_sqlalchemy(engine, start_consumer, redis_client, effects):
+    seen = []
+    event.listen(engine, "before_cursor_execute", lambda connection, cursor, statement, *_: seen.append(statement))
+    add_numbers(redis_client, "A", range(1, 4))
+    start_consumer()
+    effects.wait_for(3)
+    assert sum("INSERT INTO effect" in statement for statement in seen) == 3
+    assert [statement for statement in seen if "SAVEPOINT" in statement] == []
+
+
+@ON_MYSQLDB_TOO
+def test_a_connection_that_is_lost_behind_a_handler_costs_no_attempt(engine, start_consumer, redis_client, effects):
+    killed = []
+
+    def handler(session, event):
+        write(session, event)
+        if event.data == 2 and not killed:
+            killed.append(session.execute(text("SELECT CONNECTION_ID()")).scalar_one())
+            execute(engine, f"KILL {killed[0]}")
+
+    add_numbers(redis_client, "A", range(1, 4))
+    relay = start_consumer(handler, max_attempts=1)
+    wait_until(lambda: group_is_done(redis_client))
+    assert effects.of("A") == [1, 2, 3]
+    assert relay.facts.of(ConsumerFailed) == []
+
+
+@ON_ONE_DATABASE
+async def test_a_cancelled_statement_closes_its_connection(engine):
+    """Otherwise the next user of the connection would get its answer."""
+    on = create_async_engine(engine.url.set(drivername="mysql+asyncmy"))
+    async with on.connect() as connection:
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.01):
+                await connection.run_sync(send_to_driver, "DO SLEEP(5)")
+        assert connection.invalidated
+    await on.dispose()
