@@ -26,6 +26,8 @@ class Options:
     rounds: int = 0
     seconds: float = 0.0
     events: int = 0
+    baseline: str = ""
+    """A commit to compare with."""
 
     def choose(self, quick: _T, full: _T) -> _T:
         """One of two values, depending on ``quick``."""

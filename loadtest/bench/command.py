@@ -26,11 +26,12 @@ def bench(
     quick: Annotated[bool, typer.Option(help="Only show that it runs. The figures mean nothing.")] = False,
     rounds: Annotated[int, typer.Option(min=0, help="The number of rounds. 0: the benchmark's default.")] = 0,
     seconds: Annotated[
-        float, typer.Option(min=0, help="How long dashboard, fanout, slow, taps and writers measure. 0: the default.")
+        float, typer.Option(min=0, help="How long dashboard, fanout, game, slow, taps and writers run. 0: default.")
     ] = 0,
     events: Annotated[
         int, typer.Option(min=0, help="The events of cleanup, consume, dashboard, idle and memory. 0: the default.")
     ] = 0,
+    baseline: Annotated[str, typer.Option(help="A commit of this clone that game compares with.")] = "",
 ) -> None:
     """Run a benchmark, or all of them, on a private database and Redis.
 
@@ -45,7 +46,7 @@ def bench(
         raise typer.BadParameter(f"{name!r} is none of: {', '.join(BENCHMARKS)}", param_hint="NAME")
     if 0 < events < _FEWEST_EVENTS:
         raise typer.BadParameter(f"use at least {_FEWEST_EVENTS}", param_hint="--events")
-    options = Options(quick, rounds, seconds, events)
+    options = Options(quick=quick, rounds=rounds, seconds=seconds, events=events, baseline=baseline)
 
     def measure(name: str) -> Report:
         with exit_on_errors(), Services(db.value, *BENCHMARKS[name].database_options) as services:

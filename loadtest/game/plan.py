@@ -66,6 +66,7 @@ class Plan:
     - ``creations``: how many further rooms are created a second, without being played in.
     - ``drain``: how many seconds the rooms have to come to their end when the time is over.
     - ``rules``: JSON for ``python -m game_server --rules``.
+    - ``checkout``: the directory with the code of the game servers and the workers, if it is not this checkout.
     """
 
     rooms: int = 20
@@ -87,6 +88,7 @@ class Plan:
     faults: tuple[Fault, ...] = ()
     pace: Pace = Pace()
     thresholds: Thresholds = Thresholds()
+    checkout: str = ""
 
     def __post_init__(self) -> None:
         _check(self)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import platform
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +31,7 @@ from zzol_relay.loadtest.faults import Occurrence, Targets
 from zzol_relay.loadtest.machine import describe_machine, stolen_seconds
 from zzol_relay.loadtest.processes import Processes
 
-__all__ = ["Progress", "run"]
+__all__ = ["Progress", "run", "run_side_by_side"]
 
 Progress = Callable[[float, Counts, Reading | None], None]
 """Called about twice a second with the seconds since the start, the players' counts, and the newest reading."""
@@ -38,14 +40,36 @@ _START_TIMEOUT = 120.0
 _END_TIMEOUT = 60.0
 
 
-def run(plan: Plan, progress: Progress = lambda at, counts, reading: None) -> Result:
+def _no_progress(at: float, counts: Counts, reading: Reading | None) -> None:
+    pass
+
+
+def run(plan: Plan, progress: Progress = _no_progress) -> Result:
     """Run the plan. Raises ``EmbeddedServiceError`` if a server cannot be started."""
     if plan.targets:
         return _run(plan, None, None, plan.targets, progress)
+    with _started(plan) as (stack, engine):
+        return _run(plan, stack, engine, stack.urls, progress)
+
+
+def run_side_by_side(plans: Sequence[Plan]) -> list[Result]:
+    """Run plans without targets at the same time, each on servers of its own. Raises ``EmbeddedServiceError``."""
+    with contextlib.ExitStack() as exits:
+        stages = [exits.enter_context(_started(plan)) for plan in plans]
+        threads = exits.enter_context(ThreadPoolExecutor(len(plans)))
+        runs = [
+            threads.submit(_run, plan, stack, engine, stack.urls, _no_progress)
+            for plan, (stack, engine) in zip(plans, stages, strict=True)
+        ]
+        return [each.result() for each in runs]
+
+
+@contextlib.contextmanager
+def _started(plan: Plan) -> Iterator[tuple[Stack, Engine]]:
     with tempfile.TemporaryDirectory(prefix="zzol-loadtest-") as directory, Stack(plan, Path(directory)) as stack:
         engine = stack.engine()
         try:
-            return _run(plan, stack, engine, stack.urls, progress)
+            yield stack, engine
         finally:
             engine.dispose()
 

@@ -89,9 +89,12 @@ class Stack:
         ]
 
     def _environment(self) -> dict[str, str]:
+        # Python would look in the current directory first, which is this checkout.
+        other_code = {"PYTHONPATH": self._plan.checkout, "PYTHONSAFEPATH": "1"} if self._plan.checkout else {}
         # Everybody on the machine can read command lines, so passwords go into the environment.
         return {
             **os.environ,
+            **other_code,
             "ZZOL_DATABASE_URL": self.database_url,
             "ZZOL_REDIS_URL": self.redis_url,
             "ZZOL_WAKE": "off",
