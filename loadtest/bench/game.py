@@ -1,7 +1,7 @@
 """How much CPU all processes of the example game need, beside those of another commit.
 
-Both versions run at the same time, each with its own database, Redis and players. So they meet the same machine, however
-its speed varies during a turn. The players and the tables are those of this checkout.
+Both versions run at the same time, each with its own database, Redis and players. So they meet the same machine,
+however its speed varies. The players and the tables are those of this checkout.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def _export(commit: str, directory: str) -> None:
     archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
     if archive.returncode != 0:
         raise PlanError(f"--baseline {commit!r} is no commit of this clone; a shallow one needs git fetch --unshallow")
-    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)  # noqa: S607
+    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
     # Otherwise the first turn would pay for compiling what is imported late.
     subprocess.run([sys.executable, "-m", "compileall", "-q", directory], check=True)
 
