@@ -29,7 +29,8 @@ def send_to_driver(connection: Connection, statement: str) -> None:
         error = DBAPIError.instance(
             statement, None, raised, driver_error, connection_invalidated=is_lost, dialect=dialect
         )
-        if not is_missing_savepoint(error):
+        is_harmless = isinstance(error, DBAPIError) and is_missing_savepoint(error)
+        if not is_harmless:
             connection.invalidate(raised)
         raise error from raised
     except BaseException as raised:
