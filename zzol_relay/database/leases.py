@@ -5,9 +5,10 @@ They are the rows of ``relay_duty``. That name, and the names of the operations 
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
-from sqlalchemy import Connection, or_, select, update
+from sqlalchemy import Connection, bindparam, or_, select, update
 from sqlalchemy.dialects import mysql, sqlite
 
 from zzol_relay.database.dialect import from_now, utc_now
@@ -21,6 +22,10 @@ class LeaseStore:
 
     def __init__(self, database: Database) -> None:
         self._db = database
+        # Each process asks for some leases every second. Building a statement takes longer than running it.
+        self._to_take = functools.lru_cache(maxsize=8)(self._build_take)
+        c = database.tables.lease.c
+        self._ahead = select(c.name).where(c.name == bindparam("name"), c.last_run_at > utc_now())
 
     def take(self, name: str, holder: bytes, seconds: float, not_within: float | None = None) -> bytes | None:
         """Take a lease for ``seconds``. Returns who had it before, ``b""`` if nobody had.
@@ -29,15 +34,7 @@ class LeaseStore:
         ``not_within`` is held all the time, so its ``last_run_at`` is when it was last taken or renewed.
         """
         t = self._db.tables.lease
-        # The database's clock was set back since then.
-        ahead = t.c.last_run_at > utc_now()
-        free = or_(t.c.holder.is_(None), t.c.holder == holder, t.c.lease_until <= utc_now())
-        free |= ahead & (t.c.lease_until > from_now(seconds))
-        due = or_(t.c.last_run_at.is_(None), t.c.last_run_at <= from_now(-(not_within or 0.0)), ahead)
-        available = select(t.c.holder, free & due).where(t.c.name == name)
-        take = update(t).where(t.c.name == name, free, due).values(holder=holder, lease_until=from_now(seconds))
-        if not_within is None:
-            take = take.values(last_run_at=utc_now())
+        available, take = self._to_take(name, holder, seconds, not_within)
 
         def work(connection: Connection) -> bytes | None:
             found = connection.execute(available).first()
@@ -56,9 +53,7 @@ class LeaseStore:
 
     def clock_went_back(self, name: str) -> bool:
         """Whether the database's clock was set back since this lease was last taken or renewed."""
-        t = self._db.tables.lease
-        ahead = select(t.c.name).where(t.c.name == name, t.c.last_run_at > utc_now())
-        return bool(self._db.read("clock", ahead))
+        return self._db.run("clock", lambda connection: bool(connection.execute(self._ahead, {"name": name}).all()))
 
     def renew(self, name: str, holder: bytes, seconds: float) -> bool:
         """Hold a lease for ``seconds`` from now; False if another process has taken it."""
@@ -67,6 +62,20 @@ class LeaseStore:
     def release(self, name: str, holder: bytes) -> None:
         """Release a lease and note when it ended."""
         self._change("finish_duty", name, holder, holder=None, lease_until=None, last_run_at=utc_now())
+
+    def _build_take(self, name: str, holder: bytes, seconds: float, not_within: float | None) -> tuple[Any, Any]:
+        """The statement that reads the holder and whether the lease is available, and the one that takes it."""
+        t = self._db.tables.lease
+        # The database's clock was set back since then.
+        ahead = t.c.last_run_at > utc_now()
+        free = or_(t.c.holder.is_(None), t.c.holder == holder, t.c.lease_until <= utc_now())
+        free |= ahead & (t.c.lease_until > from_now(seconds))
+        due = or_(t.c.last_run_at.is_(None), t.c.last_run_at <= from_now(-(not_within or 0.0)), ahead)
+        available = select(t.c.holder, free & due).where(t.c.name == name)
+        take = update(t).where(t.c.name == name, free, due).values(holder=holder, lease_until=from_now(seconds))
+        if not_within is None:
+            take = take.values(last_run_at=utc_now())
+        return available, take
 
     def _change(self, operation: str, name: str, held_by: bytes, /, **values: Any) -> bool:
         t = self._db.tables.lease

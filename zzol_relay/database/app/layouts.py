@@ -38,6 +38,8 @@ class LayoutStore:
     def __init__(self, database: Database) -> None:
         self._db = database
         self._t = database.tables.layout
+        c = self._t.c
+        self._all = select(c.name, c.shards, c.retention_ms, c.has_groups)
 
     def all(self) -> dict[str, StreamLayout]:
         """By the name of the stream."""
@@ -89,6 +91,5 @@ class LayoutStore:
         return self._db.run("layouts", lambda connection: bool(connection.execute(change).rowcount))
 
     def _read(self, connection: Connection) -> dict[str, StreamLayout]:
-        c = self._t.c
-        rows = connection.execute(select(c.name, c.shards, c.retention_ms, c.has_groups))
+        rows = connection.execute(self._all)
         return {name: StreamLayout(shards, retention_ms, bool(groups)) for name, shards, retention_ms, groups in rows}

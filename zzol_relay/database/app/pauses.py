@@ -21,10 +21,10 @@ class PauseStore:
     def __init__(self, database: Database) -> None:
         self._db = database
         self._t = database.tables.pause
+        self._all = select(self._t).order_by(self._t.c.kind, self._t.c.name)
 
     def all(self) -> list[Pause]:
-        chosen = select(self._t).order_by(self._t.c.kind, self._t.c.name)
-        return self._db.run("pauses", lambda connection: [Pause(*row) for row in connection.execute(chosen)])
+        return [Pause(*row) for row in self._db.read("pauses", self._all)]
 
     def add(self, kind: str, name: str, reason: str, actor: str) -> bool:
         """False if it is paused already."""

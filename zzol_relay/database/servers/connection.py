@@ -23,7 +23,7 @@ from sqlalchemy import Connection, Engine, Executable, create_engine, event, sel
 from sqlalchemy.engine import URL, ExceptionContext
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine
-from sqlalchemy.pool import ConnectionPoolEntry, NullPool
+from sqlalchemy.pool import ConnectionPoolEntry, NullPool, PoolResetState
 
 from zzol_relay.core.errors import ConfigurationError, SchemaError
 from zzol_relay.core.log import get_logger
@@ -51,6 +51,8 @@ _log = get_logger("zzol_relay.database")
 T = TypeVar("T")
 
 _TRIES = 5
+_COMMITTED = "zzol_committed"
+"""In the ``info`` of a connection that returns to the pool right after a commit."""
 _IDLE = 70
 """Seconds until the server ends a silent session. The pool does not use connections that are this old."""
 _LOGIN_TIMEOUT = 5.0
@@ -111,9 +113,11 @@ class Database:
             pool_timeout=settings.database_timeout,
             # After a failover, connections that only read would stay with the old primary.
             pool_recycle=60,
+            pool_reset_on_return=None,
             # Keep payloads out of logs.
             hide_parameters=True,
         )
+        event.listen(engine, "reset", _roll_back_unless_committed)
         event.listen(engine, "handle_error", _leave_read_only_server)
         # Before SQLAlchemy's own listener, which reads sql_mode on the first connection to know how to quote names.
         event.listen(engine, "connect", self._prepare, insert=True)
@@ -144,8 +148,7 @@ class Database:
         """
         for attempt in range(1, _TRIES + 1):
             try:
-                with self.engine.begin() as connection:
-                    return work(connection)
+                return self._transact(work)
             except SQLAlchemyError as error:
                 if (is_missing_table(error) or is_missing_column(error)) and self._is_early():  # compat
                     raise SchemaError(CONVERT_FIRST) from error
@@ -160,6 +163,14 @@ class Database:
                 )
                 time.sleep(random.uniform(0.001, 0.01) * attempt)
         raise AssertionError("unreachable")
+
+    def _transact(self, work: Callable[[Connection], T]) -> T:
+        with self.engine.connect() as connection:
+            with connection.begin():
+                result = work(connection)
+            if not connection.invalidated:
+                connection.info[_COMMITTED] = True
+        return result
 
     def read(self, operation: str, statement: Executable) -> Sequence[Any]:
         """The rows of one statement. See ``run``."""
@@ -364,6 +375,14 @@ def _sqlite_engine(url: URL) -> Engine:
     event.listen(engine, "connect", prepare)
     event.listen(engine, "begin", begin)
     return engine
+
+
+def _roll_back_unless_committed(connection: Any, entry: ConnectionPoolEntry | None, state: PoolResetState) -> None:
+    """By itself, the pool also rolls back after a commit. That is a third of the round trips of a short transaction."""
+    # A detached connection has no entry.
+    has_committed = entry is not None and entry.info.pop(_COMMITTED, False)
+    if not has_committed and not state.transaction_was_reset:
+        connection.rollback()
 
 
 def _leave_read_only_server(context: ExceptionContext) -> None:
