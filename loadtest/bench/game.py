@@ -11,7 +11,8 @@ import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.game.plan import Plan
@@ -27,11 +28,13 @@ __all__ = ["BENCHMARK"]
 _PROGRAMS = {"game-1": "server", "results": "results", "worker": "worker"}
 _SERVERS = {"Redis": "redis", "database": "database"}
 """The parts that a load test watches, with their names in the figures."""
+_SHORTEST_TURN = 5.0
+"""Seconds. The CPU is read once a second."""
 
 
 def _export(commit: str, directory: str) -> None:
     """Put the code of a commit into ``directory``. Raises ``PlanError``."""
-    command = ["git", "archive", "--end-of-options", commit, "zzol_relay", "game_server"]
+    command = ["git", "archive", "--end-of-options", commit, "zzol_relay", "game_server", "migrations"]
     archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
     if archive.returncode != 0:
         raise PlanError(f"--baseline {commit!r} is no commit of this clone; a shallow one needs git fetch --unshallow")
@@ -40,33 +43,38 @@ def _export(commit: str, directory: str) -> None:
     subprocess.run([sys.executable, "-m", "compileall", "-q", directory], check=True)
 
 
-def _figures(result: Result) -> dict[str, float]:
-    """The CPU of each part in percent of a core, and what shows that both versions did the same work."""
-    percent = {
-        name: 100 * statistics.fmean(reading.cpu[part] for reading in result.readings)
-        for part, name in (_PROGRAMS | _SERVERS).items()
-    }
+def _percent_in_each_turn(result: Result, turns: int) -> dict[str, list[float]]:
+    """The CPU of each part and of several together, in percent of a core. The ramp does not count."""
+    length = result.plan.seconds / turns
+    percent: dict[str, list[float]] = defaultdict(list)
+    for turn in range(turns):
+        begin = result.began + result.plan.ramp + turn * length
+        readings = [each for each in result.readings if begin < each.at <= begin + length]
+        for part, name in (_PROGRAMS | _SERVERS).items():
+            percent[name].append(100 * statistics.fmean(each.cpu[part] for each in readings))
+        percent["python"].append(sum(percent[name][turn] for name in _PROGRAMS.values()))
+        percent["all"].append(percent["python"][turn] + sum(percent[name][turn] for name in _SERVERS.values()))
+    return percent
+
+
+def _figures(result: Result, percent: Mapping[str, Sequence[float]]) -> dict[str, float]:
     return {
-        **{f"cpu_percent.{name}": value for name, value in percent.items()},
-        "cpu_percent.python": sum(percent[name] for name in _PROGRAMS.values()),
-        "cpu_percent.all": sum(percent.values()),
-        "rooms": result.rooms_begun,
+        **{f"cpu_percent.{name}": statistics.median(each) for name, each in percent.items()},
+        # These show whether both versions did the same work.
+        "rooms_played": result.rooms_done,
         "messages_to_players": result.samples.frames,
         "errors": sum(result.samples.errors.values()),
     }
 
 
-def _turn(plans: Mapping[str, Plan]) -> dict[str, dict[str, float]]:
-    results = run_side_by_side(list(plans.values()))
-    return {name: _figures(result) for name, result in zip(plans, results, strict=True)}
-
-
 def _run(services: Services, options: Options) -> Findings:
-    rounds = options.rounds or options.choose(1, 5)
+    """The players go on from one turn to the next. A room takes about half a minute, and so does a turn."""
+    turns = options.rounds or options.choose(1, 5)
+    seconds = max(_SHORTEST_TURN, options.seconds or options.choose(0, 30))
     plan = Plan(
-        rooms=options.choose(4, 100),
+        rooms=options.choose(4, 50),
         ramp=options.choose(1, 10),
-        seconds=options.seconds or options.choose(3, 20),
+        seconds=turns * seconds,
         drain=0,
         processes=1,
         db=services.kind,
@@ -76,32 +84,26 @@ def _run(services: Services, options: Options) -> Findings:
         if options.baseline:
             _export(options.baseline, directory)
             plans["baseline"] = dataclasses.replace(plan, checkout=directory)
-        turns = [_turn(plans) for _ in range(rounds)]
+        results = dict(zip(plans, run_side_by_side(list(plans.values())), strict=True))
+    percent = {name: _percent_in_each_turn(result, turns) for name, result in results.items()}
 
-    def each_turn(variant: str, figure: str) -> list[float]:
-        return [turn[variant][figure] for turn in turns]
-
-    def ratio(figure: str) -> float:
-        return median_ratio(each_turn("this", figure), each_turn("baseline", figure))
+    def ratio(part: str) -> float:
+        return median_ratio(percent["this"][part], percent["baseline"][part])
 
     aims = {}
     figures = {}
     if options.baseline:
-        aims["cpu_to_baseline"] = Aim(ratio("cpu_percent.all"), "at most", 1.1)
-        figures["python_cpu_to_baseline"] = ratio("cpu_percent.python")
+        aims["cpu_to_baseline"] = Aim(ratio("all"), "at most", 1.1)
+        figures["python_cpu_to_baseline"] = ratio("python")
     return Findings(
         settings={
-            "rounds": rounds,
+            "rounds": turns,
+            "seconds_per_round": seconds,
             "rooms": plan.rooms,
             "players": plan.players,
-            "ramp": plan.ramp,
-            "seconds": plan.seconds,
             "baseline": options.baseline,
         },
-        variants={
-            variant: {figure: statistics.median(each_turn(variant, figure)) for figure in turns[0][variant]}
-            for variant in plans
-        },
+        variants={name: _figures(result, percent[name]) for name, result in results.items()},
         aims=aims,
         figures=figures,
     )
