@@ -140,7 +140,13 @@ def _bases(owner: Definition) -> str:
 
 def _field(field: Definition) -> str:
     annotation = f": {_type(field.module, field.node.annotation)}" if isinstance(field.node, ast.AnnAssign) else ""
-    default = f" = {_default(field.module, field.node.value)}" if field.node.value else ""
+    value = field.node.value
+    if isinstance(value, ast.Call) and ast.unparse(value.func).endswith("field"):
+        # field(repr=False) has no default.
+        options = {each.arg: each.value for each in value.keywords}
+        factory = options.get("default_factory")
+        value = ast.Call(factory, args=[], keywords=[]) if factory else options.get("default")
+    default = f" = {_default(field.module, value)}" if value else ""
     return f"{field.name}{annotation}{default}"
 
 
@@ -217,7 +223,7 @@ def _default(module: str, value: ast.expr) -> str:
     if constant is not None and isinstance(getattr(constant.node, "value", None), ast.Constant):
         return ast.unparse(constant.node.value)
     text = ast.unparse(value)
-    return "..." if re.match(r"_|(\w+\.)?field\(", text) else text
+    return "..." if text.startswith("_") else text
 
 
 # From reStructuredText to Markdown

@@ -44,13 +44,14 @@ Arguments, variables and the file take the same spellings, in small or capital l
 | Switch | `true`, `yes`, `on`, `1`; `false`, `no`, `off`, `0` |
 | URL | see [Connections](connections.md) |
 
+On this page, durations are in seconds and sizes in bytes. Each number must be above 0, unless its row says otherwise.
+
 Quotes, a line end or a byte order mark around such a value do no harm. A key or password with them is accepted both
 with and without them, and the log has a warning. Tokens are signed with the key as it is written.
 
 ## Settings of a relay
 
-Durations are in seconds and sizes in bytes. Each number must be above 0, unless its row says otherwise. Some settings
-depend on each other:
+Some of these depend on each other:
 
 - `dedup_window` must be longer than `poller_delay` and `claim_lease` together. An event may be sent again in that time.
 - `sequence_ttl` and `retention` must not be shorter than `dedup_window`.
@@ -73,8 +74,8 @@ The database remembers `durable` and `keep`. A process that leaves them out does
 
 ## Limits of the hub
 
-Give these to `relay.hub(..., limits=Limits(...))`, or write them under `[limits]`. They have no variables. Times are in
-seconds, sizes in bytes, and each must be above 0. [The client protocol](client-protocol.md#errors) explains the codes.
+Give these to `relay.hub(..., limits=Limits(...))`, or write them under `[limits]`. They have no variables.
+[The client protocol](client-protocol.md#errors) explains the codes.
 
 {hub}
 ## Limits of the HTTP API
