@@ -21,6 +21,7 @@ from zzol_relay.server.listener import Listener
 from zzol_relay.streams.keys import shard_of, stream_key
 
 TOKENS = Tokens({"k": b"k" * 32}, leeway=0, subscriptions=True)
+HTTP_TIMEOUT = 30
 
 
 def key(room: str) -> str:
@@ -211,7 +212,7 @@ def _uvicorn(hub: Hub) -> uvicorn.Server:
 
 def _listener(hub: Hub, http_transports: bool) -> uvicorn.Server:
     """That of ``serve``."""
-    return Listener(FastAPI(), hub, http_timeout=30, local_pages=False, http_transports=http_transports)
+    return Listener(FastAPI(), hub, http_timeout=HTTP_TIMEOUT, local_pages=False, http_transports=http_transports)
 
 
 @asynccontextmanager

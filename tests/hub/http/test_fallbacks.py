@@ -134,6 +134,16 @@ async def test_a_request_behind_an_endless_one_does_not_hide_that_the_client_has
     await until(lambda: server.closed() == ["left"])
 
 
+async def test_the_timeouts_of_a_request_do_not_end_its_response(serve_http, monkeypatch):
+    monkeypatch.setattr("zzol_relay.server.listener._KEEP_ALIVE", 0.2)
+    monkeypatch.setattr("tests.support.hub.HTTP_TIMEOUT", 0.5)
+    server = await serve_http(ping_interval=1.5)
+    reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
+    writer.write(raw_post("/emulation", "{}") + raw_post("/connection/http_stream", connect_command()) + b"GET /li")
+    assert b'"connect"' in await reader.readuntil(b"\r\n{}\n")
+    writer.close()
+
+
 async def test_a_client_that_goes_on_sending_is_dropped(serve_http):
     server = await serve_http()
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
@@ -169,13 +179,14 @@ async def test_the_access_log_has_no_token(serve_http, http, caplog):
     assert "/orders?page=2 " in caplog.text
 
 
-async def test_middleware_neither_holds_messages_back_nor_hides_a_disconnect(serve_http):
+@pytest.mark.parametrize("path", ["/a/connection/sse", "/connection/http_stream"])
+async def test_middleware_neither_compresses_nor_hides_a_disconnect(serve_http, path):
     server = await serve_http("asgi")
     app = GZipMiddleware(BaseHTTPMiddleware(server.hub.http, lambda request, call_next: call_next(request)))
     received = asyncio.Queue()
     sent = asyncio.Queue()
     received.put_nowait({"type": "http.request", "body": connect_command().encode()})
-    scope = {"type": "http", "method": "POST", "path": "/a/connection/sse", "headers": [(b"accept-encoding", b"gzip")]}
+    scope = {"type": "http", "method": "POST", "path": path, "headers": [(b"accept-encoding", b"gzip")]}
     serving = asyncio.create_task(app(scope, received.get, sent.put))
     assert (await sent.get())["status"] == 200
     assert b'"session"' in (await sent.get())["body"]

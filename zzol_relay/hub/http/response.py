@@ -36,6 +36,8 @@ SOCKET_OFFER = "zzol_relay.socket_offer"
 _PIECE = 64 * 1024
 """The server takes each piece whole, and then hides it from ``buffered``."""
 _LAST_SEND_TIMEOUT = 0.1
+_NOT_TO_BE_COMPRESSED = (b"content-encoding", b"identity")
+"""For an application's gzip middleware. It would keep a compressor for each client, and may hold messages back."""
 
 
 class EndlessResponse(Protocol):
@@ -92,6 +94,7 @@ class AsgiResponse:
 
     def __init__(self, receive: Receive, send: Send, headers: Headers) -> None:
         self._send = send
+        headers = [*headers, _NOT_TO_BE_COMPRESSED]
         self._head: Message | None = {"type": "http.response.start", "status": 200, "headers": headers}
         self._unsent = bytearray()
         self._being_sent = 0
