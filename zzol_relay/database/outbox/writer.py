@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, CursorResult, Row, bindparam, case, func, update
+from sqlalchemy import ColumnElement, Connection, Row, bindparam, case, func, update
 from sqlalchemy.dialects import mysql, sqlite
 from sqlalchemy.exc import IntegrityError, StatementError
 
@@ -18,6 +18,7 @@ from zzol_relay.core.delivery.ordering import OutgoingEvent
 from zzol_relay.core.errors import InvalidEventError, SequenceError
 from zzol_relay.core.events import Event
 from zzol_relay.database.dialect import utc_after, utc_now
+from zzol_relay.database.outbox.prepared import Prepared
 from zzol_relay.database.servers.foreign_session import on_latest
 from zzol_relay.database.tables import Tables
 
@@ -61,30 +62,6 @@ class OutboxRecord:
         return self.due_at if self.status is Status.PUBLISHED else None
 
 
-class _Prepared:
-    """A statement that is compiled once per driver. SQLAlchemy would otherwise add 25 µs or more to every record()."""
-
-    def __init__(self, statement: Any) -> None:
-        self._statement = statement
-        self._compiled: dict[tuple[str, str], tuple[str, dict[str, Any], Sequence[str] | None]] = {}
-
-    def execute(self, connection: Connection, values: dict[str, Any], prefix: str = "") -> CursorResult[Any]:
-        """``values`` must have the same keys in each call. ``prefix`` comes before the statement."""
-        dialect = connection.dialect
-        if dialect.name == "sqlite":
-            # Its driver cannot take a datetime as it is; those of MySQL can.
-            return connection.execute(self._statement, values)
-        key = (dialect.name, dialect.driver)
-        if key not in self._compiled:
-            compiled = self._statement.compile(dialect=dialect, column_keys=list(values))
-            self._compiled[key] = (str(compiled), dict(compiled.params), compiled.positiontup)
-        text, constants, positions = self._compiled[key]
-        parameters = {**constants, **values}
-        if positions is None:
-            return connection.exec_driver_sql(prefix + text, parameters)
-        return connection.exec_driver_sql(prefix + text, tuple([parameters[name] for name in positions]))
-
-
 class OutboxWriter:
     """The statements of ``relay.record()``. They run on the caller's connection, in the caller's transaction."""
 
@@ -93,7 +70,7 @@ class OutboxWriter:
         self._tables = tables
         self._token = token
         self._lease = round(poller_delay * 1e6)
-        self._insert = _Prepared(
+        self._insert = Prepared(
             tables.outbox.insert().values(
                 due_at=utc_after(bindparam("lease")),
                 created_at=utc_now(),
@@ -108,11 +85,11 @@ class OutboxWriter:
         # the statement's own reply.
         upsert = mysql.insert(channel).values(last_sequence=func.last_insert_id(1))
         upsert = upsert.on_duplicate_key_update(last_sequence=func.last_insert_id(last + 1))
-        self._next_sequence = _Prepared(upsert)
+        self._next_sequence = Prepared(upsert)
         # The same for a number given by the caller. It returns the last number before, 0 for a new channel.
         given: Any = bindparam("given")
         reserve = mysql.insert(channel).values(last_sequence=given + func.last_insert_id(0))
-        self._reserve_sequence = _Prepared(
+        self._reserve_sequence = Prepared(
             reserve.on_duplicate_key_update(last_sequence=case((func.last_insert_id(last) < given, given), else_=last))
         )
         # This changes nothing. But a SQLite transaction must begin with a write: one that reads first fails at its

@@ -15,7 +15,7 @@ from datetime import datetime
 from typing import Any
 
 import orjson
-from sqlalchemy import BindParameter, ColumnElement, Connection, bindparam, case, func, null, select
+from sqlalchemy import ColumnElement, Connection, bindparam, case, func, null, select
 
 from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.core.delivery.ordering import OutgoingEvent
@@ -23,6 +23,7 @@ from zzol_relay.core.delivery.retry_policy import rest_after
 from zzol_relay.core.events import Event
 from zzol_relay.database.dialect import seconds_since, utc_after, utc_now
 from zzol_relay.database.outbox.poller.parking import PARKED_UNTIL, Hold
+from zzol_relay.database.outbox.prepared import IDS, Prepared
 from zzol_relay.database.tables import Tables
 
 __all__ = ["DueRows", "select_outgoing", "to_outgoing"]
@@ -43,16 +44,16 @@ class DueRows:
         t = self._t = tables.outbox
         pending = t.c.status == Status.PENDING.value
 
-        def queries(*due: ColumnElement[bool]) -> tuple[Any, Any]:
+        def queries(*due: ColumnElement[bool]) -> tuple[Prepared, Prepared]:
             rows = select_outgoing(t, inline_bytes).where(pending, *due).limit(batch).with_for_update(skip_locked=True)
-            return tables.by_due(select(t.c.id).where(pending, *due).limit(1)), tables.by_due(rows)
+            any_row = select(t.c.id).where(pending, *due).limit(1)
+            return Prepared(tables.by_due(any_row)), Prepared(tables.by_due(rows))
 
         self._due = queries(
-            t.c.due_at <= utc_now(), t.c.due_at >= utc_after(bindparam("from")), t.c.due_at > PARKED_UNTIL
+            t.c.due_at <= utc_now(), t.c.due_at >= utc_after(bindparam("from", 0)), t.c.due_at > PARKED_UNTIL
         )
         self._parked = queries(t.c.due_at <= PARKED_UNTIL)
-        ids: BindParameter[int] = bindparam("ids", expanding=True, literal_execute=True)
-        by_id = select_outgoing(t, inline_bytes).where(t.c.id.in_(ids), pending, t.c.due_at <= utc_now())
+        by_id = select_outgoing(t, inline_bytes).where(t.c.id.in_(IDS), pending, t.c.due_at <= utc_now())
         self._lock_by_id = tables.by_id(by_id.with_for_update(skip_locked=True))
         self._batch = batch
         self._none_due_before = 0.0
@@ -87,7 +88,7 @@ class DueRows:
         # No row is due before it was created.
         self._none_due_before = started - (rows[0].age if rows else 0.0)
         if full:
-            self.has_released = connection.execute(self._parked[0].where(*released)).first() is not None
+            self.has_released = connection.execute(self._parked[0].statement.where(*released)).first() is not None
             ended = time.monotonic()
             pause = rest_after(ended - started, _FULL_SEARCH_SHARE, longest=_FULL_SEARCH_PAUSE_MAX)
             self._next_full_search = ended + pause
@@ -100,16 +101,13 @@ class DueRows:
     def _lock(
         self,
         connection: Connection,
-        queries: tuple[Any, Any],
+        queries: tuple[Prepared, Prepared],
         only: Sequence[ColumnElement[bool]],
         values: dict[str, int],
     ) -> list[OutgoingEvent]:
-        any_row, lock = (query.where(*only) for query in queries) if only else queries
         if not only:
-            is_worth_locking = self._expects_rows or connection.execute(any_row, values).first() is not None
-            found = connection.execute(lock, values).all() if is_worth_locking else []
-            self._expects_rows = bool(found)
-            return [to_outgoing(*row) for row in found]
+            return self._lock_any(connection, *queries, values)
+        any_row, lock = (query.statement.where(*only) for query in queries)
         # Many held rows may not be parked yet. Step over them once, and without locks.
         ids = connection.execute(any_row.limit(self._batch), values).scalars().all()
         if not ids:
@@ -117,6 +115,14 @@ class DueRows:
         rows = connection.execute(self._lock_by_id, {"ids": ids}).all() or connection.execute(lock, values).all()
         places = {id_: place for place, id_ in enumerate(ids)}
         return sorted((to_outgoing(*row) for row in rows), key=lambda row: places.get(row.id, len(ids)))
+
+    def _lock_any(
+        self, connection: Connection, any_row: Prepared, lock: Prepared, values: dict[str, int]
+    ) -> list[OutgoingEvent]:
+        is_worth_locking = self._expects_rows or any_row.execute(connection, values).first() is not None
+        found = lock.execute(connection, values).all() if is_worth_locking else []
+        self._expects_rows = bool(found)
+        return [to_outgoing(*row) for row in found]
 
 
 def select_outgoing(t: Any, inline_bytes: int) -> Any:

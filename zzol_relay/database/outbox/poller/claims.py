@@ -12,7 +12,7 @@ import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
-from sqlalchemy import BindParameter, Connection, bindparam, case, func, select, update
+from sqlalchemy import Connection, bindparam, case, func, select, update
 
 from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.core.delivery.ordering import OutgoingEvent, Place, plan_batch
@@ -31,6 +31,7 @@ from zzol_relay.database.outbox.poller.predecessor_query import (
     probably_sent,
     read_predecessors,
 )
+from zzol_relay.database.outbox.prepared import IDS, Prepared
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.tables import UNCLAIMED
 from zzol_relay.settings import Settings
@@ -103,11 +104,11 @@ class ClaimStore:
         t = self._t = database.tables.outbox
         self._table_name = database.engine.dialect.identifier_preparer.format_table(t)
         self._by_id = update(t).with_hint(_BY_ID, dialect_name="mysql").with_hint(_BY_ID, dialect_name="mariadb")
-        ids: BindParameter[int] = bindparam("ids", expanding=True, literal_execute=True)
-        pending = self._by_id.where(t.c.id.in_(ids), t.c.status == Status.PENDING.value)
-        self._mark_claimed = pending.values(
-            status=Status.IN_PROGRESS.value, claim_token=bindparam("token"), due_at=from_now(settings.claim_lease)
+        pending = self._by_id.where(t.c.id.in_(IDS), t.c.status == Status.PENDING.value)
+        claimed = pending.values(
+            status=Status.IN_PROGRESS.value, claim_token=bindparam("token", b""), due_at=from_now(settings.claim_lease)
         )
+        self._mark_claimed = Prepared(claimed)
 
     def search_from_start(self) -> None:
         """Make the next claim search all due rows, also those that have been due for long."""
@@ -143,7 +144,7 @@ class ClaimStore:
             row.mode = mode
         send = tuple(row for row, _ in plan.send)
         if send:
-            connection.execute(self._mark_claimed, {"ids": [row.id for row in send], "token": token})
+            self._mark_claimed.execute(connection, {"ids": [row.id for row in send], "token": token})
             self._move(connection, send)
         if plan.wait:
             postpone(connection, self._t, plan.wait, before, self._settings)

@@ -12,12 +12,13 @@ import math
 import uuid
 from collections.abc import Collection, Mapping, Sequence
 
-from sqlalchemy import Connection, Executable, Table, bindparam, select, update
+from sqlalchemy import Connection, Table, select, update
 
 from zzol_relay.core.batches import batched
 from zzol_relay.core.delivery.lifecycle import SETTLED, Status
 from zzol_relay.core.delivery.ordering import OutgoingEvent, Place
 from zzol_relay.database.dialect import from_now, seconds_since, utc_now
+from zzol_relay.database.outbox.prepared import IDS, Prepared
 from zzol_relay.database.tables import UNCLAIMED
 from zzol_relay.settings import Settings
 
@@ -71,7 +72,7 @@ def read_predecessors(connection: Connection, outbox: Table, ids: Sequence[int])
     """
     if not ids:
         return {}
-    found = connection.execute(_select_predecessors(outbox), {"ids": ids})
+    found = _select_predecessors(outbox).execute(connection, {"ids": ids})
     return {
         id_: Predecessor(Status(status), owned=bool(owned), due_in=-float(since), event_id=uuid.UUID(bytes=event_id))
         for id_, status, owned, since, event_id in found
@@ -79,14 +80,14 @@ def read_predecessors(connection: Connection, outbox: Table, ids: Sequence[int])
 
 
 @functools.lru_cache(16)
-def _select_predecessors(outbox: Table) -> Executable:
+def _select_predecessors(outbox: Table) -> Prepared:
     """Cached, because building this statement takes longer than running it."""
     row, before = outbox.alias("r"), outbox.alias("p")
     is_before = (before.c.channel == row.c.channel) & (before.c.sequence == row.c.prev_sequence)
     is_owned = before.c.claim_token != UNCLAIMED
     statement = select(row.c.id, before.c.status, is_owned, seconds_since(before.c.due_at), before.c.event_id)
-    statement = statement.select_from(row.join(before, is_before)).where(before.c.status.not_in(sorted(SETTLED)))
-    return statement.where(row.c.id.in_(bindparam("ids", expanding=True, literal_execute=True)))
+    is_open = [before.c.status != status.value for status in sorted(SETTLED)]
+    return Prepared(statement.select_from(row.join(before, is_before)).where(*is_open, row.c.id.in_(IDS)))
 
 
 def predecessors_of_locked(

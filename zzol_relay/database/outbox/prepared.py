@@ -1,0 +1,44 @@
+"""Statements that an event waits for. They are compiled once, and then sent as text."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from sqlalchemy import BindParameter, Connection, CursorResult, bindparam
+
+__all__ = ["IDS", "Prepared"]
+
+IDS: BindParameter[int] = bindparam("ids", expanding=True, literal_execute=True)
+"""For ``id.in_(IDS)``. Its value is a list of row ids that is not empty."""
+_IDS_IN_TEXT = "__[POSTCOMPILE_ids]"
+
+
+class Prepared:
+    """A statement that is compiled once per driver. SQLAlchemy would otherwise add 25 to 200 µs to each call.
+
+    Values and results pass as the driver takes and gives them.
+    """
+
+    def __init__(self, statement: Any) -> None:
+        self.statement = statement
+        self._compiled: dict[tuple[str, str], tuple[str, dict[str, Any], Sequence[str] | None]] = {}
+
+    def execute(self, connection: Connection, values: dict[str, Any], prefix: str = "") -> CursorResult[Any]:
+        """``values`` must have the same keys in each call. ``prefix`` comes before the statement."""
+        dialect = connection.dialect
+        if dialect.name == "sqlite":
+            # Its driver cannot take a datetime as it is; those of MySQL can.
+            return connection.execute(self.statement, values)
+        key = (dialect.name, dialect.driver)
+        if key not in self._compiled:
+            compiled = self.statement.compile(dialect=dialect, column_keys=list(values))
+            self._compiled[key] = (str(compiled), dict(compiled.params), compiled.positiontup)
+        text, constants, positions = self._compiled[key]
+        parameters = {**constants, **values}
+        if IDS.key in parameters:
+            text = text.replace(_IDS_IN_TEXT, ",".join(map(str, parameters.pop(IDS.key))))
+        if positions is None:
+            return connection.exec_driver_sql(prefix + text, parameters)
+        ordered = tuple([parameters[name] for name in positions if name != IDS.key])
+        return connection.exec_driver_sql(prefix + text, ordered)
