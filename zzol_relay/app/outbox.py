@@ -330,8 +330,7 @@ class Outbox:
         if self.poller_lease.held:
             with self.poller_lease.attempt("poller"):
                 published = self.poller.run_once(lambda: self.poller_lease.held)
-            if published:
-                self.waker.note_published()
+            self.waker.note_poll(published)
         else:
             self.poller.stand_by()
 

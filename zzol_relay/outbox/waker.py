@@ -3,7 +3,7 @@
 It only saves time. If it fails, the regular poll finds the same rows.
 
 It asks often while such events flow, and seldom when none have come for a while. The pause is a fiftieth of the time
-since the last one: 2 ms for the first 100 ms, 10 ms after half a second, and ``wake_interval`` from 1.25 s on.
+since the last one: 1.5 ms for the first 75 ms, 10 ms after half a second, and ``wake_interval`` from 1.25 s on.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _STANDBY = 0.1
 _SHARE = 0.2
 """The share of the time that wake queries may take."""
 _LONGEST_REST = 1.0
-_SHORTEST_PAUSE = 0.002
+_SHORTEST_PAUSE = 0.0015
 _PAUSE_PER_SILENCE = 1 / 50
 _LOOKS = (0.004, 0.004, 0.008)
 """Pauses before the wake queries after a sign in the binary log. A commit is in the log before others can see it."""
@@ -69,7 +69,7 @@ class Waker:
         self._looks: Iterator[float] = iter(())
         # Not ==, because an interval that the user has set holds, even if it is the usual one.
         self._may_ask_sooner = settings.wake_interval is DEFAULT_WAKE_INTERVAL
-        self._has_published = threading.Event()
+        self._has_polled = threading.Event()
         self._published_at = -math.inf
         self._found_rows_at = -math.inf
         self._connected: bool | None = None
@@ -95,14 +95,15 @@ class Waker:
         deadline = time.monotonic() + timeout
         self._stopping.set()
         self._look_soon.set()
-        self._has_published.set()
+        self._has_polled.set()
         for thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))
 
-    def note_published(self) -> None:
-        """The poller has finished a run in which it published events."""
-        self._published_at = time.monotonic()
-        self._has_published.set()
+    def note_poll(self, published: int) -> None:
+        """The poller has finished a run, in which it published so many events."""
+        if published:
+            self._published_at = time.monotonic()
+        self._has_polled.set()
 
     def _run(self, loop: str) -> None:
         health = LoopHealth(loop, _log, self._observe, pauses=(0.5, 10.0), explain=outage_text)
@@ -127,7 +128,7 @@ class Waker:
             self._query.close()
             self._stopping.wait(_STANDBY)
             return
-        self._has_published.clear()
+        self._has_polled.clear()
         started = time.monotonic()
         rows, scheduled = self._query.due(tuple(self._pauses.streams))
         # During a dump, queries can get slow. One slow answer alone means nothing.
@@ -148,7 +149,7 @@ class Waker:
         longest = self._settings.wake_interval
         if has_found_work:
             # Until the work is done, a query would only find it again, and slow the poller down.
-            self._has_published.wait(longest)
+            self._has_polled.wait(longest)
         # Events flow if the query finds them and the poller publishes them. Rows of a broken shard do only the first,
         # and a repair does only the second.
         silence = time.monotonic() - min(self._found_rows_at, self._published_at)

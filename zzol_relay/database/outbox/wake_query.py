@@ -1,4 +1,4 @@
-"""Asks whether an event has just become due. This runs 40 to 400 times a second, so it has to be cheap."""
+"""Asks whether an event has just become due. This runs 40 to 500 times a second, so it has to be cheap."""
 
 from __future__ import annotations
 
