@@ -57,11 +57,11 @@ async def test_a_page_goes_on_at_another_server_from_any_of_its_events(serve_htt
 async def test_the_full_format_has_channel_and_type(serve_http, listen, redis_client):
     served = await serve_http(default_stream="room")
     page = await listen(served, "A", format="full")
-    add(redis_client, "A", b'{"a":\r1}', type="moved", id="e1")
+    add(redis_client, "A", b'{"a%b":\r"100%"}', type="moved", id="e1")
     _, event = await page.take(2)
     assert (event.name, json.loads(event.data)) == (
         "message",
-        {"channel": "A", "type": "moved", "id": "e1", "data": {"a": 1}},
+        {"channel": "A", "type": "moved", "id": "e1", "data": {"a%b": "100%"}},
     )
 
 

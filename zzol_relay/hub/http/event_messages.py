@@ -1,7 +1,9 @@
-"""Reads the JSON messages that the hub writes to an ``EventSourceConnection``."""
+"""Reads the JSON messages that the hub writes to the connection of an ``EventSource``."""
 
 from __future__ import annotations
 
+import itertools
+from collections.abc import Iterable
 from typing import NamedTuple
 
 import msgspec
@@ -9,11 +11,12 @@ from msgspec import Raw, Struct
 
 from zzol_relay.hub.http import event_format
 from zzol_relay.hub.http.event_address import Format
+from zzol_relay.hub.wire.connection import Frames
 
-__all__ = ["Error", "Events", "Message", "Subscribed", "read_message"]
+__all__ = ["Error", "Events", "FrameReader", "Message", "Subscribed", "events_of"]
 
-_MAX_KEPT = 512 * 1024
-"""Bytes of messages. That is room for what the hub writes in one turn of the event loop."""
+_MAX_KEPT = 128 * 1024
+"""Bytes of frames. The members of a room get theirs one after the other, so little is enough."""
 
 
 class _Tags(Struct):
@@ -55,48 +58,78 @@ class Error(Struct):
 
 
 class Message(Struct):
+    """A ping has no field."""
+
     id: int = 0
     subscribe: Subscribed | None = None
     error: Error | None = None
     push: _Push | None = None
 
 
-read_message = msgspec.json.Decoder(Message).decode
+_decode = msgspec.json.Decoder(Message).decode
 
 
-class _Event(NamedTuple):
+class Events(NamedTuple):
+    """Publications of one channel that follow each other, as the text that all its clients get.
+
+    Only the ids differ between clients, so the ``template`` has gaps: ``id: %b17:%b`` for the offset 17.
+    """
+
     channel: str
-    offset: int
-    text: bytes
+    template: bytes
+    ids: int
+    last_offset: int
+
+    def text(self, before: bytes, after: bytes) -> bytes:
+        """``before`` and ``after`` are what a client's id has around the offset of this channel."""
+        return self.template % ((before, after) * self.ids)
 
 
-class Events:
-    """Turns publications into events of one format. All members of a room get the same message, so it is read once."""
+def events_of(format: Format, channel: str, publications: Iterable[_Publication]) -> Events:
+    parts = []
+    ids = 0
+    last_offset = 0
+    for each in publications:
+        # An event without an offset, such as a direct one in a durable stream, leaves the client's id as it is.
+        if each.offset:
+            parts.append(b"id: %%b%d:%%b\n" % each.offset)
+            ids += 1
+            last_offset = each.offset
+        text = event_format.publication(format, each.data, channel=channel, type=each.tags.type, event_id=each.tags.id)
+        parts.append(text.replace(b"%", b"%%"))
+    return Events(channel, b"".join(parts), ids, last_offset)
+
+
+class FrameReader:
+    """For one format. All members of a room get the same frames, so only the first one reads them."""
 
     def __init__(self, format: Format) -> None:
         self._format = format
-        self._kept: dict[bytes, _Event] = {}
+        self._kept: dict[bytes, list[Events | Message]] = {}
         self._kept_bytes = 0
 
-    def of(self, message: bytes) -> _Event | None:
-        """None if the message is not a publication."""
-        event = self._kept.get(message)
-        if event is not None:
-            return event
-        push = read_message(message).push
-        if push is None or push.pub is None:
-            return None
-        if self._kept_bytes > _MAX_KEPT:
-            self._kept.clear()
-            self._kept_bytes = 0
-        event = self.make(push.channel, push.pub)
-        self._kept[message] = event
-        self._kept_bytes += len(message)
-        return event
+    def read(self, frames: Frames) -> list[Events | Message]:
+        content = self._kept.get(frames.wire)
+        if content is None:
+            if self._kept_bytes > _MAX_KEPT:
+                self._kept.clear()
+                self._kept_bytes = 0
+            content = self._read(frames)
+            self._kept[frames.wire] = content
+            self._kept_bytes += len(frames.wire)
+        return content
 
-    def make(self, channel: str, publication: _Publication) -> _Event:
-        tags = publication.tags
-        text = event_format.publication(
-            self._format, publication.data, channel=channel, type=tags.type, event_id=tags.id
-        )
-        return _Event(channel, publication.offset, text)
+    def _read(self, frames: Frames) -> list[Events | Message]:
+        content: list[Events | Message] = []
+        for channel, messages in itertools.groupby(map(_decode, frames.messages), _published_in):
+            if channel is None:
+                content += messages
+            else:
+                publications = [each.push.pub for each in messages if each.push and each.push.pub]
+                content.append(events_of(self._format, channel, publications))
+        return content
+
+
+def _published_in(message: Message) -> str | None:
+    push = message.push
+    return None if push is None or push.pub is None else push.channel

@@ -25,7 +25,7 @@ from zzol_relay.hub.http import event_format
 from zzol_relay.hub.http.access import HubAccess
 from zzol_relay.hub.http.connection import ResponseConnection
 from zzol_relay.hub.http.event_address import FINAL, Address, AddressError, Position, is_final, read_address
-from zzol_relay.hub.http.event_messages import Error, Events, Message, Subscribed, read_message
+from zzol_relay.hub.http.event_messages import Error, Events, FrameReader, Message, Subscribed, events_of
 from zzol_relay.hub.http.request import HttpError, HttpRequest
 from zzol_relay.hub.http.response import EndlessResponse
 from zzol_relay.hub.rooms.start import REFUSE_IF_NOT_RECOVERED
@@ -39,11 +39,10 @@ _CONTENT_TYPE = "text/event-stream; charset=utf-8"
 _CONNECT = 1
 _FIRST_SUBSCRIBE = 2
 """The ids of the commands. Each channel has its own, in the order of the address."""
-_PING = b"{}"
 _MAX_HELD = 64 * 1024
 """With more bytes than this, the response begins although some channels are not entered yet."""
 
-_events_of = functools.cache(Events)
+_reader_of = functools.cache(FrameReader)
 
 
 async def serve_events(request: HttpRequest, hub: HubAccess) -> None:
@@ -71,27 +70,23 @@ class _EventSourceConnection(ResponseConnection):
     def __init__(self, response: EndlessResponse, address: Address) -> None:
         super().__init__(response, msgspec.json.encode({"id": _CONNECT, "connect": {"token": address.token}}))
         self._address = address
-        self._events = _events_of(address.format)
-        self._positions = {name: str(position or "").encode() for name, position in address.channels.items()}
+        self._reader = _reader_of(address.format)
+        self._positions = [str(position or "").encode() for position in address.channels.values()]
         """The parts of the id."""
-        self._epochs: dict[str, bytes] = {}
-        """Of the channels that it has entered."""
+        self._entered: dict[str, tuple[int, bytes]] = {}
+        """For each channel that it is in, the index of its position, and its epoch."""
         self._unwritten = [event_format.come_back(event_format.SOON)]
         self._has_begun = False
 
     def write(self, frames: Frames) -> None:
-        if self.closed:
-            return
-        for message in frames.messages:
-            event = self._events.of(message)
-            if event is not None:
-                self._add_event(*event)
-                continue
-            self._on_other(message)
-            if self.closed:
+        for each in self._reader.read(frames):
+            if self.response.closed:
                 return
-        is_waiting_for_channels = not self._has_begun and len(self._epochs) < len(self._positions)
-        if not is_waiting_for_channels or sum(map(len, self._unwritten)) > _MAX_HELD:
+            if isinstance(each, Events):
+                self._add_events(each)
+            else:
+                self._on_other(each)
+        if self._has_begun or self._may_begin():
             self._flush()
 
     def farewell(self, code: int, reason: str) -> bytes:
@@ -104,17 +99,15 @@ class _EventSourceConnection(ResponseConnection):
 
     # What the hub says
 
-    def _on_other(self, encoded: bytes) -> None:
-        if encoded == _PING:
-            self._unwritten.append(event_format.KEEP_ALIVE)
-            self._send({})
-            return
-        message = read_message(encoded)
+    def _on_other(self, message: Message) -> None:
         if message.id == _CONNECT:
             self._on_connect_reply(message)
         elif message.id:
             self._on_subscribe_reply(message)
-        elif message.push is not None and message.push.unsubscribe is not None:
+        elif message.push is None:
+            self._unwritten.append(event_format.KEEP_ALIVE)
+            self._send({})
+        elif message.push.unsubscribe is not None:
             ended = message.push.unsubscribe
             if ended.code >= UnsubscribeCode.SUBSCRIBE_AGAIN:
                 self._end(event_format.come_back(event_format.SOON, ended.reason))
@@ -130,9 +123,10 @@ class _EventSourceConnection(ResponseConnection):
             self._subscribe(id_, channel, position)
 
     def _on_subscribe_reply(self, reply: Message) -> None:
-        channel = list(self._positions)[reply.id - _FIRST_SUBSCRIBE]
+        index = reply.id - _FIRST_SUBSCRIBE
+        channel = list(self._address.channels)[index]
         if reply.subscribe is not None:
-            self._on_subscribed(channel, reply.subscribe)
+            self._on_subscribed(index, channel, reply.subscribe)
             return
         assert reply.error is not None
         if reply.error.code == ErrorCode.UNRECOVERABLE_POSITION:
@@ -140,19 +134,18 @@ class _EventSourceConnection(ResponseConnection):
         else:
             self._on_error(reply.error, {"channel": channel})
 
-    def _on_subscribed(self, channel: str, result: Subscribed) -> None:
+    def _on_subscribed(self, index: int, channel: str, result: Subscribed) -> None:
         asked = self._address.channels[channel]
         # A page that has asked for the start would load the same position again, for ever.
         has_missed_events = asked is not None and not asked.is_the_start and not result.recovered
         if has_missed_events:
             # With the old id. If the connection breaks here, the client must still get its snapshot.
             self._add(event_format.notice("reload", {"channel": channel}))
-        self._epochs[channel] = result.epoch.encode()
-        self._positions[channel] = str(Position(result.offset, result.epoch)).encode()
+        self._entered[channel] = index, result.epoch.encode()
+        self._positions[index] = str(Position(result.offset, result.epoch)).encode()
         snapshot = {"data": result.data} if result.data else {}
         self._add(event_format.notice("subscribed", {"channel": channel, **snapshot}))
-        for publication in result.publications:
-            self._add_event(*self._events.make(channel, publication))
+        self._add_events(events_of(self._address.format, channel, result.publications))
 
     def _on_error(self, error: Error, about: dict[str, Any]) -> None:
         about = about | {"code": error.code, "reason": error.message}
@@ -185,14 +178,22 @@ class _EventSourceConnection(ResponseConnection):
 
     # What the page gets
 
-    def _add_event(self, channel: str, offset: int, text: bytes) -> None:
-        # An event without an offset, such as a direct one in a durable stream, leaves the position as it is.
-        if offset:
-            self._positions[channel] = b"%d:%b" % (offset, self._epochs[channel])
-        self._add(text)
+    def _may_begin(self) -> bool:
+        has_entered_all = len(self._entered) == len(self._positions)
+        return has_entered_all or sum(map(len, self._unwritten)) > _MAX_HELD
+
+    def _add_events(self, events: Events) -> None:
+        index, epoch = self._entered[events.channel]
+        positions = self._positions
+        # For the second of three channels, these are "5:e1," and "e2,9:e3".
+        before = b",".join([*positions[:index], b""])
+        after = b",".join([epoch, *positions[index + 1 :]])
+        self._unwritten.append(events.text(before, after))
+        if events.ids:
+            positions[index] = b"%d:%b" % (events.last_offset, epoch)
 
     def _add(self, text: bytes) -> None:
-        self._unwritten.append(b"id: %b\n%b" % (b",".join(self._positions.values()), text))
+        self._unwritten.append(b"id: %b\n%b" % (b",".join(self._positions), text))
 
     def _flush(self) -> None:
         if self._unwritten:
@@ -201,7 +202,7 @@ class _EventSourceConnection(ResponseConnection):
             self._unwritten.clear()
 
     def _final_event(self, name: event_format.Notice, about: dict[str, Any]) -> bytes:
-        final_id = b",".join(self._positions.values()) + FINAL.encode()
+        final_id = b",".join(self._positions) + FINAL.encode()
         retry = event_format.stay_away(self._address.format)
         return b"%bid: %b\n%b" % (retry, final_id, event_format.notice(name, about))
 
