@@ -12,12 +12,13 @@ from loadtest.harness.commands import console_for, exit_on_errors, write_json
 from loadtest.rivals import to_clients, to_stream
 from loadtest.rivals.installed import INSTALL, require
 from loadtest.rivals.outboxes import OUTBOXES
-from loadtest.rivals.taps import compare_taps, plot
+from loadtest.rivals.taps import TAPPED, compare_taps, plot
 from zzol_relay.loadtest.machine import machine_line
 
 __all__ = ["rivals"]
 
-_NAMES = [*OUTBOXES, *to_clients.SERVERS]
+_ONLY_TAPS = [name for name in TAPPED if name not in to_clients.SERVERS]
+_NAMES = [*OUTBOXES, *to_clients.SERVERS, *_ONLY_TAPS]
 
 
 def rivals(
@@ -25,7 +26,7 @@ def rivals(
     speed: Annotated[bool, Option(help="Measure latency, throughput and cost.")] = True,
     faults: Annotated[bool, Option(help="Count what is lost, duplicated and out of order under faults.")] = True,
     taps: Annotated[
-        bool | None, Option(help="Measure players' input on hub and socket.io, in five turns. Default: with --speed.")
+        bool | None, Option(help="Measure players' input on each server, in five turns. Default: with --speed.")
     ] = None,
     poll_ms: Annotated[int, Option(min=1, help="The poll interval of pactix and Debezium.")] = 10,
     backlog: Annotated[int, Option(min=2000, help="Events that wait when the publisher starts.")] = 20_000,
@@ -39,15 +40,16 @@ def rivals(
     names = names or _NAMES
     if unknown := set(names) - set(_NAMES):
         raise typer.BadParameter(f"{min(unknown)} is none of {', '.join(_NAMES)}")
-    if svg is not None and not ((speed if taps is None else taps) and {"hub", "socket.io"} & set(names)):
-        raise typer.BadParameter("it needs --taps, and hub or socket.io", param_hint="--svg")
+    with_taps = speed if taps is None else taps
+    if svg is not None and not (with_taps and set(TAPPED) & set(names)):
+        raise typer.BadParameter(f"it needs --taps, and one of {', '.join(TAPPED)}", param_hint="--svg")
     console = console_for(json)
     results: dict[str, dict[str, dict[str, float]]] = {name: {} for name in names}
     with exit_on_errors():
         # The client of the hub is installed together with socket.io.
         for name in sorted(INSTALL.keys() & {"socket.io" if name == "hub" else name for name in names}):
             require(name)
-        tapped = compare_taps(names) if (speed if taps is None else taps) else {}
+        tapped = compare_taps(names) if with_taps else {}
         if svg is not None:
             svg.write_text(plot(tapped), encoding="utf-8")
         outboxes = [name for name in results if name in OUTBOXES]
@@ -56,9 +58,9 @@ def rivals(
             console.print(name, style="bold")
             if name in tapped:
                 found["taps"] = tapped[name]
-            if speed:
+            if speed and name not in _ONLY_TAPS:
                 found["speed"] = speeds[name] if name in OUTBOXES else to_clients.speed(name)
-            if faults:
+            if faults and name not in _ONLY_TAPS:
                 found |= to_stream.faults(name, poll_ms) if name in OUTBOXES else to_clients.faults(name)
             for trial, figures in found.items():
                 cells = "  ".join(f"{key}={round(value, 1):,}" for key, value in figures.items())

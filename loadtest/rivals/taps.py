@@ -1,9 +1,12 @@
-"""From a player through Redis to the room: the work of ``bench taps`` on ``zzol-relay serve`` and on socket.io."""
+"""From a player through Redis to the room: the work of ``bench taps`` on ``zzol-relay serve`` and on its rivals."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Mapping
+import dataclasses
+import sys
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
 
 from loadtest.bench.tap_players import Dialect
 from loadtest.bench.tap_table import (
@@ -24,42 +27,88 @@ from loadtest.harness.servers import Services
 from loadtest.rivals.installed import PROGRAMS, environment
 from zzol_relay.loadtest.charts import line_chart
 
-__all__ = ["compare_taps", "plot"]
+__all__ = ["TAPPED", "compare_taps", "plot"]
 
 _HIGHEST_MS = 100
+_LIGHT = 500
+"""Taps a second that all servers can take."""
+_HEAVY = 4000
+_PLAN = dataclasses.replace(FULL, rates=(_LIGHT, 750, *FULL.rates), seconds=1.5)
 _SOCKETIO = Dialect("/socket.io/?EIO=4&transport=websocket&room={channel}", "40", b"40{", '42%d["tap",%b]', b"2", b"3")
+_CHANNELS = Dialect("/", '{"join":"{channel}"}', b"joined", '{"id":%d,"tap":%b}', b"ping", b"pong")
 
 
-def compare_taps(names: Collection[str], rounds: int = 5, plan: Plan = FULL) -> dict[str, Figures]:
-    """The medians of ``hub`` and ``socket.io``, as far as they are among ``names``. They take turns."""
-    script = str(PROGRAMS / "socketio_taps.js")
-    socketio = Program(
-        lambda port, redis_url, config: ("node", script, port, redis_url),
-        _SOCKETIO,
-        {"NODE_PATH": environment()["NODE_PATH"]},
-    )
-    programs = {name: each for name, each in {"hub": SERVE, "socket.io": socketio}.items() if name in names}
-    if not programs:
+class _Server(NamedTuple):
+    """``colors`` are those of its p99 and its median. They can be read on white and on black."""
+
+    program: Program
+    colors: tuple[str, str]
+    only_light: bool = False
+
+
+def _rival(runner: Sequence[str], file: str, dialect: Dialect) -> Program:
+    paths = {name: environment()[name] for name in ("NODE_PATH", "PYTHONPATH")}
+    return Program(lambda port, redis_url, config: (*runner, str(PROGRAMS / file), port, redis_url), dialect, paths)
+
+
+_PYTHON = (sys.executable, "-P")
+TAPPED = {
+    "hub": _Server(SERVE, ("#2f8d7a", "#86c5b8")),
+    "socket.io": _Server(_rival(("node",), "socketio_taps.js", _SOCKETIO), ("#c8552b", "#e5a68f")),
+    "channels": _Server(_rival(_PYTHON, "channels_taps.py", _CHANNELS), ("#8a5cc2", "#c0a8df"), only_light=True),
+    "python-socketio": _Server(
+        _rival(_PYTHON, "python_socketio_taps.py", _SOCKETIO), ("#3b7dd8", "#9dbeeb"), only_light=True
+    ),
+}
+
+
+def compare_taps(names: Collection[str], rounds: int = 5, plan: Plan = _PLAN) -> dict[str, Figures]:
+    """The medians of the servers that are among ``names``. They take turns.
+
+    Figures without a prefix are taken at the plan's rate, and those with ``light.`` and ``heavy.`` at 500 and 4,000.
+    """
+    servers = {name: each for name, each in TAPPED.items() if name in names}
+    if not servers:
         return {}
+    figures: dict[str, Figures] = {name: {} for name in servers}
     with Services("mariadb") as services, contextlib.ExitStack() as stack:
-        tables = {name: stack.enter_context(Table(services, each, plan)).start() for name, each in programs.items()}
+        tables = {}
+        for name, server in servers.items():
+            its_plan = dataclasses.replace(plan, rate=_LIGHT) if server.only_light else plan
+            tables[name] = stack.enter_context(Table(services, server.program, its_plan)).start()
+        strong = {name: table for name, table in tables.items() if not servers[name].only_light}
         in_turns(tables, Table.warm_up)
-        costs, ladders = in_turns(tables, Table.cost, rounds), in_turns(tables, Table.ladder, rounds)
-    figures = {name: medians(each) for name, each in costs.items()}
+        for prefix, rate, chosen in (("light.", _LIGHT, tables), ("", plan.rate, strong), ("heavy.", _HEAVY, strong)):
+            for name, found in _costs(chosen, rate, rounds).items():
+                figures[name] |= {prefix + key: value for key, value in found.items()}
+        ladders = in_turns(tables, Table.ladder, rounds)
     for name, found in figures.items():
         curve = median_curve(ladders[name])
         found["taps_per_s"] = highest_rate(curve, QUICK_MS)
         found |= {f"{key}_at_{rate}": ms for rate, each in curve.items() for key, ms in each._asdict().items()}
-    if len(figures) == 2:
-        ours, theirs = figures["hub"], figures["socket.io"]
-        ours["cpu_percent_of_socketio"] = 100 * ratio(costs["hub"], costs["socket.io"], "cpu_us_per_tap")
-        if theirs["taps_per_s"]:
-            ours["rate_percent_of_socketio"] = 100 * ours["taps_per_s"] / theirs["taps_per_s"]
+    their_rate = figures.get("socket.io", {}).get("taps_per_s")
+    if "hub" in figures and their_rate:
+        figures["hub"]["rate_percent_of_socketio"] = 100 * figures["hub"]["taps_per_s"] / their_rate
+    return figures
+
+
+def _costs(tables: Mapping[str, Table], rate: int, rounds: int) -> dict[str, Figures]:
+    """CPU time and latency at one rate. The hub's figures also say how it compares with each of the others."""
+    if not tables:
+        return {}
+    turns = in_turns(tables, lambda table: table.cost(rate), rounds)
+    figures = {name: medians(each) for name, each in turns.items()}
+    if "hub" not in tables:
+        return figures
+    for rival in [name for name in tables if name != "hub"]:
+        in_key = rival.replace(".", "").replace("-", "_")
+        for what, key in (("cpu", "cpu_us_per_tap"), ("p50", "p50_ms"), ("p99", "p99_ms")):
+            figures["hub"][f"{what}_percent_of_{in_key}"] = 100 * ratio(turns["hub"], turns[rival], key)
     return figures
 
 
 def plot(figures: Mapping[str, Figures]) -> str:
-    """Latency against load, as an SVG. The colours can be read on white and on black."""
+    """Latency against load, as an SVG."""
     lines = {
         f"{'zzol-relay' if name == 'hub' else name}, {what}": [
             (float(key.removeprefix(prefix)), ms) for key, ms in found.items() if key.startswith(prefix)
@@ -72,7 +121,7 @@ def plot(figures: Mapping[str, Figures]) -> str:
         y_range=(0, _HIGHEST_MS),
         text="#8a8178",
         grid="#8a817855",
-        colors=("#2f8d7a", "#86c5b8", "#c8552b", "#e5a68f"),
+        colors=[color for name in figures for color in TAPPED[name].colors],
         font_family="system-ui, sans-serif",
         height=380,
         x_title="taps a second, each to five players",

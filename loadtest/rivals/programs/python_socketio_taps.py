@@ -1,0 +1,45 @@
+"""python-socketio sends each tap to its room, and acknowledges it: ``python_socketio_taps.py PORT REDIS_URL``.
+
+Its Redis manager uses Pub/Sub, which stores nothing. Players of the same process get a tap without waiting for Redis.
+"""
+
+import gc
+import sys
+from typing import Any
+from urllib.parse import parse_qs
+
+import socketio
+import uvicorn
+
+
+def main(port: str, redis_url: str) -> None:
+    # The benchmark freezes a server between its turns, which must not look like a Redis that hangs.
+    # Each tap under way needs a connection, and fails if the pool has none.
+    options = {"socket_timeout": None, "max_connections": 5000}
+    manager = socketio.AsyncRedisManager(redis_url, redis_options=options)
+    server = socketio.AsyncServer(async_mode="asgi", client_manager=manager, ping_timeout=600)
+    room_of: dict[str, str] = {}
+
+    async def join(player: str, environ: dict[str, Any]) -> None:
+        (room_of[player],) = parse_qs(environ["QUERY_STRING"])["room"]
+        await server.enter_room(player, room_of[player])
+
+    async def pass_on(player: str, data: Any) -> None:
+        await server.emit("tap", data, to=room_of[player])
+
+    server.on("connect", join)
+    server.on("tap", pass_on)
+    gc.freeze()
+    uvicorn.run(
+        socketio.ASGIApp(server),
+        port=int(port),
+        loop="uvloop",
+        ws="websockets-sansio",
+        ws_per_message_deflate=False,
+        ws_ping_interval=None,
+        log_level="warning",
+    )
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
