@@ -80,7 +80,8 @@ def test_the_website_builds_without_warnings(tmp_path):
         capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
-    pages = (tmp_path / "site").rglob("*.html")
+    # The downloads are examples, and no pages of the site.
+    pages = [page for page in (tmp_path / "site").rglob("*.html") if "_downloads" not in page.parts]
     remote = re.compile(
         r"""<(?:script|img|iframe)[^>]*\ssrc="(?:https?:)?//|<link[^>]*rel="(?:stylesheet|preload)"[^>]*//"""
     )
