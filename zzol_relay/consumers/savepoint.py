@@ -34,12 +34,14 @@ class Ending(NamedTuple):
     committed: bool
 
 
-def run_in_savepoint(session: Session, handler: Callable[[], None], was_committed: Callable[[], bool]) -> Ending:
+def run_in_savepoint(
+    session: Session, connection: Connection, handler: Callable[[], None], was_committed: Callable[[], bool]
+) -> Ending:
     """Run the handler. If this returns, the work of earlier handlers is still there. Otherwise you must roll back.
 
-    If the transaction has ended, ``was_committed`` must tell whether a row that it wrote earlier exists.
+    ``connection`` is that of the session. If the transaction has ended, ``was_committed`` must tell whether a row that
+    it wrote earlier exists.
     """
-    connection = session.connection()
     send_to_driver(connection, "SAVEPOINT zzol_handler")
     error = None
     try:

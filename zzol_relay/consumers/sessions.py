@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 from collections.abc import Callable
 from typing import Protocol
@@ -35,21 +34,18 @@ class Scope(Protocol):
         ...
 
 
-@dataclasses.dataclass(slots=True)
 class SessionScope:
     """The transaction of a session of SQLAlchemy."""
 
-    session: Session
-    call_handler: Callable[[InboundEvent], object]
-
-    @property
-    def connection(self) -> Connection:
-        return self.session.connection()
+    def __init__(self, session: Session, call_handler: Callable[[InboundEvent], object]) -> None:
+        self._session = session
+        self.call_handler = call_handler
+        self.connection = session.connection()
+        # The session itself commits through its transaction, not through these.
+        vars(self.connection).update(commit=session.commit, rollback=session.rollback)
 
     def run_in_savepoint(self, handler: Callable[[], None], was_committed: Callable[[], bool]) -> Ending:
-        # The session itself commits through its transaction, not through these.
-        vars(self.connection).update(commit=self.session.commit, rollback=self.session.rollback)
-        return run_in_savepoint(self.session, handler, was_committed)
+        return run_in_savepoint(self._session, self.connection, handler, was_committed)
 
 
 class HandlerSession(Session):
