@@ -2,7 +2,9 @@
 
 import asyncio
 import uuid
+from collections import Counter
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from sqlalchemy import event, text
@@ -94,3 +96,22 @@ async def test_a_cancelled_statement_closes_its_connection(engine):
                 await connection.run_sync(send_to_driver, "DO SLEEP(5)")
         assert connection.invalidated
     await on.dispose()
+
+
+@ON_ONE_DATABASE
+def test_quick_channels_share_a_transaction_for_50_ms(start_consumer, redis_client, effects, monkeypatch):
+    """By this clock each handler takes 9 ms. The sixth ends after 54 ms."""
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr("zzol_relay.consumers.execution.time", SimpleNamespace(monotonic=lambda: clock.now))
+    sessions = []
+
+    def handler(session, event):
+        clock.now += 0.009
+        sessions.append(session)
+        write(session, event)
+
+    for channel in "ABCDEFGH":
+        add_numbers(redis_client, channel, [1])
+    start_consumer(handler, consumer_concurrency=1)
+    effects.wait_for(8)
+    assert list(Counter(sessions).values()) == [6, 2]

@@ -56,8 +56,11 @@ T = TypeVar("T")
 
 _log = get_logger("zzol_relay.consumer")
 
-_SHARED_TIME = 0.02
-"""Seconds after which no further lane joins a transaction."""
+_SHARED_TIME = 0.05
+"""Seconds after which no further lane joins a transaction. Only lanes that are ready join; it never waits for one.
+
+Four busy threads share one interpreter, so each gets a quarter of this time: enough for a few dozen small handlers.
+With less, most transactions would have one lane. With more, handlers would keep their rows locked for longer."""
 _DEADLOCKS = 5
 _RETRY_STOPPED = 2.0
 """Seconds until a lane that cannot go on is tried again."""
