@@ -265,3 +265,35 @@ def test_an_undone_entry_whose_id_a_change_of_shards_has_raised(engine, make_rel
     late.start()
     wait_until(lambda: group_is_done(redis_client))
     assert effects.all() == []
+
+
+def test_redis_returns_with_a_copy_in_which_the_lost_work_is_acknowledged(
+    engine, effects, start_consumer, own_redis, own_client
+):
+    consumer = start_consumer(redis_url=own_redis.url)
+    add_numbers(own_client, "A", [1])
+    effects.wait_for(1)
+    restore = back_up_all(engine, effects)
+    add_numbers(own_client, "A", [2, 3])
+    effects.wait_for(3)
+    wait_until(lambda: group_is_done(own_client))
+    consumer.stop()
+    own_client.save()
+    restore()
+
+    tried = []
+
+    def fail(session, event):
+        tried.append(event)
+        raise RuntimeError("not yet")
+
+    consumer = start_consumer(fail, redis_url=own_redis.url, max_attempts=1000)
+    wait_until(lambda: tried)
+    consumer.stop()
+    own_redis.kill()
+    own_redis.start()
+
+    start_consumer(redis_url=own_redis.url)
+    add_numbers(own_client, "A", [4])
+    wait_until(lambda: 4 in effects.of("A"))
+    assert effects.of("A") == [1, 2, 3, 4]

@@ -153,6 +153,25 @@ def test_an_event_that_is_recorded_again_with_its_id_is_no_duplicate(engine, rel
 
 
 @ON_ONE_DATABASE
+def test_a_copy_of_redis_does_not_take_an_event_for_its_undone_namesake(engine, make_relay, own_redis, own_client):
+    relay = make_relay(engine, STREAMS, redis_url=own_redis.url, **BY_HAND)
+    settle(relay, engine)
+    restore = back_up(engine)
+    same = uuid.uuid4()
+    send(relay, engine, "lost")
+    send(relay, engine, "timer", event_id=same)
+    settle(relay, engine)
+    own_client.save()
+    restore()
+    wait_until(lambda: relay.run_once() == 0 and len(undone(engine)) == 2)
+    own_redis.kill()
+    own_redis.start()
+    send(relay, engine, "timer", event_id=same)
+    settle(relay, engine)
+    assert stream(own_client)[2:] == [(1, "timer")]
+
+
+@ON_ONE_DATABASE
 def test_a_row_that_was_sent_after_the_backup_is_not_sent_twice(engine, relay, redis_client):
     settle(relay, engine)
     send(relay, engine, "a", "b")

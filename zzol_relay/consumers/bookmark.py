@@ -112,7 +112,8 @@ class Bookmark:
         """Call it with each new lease, before anything is read. Raises the errors of both servers."""
         async with self._saving:
             own = self.proof
-            proofs = [own, await self._proof_in_redis()]
+            in_redis = await self._proof_in_redis()
+            proofs = [own, in_redis]
             events = {each for proof in proofs for each in proof.events}
             saved = await asyncio.to_thread(self._store.read, self._group.key, events)
             current = [proof for proof in proofs if not proof.is_outdated_by(saved)]
@@ -120,6 +121,8 @@ class Bookmark:
             self.position = saved.position
             if failed:
                 await self._go_back(saved, failed[0])
+            elif in_redis.saved_at is not None and in_redis.is_outdated_by(saved):
+                await self._distrust_acknowledgements()
             self._take(saved, without=own.events)
             # What was found must still be there when the new bookmark is saved.
             self.is_suspect = not await self._save(also=saved.handled)
@@ -161,6 +164,16 @@ class Bookmark:
         count = await self._group.deliver_again(start)
         about = {"consumer": self._consumer.name, "stream_key": self._group.key, "entries": count}
         _log.warning("the database has lost work of this consumer; it reads these entries again", extra=about)
+
+    async def _distrust_acknowledgements(self) -> None:
+        """Redis is a copy from before the bookmark was saved, so what it has acknowledged beyond it may be lost work.
+
+        For example, a copy is made when 120 is handled. The database goes back to 100, and the consumer gets as far as
+        105 again. Then Redis returns with that copy, in which 106 to 120 are acknowledged.
+        """
+        oldest, _ = await self._group.oldest_needed()
+        if entry_order(oldest) > entry_order(self.position):
+            await self._group.deliver_again(self.position)
 
     async def _save(self, also: Collection[uuid.UUID] = ()) -> bool:
         """Returns False if the proof has failed."""

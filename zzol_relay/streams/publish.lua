@@ -65,6 +65,24 @@ local function is_needed_again(entry_id, event)
   end
 end
 
+-- Whether this entry has the event's id, but another sequence: it was undone, and the event was recorded again.
+local function is_undone_namesake(entry_id, event)
+  local entry = call('XRANGE', KEYS[1], entry_id, entry_id)[1]
+  local fields = {}
+  for i = 1, entry and #entry[2] or 0, 2 do
+    fields[entry[2][i]] = entry[2][i + 1]
+  end
+  return fields.zzolorigin and fields.sequence and tonumber(fields.sequence) ~= tonumber(event[3])
+end
+
+-- Whether an event that Redis remembers as this entry has to be added all the same.
+local function is_new_again(entry_id, event, ordered)
+  if event[1] == 'restore' and is_lost(entry_id, event) then
+    return true
+  end
+  return is_needed_again(entry_id, event) or (ordered and is_undone_namesake(entry_id, event))
+end
+
 -- Returns why an event of the mode next or head cannot be added. Or returns nil and the channel's key "back", which has
 -- "changed" set if it has to be written with the event.
 local function check_order(k, event, origin)
@@ -125,7 +143,7 @@ local function publish(k, event)
 
   -- An operator replays an event on purpose, so its first publication does not count. But each replay happens only once.
   local seen = call('GET', KEYS[replay and k + 3 or k + 1])
-  if seen and not (mode == 'restore' and is_lost(seen, event)) and not is_needed_again(seen, event) then
+  if seen and not is_new_again(seen, event, ordered) then
     return 'DUPLICATE ' .. seen
   end
 
