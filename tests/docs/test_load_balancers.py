@@ -121,7 +121,7 @@ async def test_hubs_share_the_shards(name, tmp_path, run_child, redis_server, re
 async def test_http_transports_pass_at_once_and_leave_no_query_in_the_logs(name, tmp_path):
     """The servers stand in for hubs. They do not ask the proxy not to buffer, and they drop each command."""
     commands = []
-    ends = asyncio.Event()
+    left = []
 
     async def answer(request):
         if request.path == "/emulation":
@@ -131,10 +131,12 @@ async def test_http_transports_pass_at_once_and_leave_no_query_in_the_logs(name,
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         await response.prepare(request)
         await response.write(b"data: 1\n\n")
-        await ends.wait()
-        return response
+        try:
+            return await asyncio.Future()
+        finally:
+            left.append(request.path)
 
-    runner = web.ServerRunner(web.Server(answer), shutdown_timeout=0.01)
+    runner = web.ServerRunner(web.Server(answer, handler_cancellation=True), shutdown_timeout=0.01)
     await runner.setup()
     for _ in range(3):
         await web.TCPSite(runner, "127.0.0.1", 0).start()
@@ -144,11 +146,11 @@ async def test_http_transports_pass_at_once_and_leave_no_query_in_the_logs(name,
             for method, path in (("POST", "http_stream"), ("GET", "sse"), ("GET", "events")):
                 async with http.request(method, f"/connection/{path}?token=the-secret") as response:
                     assert await asyncio.wait_for(response.content.readline(), 30) == b"data: 1\n"
+            await until(lambda: len(left) == 3)
             async with http.post("/emulation?token=the-secret", data="tap") as response:
                 assert (response.status, commands) == (502, ["tap"])
 
             # While no hub is up, only an EventSource gets a 200.
-            ends.set()
             await runner.cleanup()
             origin = "https://game.example"
             page = await listen(proxy.url, "room:A", token="the-secret", headers={"Origin": origin}, ssl=proxy.trust)
