@@ -146,6 +146,8 @@ async def test_http_transports_pass_at_once_and_leave_no_query_in_the_logs(name,
             for method, path in (("POST", "http_stream"), ("GET", "sse"), ("GET", "events")):
                 async with http.request(method, f"/connection/{path}?token=the-secret") as response:
                     assert await asyncio.wait_for(response.content.readline(), 30) == b"data: 1\n"
+                    # aiohttp would end only TLS, and keep the socket for a while.
+                    response.connection.transport.abort()
             await until(lambda: len(left) == 3)
             async with http.post("/emulation?token=the-secret", data="tap") as response:
                 assert (response.status, commands) == (502, ["tap"])

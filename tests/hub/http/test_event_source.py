@@ -194,9 +194,10 @@ async def test_a_kick_comes_after_the_last_events_and_is_for_good(serve_http, li
     await (await listen(served, id=subscribed.id)).gets("zzol:refused")
     page = await listen(served)
     await page.gets(SUBSCRIBED)
+    (member,) = served.hub.members("room:A")
     await served.hub.unsubscribe("room:A", "ann")
     await page.ended()
-    await until(lambda: len(served.hub._registry.unconfirmed.of_user("ann")) == 1)
+    await until(lambda: f"{member.client.id} room:A" in served.hub._registry.unconfirmed.of_user("ann"))
     await (await listen(served, since=page.parser.last_event_id)).gets(SUBSCRIBED)
 
 
