@@ -52,6 +52,11 @@ async def test_cookies_count_only_if_the_browser_names_our_page(serve_http, http
         for sent, passed in (
             ({"Origin": PAGE, "Sec-Fetch-Site": "cross-site"}, list(everything)),
             ({"Sec-Fetch-Site": "same-origin"}, list(everything)),
+            ({"Sec-Fetch-Site": "same-origin", "Sec-Fetch-Dest": "empty"}, list(everything)),
+            # A picture and a link that a user has put into a post.
+            ({"Sec-Fetch-Site": "same-origin", "Sec-Fetch-Dest": "image"}, []),
+            ({"Sec-Fetch-Site": "same-origin", "Sec-Fetch-Dest": "document"}, []),
+            ({"Origin": PAGE, "Sec-Fetch-Site": "cross-site", "Sec-Fetch-Dest": "image"}, []),
             ({"Sec-Fetch-Site": "same-site"}, []),
             ({"Sec-Fetch-Site": "cross-site"}, []),
             ({"Sec-Fetch-Site": "none"}, []),

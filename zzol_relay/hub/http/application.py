@@ -85,7 +85,8 @@ class HttpApplication:
         # We cannot take the cookies away from identify: it has the application's own copy of the request.
         if request.identify is not None and request.has_doubtful_login:
             self._hub.refused("origin")
-            raise HttpError(HTTPStatus.FORBIDDEN, "cookies need an allowed Origin, or Sec-Fetch-Site: same-origin")
+            text = "cookies count only from a script, with an allowed Origin or Sec-Fetch-Site: same-origin"
+            raise HttpError(HTTPStatus.FORBIDDEN, text)
 
     async def _refuse(self, request: HttpRequest, error: HttpError) -> None:
         is_ordinary = error.status in (HTTPStatus.NOT_FOUND, HTTPStatus.SERVICE_UNAVAILABLE)

@@ -47,7 +47,11 @@ class HttpError(Exception):
 
 
 def cookies_count(scope: Mapping[str, Any]) -> bool:
-    """Whether the browser says which page sends the request. An origin that is not allowed is refused elsewhere."""
+    """Whether the browser says which page's script sends the request. A wrong origin is refused elsewhere."""
+    # Users can put pictures and links into an allowed page, and their addresses can hold commands.
+    destination = asgi.header(scope, "sec-fetch-dest")
+    if destination and destination != "empty":
+        return False
     has_origin = asgi.header(scope, "origin") is not None
     return has_origin or asgi.header(scope, "sec-fetch-site") == "same-origin"
 
@@ -102,7 +106,7 @@ class HttpRequest:
         if cookies_count(self._scope):
             return headers
         if self.header("sec-fetch-site") is not None:
-            # It is from a browser, and not from our page. A proxy may have turned its cookie into any other header.
+            # It is from a browser, and not from our script. A proxy may have turned its cookie into any other header.
             return []
         return [(name, value) for name, value in headers if not _is_automatic_login(name, value)]
 
