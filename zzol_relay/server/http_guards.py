@@ -36,7 +36,7 @@ class GuardedHttp(FastHttp):
 
     - It is closed if it takes longer than ``timeout`` to send a request, or if its headers do not end.
     - Its requests are not read faster than they are answered.
-    - A WebSocket handshake waits for its turn in ``handshakes``.
+    - A WebSocket handshake waits for its turn in ``handshakes``. It is refused if an earlier request has no answer yet.
     - It leaves neither a timer nor garbage behind, and does not hold up a shutdown.
     """
 
@@ -107,7 +107,13 @@ class GuardedHttp(FastHttp):
             self._cancel_deadline()
 
     def _on_handshake(self) -> None:
-        if self._has_turn:
+        is_behind_unanswered_request = self.cycle is not None and not self.cycle.response_complete
+        if is_behind_unanswered_request:
+            # Both would use the socket, and only one of them would learn that the client has gone.
+            text = "A WebSocket handshake must wait for the answers to earlier requests."
+            self._log.refused("a request", "it is a WebSocket handshake behind a request that has no answer yet")
+            self._refuse(text)
+        elif self._has_turn:
             self.handle_websocket_upgrade()
         else:
             self._handshakes.add(self.transport, self.handle_websocket_upgrade)

@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.http_clients import connect_command, open_stream, raw_post, status_of
 from tests.support.site import Site
+from tests.support.waiting import until
 from zzol_relay.hub import Backend, Grant
 
 PAGE = "https://game.example"
@@ -111,6 +112,21 @@ async def test_what_is_too_large_is_refused_before_it_has_come(serve_http, adapt
 async def test_a_body_that_does_not_come_is_not_awaited_for_long(serve_http):
     server = await serve_http("asgi", handshake_timeout=0.05)
     assert await status_of(server.port, raw_post("/emulation", "{}")[:-1]) == 408
+
+
+async def test_a_websocket_cannot_share_its_socket_with_an_endless_response(serve_http):
+    server = await serve_http(tokens=None)
+    reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
+    writer.write(
+        b"GET /connection/events?channel=room:A HTTP/1.1\r\nHost: x\r\n\r\n"
+        b"GET /connection/websocket HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+        b"Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\nSec-WebSocket-Version: 13\r\n\r\n"
+    )
+    await asyncio.wait_for(reader.readuntil(b"zzol:subscribed"), 30)
+    transports = [each.transport for each in server.hub.clients]
+    writer.transport.abort()
+    assert transports == ["events"]
+    await until(lambda: len(server.hub) == 0)
 
 
 async def test_malformed_requests_get_a_reason(serve_http, http, caplog):
