@@ -54,6 +54,34 @@ async def test_a_page_goes_on_at_another_server_from_any_of_its_events(serve_htt
     await until(lambda: len(second.hub) == 0)
 
 
+@ON_BOTH
+async def test_the_long_ids_of_many_channels_do_not_make_a_page_too_slow(serve_http, listen, redis_client, adapter):
+    served = await serve_http(adapter)
+    keys = [f"c{number}" for number in range(32)]
+    channels = [f"room:{key}" for key in keys]
+    for key in keys:
+        add(redis_client, key, "old")
+    page = await listen(served, *channels)
+    await page.take(32)
+    last_id = await page.leave()
+    # These take 0.5 MB for a WebSocket, and 5 MB with their ids.
+    for key in keys:
+        add(redis_client, key, *[f"{key} %{number}" for number in range(150)])
+    await served.hub.history("room:c0")
+
+    page = await listen(served, *channels, id=last_id)
+    events = await page.take(2000)
+    # The rest must not get lost, and the final event must not overtake it.
+    await until(lambda: all(served.hub.members(each) for each in channels))
+    await served.hub.disconnect("ann")
+    events += await page.take(32 * 151 - 2000)
+    assert [name for name, _ in await page.ended()] == ["zzol:refused"]
+    assert page.parser.last_event_id == events[-1].id + "!"
+    for key in keys:
+        of_channel = [each.data for each in events if each.data.startswith(f'"{key} ')]
+        assert of_channel == [f'"{key} %{number}"' for number in range(150)]
+
+
 async def test_the_full_format_has_channel_and_type(serve_http, listen, redis_client):
     served = await serve_http(default_stream="room")
     page = await listen(served, "A", format="full")

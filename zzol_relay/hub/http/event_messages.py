@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 import msgspec
@@ -83,6 +83,16 @@ class Events(NamedTuple):
     def text(self, before: bytes, after: bytes) -> bytes:
         """``before`` and ``after`` are what a client's id has around the offset of this channel."""
         return self.template % ((before, after) * self.ids)
+
+    def texts(self, before: bytes, after: bytes) -> Iterator[bytes]:
+        """Like ``text``, but one event at a time."""
+        start = 0
+        while start < len(self.template):
+            end = self.template.index(b"\n\n", start) + 2
+            event = self.template[start:end]
+            gaps = (before, after) if event.startswith(b"id: ") else ()
+            yield event % gaps
+            start = end
 
 
 def events_of(format: Format, channel: str, publications: Iterable[_Publication]) -> Events:

@@ -26,6 +26,7 @@ from zzol_relay.hub.http.access import HubAccess
 from zzol_relay.hub.http.connection import ResponseConnection
 from zzol_relay.hub.http.event_address import FINAL, Address, AddressError, Position, is_final, read_address
 from zzol_relay.hub.http.event_messages import Error, Events, FrameReader, Message, Subscribed, events_of
+from zzol_relay.hub.http.paced_response import PacedResponse
 from zzol_relay.hub.http.request import HttpError, HttpRequest
 from zzol_relay.hub.http.response import EndlessResponse
 from zzol_relay.hub.rooms.start import REFUSE_IF_NOT_RECOVERED
@@ -41,6 +42,8 @@ _FIRST_SUBSCRIBE = 2
 """The ids of the commands. Each channel has its own, in the order of the address."""
 _MAX_HELD = 64 * 1024
 """With more bytes than this, the response begins although some channels are not entered yet."""
+_MAX_ID_BYTES = 8 * 1024
+"""If the ids of some events have more bytes together, their text is made only as fast as the client reads."""
 
 _reader_of = functools.cache(FrameReader)
 
@@ -188,16 +191,27 @@ class _EventSourceConnection(ResponseConnection):
         # For the second of three channels, these are "5:e1," and "e2,9:e3".
         before = b",".join([*positions[:index], b""])
         after = b",".join([epoch, *positions[index + 1 :]])
-        self._unwritten.append(events.text(before, after))
+        if events.ids * (len(before) + len(after)) <= _MAX_ID_BYTES:
+            self._unwritten.append(events.text(before, after))
+        else:
+            self._write_slowly(events, before, after)
         if events.ids:
             positions[index] = b"%d:%b" % (events.last_offset, epoch)
+
+    def _write_slowly(self, events: Events, before: bytes, after: bytes) -> None:
+        """With 32 channels, 0.5 MB of missed events become 5 MB. The hub would close the client as too slow."""
+        self._flush()
+        if not isinstance(self.response, PacedResponse):
+            self.response = PacedResponse(self.response)
+        memory = len(events.template) + len(before) + len(after)
+        self.response.write_slowly(events.texts(before, after), memory)
 
     def _add(self, text: bytes) -> None:
         self._unwritten.append(b"id: %b\n%b" % (b",".join(self._positions), text))
 
     def _flush(self) -> None:
+        self._has_begun = True
         if self._unwritten:
-            self._has_begun = True
             self.response.write(b"".join(self._unwritten))
             self._unwritten.clear()
 
