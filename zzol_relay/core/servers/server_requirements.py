@@ -165,11 +165,11 @@ def _privileges(facts: DatabaseFacts) -> Check:
 
 
 def _isolation(facts: DatabaseFacts) -> Check:
-    found = facts.isolation or "unknown"
+    found = facts.isolation or "an unknown level"
     if found.replace(" ", "-").upper() == "READ-COMMITTED":
-        return Check("isolation", "ok", "READ COMMITTED")
+        return Check("isolation", "ok", "the relay's own connections use READ COMMITTED")
     fix = "the relay sets READ COMMITTED, but something (a proxy?) changes it; other levels block your transactions"
-    return Check("isolation", "fail", found, fix)
+    return Check("isolation", "fail", f"the relay's own connections use {found}", fix)
 
 
 def _binlog(facts: DatabaseFacts) -> Check:
