@@ -169,8 +169,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     ``binlog`` also reads the binary log. With ``off``, in the mode ``polling`` and on SQLite, they wait for the next
     poll."""
     wake_interval: Seconds = DEFAULT_WAKE_INTERVAL
-    """The pause between two wake queries. Unless you set it, the pause is shorter while events of ``zzol_record``
-    flow. Only the process that polls sends them. Keep it below ``poll_interval``."""
+    """The pause between two wake queries of the process that polls. Unless you set it, the pause is shorter while
+    events of ``zzol_record`` flow. Keep it below ``poll_interval``."""
     batch_rows: Annotated[int, Meta(ge=1, le=5000)] = 500
     """The poller claims at most this many events at a time."""
     batch_bytes: Bytes = 4 * 1024 * 1024

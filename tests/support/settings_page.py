@@ -80,7 +80,7 @@ Give these to `relay.hub(..., limits=Limits(...))`, or write them under `[limits
 {hub}
 ## Limits of the HTTP API
 
-`zzol-relay serve` also takes these under `[limits]`. The headers of a request may have 64 KiB.
+`zzol-relay serve` also takes these under `[limits]`.
 
 {api}"""
 
@@ -103,7 +103,7 @@ _TOPICS = {
 _API_LIMITS = {
     "api_body": "Size of a request's body. A larger one gets HTTP 413. `max_payload_bytes` limits the data in it.",
     "api_calls": "Calls that run at once. Further ones get HTTP 429.",
-    "api_channels": "Channels of a broadcast or an answer, and commands of a batch. More give error 106.",
+    "api_channels": "Channels of a broadcast, and commands of a batch. More give error 106. Longer answers are cut.",
     "http_timeout": "Time to send a request. After it, the connection is closed.",
 }
 

@@ -33,7 +33,8 @@ _FIELDS = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _LOG_INTERVAL = 10.0
 _PATHS = {f"/api/{method}": method for method in REQUESTS}
 _WITH_400 = ("publish", "broadcast", "presence", "history", "disconnect")
-"""Backends rely on this status. Other calls explain a bad request with 200, since libraries hide the body of a 400."""
+"""These calls and ``batch`` answer an unreadable request with the status 400, and backends rely on that. The others
+answer it with 200 and error 107, because libraries hide the body of a 400."""
 _BATCH_REPLIES = 4
 """The replies of a batch may be so many times as large as a request."""
 

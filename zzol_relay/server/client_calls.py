@@ -53,8 +53,8 @@ class Connections(Struct, kw_only=True):
     user: str | int | None = None
     client: str | None = None
     session: str | None = None
-    """Narrows the call down to the connection with this session. Only Centrifugo's HTTP transports have sessions, and
-    WebSocket connections have none. So such a call concerns nobody."""
+    """In Centrifugo, it narrows the call down to one connection. Here such a call concerns nobody: the session of an
+    HTTP transport is its client's secret, so directives name a connection only by ``client``."""
 
 
 class Disconnect(Connections, kw_only=True):

@@ -48,7 +48,11 @@ class PublicKey(NamedTuple):
 
 
 def public_key(given: Any) -> PublicKey | None:
-    """None for a key that is meant for encryption. Raises ``UnusableKeyError``."""
+    """None for a key that is meant for encryption. Raises ``UnusableKeyError``.
+
+    The fields ``use``, ``key_ops``, ``alg`` and ``kid`` may be missing, null or empty. But a key that comes with its
+    private part is unusable if its ``use`` is empty, or its ``key_ops`` lack ``verify``.
+    """
     try:
         # Many services write all fields of their class, also the empty ones.
         fields = {name: value for name, value in given.items() if value not in (None, "", [])}
