@@ -22,7 +22,8 @@ _SENDING = ("query", "send_query")
 def last_command(connection: Connection) -> object | None:
     """An object that stays the same until the next command. None proves nothing: the driver cannot tell."""
     driver: Any = connection.connection.dbapi_connection
-    if _is_mysqlclient(type(driver)):
+    kind: type = type(driver)
+    if _is_mysqlclient(kind):
         return _tripwire_of(driver)
     # PyMySQL replaces this with each command. One that fails leaves None.
     return getattr(driver, "_result", None)
