@@ -24,7 +24,9 @@ class Prepared:
         self.statement = statement
         self._compiled: dict[tuple[str, str], tuple[str, dict[str, Any], Sequence[str] | None]] = {}
 
-    def execute(self, connection: Connection, values: dict[str, Any], prefix: str = "") -> CursorResult[Any]:
+    def execute(
+        self, connection: Connection, values: dict[str, Any], prefix: str = ""
+    ) -> CursorResult[*tuple[Any, ...]]:
         """``values`` must have the same keys in each call. ``prefix`` comes before the statement."""
         dialect = connection.dialect
         if dialect.name == "sqlite":
