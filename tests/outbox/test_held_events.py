@@ -74,6 +74,8 @@ def test_held_events_cost_the_others_nothing(cause, engine, app, backlog, make_r
     # An event whose transaction took long is only found by a search from the start.
     worker._process.scheduler.stop(10)
     worker._process.outbox.waker.stop(10)
+    # A worker forgets the blocked channels if its lease lapses for a moment, and now no round would find them again.
+    worker._process.outbox.holds.park(lambda: True)
     record_other(app, engine)
     execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 3 SECOND WHERE channel = 'other:A'")
     assert rows_read(worker, worker.run_once) < 200
