@@ -64,8 +64,22 @@ def test_the_clock_of_the_database(last_poller, engine, producer, make_relay, ma
     record(producer, engine)
     set_database_clock_back(engine)
     record(producer, engine)
-    make_relay(engine, poller_lease=0.5)
+    make_relay(engine, poller_lease=0.5, claim_lease=5)
     wait_until(lambda: [entry.sequence for entry in entries(redis_client)] == [1, 2, 3, 4])
+
+
+@ON_ONE_DATABASE
+def test_a_dead_pollers_claims_are_taken_before_their_times_are_corrected(engine, producer, make_worker):
+    """The correction runs in another thread. Its locks would hide the claims, which then wait for a whole lease."""
+    record(producer, engine, count=2)
+    old = make_worker(poller_lease=0.5)._process.outbox
+    old.poller_lease.run_once()
+    old.claims.claim()
+    set_database_clock_back(engine)
+    lease, seen = make_worker(poller_lease=0.5)._process.outbox.poller_lease, []
+    lease._on_clock = lambda: seen.append(statuses(engine))
+    lease.run_once()
+    assert seen == [{"PENDING": 2}]
 
 
 def test_old_events_that_wait_for_their_next_attempt(engine, producer, make_relay, redis_client):

@@ -106,11 +106,13 @@ class PollerLease:
             return
         if went_back:
             self.clock_went_back = True
-            self._on_clock()
         was_taken_from_another = before not in (b"", self._holder)
         if was_taken_from_another:
             _log.warning("the process that ran the poller died or hung; this one takes over")
             recover_claims(self._claims, self._settings, self._observe, before)
+        if went_back:
+            # After the old claims: correcting their times locks them, and locked claims are skipped.
+            self._on_clock()
         # Only now: behind the old claims, the poller could do nothing but postpone events.
         self._until = started + self._settings.poller_lease
         if not was_held:
