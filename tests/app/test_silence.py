@@ -2,7 +2,6 @@
 
 import signal
 import socket
-import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -16,6 +15,7 @@ from tests.support.cli import WORKER, run_cli
 from tests.support.facts import failure_of
 from tests.support.outbox import record
 from tests.support.streams import entries_in_order, statuses
+from tests.support.timing import within
 from zzol_relay import BrokerUnavailableError, Settings
 from zzol_relay.core.telemetry import LoopFailed
 from zzol_relay.database import migrate
@@ -43,10 +43,8 @@ def test_a_login_that_is_not_answered_fails(source, silent):
     if source != "url":
         url = create_engine(url) if source in ("pymysql", "mysqldb") else create_async_engine(url)
     database = Database(url, Settings.load({}))
-    began = time.monotonic()
-    with pytest.raises(OperationalError) as caught, database.engine.begin():
+    with within(4), pytest.raises(OperationalError) as caught, database.engine.begin():
         pass
-    assert time.monotonic() - began < 4
     assert is_outage(caught.value)
 
 
@@ -89,13 +87,11 @@ def test_a_schema_that_cannot_be_read_is_given_up(engine):
 
 def test_a_relay_starts_and_stops_beside_a_silent_database(silent, make_relay, facts):
     relay = make_relay(silent_url(silent), start=False, shutdown_timeout=1.0)
-    began = time.monotonic()
-    relay.start()
-    assert time.monotonic() - began < 4
+    with within(4):
+        relay.start()
     facts.wait_for(LoopFailed)
-    began = time.monotonic()
-    relay.stop()
-    assert time.monotonic() - began < 3
+    with within(3):
+        relay.stop()
 
 
 def test_a_worker_beside_a_silent_database_ends_at_the_first_signal(silent, redis_server, run_child):
@@ -111,19 +107,17 @@ def test_a_worker_beside_a_silent_database_ends_at_the_first_signal(silent, redi
     ("command", "code"), [("status", 3), ("migrate", 3), ("migrate --check", 3), ("recover", 3), ("check", 1)]
 )
 def test_commands_say_that_the_database_is_silent(command, code, silent, redis_server):
-    began = time.monotonic()
-    answer = run_cli(*command.split(), ZZOL_DATABASE_URL=silent_url(silent), ZZOL_REDIS_URL=redis_server.url)
+    with within(5):
+        answer = run_cli(*command.split(), ZZOL_DATABASE_URL=silent_url(silent), ZZOL_REDIS_URL=redis_server.url)
     assert answer.code == code
     assert "timed out" in answer.out + answer.err
-    assert time.monotonic() - began < 5
 
 
 @pytest.mark.timeout(30)
 @pytest.mark.parametrize("url", ["redis://{0}/0", "rediss://{0}/0", "sentinel://{0},{0}/main", "cluster://{0},{0}"])
 def test_a_silent_redis_is_given_up(url, silent, sqlite_engine, make_relay):
     relay = make_relay(sqlite_engine, start=False, redis_url=url.format(f"{HOST}:{silent.getsockname()[1]}"))
-    began = time.monotonic()
-    with pytest.raises(BrokerUnavailableError):
-        relay.ping_redis()
-    relay.start()
-    assert time.monotonic() - began < 6
+    with within(6):
+        with pytest.raises(BrokerUnavailableError):
+            relay.ping_redis()
+        relay.start()

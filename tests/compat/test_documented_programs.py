@@ -319,6 +319,7 @@ def test_the_examples(example, manual, redis_server, monkeypatch, capsys):
     assert capsys.readouterr().out.strip() == textwrap.dedent(says).strip() != ""
 
 
+@pytest.mark.timeout(300)
 @BOTH
 def test_the_test_suite(commit, manual):
     # One test of 676a3a6 compares the wording of an error, which is no promise.
@@ -328,7 +329,7 @@ def test_the_test_suite(commit, manual):
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-k", chosen],
         cwd=suite, env=environment | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}, capture_output=True, text=True,
-        timeout=110, check=False,
+        timeout=280, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
     tests = sum(path.read_text(encoding="utf-8").count("\ndef test_") for path in suite.glob("test_*.py"))

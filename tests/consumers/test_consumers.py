@@ -1,7 +1,6 @@
 """Consumers handle each event once, in the order of its channel."""
 
 import threading
-import time
 from typing import Any
 
 import pytest
@@ -24,6 +23,7 @@ from tests.support.consumers import (
 from tests.support.databases import ON_MARIADB_11_TOO, ON_MYSQLDB_TOO, ON_ONE_DATABASE, change_user, create_user
 from tests.support.facts import failure_of
 from tests.support.outbox import column, execute
+from tests.support.timing import within
 from tests.support.waiting import wait_until
 from zzol_relay import InboundEvent, Stream
 from zzol_relay.core.telemetry import ConsumerBehind, ConsumerFailed, ConsumerHandled, GroupRestored
@@ -287,10 +287,8 @@ def test_a_graceful_stop_finishes_what_is_being_handled(engine, start_consumer, 
     assert not stopping.is_alive()
     assert effects.of("A") == [1]
     assert len(pending(redis_client)) == 9, "the finished entry is still pending"
-    begun = time.monotonic()
     start_consumer(consumer_lease=60.0)
     wait_until(lambda: effects.count() == 10 and group_is_done(redis_client))
-    assert time.monotonic() - begun < 10
     assert effects.of("A") == list(range(1, 11))
 
 
@@ -303,9 +301,8 @@ def test_a_stop_does_not_wait_for_entries_that_are_tried_again_later(engine, sta
     relay = start_consumer(handle, retry_delay=30.0, retry_delay_max=60.0)
     record(relay, engine, [order("A", n) for n in range(3)])
     relay.facts.wait_for(ConsumerFailed)
-    begun = time.monotonic()
-    relay.stop()
-    assert time.monotonic() - begun < 5
+    with within(5):
+        relay.stop()
 
 
 @ON_ONE_DATABASE

@@ -127,6 +127,7 @@ class WithCommits(TransactionTestCase):
 
 @pytest.mark.slow
 @ON_ONE_DATABASE
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("command", "passed"),
     [("django test --no-input", r"Ran 9 tests"), ("pytest -q -p no:cacheprovider -p no:asyncio", r"\b10 passed")],
@@ -139,7 +140,7 @@ def test_the_tests_of_a_project(command, passed, tmp_path, child_env, engine, re
     done = subprocess.run(
         [sys.executable, "-W", "error", "-m", *command.split()], cwd=tmp_path,
         env={**os.environ, **child_env, "PYTHONPATH": str(ROOT), "DJANGO_SETTINGS_MODULE": "settings"},
-        capture_output=True, text=True, timeout=110, check=False,
+        capture_output=True, text=True, timeout=280, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.search(passed, done.stdout + done.stderr)

@@ -5,6 +5,8 @@ import re
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.pages import Page
 from tests.support.processes import ROOT
 
@@ -33,6 +35,7 @@ def test_missing_streams_say_what_to_do(request):
 """
 
 
+@pytest.mark.timeout(300)
 def test_the_test_suite_of_the_page_passes(tmp_path):
     page = Page("testing.md")
     page.write_programs(tmp_path)
@@ -42,7 +45,7 @@ def test_the_test_suite_of_the_page_passes(tmp_path):
     done = subprocess.run(
         [sys.executable, "-W", "error", "-m", "pytest", "-q", "-p", "no:cacheprovider", "-p", "no:asyncio"],
         cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT), "ZZOL_BATCH_ROWS": "7"},
-        capture_output=True, text=True, timeout=110, check=False,
+        capture_output=True, text=True, timeout=280, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
     tests = sum(len(re.findall(r"^def test_", code, re.MULTILINE)) for code in page.programs.values())

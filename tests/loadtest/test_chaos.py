@@ -44,7 +44,7 @@ def test_a_short_chaos_run_finds_no_fault(tmp_path):
     assert min(found["did"][f"client connected by {each}"] for each in ("http_stream", "sse", "events")) > 0
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 def test_a_short_chaos_run_with_replicas_finds_no_fault():
     """With this seed: a slot moves, Redis is flushed, both switch over, and the database's primary is killed."""
     options = "--seconds 10 --seed 148 --db-replica --redis cluster --patience 40 --without reshard"

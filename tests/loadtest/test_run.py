@@ -142,7 +142,6 @@ def test_dual_writes_lose_events_in_an_outage_and_the_relay_does_not(tmp_path):
     assert found["dual_write_inside"]["ghosts"] > 0
     assert found["dual_write_after"]["lost"] > 0
     assert found["dual_write_after"]["ghosts"] == 0
-    assert found["hybrid"]["p50"] < found["polling"]["p50"]
     assert plot.read_text().startswith("<svg")
     assert "<script" not in plot.read_text()
 

@@ -2,7 +2,6 @@
 
 import logging
 import random
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -13,6 +12,7 @@ from tests.support.databases import ON_ONE_DATABASE, TABLES
 from tests.support.facts import failure_of
 from tests.support.outbox import STREAMS, record, when
 from tests.support.streams import entries, entries_in_order, outbox_rows, statuses
+from tests.support.timing import within
 from zzol_relay import Event, Relay, SchemaError
 from zzol_relay.core.telemetry import LoopFailed, Published, Settled
 
@@ -59,10 +59,9 @@ def test_a_database_that_hangs_does_not_hold_up_the_stop(engine, make_relay, dat
     facts.wait_for_beats("heartbeat", 1)
     database_server.pause()
     try:
-        began = time.monotonic()
-        relay.stop()
         # Both waits for the database would have been 24 s.
-        assert time.monotonic() - began < 6.0
+        with within(6.0):
+            relay.stop()
     finally:
         database_server.resume()
     assert "could not sign off from relay_instance in time" in caplog.text
