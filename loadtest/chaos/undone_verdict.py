@@ -257,15 +257,17 @@ def _surviving_state(evidence: Evidence, channel: str, applied: Sequence[Applied
 def _surviving_client(evidence: Evidence, client: Client) -> Client:
     """Until a client is told to load its room again, it may get anything of a channel that has lost events.
 
-    So a span that was ended by such a load counts only up to the setback. The last span counts in full.
+    So if it has loaded the room after a setback, its earlier spans count only up to the first commit that may be lost.
+    The last span counts in full.
     """
-    setbacks = [one for one in evidence.setbacks if one.has_lost_events_of(client.channel)]
+    last_load = client.spans[-1].began if client.spans else -math.inf
+    setbacks = [one for one in evidence.setbacks if one.has_lost_events_of(client.channel) and one.began <= last_load]
     spans = [_until_setback(evidence, setbacks, span, after) for span, after in itertools.pairwise(client.spans)]
     return dataclasses.replace(client, spans=[*spans, *client.spans[-1:]])
 
 
 def _until_setback(evidence: Evidence, setbacks: Sequence[Setback], span: Span, following: Span) -> Span:
-    periods = [(one.since, evidence.settled_at(one)) for one in setbacks if one.began <= following.began]
+    periods = [(one.since, evidence.settled_at(one)) for one in setbacks]
     since = min((since for since, _ in during(periods, span.began, following.began)), default=math.inf)
     if since == math.inf:
         return span

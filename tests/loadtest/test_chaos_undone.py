@@ -105,6 +105,13 @@ def test_a_setback_excuses_no_broken_promise(changes, findings):
     assert found(**changes) == findings
 
 
+@pytest.mark.parametrize(("last_load", "is_excused"), [(8.5, True), (3.8, False)])
+def test_an_undone_event_is_excused_by_any_load_after_the_setback(last_load, is_excused):
+    """The client also loads its room at 3.5, for another reason, while the database still has the event."""
+    spans = span("au"), span("", began=3.5, after=2), span("bc", began=last_load, after=1)
+    assert ("durable_client invented u" not in found(**client(*spans))) == is_excused
+
+
 def test_an_entry_that_followed_an_undone_one_must_be_listed():
     assert {"outbox out_of_order b", "outbox duplicated c"} <= set(found(listed=[U]))
 
