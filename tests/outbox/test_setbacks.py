@@ -230,7 +230,9 @@ def test_another_worker_finishes_what_one_has_begun(step, engine, make_relay, re
 
 
 @ON_ONE_DATABASE
-def test_redis_returns_with_a_copy_from_before_the_setback(engine, make_relay, own_redis, own_client):
+@pytest.mark.parametrize("first", ["watch", "loss check"])
+def test_redis_returns_with_a_copy_from_before_the_setback(first, engine, make_relay, own_redis, own_client):
+    """The loss check comes first if Redis fails just behind the watch, or if ``reshard`` runs it."""
     relay = make_relay(engine, STREAMS, redis_url=own_redis.url, **BY_HAND)
     send(relay, engine, "a")
     settle(relay, engine)
@@ -243,6 +245,9 @@ def test_redis_returns_with_a_copy_from_before_the_setback(engine, make_relay, o
     settle(relay, engine)
     own_redis.kill()
     own_redis.start()
+    if first == "loss check":
+        operator = make_relay(engine, STREAMS, redis_url=own_redis.url, **BY_HAND)
+        operator._process.outbox.loss_check.run_once(at_once=True)
     send(relay, engine, "y", "z")
     settle(relay, engine)
     assert stream(own_client)[3:] == [(2, "x"), (3, "y"), (4, "z")]

@@ -24,6 +24,7 @@ from zzol_relay.database.outbox.losses.reports import LossStore
 from zzol_relay.database.outbox.losses.verification import VerificationStore
 from zzol_relay.database.outbox.poller.claims import ClaimStore
 from zzol_relay.database.outbox.poller.parking import ParkingStore
+from zzol_relay.database.outbox.timeline.store import TimelineStore
 from zzol_relay.database.outbox.writer import OutboxWriter
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.servers.errors import log_failure
@@ -131,6 +132,7 @@ class Outbox:
         # Notices what Redis has lost, and gives it to the poller again.
         repairs = RepairStore(database)
         instances = InstanceStore(database)
+        timeline = TimelineStore(database, settings)
         self.loss_check = LossCheck(
             store=VerificationStore(database),
             layouts=LayoutStore(database),
@@ -138,7 +140,12 @@ class Outbox:
             verifier=verifier,
             key_prefix=settings.key_prefix,
             make_repair=lambda: Repair(
-                store=repairs, verifier=verifier, instances=instances, settings=settings, on_pending=self.resume
+                store=repairs,
+                verifier=verifier,
+                instances=instances,
+                timeline=timeline,
+                settings=settings,
+                on_pending=self.resume,
             ),
             report_loss=publisher.report_loss,
             on_epoch=self._follow_epochs,

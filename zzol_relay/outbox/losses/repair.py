@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 
 from zzol_relay.core.batches import batched
@@ -13,6 +13,7 @@ from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.database.app.instances import InstanceStore
 from zzol_relay.database.outbox.losses.repair import MissingEvent, RepairStore
+from zzol_relay.database.outbox.timeline.store import TimelineStore
 from zzol_relay.outbox.losses.budget import Budget, LostRows
 from zzol_relay.settings import Settings
 from zzol_relay.streams.keys import logical_stream
@@ -54,12 +55,14 @@ class Repair:
         store: RepairStore,
         verifier: Verifier,
         instances: InstanceStore,
+        timeline: TimelineStore,
         settings: Settings,
         on_pending: Callable[[], None],
     ) -> None:
         self._store = store
         self._verifier = verifier
         self._instances = instances
+        self._timeline = timeline
         self._settings = settings
         self._on_pending = on_pending
         self._budgets: dict[str, Budget] = {}
@@ -76,7 +79,8 @@ class Repair:
         may_be_trimmed = {row.id for row, found in missing if found is EntryState.TRIMMED_OR_LOST}
         events = self._store.describe([row for row, _ in missing])
         places = [(event.event_id, event.channel) for event in events]
-        memories = self._verifier.remembered(key, places, self._settings.sequence_ttl)
+        last_setback = self._setbacks.get(logical_stream(key), 0)
+        memories = self._verifier.remembered(key, places, self._settings.sequence_ttl, last_setback=last_setback)
         remembered = {event.row.id for event, memory in zip(events, memories, strict=True) if _has_had(memory, event)}
         may_be_trimmed |= self._had_before(key, [event for event in events if event.row.id in remembered])
         not_lost = remembered & may_be_trimmed
@@ -151,6 +155,12 @@ class Repair:
                 raise BrokerUnavailableError(f"Redis does not say which entries {key} has")
             had |= {id_ for (id_, _), state in zip(some, found.states, strict=True) if state is not EntryState.ABSENT}
         return had
+
+    @functools.cached_property
+    def _setbacks(self) -> Mapping[str, int]:
+        """By stream, when the database last went back. A copy of Redis from before still has the undone sequences."""
+        timeline = self._timeline.read().timeline.value
+        return timeline.setbacks if timeline else {}
 
     @functools.cached_property
     def _earlier_release(self) -> str:

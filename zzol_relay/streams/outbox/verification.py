@@ -113,8 +113,13 @@ class Verifier:
         """Whether the shard has an entry from one id to another. False if Redis does not answer."""
         return bool(self._ask({stream_key: ("EVAL", _HAS_ANY, "1", stream_key, first, last)}).get(stream_key))
 
-    def remembered(self, stream_key: str, events: Sequence[tuple[str, str]], sequence_ttl: float) -> list[Memory]:
-        """What Redis remembers of events, given as (event id, channel). Raises ``BrokerUnavailableError``."""
+    def remembered(
+        self, stream_key: str, events: Sequence[tuple[str, str]], sequence_ttl: float, *, last_setback: int
+    ) -> list[Memory]:
+        """What Redis remembers of events, given as (event id, channel). Raises ``BrokerUnavailableError``.
+
+        Last sequences from before the stream's ``last_setback`` do not count, whether or not Redis knows of it.
+        """
         keys = ShardKeys(stream_key)
         found: list[Memory] = []
         for some in batched(events, AT_ONCE):
@@ -124,7 +129,8 @@ class Verifier:
                 for name in (keys.seen(event_id), keys.last_sequence(channel), keys.back(channel))
             ]
             script = ("EVAL", scripts.REMEMBERED, str(1 + len(names)), keys.shard, *names)
-            values = self._ask({stream_key: (*script, str(round(sequence_ttl * 1000)))}).get(stream_key)
+            arguments = (str(round(sequence_ttl * 1000)), str(last_setback))
+            values = self._ask({stream_key: (*script, *arguments)}).get(stream_key)
             if values is None:
                 raise BrokerUnavailableError(f"Redis does not say what it remembers of {stream_key}")
             setback = int(values[0] or 0)
