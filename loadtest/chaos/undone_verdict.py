@@ -263,7 +263,19 @@ def _surviving_client(evidence: Evidence, client: Client) -> Client:
     last_load = client.spans[-1].began if client.spans else -math.inf
     setbacks = [one for one in evidence.setbacks if one.has_lost_events_of(client.channel) and one.began <= last_load]
     spans = [_until_setback(evidence, setbacks, span, after) for span, after in itertools.pairwise(client.spans)]
-    return dataclasses.replace(client, spans=[*spans, *client.spans[-1:]])
+    spans += client.spans[-1:]
+    if client.durable:
+        first_setback = min(one.began for one in evidence.setbacks)
+        reloads = [span for span in spans if span.began >= first_setback]
+        spans = [_until_position(span, reloads) for span in spans]
+    return dataclasses.replace(client, spans=spans)
+
+
+def _until_position(span: Span, reloads: Sequence[Span]) -> Span:
+    """A client that has loaded a durable room at the position 11 gets 12 next, even if it had come further before."""
+    later = [one for one in reloads if one.began > span.began]
+    lowest = min((one.after for one in later if one.after is not None), default=math.inf)
+    return dataclasses.replace(span, events=[(id_, offset) for id_, offset in span.events if offset <= lowest])
 
 
 def _until_setback(evidence: Evidence, setbacks: Sequence[Setback], span: Span, following: Span) -> Span:

@@ -112,6 +112,13 @@ def test_an_undone_event_is_excused_by_any_load_after_the_setback(last_load, is_
     assert ("durable_client invented u" not in found(**client(*spans))) == is_excused
 
 
+@pytest.mark.parametrize(("position", "findings"), [(1, []), (2, ["durable_client duplicated b"])])
+def test_a_durable_client_gets_again_what_lies_behind_the_position_that_it_has_loaded(position, findings):
+    """A pause can hold back an event that another hub has read from the outbox before."""
+    spans = span("a"), span("b", began=8.5, after=1), span("bc", began=11.0, after=position)
+    assert found(**client(*spans)) == findings
+
+
 def test_an_entry_that_followed_an_undone_one_must_be_listed():
     assert {"outbox out_of_order b", "outbox duplicated c"} <= set(found(listed=[U]))
 
