@@ -92,6 +92,19 @@ async def test_an_older_copy_from_before_the_start_delivers_nothing_old(older, s
         assert await heard.wait(3) == [3, 4, 5]
 
 
+async def test_a_cause_that_only_a_later_release_knows(older, client, subscription, heard, facts):
+    publisher = await asyncio.to_thread(learn, older.server.url)
+    async with subscription(older.server.url):
+        add(client, 1)
+        await heard.wait(1)
+        client.hset(f"{KEY}:shard", mapping={"epoch": "second", "cause": "second renamed"})
+        client.client_kill_filter(_type="normal", skipme=True)
+        await asyncio.to_thread(publisher.learn)
+        await facts.until(DataLossDetected)
+    assert facts.of(DataLossDetected)[0].reason == "another process noticed it"
+    publisher.close()
+
+
 async def test_each_loss_is_reported_once(older, client, subscription, heard, facts, monkeypatch):
     """Either the subscription or a publisher notices it first."""
     monkeypatch.setattr("zzol_relay.streams.live.reader._BLOCK", 0.1)

@@ -8,7 +8,7 @@ import secrets
 from zzol_relay.streams import scripts
 from zzol_relay.streams.keys import ShardKeys
 
-__all__ = ["LOSS_REASONS", "EpochCause", "epoch_command"]
+__all__ = ["EpochCause", "epoch_command", "loss_reason"]
 
 
 class EpochCause(enum.StrEnum):
@@ -25,7 +25,7 @@ class EpochCause(enum.StrEnum):
     OTHER = "other"
 
 
-LOSS_REASONS: dict[str, str] = {
+_LOSS_REASONS: dict[str, str] = {
     EpochCause.BEHIND: "the stream is older than an acknowledged entry",
     EpochCause.HOLE: "an acknowledged entry is gone, while older ones are there",
     EpochCause.NEW: "Redis came back empty",
@@ -33,7 +33,11 @@ LOSS_REASONS: dict[str, str] = {
     EpochCause.UNDONE: "the database went back, and may have undone events that were sent",
     EpochCause.OTHER: "another process noticed it",
 }
-"""What logs and observers say for each cause."""
+
+
+def loss_reason(cause: str) -> str:
+    """What logs and observers say for a cause, also for one that only a later release knows."""
+    return _LOSS_REASONS.get(cause, _LOSS_REASONS[EpochCause.OTHER])
 
 
 def epoch_command(

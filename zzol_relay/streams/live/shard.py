@@ -39,7 +39,7 @@ from zzol_relay.core.telemetry import (
     SubscriptionRead,
 )
 from zzol_relay.streams.entry import Entry, mark_as_repeat
-from zzol_relay.streams.epochs import LOSS_REASONS, EpochCause, epoch_command
+from zzol_relay.streams.epochs import EpochCause, epoch_command, loss_reason
 from zzol_relay.streams.formats import UnknownFormatError, format_command
 from zzol_relay.streams.info import stream_info
 from zzol_relay.streams.keys import ShardKeys
@@ -466,7 +466,7 @@ class LiveShard:
         self._seen = SeenEvents.up_to(self._began)
 
     async def _enter_epoch(self, shard: _Check, before: _Check, ask: Ask) -> None:
-        doubt = DataLossDetected(self.key, LOSS_REASONS[EpochCause.RESTART])
+        doubt = DataLossDetected(self.key, loss_reason(EpochCause.RESTART))
         same_birth = shard.birth == self._birth
         was_resharded = bool(shard.moved) and shard.layout != before.layout
         if was_resharded and same_birth and entry_order(shard.moved) >= entry_order(self.position):
@@ -507,7 +507,7 @@ class LiveShard:
         self._epoch = shard.epoch
         self._birth = shard.birth
         self.counted = None if shard.added is None else shard.trimmed
-        loss = DataLossDetected(self.key, LOSS_REASONS[shard.cause])
+        loss = DataLossDetected(self.key, loss_reason(shard.cause))
         if shard.cause in (EpochCause.RESTART, EpochCause.UNDONE):
             # Nothing proves that Redis has lost entries, so only the listeners are told.
             self._lost(loss)

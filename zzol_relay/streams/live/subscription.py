@@ -20,7 +20,7 @@ from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed, ListenerFailed, Observer
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams.entry import Entry, is_repeat
-from zzol_relay.streams.epochs import LOSS_REASONS, EpochCause
+from zzol_relay.streams.epochs import EpochCause, loss_reason
 from zzol_relay.streams.keys import stream_keys
 from zzol_relay.streams.live.reader import LiveReaders
 from zzol_relay.streams.live.shard import LiveShard, SubscriptionState
@@ -51,7 +51,7 @@ Loss = DataLossDetected | EntriesMissed
 
 def is_doubt(loss: Loss) -> bool:
     """Whether Redis was restarted or the shards were changed, and all that was read is still there."""
-    return isinstance(loss, DataLossDetected) and loss.reason == LOSS_REASONS[EpochCause.RESTART]
+    return isinstance(loss, DataLossDetected) and loss.reason == loss_reason(EpochCause.RESTART)
 
 
 class _Follower(NamedTuple):

@@ -25,7 +25,7 @@ from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import DataLossDetected, Observer
 from zzol_relay.settings import Settings, Stream
 from zzol_relay.streams import scripts
-from zzol_relay.streams.epochs import LOSS_REASONS, EpochCause, epoch_command
+from zzol_relay.streams.epochs import EpochCause, epoch_command, loss_reason
 from zzol_relay.streams.formats import REFUSED, format_command
 from zzol_relay.streams.keys import ShardKeys, stream_keys
 from zzol_relay.streams.outbox.outcome import Outcome, OutcomeKind
@@ -120,8 +120,8 @@ class OutboxPublisher:
             before = self._reported.get(stream_key)
             self._reported[stream_key] = epoch
         if before != epoch and cause != EpochCause.UNDONE:
-            _log.warning("Redis lost data", extra={"stream_key": stream_key, "reason": LOSS_REASONS[cause]})
-            self._observe(DataLossDetected(stream_key, LOSS_REASONS[cause]))
+            _log.warning("Redis lost data", extra={"stream_key": stream_key, "reason": loss_reason(cause)})
+            self._observe(DataLossDetected(stream_key, loss_reason(cause)))
 
     def _known_keys(self, more: Iterable[str] = ()) -> list[str]:
         prefix = self._settings.key_prefix
