@@ -49,7 +49,8 @@ To add a reason:
    room, ``oldest_position`` and the positions of snapshots and of the backend do not ask ``missed_since`` either.
 4. If it can also arise after the client has joined, end the subscription with ``UnsubscribeCode.SUBSCRIBE_AGAIN``, as
    ``Room.close`` does. The client comes back, and ``missed_since`` must then give the reason.
-5. Name it in the list for ``how`` in ``docs/metrics.md``, and in the list of reasons in ``docs/recovery.md``.
+5. Name it in the list above, in that for ``how`` in ``docs/metrics.md``, and among the reasons in ``docs/recovery.md``.
+   A new limit is a field of ``hub.limits.Limits``; ``CONTRIBUTING.md`` says how to make ``docs/settings.md`` again.
    Test it in ``tests/hub/test_recovery.py`` or ``tests/hub/test_durable.py``.
 
 Nothing else lists the words. The snapshot, error 112 for ``getState``, the metric and ``compat`` follow by themselves.

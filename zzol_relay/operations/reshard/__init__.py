@@ -38,9 +38,11 @@ next call goes on where a killed one has stopped::
 - Checkpoints and the inbox go by channel.
 
 **What stops a change.** ``Drafts._refuse_if_impossible`` runs at the start of each attempt, and again in the pause. A
-condition for the start alone belongs into ``Drafts.prepare``, before ``begun`` is set. A ``ReshardError`` cancels the
-change. Until the timeout, a ``StartAgainError`` begins another attempt, and a ``_NotYetError`` waits in the pause. Do
-not put a new condition into ``Resharding.run``: a change that was interrupted must always be able to finish.
+condition that must not be checked in the pause belongs in ``Drafts.prepare``, before ``begun`` is set. That also runs
+for each attempt. A ``ReshardError`` cancels the change. Until the timeout, a ``StartAgainError`` begins another
+attempt, and a ``_NotYetError`` waits in the pause. Do not put a new condition into ``Resharding.run``: a change that
+was interrupted must always be able to finish. Dead letters stop no change: ``Drafts._unsent`` leaves out the channels
+that they block, and ``test_reshard_live.py`` requires it.
 ``docs/scaling.md`` lists what the command waits for, and the privileges that it needs beyond those of an operator in
 ``docs/grants.md``. The tests are ``tests/operations/test_reshard*.py``.
 

@@ -53,6 +53,12 @@ To add a reason, return it from ``_refusal``, worded to follow "because". Rule 5
 gives ``Repair`` what it needs to know. Add a row to "Losses that need an operator" in ``docs/guarantees.md``, and a
 case to ``tests/outbox/test_repair.py``.
 
+**The cause of a loss** is something else: it says why a shard's epoch began. ``streams/epochs.lua`` detects it, and
+``streams/epochs.py`` has its word and its text, which appears in the log and in ``DataLossDetected.reason``.
+``streams/outbox/publisher.py`` and ``streams/live/shard.py`` take each cause but "restart" and "undone" for a proven
+loss. The previous release may read a stored cause too. So store a new one as "other", with a field of its own like
+``undone_in``. The tests are ``test_publish_script.py`` and ``test_subscription_faults.py`` in ``tests/streams``.
+
 **The files.**
 
 1. ``loss_check``: a round, which asks the database and Redis.
