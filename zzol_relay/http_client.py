@@ -140,7 +140,9 @@ class Endpoint:
         try:
             import aiohttp  # noqa: F401
         except ImportError:
-            raise ConfigurationError(f"{name} needs aiohttp: pip install 'zzol-relay[http]'") from None
+            raise ConfigurationError(
+                f"{name} needs aiohttp: run pip install '.[http]' in a clone of zzol-relay"
+            ) from None
         url = checked_url(name, url)
         parts = urlsplit(url)
         self.host = parts.netloc.rpartition("@")[2]

@@ -52,7 +52,7 @@ METRICS = (
     Metric("zzol_direct_dropped", "counter", "Those of them that came from publish_soon(), so that no caller knows."),
     Metric("zzol_direct_circuit_open", "gauge", "Above 0 while direct events cannot reach Redis or a node of it."),
     Metric("zzol_direct_circuit_openings", "counter", "How often direct events could no longer reach Redis."),
-    Metric("zzol_hub_connections", "gauge", "Open WebSocket connections."),
+    Metric("zzol_hub_connections", "gauge", "Open connections of clients, over WebSockets or HTTP."),
     Metric("zzol_hub_closed", "counter", "Connections that ended, and why.", ("reason",)),
     Metric("zzol_hub_subscriptions", "gauge", "Subscriptions of clients to channels.", ("stream",)),
     Metric("zzol_hub_subscribed", "counter", "Subscriptions that began, and how they recovered.", ("stream", "how")),
@@ -85,7 +85,9 @@ METRICS = (
     Metric("zzol_consumer_trimmed_after_seconds", "gauge", "Age at which unread entries are deleted.", ("stream_key",)),
     Metric("zzol_consumer_lag_entries", "gauge", "Entries that are not read yet.", ("consumer", "stream_key")),
     Metric("zzol_consumer_pending_entries", "gauge", "Entries read but not finished.", ("consumer", "stream_key")),
-    Metric("zzol_consumer_oldest_age_seconds", "gauge", "Age of the oldest of both.", ("consumer", "stream_key")),
+    Metric(
+        "zzol_consumer_oldest_age_seconds", "gauge", "Age of the oldest unfinished entry.", ("consumer", "stream_key")
+    ),
     Metric("zzol_last_publish_timestamp_seconds", "gauge", "When this process last published an event.", ("path",)),
     Metric("zzol_paused", "gauge", "1 for each pause that this process respects.", ("kind", "name")),
     Metric("zzol_circuit_open", "gauge", "1 while this process cannot reach Redis."),

@@ -11,7 +11,7 @@ __all__ = ["PXC_FIX", "Check", "DatabaseFacts", "RedisFacts", "judge_database", 
 
 Verdict = Literal["ok", "warn", "fail"]
 
-PXC_FIX = "set pxc_strict_mode = MASTER on the node that you write to, at least while you migrate or install"
+PXC_FIX = "set pxc_strict_mode = MASTER on the node that you write to, at least while you migrate, install or reshard"
 
 _OLDEST = {"MySQL": (8, 0), "MariaDB": (10, 6), "Redis": (7, 0), "Valkey": (7, 2)}
 _SEVERITY: dict[Verdict, int] = {"ok": 0, "warn": 1, "fail": 2}
@@ -206,7 +206,7 @@ def _durable(facts: DatabaseFacts) -> Check:
 def _cluster(facts: DatabaseFacts) -> list[Check]:
     if facts.pxc_strict_mode != "ENFORCING":
         return []
-    found = "pxc_strict_mode = ENFORCING refuses GET_LOCK, which 'migrate' and 'sql-api install' need"
+    found = "pxc_strict_mode = ENFORCING refuses GET_LOCK, which 'migrate', 'sql-api install' and 'reshard' need"
     return [Check("cluster", "warn", found, PXC_FIX)]
 
 
