@@ -104,8 +104,14 @@ def _entry(thing: Definition, level: int = 2) -> str:
     heading = f"{'#' * level} {thing.name}"
     if isinstance(thing.node, ast.ClassDef):
         return _paragraphs(heading, *_class(thing), *_methods(thing, thing.name, level + 1))
-    code = _signature(thing) if _is_function(thing) else ast.unparse(thing.node)
+    code = _signature(thing) if _is_function(thing) else _constant(thing)
     return _paragraphs(heading, _code(code), _markdown(thing.docstring))
+
+
+def _constant(thing: Definition) -> str:
+    """A value that would fill the page is left out."""
+    code = ast.unparse(thing.node)
+    return code if len(code) <= 3 * _WIDTH else f"{thing.name} = ..."
 
 
 def _class(owner: Definition) -> list[str]:
