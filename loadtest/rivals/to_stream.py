@@ -164,8 +164,10 @@ def speeds(names: Sequence[str], poll_ms: int, backlog: int) -> dict[str, dict[s
 def _latency(trial: _Trial) -> dict[str, float]:
     numbers = trial.write(150, per_second=50)
     delays = trial.delays(numbers)
+    after_commit = [trial.arrived[n] - trial.began[n] - trial.took[n] for n in numbers if n in trial.arrived]
     return {
         "transaction_ms": percentile(trial.took[numbers.start :], 0.5) * 1000,
+        "after_commit_p50_ms": percentile(after_commit, 0.5) * 1000,
         "p50_ms": percentile(delays, 0.5) * 1000,
         "p99_ms": percentile(delays, 0.99) * 1000,
     }
