@@ -67,6 +67,19 @@ def test_a_copy_from_before_the_change_is_repaired_without_an_operator(deploy, l
     assert sequences(here, last) == {room: list(range(1, 6)) for room in ROOMS}
 
 
+def test_moved_entries_that_are_trimmed_before_the_next_check_do_not_come_again(deploy):  # noqa: F811
+    """The new shard of a channel remembers nothing of it, so only the shard's history can tell trimming from a loss."""
+    here = deploy(Stream(name="room", shards=2))
+    publish(here, 3)
+    here.app.reshard("room", 3)
+    for key in stream_keys("zzol", "room", 3):
+        here.redis.xtrim(key, maxlen=1, approximate=False)
+    left = sequences(here, 3)
+    here.settle()
+    assert sequences(here, 3) == left
+    assert here.worker.republish.loss() is None
+
+
 def test_moved_entries_come_back_although_the_copy_has_the_newest_entry(deploy):  # noqa: F811
     here = deploy(Stream(name="room", shards=2))
     publish(here, 1)

@@ -1,15 +1,15 @@
 -- Find out which entries a shard has, and what else it holds at the same moment. No data is sent.
 --
 -- KEYS  1 the stream
---       2 hash of the shard (epoch, lost_to, moved, retention_ms, shards, trimmed_from, trimmed_to)
+--       2 hash of the shard (epoch, lost_to, lost_before_move, moved, retention_ms, shards, trimmed_from, trimmed_to)
 -- ARGV  1 the epoch that the caller expects, or ''
 --       2 'describe' to describe the shard too, 'by-age' (see below), or ''
 --       3 and more: pairs of an entry id and the end of its event's id
 --
 -- Replies nil in another epoch. Else {letters, id of the newest entry, end of its event's id}, with a letter for each pair:
 --   P  present
---   T  trimmed: it was added in this epoch, so nothing was lost since, and the stream now begins behind it
---   O  older than the stream's first entry, but of an earlier epoch: trimmed or lost
+--   T  trimmed: nothing was lost since it was added or moved here, and the stream now begins behind it
+--   O  older than the stream's first entry, but the shard may have lost entries since: trimmed or lost
 --   A  absent, and trimming does not explain it
 -- The description follows: the time, first id, last id, retention_ms, {group, oldest id it needs, ...} or nil, and
 -- the number of shards that the last change of shards has sorted the entries for, or 0.
@@ -26,7 +26,7 @@ local function by_name(reply)
   return found
 end
 
-local shard = redis.call('HMGET', KEYS[2], 'epoch', 'lost_to', 'retention_ms', 'shards')
+local shard = redis.call('HMGET', KEYS[2], 'epoch', 'lost_to', 'retention_ms', 'shards', 'lost_before_move')
 if ARGV[1] ~= '' and shard[1] ~= ARGV[1] then
   return false
 end
@@ -37,6 +37,9 @@ local exists = kind == 'stream' or (kind ~= 'none' and not has_expired)
 local info = exists and by_name(redis.call('XINFO', 'STREAM', KEYS[1])) or {}
 local first, newest, last = info['first-entry'], info['last-entry'], info['last-generated-id'] or '0-0'
 local was_trimmed = info['entries-added'] ~= info['length']
+local lost_to = shard[2]
+-- A change of shards begins an epoch too, but loses nothing.
+local is_whole_since_move = lost_to and lost_to == shard[5]
 
 local is_present = presence(KEYS[1], KEYS[2])
 local letters = {}
@@ -47,7 +50,7 @@ for i = 3, #ARGV, 2 do
   elseif has_expired then
     letter = has_expired(id) and 'T' or 'A'
   elseif was_trimmed and not below(last, id) and (not first or below(id, first[1])) then
-    letter = shard[2] and below(shard[2], id) and 'T' or 'O'
+    letter = (is_whole_since_move or (lost_to and below(lost_to, id))) and 'T' or 'O'
   end
   letters[#letters + 1] = letter
 end
