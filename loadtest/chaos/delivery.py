@@ -44,9 +44,10 @@ def direct_in_order(evidence: Evidence, path: str, who: str, got: Iterable[tuple
     """
     seen: set[str] = set()
     last: dict[str, tuple[str, str]] = {}
+    unordered = evidence.unordered.get(path, ())
     for entry_id, event_id in got:
         event = evidence.sent.get(event_id) or evidence.rows.get(event_id)
-        if event is None or event_id in seen:
+        if event is None or event_id in seen or (event_id in evidence.sent and event_id in unordered):
             continue
         seen.add(event_id)
         before, other = last.get(event.channel, ("0-0", ""))

@@ -162,10 +162,10 @@ def read_listed(connection: Connection) -> list[Listed]:
 
 def _heard(directory: Path, listed: Iterable[Listed]) -> list[Entry]:
     """What the subscriber got. After a move, its successor on the new Redis adds the events that it had not got."""
-    void = {(one.entry_id, one.event_id) for one in listed}
+    undone = {(one.entry_id, one.event_id) for one in listed if one.status == "UNDONE"}
     heard: list[Entry] = []
     for log in sorted(directory.glob(f"*.{HEARD}")):
-        known = {(entry.event_id, entry.sequence) for entry in heard if (entry.id, entry.event_id) not in void}
+        known = {(entry.event_id, entry.sequence) for entry in heard if (entry.id, entry.event_id) not in undone}
         for _, (entry_id, event_id, channel, sequence) in _lines(log):
             entry = Entry("", entry_id, event_id, channel, int(sequence) or None)
             if (entry.event_id, entry.sequence) not in known:

@@ -166,6 +166,7 @@ class Evidence:
     - ``alerts``: what the operator is asked to do. ``notices``: the names of what the operator is only told.
     - ``lossy``: the faults in which Redis may have lost entries. ``split``: those with two primaries at the same time.
     - ``setbacks``: when the database went back. ``listed``: the relay's list. ``undone_alert``: the status names it.
+    - ``last_noticed``: the time of the relay's last setback. An older copy of Redis can make it notice one again.
     - ``heard_entries``: ``heard`` with all fields. ``last_posted``: when the backend last got each event.
     - ``retention``: by stream, the seconds for which it keeps its entries.
     - ``projected_from``: projections may lack what was recorded earlier, because no process and no Redis kept it.
@@ -194,6 +195,7 @@ class Evidence:
     setbacks: Sequence[Setback] = ()
     listed: Sequence[Listed] = ()
     undone_alert: bool = False
+    last_noticed: float = 0.0
     heard_entries: Sequence[Entry] = ()
     last_posted: Mapping[str, float] = dataclasses.field(default_factory=dict)
     retention: Mapping[str, float] = dataclasses.field(default_factory=dict)
@@ -223,6 +225,11 @@ class Evidence:
         until = self.settled_at(setback)
         retention = self.retention.get(channel.partition(":")[0], math.inf)
         return until - sent > retention or bool(during(self.lossy, sent, until))
+
+    def cannot_be_handled_again(self, direct: Direct) -> bool:
+        """The database has lost the handling of this direct event, and Redis may not have had it any more."""
+        setbacks = [one for one in self.setbacks if direct.entry_id and direct.event_id in one.unhandled]
+        return any(self.may_be_gone(direct.channel, direct.entry_id, one) for one in setbacks)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

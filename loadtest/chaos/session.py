@@ -276,6 +276,7 @@ def _gather(
         evidence,
         setbacks=stack.setbacks.happened if stack.setbacks else (),
         undone_alert=UNDONE in notices,
+        last_noticed=stack.setbacks.last_noticed if stack.setbacks else 0.0,
         retention=retention,
         projected_from=moved - retention[evidence.projected],
         earlier=views,

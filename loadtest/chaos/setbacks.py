@@ -9,6 +9,7 @@ import math
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 from sqlalchemy import Engine, create_engine, text
 from sqlalchemy.exc import SQLAlchemyError
@@ -42,6 +43,8 @@ class DatabaseSetbacks:
         self._setbacks: list[Setback] = []
         self._checked: list[tuple[float, float]] = []
         """When we saw the relay's timeline, and up to which time it had checked the entries then."""
+        self.last_noticed = 0.0
+        """The time of the last setback in that timeline."""
 
     @property
     def happened(self) -> list[Setback]:
@@ -98,7 +101,7 @@ class DatabaseSetbacks:
                 with contextlib.suppress(SQLAlchemyError), self._engine(self._database.primary).connect() as connection:
                     timeline = connection.scalar(_TIMELINE)
                     if timeline:
-                        self._checked.append((time.time(), json.loads(timeline)["checked_to"] / 1000))
+                        self._note_timeline(json.loads(timeline))
 
         thread = threading.Thread(target=watch, name="watch-timeline", daemon=True)
         thread.start()
@@ -107,6 +110,11 @@ class DatabaseSetbacks:
         finally:
             stop.set()
             thread.join()
+
+    def _note_timeline(self, timeline: Mapping[str, Any]) -> None:
+        self._checked.append((time.time(), timeline["checked_to"] / 1000))
+        for milliseconds in timeline["setbacks"].values():
+            self.last_noticed = max(self.last_noticed, milliseconds / 1000)
 
     def _judged(self, setback: Setback) -> float:
         return next((seen for seen, checked_to in self._checked if checked_to > setback.over), setback.judged)

@@ -160,8 +160,9 @@ def _unordered(evidence: Evidence) -> dict[str, set[str]]:
     """The two limits of order in docs/failovers.md.
 
     Subscriptions and projections take a new event that has slipped in behind an undone one where they find it. The
-    others get it again in its place, unless Redis no longer had the undone one. And an event that a consumer needs
-    after Redis has trimmed it comes behind newer ones.
+    others get it again in its place, unless Redis no longer had the undone one. And an event that Redis had trimmed
+    when the relay noticed the setback may come again behind newer ones. For a consumer, that includes a direct event
+    that returns with an older copy of Redis.
     """
     slipped: set[str] = set()
     for_everybody: set[str] = set()
@@ -171,11 +172,12 @@ def _unordered(evidence: Evidence) -> dict[str, set[str]]:
             if evidence.may_be_gone(undone.channel, undone.id, setback):
                 for_everybody.add(entry.event_id)
         for_everybody.update(_trimmed_and_sent_again(evidence, setback))
+    returned = {each.event_id for each in evidence.sent.values() if evidence.cannot_be_handled_again(each)}
     return {
         "subscription": slipped,
         "projection": slipped | for_everybody,
         "outbox": for_everybody,
-        "consumer": for_everybody,
+        "consumer": for_everybody | returned,
         "webhook": for_everybody,
     }
 
@@ -201,18 +203,26 @@ def _trimmed_and_sent_again(evidence: Evidence, setback: Setback) -> Iterator[st
             continue
         first_sent = time_of(row.first_entry_id)
         retention = evidence.retention.get(row.channel.partition(":")[0], math.inf)
-        if first_sent < setback.over and first_sent + retention < evidence.settled_at(setback):
+        if first_sent + retention < max(evidence.settled_at(setback), evidence.last_noticed):
             yield event_id
 
 
 def _surviving_hearings(
     evidence: Evidence, heard: Sequence[tuple[str, str]], void: Collection[tuple[str, str]]
 ) -> list[tuple[str, str]]:
-    """A listener that has got a replaced entry need not get its replacement."""
+    """A listener that has got a replaced entry need not get its replacement.
+
+    It may get an event again that was lost and then recorded again, even with the same sequence.
+    """
     undone = {(one.id, one.event_id) for one in evidence.heard_entries if _is_undone(evidence, one)}
     with_valid_entry = {event_id for entry_id, event_id in heard if (entry_id, event_id) not in void}
 
+    last_entry = {event_id: entry_id for entry_id, event_id in heard}
+
     def counts(entry_id: str, event_id: str) -> bool:
+        is_of_lost_row = any(event_id in one.lost and time_of(entry_id) < one.over for one in evidence.setbacks)
+        if is_of_lost_row and entry_id != last_entry[event_id]:
+            return False
         if (entry_id, event_id) not in void:
             return True
         return (entry_id, event_id) not in undone and event_id in evidence.rows and event_id not in with_valid_entry

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 
 from loadtest.chaos.client_verdict import judge_client
 from loadtest.chaos.delivery import direct_in_order, missed_direct, once_in_order
-from loadtest.chaos.facts import Direct, Entry, Evidence, Finding, Handled, mark_of
+from loadtest.chaos.facts import Entry, Evidence, Finding, Handled, mark_of
 from loadtest.chaos.undone_verdict import judge_undone, without_undone
 
 __all__ = ["KINDS", "PATHS", "Evidence", "judge"]
@@ -99,7 +99,7 @@ def _judge_consumer(evidence: Evidence, handled: Handled) -> Iterator[Finding]:
     yield from direct_in_order(evidence, "consumer", "the handler", handled.events)
     missing = {event_id: str(evidence.rows[event_id]) for event_id in evidence.rows.keys() - set(done)}
     for direct, losses in missed_direct(evidence, handled.events):
-        is_excused = losses or _cannot_be_handled_again(evidence, direct)
+        is_excused = losses or evidence.cannot_be_handled_again(direct)
         if not is_excused or direct.event_id in handled.dead or direct.event_id in handled.outcomes:
             missing[direct.event_id] = f"{direct.channel} ({direct.entry_id})"
     for event_id, what in sorted(missing.items(), key=lambda pair: pair[1]):
@@ -111,12 +111,6 @@ def _judge_consumer(evidence: Evidence, handled: Handled) -> Iterator[Finding]:
             yield Finding("consumer", "lost", event_id, f"{what}: its inbox says {handled.outcomes[event_id]}")
         else:
             yield Finding("consumer", "stuck", event_id, f"{what} is not handled yet")
-
-
-def _cannot_be_handled_again(evidence: Evidence, direct: Direct) -> bool:
-    """The database has lost the handling of this direct event, and Redis may not have had it any more."""
-    setbacks = [one for one in evidence.setbacks if direct.event_id in one.unhandled]
-    return any(evidence.may_be_gone(direct.channel, direct.entry_id, one) for one in setbacks)
 
 
 def _judge_webhook(evidence: Evidence, posted: Sequence[str]) -> Iterator[Finding]:

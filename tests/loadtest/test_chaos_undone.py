@@ -175,6 +175,21 @@ def test_a_direct_event_is_handled_again_unless_redis_has_trimmed_it(unhandled, 
     assert [one for one in of_all if one.startswith("consumer")] == findings
 
 
+@pytest.mark.parametrize(("retention", "is_excused"), [(4.0, True), (60.0, False)])
+def test_a_trimmed_direct_event_may_be_handled_late(retention, is_excused):
+    tap = Direct("tap", "room:A", 2.4, "acknowledged", 2.6, "2500-0")
+    setback = dataclasses.replace(SETBACK, unhandled={"tap"})
+    handled = Handled("room", [*pairs("abc"), (tap.entry_id, "tap")])
+    of_all = found(direct=[[tap]], setbacks=[setback], handled=handled, retention={"room": retention})
+    assert ("consumer out_of_order tap" not in of_all) == is_excused
+
+
+@pytest.mark.parametrize(("first_entry", "findings"), [("3100-0", []), ("8500-0", ["subscription duplicated b"])])
+def test_a_listener_gets_an_event_again_only_if_it_was_lost_and_recorded_again(first_entry, findings):
+    setback = dataclasses.replace(SETBACK, lost=LOST | {"b": Row("room:A", 2, 3.0)})
+    assert found(setbacks=[setback], heard=[*pairs("auC"), (first_entry, "b"), *pairs("bc")]) == findings
+
+
 @pytest.mark.parametrize(("projected_from", "findings"), [(2.0, []), (0.5, ["projection lost a"])])
 def test_after_a_move_a_projection_may_lack_only_what_no_stream_had_to_keep(projected_from, findings):
     assert found(projected_from=projected_from, **state("bc")) == findings
