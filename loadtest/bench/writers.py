@@ -80,10 +80,12 @@ class _Backend:
 
     def schedule(self, count: int = 1) -> None:
         at = datetime.fromtimestamp(time.time() + 0.1 + count * 0.002, UTC)
+        first = len(self._sent)
         with self._relay.begin(self._engine) as connection:
-            for _ in range(count):
-                self._relay.record(connection, f"writers:{len(self._sent)}", "t", len(self._sent), at=at)
-                self._sent.append(at.timestamp())
+            for number in range(first, first + count):
+                self._relay.record(connection, f"writers:{number}", "t", number, at=at)
+        # On a slow machine, the commit may come after the due time.
+        self._sent += [max(at.timestamp(), time.time())] * count
 
     def measure(self, write: Callable[[], None], seconds: float) -> dict[str, float]:
         """Call ``write`` at least once, at random moments. Raises if an event is missing or out of order."""
