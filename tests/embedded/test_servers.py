@@ -1,13 +1,13 @@
 """The private servers of ``zzol_relay.embedded``."""
 
 import os
-import select
 import signal
 import socket
 import sys
 import threading
 from pathlib import Path
 
+import psutil
 import pytest
 import redis
 from sqlalchemy import create_engine, make_url, text
@@ -194,18 +194,25 @@ OWNER = """
 """
 
 
+def has_ended(process):
+    """An orphan stays a zombie where the first process of a container reaps nobody."""
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, None])
-def test_a_server_ends_with_the_process_that_started_it(number, run_child, redis_server, request):
+def test_a_server_ends_with_the_process_that_started_it(number, run_child, redis_server):
     child = run_child(OWNER)
     _, pid, directory = child.wait_for_line("started").split()
-    end = os.pidfd_open(int(pid))
-    request.addfinalizer(lambda: os.close(end))
+    server = psutil.Process(int(pid))
     if number is None:
         child.send("")
     else:
         child.kill(number)
     child.wait()
-    assert select.select([end], [], [], 5)[0], "the server outlived its process"
+    wait_until(lambda: has_ended(server))
     wait_until(lambda: not Path(directory).exists())
 
 

@@ -309,11 +309,11 @@ def test_a_second_loss_during_the_search_is_repaired_too(deploy):
     here.redis.flushall()
     remembered, calls = Verifier.remembered, []
 
-    def flush_at_the_second_page(*arguments):
+    def flush_at_the_second_page(*arguments, **keywords):
         calls.append(1)
         if len(calls) == 1:
             here.redis.flushall()
-        return remembered(*arguments)
+        return remembered(*arguments, **keywords)
 
     with mock.patch.object(Verifier, "remembered", flush_at_the_second_page):
         here.publish("A")
