@@ -14,7 +14,7 @@ from django.contrib.auth.models import User
 from django.contrib.sessions.models import Session
 from django.core.cache.backends.redis import RedisCache
 from django.core.handlers.asgi import ASGIHandler
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
 from django.db.models import F
 from django.test import override_settings
 from websockets.exceptions import InvalidStatus
@@ -113,6 +113,8 @@ async def serve(_relays):
         for peer in served.peers:
             await peer.cut()
         served.stop()
+    # The async methods of the ORM share one thread, which outlives the test.
+    await sync_to_async(connections.close_all)()
 
 
 async def test_callbacks_get_the_user_and_can_use_the_orm(site, serve):
