@@ -66,6 +66,25 @@ async def test_the_code_of_a_close_comes_as_a_push(serve_http, http, adapter):
     assert (late.response.status, late.response.headers["Retry-After"]) == (503, "1")
 
 
+@ON_BOTH_SERVERS
+async def test_the_client_has_time_to_read_its_close_code_and_end_the_response(serve_http, http, monkeypatch, adapter):
+    server = await serve_http(adapter)
+    ignorant = await http_peer(http, server, user="bob")
+    polite = await open_stream(http, server.port, "http_stream", connect_command())
+    await polite.next_message()
+
+    with monkeypatch.context() as patch:
+        patch.setattr("zzol_relay.hub.http.fallbacks._TIME_TO_LEAVE", 3600)
+        await server.hub.disconnect("ann")
+        assert "3503" in await polite.next_message()
+    await server.hub.disconnect("bob")
+    assert await ignorant.closed() == 3503
+    assert not polite.response.content.at_eof()
+
+    polite.response.close()
+    await until(lambda: not server.hub.clients)
+
+
 async def test_a_client_without_pongs_is_closed(serve_http, http):
     server = await serve_http(ping_interval=0.1, ping_timeout=1.5)
     good = await http_peer(http, server)

@@ -7,6 +7,7 @@ batch of commands is a request to ``emulation``.
 from __future__ import annotations
 
 import abc
+import asyncio
 from collections.abc import Sequence
 from http import HTTPStatus
 
@@ -24,11 +25,14 @@ __all__ = ["Fallbacks"]
 _BINARY = "application/octet-stream"
 _PONGS = (b"{}", b"\x00")
 """In JSON and in Protobuf."""
+_TIME_TO_LEAVE = 1.0
+"""Seconds between the farewell and the end of the response, unless the client ends it first."""
 
 
 class _FallbackConnection(ResponseConnection):
     content_type: str
     binary = False
+    _has_said_farewell = False
 
     @abc.abstractmethod
     def framed(self, messages: Sequence[bytes]) -> bytes:
@@ -36,6 +40,18 @@ class _FallbackConnection(ResponseConnection):
 
     def write(self, frames: Frames) -> None:
         self.response.write(self.framed(frames.messages))
+
+    @property
+    def closed(self) -> bool:
+        return self._has_said_farewell or self.response.closed
+
+    def close(self, code: int, reason: str) -> None:
+        # If centrifuge-js 5.0 reads the farewell and the end together, it can overlook the code and come back.
+        if self.closed:
+            return
+        self._has_said_farewell = True
+        self.response.write(self.farewell(code, reason))
+        asyncio.get_running_loop().call_later(_TIME_TO_LEAVE, self.response.close)
 
     def farewell(self, code: int, reason: str) -> bytes:
         push = {"push": {"disconnect": {"code": code, "reason": reason}}}
