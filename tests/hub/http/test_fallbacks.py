@@ -85,6 +85,17 @@ async def test_the_client_has_time_to_read_its_close_code_and_end_the_response(s
     await until(lambda: not server.hub.clients)
 
 
+@ON_BOTH_SERVERS
+async def test_nothing_follows_the_close_code(serve_http, http, adapter):
+    server = await serve_http(adapter)
+    stream = await open_stream(http, server.port, "http_stream", connect_command())
+    await stream.next_message()
+    (client,) = server.hub.clients
+    client.disconnect()
+    client.ping()
+    assert ([message async for message in stream], stream.close_code) == ([], 3503)
+
+
 async def test_a_client_without_pongs_is_closed(serve_http, http):
     server = await serve_http(ping_interval=0.1, ping_timeout=1.5)
     good = await http_peer(http, server)

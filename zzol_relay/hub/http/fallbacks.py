@@ -39,7 +39,8 @@ class _FallbackConnection(ResponseConnection):
         """The messages in a form in which the client can tell them apart."""
 
     def write(self, frames: Frames) -> None:
-        self.response.write(self.framed(frames.messages))
+        if not self._has_said_farewell:
+            self.response.write(self.framed(frames.messages))
 
     @property
     def closed(self) -> bool:
