@@ -64,7 +64,8 @@ The files
 - ``streams``: which streams are durable, and the comparison of rule 6.
 - ``room``: new entries, and the members that are behind.
 - ``recovery``: where a client begins, or why it cannot recover. ``hub.rooms`` says how to add a reason.
-  It sees only the first page, so a limit on all that a client has missed needs a query of its own.
+  A limit on the number of missed events belongs in ``_first_position``, which recovery, a start from the first event
+  and ``history`` share. A limit on their bytes needs a query of its own, because only the first page is read.
 - ``log``: the pages of one channel, from memory or from the outbox.
 - ``log_reader``: gathers the questions of all rooms into few queries. ``database.hub.channel_log`` has their SQL.
 - ``hub.rooms.rooms`` creates and removes the rooms. ``database.app.durable_streams`` keeps the epochs, and

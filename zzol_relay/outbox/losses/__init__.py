@@ -49,9 +49,10 @@ has deleted. Each reason is a free text, which ends in ``LossStore.open``. The s
 new ones overtake them, and the repair does not come back to them when the reason has passed. A pause is not a
 reason: the rows become pending, and wait. ``operations.reshard`` also runs the check itself, during its own pause.
 
-To add a reason, return it from ``_refusal``, worded to follow "because". Rule 5 then holds by itself. ``app/outbox.py``
-gives ``Repair`` what it needs to know. Add a row to "Losses that need an operator" in ``docs/guarantees.md``, and a
-case to ``tests/outbox/test_repair.py``.
+To add a reason, return it from ``_refusal``, worded to follow "because". Rule 5 then holds by itself. ``take`` asks
+for each page of a shard's lost rows, and has their ``MissingEvent``. A reason holds from that page on, and earlier
+pages are still sent. If it needs another store, ``app/outbox.py`` passes that in. Add a row to "Losses that need an
+operator" in ``docs/guarantees.md``, and a case to ``tests/outbox/test_repair.py``.
 
 **The cause of a loss** is something else: it says why a shard's epoch began. ``streams/epochs.lua`` detects it, and
 ``streams/epochs.py`` has its word and its text, which appears in the log and in ``DataLossDetected.reason``.
