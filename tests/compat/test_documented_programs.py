@@ -37,7 +37,7 @@ from tests.support.pages import Page
 from tests.support.releases import ROOT, check_out
 from tests.support.streams import entries, statuses
 from tests.support.waiting import wait_until
-from tests.support.web import answers, request
+from tests.support.web import answers, has_logged_a_traceback, request
 from zzol_relay import Entry, Event, InvalidEventError, Stream
 from zzol_relay.embedded import free_port
 from zzol_relay.hub import Tokens
@@ -358,7 +358,7 @@ async def sends_away(server, client):
     assert client.close_code == 1012
     # uvicorn shuts down, and then ends by the signal that it got.
     assert await asyncio.to_thread(server.wait) in (0, -signal.SIGTERM), server.errors
-    assert "Traceback" not in server.errors
+    assert not has_logged_a_traceback(server), server.errors
 
 
 @WITH_ATTACH

@@ -7,7 +7,8 @@ from contextlib import asynccontextmanager
 import pytest
 from starlette.responses import PlainTextResponse
 from websockets import http11
-from websockets.exceptions import InvalidStatus
+from websockets.exceptions import InvalidMessage, InvalidStatus
+from websockets.version import version
 
 from tests.hub.conftest import serve  # noqa: F401
 from tests.support.hub import TOKENS, Served
@@ -18,6 +19,13 @@ from zzol_relay.server.listener import SOCKET_PATH, Listener
 @pytest.fixture(autouse=True)
 def defaults_of_the_library(monkeypatch):
     monkeypatch.setattr(http11, "MAX_LINE_LENGTH", 8192)
+
+
+def refused_with(status):
+    """Before version 17, the library closes the connection without an answer when one of its own limits is passed."""
+    if int(version.partition(".")[0]) < 17:
+        return pytest.raises((InvalidStatus, InvalidMessage), match=f"{status}|valid HTTP response")
+    return pytest.raises(InvalidStatus, match=status)
 
 
 @asynccontextmanager
@@ -66,12 +74,13 @@ async def test_a_handshake_may_have_many_cookies_or_a_long_address(served):
 async def test_a_handshake_beyond_the_limits_is_refused_and_logged_once(served, headers, logged, caplog):
     for _ in range(2):
         # The listener answers 400 if it sees the limit passed before the headers have ended.
-        with pytest.raises(InvalidStatus, match=r"431|400"):
+        with refused_with("431|400"):
             await served.open(additional_headers=headers)
     await until(lambda: logged in caplog.text)
     assert caplog.text.count(logged) == 1
-    assert "secret" not in caplog.text
     await served.peer("A")
+    assert "secret" not in caplog.text
+    assert "Traceback" not in caplog.text
 
 
 @pytest.mark.parametrize("served", ["listener", "websockets"], indirect=True)
@@ -87,7 +96,7 @@ async def test_a_message_that_is_too_large_is_logged(served, caplog):
 
 async def test_the_environment_variable_of_the_library_wins(serve, monkeypatch):  # noqa: F811
     monkeypatch.setenv("WEBSOCKETS_MAX_LINE_LENGTH", "8192")
-    with pytest.raises(InvalidStatus, match="431"):
+    with refused_with("431"):
         await (await serve()).open(additional_headers={"Cookie": "x" * 9_000})
 
 

@@ -1,12 +1,20 @@
 """Helpers for tests that start a web server."""
 
 import json
+import re
 import socket
 import time
 from typing import Any
 
 from tests.support.dashboard import Visitor
 from tests.support.processes import Child
+
+_ABOUT_THE_PROBE = re.compile(r"opening handshake failed\n.*?did not receive a valid HTTP request\n", re.DOTALL)
+"""What websockets before version 17 logs when ``answers`` connects and sends nothing."""
+
+
+def has_logged_a_traceback(server: Child) -> bool:
+    return "Traceback" in _ABOUT_THE_PROBE.sub("", server.errors, count=1)
 
 
 def answers(server: Child, port: int, timeout: float = 20.0) -> None:

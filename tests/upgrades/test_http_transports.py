@@ -9,7 +9,7 @@ from tests.support.directives import player
 from tests.support.http_clients import http_peer, http_session
 from tests.support.hub import serving
 from tests.support.releases import check_out
-from tests.support.web import answers
+from tests.support.web import answers, has_logged_a_traceback
 from tests.upgrades.test_orders import GIVING_ORDERS
 from zzol_relay import Stream
 from zzol_relay.embedded.process import free_port
@@ -40,4 +40,4 @@ async def test_9e4b595_sees_and_kicks_a_client_without_a_websocket(
         assert "code" not in await operator.ask("rpc", method="disconnect", data=[None, ann.id])
         assert await ann.closed() == 3503
         assert "leave" in await operator.push()
-    assert "Traceback" not in child.errors
+    assert not has_logged_a_traceback(child), child.errors

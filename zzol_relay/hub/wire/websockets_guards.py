@@ -2,9 +2,10 @@
 
 Private names of the library that this file relies on:
 
-- ``ServerConnection``: ``protocol``, ``transport``, ``loop``, ``data_received``, ``process_event``, ``send_data`` and
-  ``connection_lost``.
-- Its ``protocol``: ``parser``, ``parser_exc``, ``close_sent``, ``close_rcvd_then_sent`` and ``select_subprotocol``.
+- ``ServerConnection``: ``protocol``, ``transport``, ``loop``, ``logger``, ``data_received``, ``process_event``,
+  ``send_data`` and ``connection_lost``.
+- Its ``protocol``: ``parser``, ``parser_exc``, ``handshake_exc``, ``close_sent``, ``close_rcvd_then_sent`` and
+  ``select_subprotocol``.
 
 ``test_websockets_library.py`` and ``test_library_limits.py`` cover them, and ``pyproject.toml`` limits the version.
 """
@@ -12,6 +13,7 @@ Private names of the library that this file relies on:
 from __future__ import annotations
 
 import time
+import weakref
 from collections.abc import Callable
 from http import HTTPStatus
 from typing import Any
@@ -114,6 +116,9 @@ class BoundedServerConnection(ServerConnection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
+        if self.request is None:
+            # Before version 17, the library logs a traceback for each bad request, which can quote a header.
+            self.protocol.handshake_exc = None
         closed = self.protocol.close_sent
         is_our_decision = not self.protocol.close_rcvd_then_sent
         if closed is not None and closed.code == CloseCode.TOO_BIG and is_our_decision:
@@ -125,6 +130,8 @@ class BoundedServerConnection(ServerConnection):
         stop the server for a tenth of a millisecond for each client that has left."""
         vars(self.protocol).pop("select_subprotocol", None)
         self.protocol.parser.close()
+        # In older versions, the logger's adapter holds the connection itself.
+        vars(self.logger)["extra"] = {"websocket": weakref.proxy(self)}
         for error in (self.protocol.parser_exc, exc):
             if isinstance(error, EOFError | OSError):
                 error.__traceback__ = None
