@@ -12,7 +12,8 @@ release = zzol_relay.__version__
 
 extensions = ["myst_parser"]
 exclude_patterns = ["examples"]
-suppress_warnings = ["misc.highlighting_failure"]  # code with "…" in it, and Redis commands
+# For code with "…" in it, and Redis commands. Sphinx 8 misspells the name.
+suppress_warnings = ["misc.highlighting_failure", "misc.higlighting_failure"]
 myst_heading_anchors = 4
 myst_enable_extensions = ["attrs_inline", "colon_fence", "tasklist"]
 

@@ -24,7 +24,7 @@ from zzol_relay.streams.servers.cluster import ClusterNodes
 from zzol_relay.streams.servers.errors import describe, error_code, is_moved, is_outage
 from zzol_relay.streams.servers.failovers import FailoverWatch
 from zzol_relay.streams.servers.sentinel import Primary, primary_of
-from zzol_relay.streams.servers.url import Address, read_url
+from zzol_relay.streams.servers.url import Address, convert_tls_version, read_url
 
 __all__ = ["LAST_CHANCE", "AsyncClient", "Command", "Connection", "Connector", "checked", "pack"]
 
@@ -61,6 +61,7 @@ class Connector:
             self._locate = locate
         # redis-py reads the URL, so that it means the same here as for the clients of ``sync_client``.
         self._pool = redis.asyncio.ConnectionPool.from_url(parts.node())
+        convert_tls_version(self._pool.connection_kwargs)
 
     async def open(self) -> Connection:
         """Connect and log in. Raises ``OSError`` (also on timeout) or ``RedisError``."""

@@ -21,7 +21,7 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.retry import Retry
 
 from zzol_relay.core.log import get_logger
-from zzol_relay.streams.servers.url import Login, RedisUrl
+from zzol_relay.streams.servers.url import Login, RedisUrl, convert_tls_version
 
 __all__ = ["Primary", "SentinelConnection", "SentinelTlsConnection", "primary_of"]
 
@@ -106,6 +106,7 @@ class Primary:
         with redis.Redis.from_url(
             login.url(sentinel), retry=Retry(NoBackoff(), 0), protocol=2, decode_responses=True, **limits
         ) as client:
+            convert_tls_version(client.connection_pool.connection_kwargs)
             fields = client.execute_command("SENTINEL", "MASTER", self._service)
             # While a failover is still going on, only this command names the new primary.
             named = client.execute_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._service)

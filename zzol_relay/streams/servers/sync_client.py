@@ -23,7 +23,7 @@ from redis.retry import Retry
 from zzol_relay.streams.servers.errors import describe, error_code, is_moved
 from zzol_relay.streams.servers.failovers import follow_failovers
 from zzol_relay.streams.servers.sentinel import SentinelConnection, SentinelTlsConnection, primary_of
-from zzol_relay.streams.servers.url import Address, read_url
+from zzol_relay.streams.servers.url import Address, convert_tls_version, read_url
 
 __all__ = [
     "Address",
@@ -70,6 +70,7 @@ def connect(url: str, *, timeout: float, on_connect: OnConnect | None = None) ->
         options |= {"connection_class": kind, "primary": primary_of(parts, timeout)}
     quiet = MaintNotificationsConfig(enabled=False)
     client = redis.Redis.from_url(parts.node(), maint_notifications_config=quiet, **options)
+    convert_tls_version(client.connection_pool.connection_kwargs)
     follow_failovers(client.connection_pool, url)
     return client
 

@@ -16,7 +16,7 @@ from zzol_relay.core.spellings.key_forms import unwrapped
 from zzol_relay.core.spellings.urls import check_file, options_in, plain_name, unescaped, warn
 from zzol_relay.core.spellings.values import boolean, choice, duration, integer, suggestion
 
-__all__ = ["Address", "Login", "RedisUrl", "read_url"]
+__all__ = ["Address", "Login", "RedisUrl", "convert_tls_version", "read_url"]
 
 Address = tuple[str, int]
 Kind = Literal["server", "unix", "sentinel", "cluster"]
@@ -263,6 +263,13 @@ def _passed(options: dict[str, str], kind: Kind, *, has_tls: bool, named: bool) 
     if " " in passed.get("client_name", ""):
         raise _wrong("client_name must have no spaces")
     return tuple(passed.items())
+
+
+def convert_tls_version(connection_options: dict[str, Any]) -> None:
+    """For the options of a pool that was made from a URL. Older versions of redis-py leave this number as text."""
+    version = connection_options.get("ssl_min_version")
+    if version is not None:
+        connection_options["ssl_min_version"] = ssl.TLSVersion(int(version))
 
 
 def _tls_version(value: str) -> int:
