@@ -279,7 +279,7 @@ def test_a_backup_that_names_entries_from_before_a_change_of_shards(engine, make
     channels = [f"room:{number}" for number in range(16)]
     settle(relay, engine)
     # Entries of all shards get the same ids, so the change has to raise some.
-    ahead = f"{(redis_client.time()[0] + 1) * 1000}-0"
+    ahead = f"{(redis_client.time()[0] + 30) * 1000}-0"
     for key in keys:
         redis_client.xadd(key, {"type": "other"}, id=ahead)
         redis_client.xdel(key, ahead)

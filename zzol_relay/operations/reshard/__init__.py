@@ -28,7 +28,8 @@ next call goes on where a killed one has stopped::
 
 - A row's shard and entry id are updated. In a copy from before, an entry is recognised by its milliseconds.
 - The loss check's state is sealed and begun anew. A copy from before is always searched, whatever its witness. A shard
-  notes that it has lost nothing since the change, so a moved entry that is trimmed does not look lost.
+  notes that it has lost nothing since the change, so a moved entry that is trimmed does not look lost. That counts
+  only for a database with the same number of shards, and not for a backup from before the change.
 - Groups are created behind the moved entries, and the database has their names.
 - Where a consumer has begun stays as it is. After a change, its latest start counts for all shards.
 - A shard's memory of events and of last sequences is deleted for the channels that have left it.

@@ -6,7 +6,7 @@ sequence. But if Redis has lost them, they go first.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from sqlalchemy.exc import SQLAlchemyError
 
@@ -14,6 +14,7 @@ from zzol_relay.core.batches import batched
 from zzol_relay.core.delivery.shard_state import PublishedEntry, ShardState
 from zzol_relay.core.errors import SchemaError
 from zzol_relay.core.log import get_logger
+from zzol_relay.database.app.layouts import LayoutStore
 from zzol_relay.database.outbox.losses.gap_query import SequenceGap, read_gaps
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.servers.errors import log_failure
@@ -45,6 +46,8 @@ class Gaps:
         """Those of the gaps that their events may jump. None of them if the database fails."""
         try:
             progress = read_gaps(self._database, gaps, replays_keep_order=self._settings.on_dead_letter == "block")
+            # Usually the events before a gap are gone or not yet sent, and Redis need not be asked.
+            shards = LayoutStore(self._database).shards() if any(gap.published for gap in gaps) else {}
         except (SQLAlchemyError, SchemaError) as error:
             log_failure(_log, "could not read the events before a gap; later ones wait", error)
             return []
@@ -58,13 +61,13 @@ class Gaps:
             # Rows in another shard were published before the number of shards was changed.
             rows = (row for row in gap.published if row.stream_key == key and row.entry_id)
             owed.setdefault(key, []).extend(row for row in rows if state.owes(row, progress.checked))
-        doubtful = {row.id for key, rows in owed.items() for row in self._not_found(key, rows)}
+        doubtful = {row.id for key, rows in owed.items() for row in self._not_found(key, rows, shards)}
         return [gap for gap in gaps if not any(row.id in doubtful for row in gap.published)]
 
-    def _not_found(self, key: str, rows: Sequence[PublishedEntry]) -> list[PublishedEntry]:
+    def _not_found(self, key: str, rows: Sequence[PublishedEntry], shards: Mapping[str, int]) -> list[PublishedEntry]:
         missing: list[PublishedEntry] = []
         for some in batched(rows, AT_ONCE):
-            found = self._verifier.look_up({key: ("", some)}).get(key)
+            found = self._verifier.look_up({key: ("", some)}, shards=shards).get(key)
             if found is None:
                 return list(rows)
             missing += (row for row, state in zip(some, found.states, strict=True) if state.may_be_lost)

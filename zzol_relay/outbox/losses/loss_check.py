@@ -159,6 +159,7 @@ class _Round:
         self._may_continue = may_continue
         self._progress = check.store.read()
         self._layouts = check.layouts.all()
+        self._shard_counts = {name: layout.shards for name, layout in self._layouts.items()}
         self._states = dict(self._progress.shards)
         self._shards: dict[str, _Shard] = {}
         self._asked: set[str] = set()
@@ -212,7 +213,7 @@ class _Round:
         layouts = {key: self._layouts.get(logical_stream(key)) for key in keys}
         epochs = self._verifier.epochs(states, {key: each.trim_ms for key, each in layouts.items() if each})
         wanted = {key: (epoch, states[key].witnesses) for key, (epoch, _) in epochs.items()}
-        for key, found in self._verifier.look_up(wanted, describe=True).items():
+        for key, found in self._verifier.look_up(wanted, describe=True, shards=self._shard_counts).items():
             epoch, cause = epochs[key]
             self._begin_shard(key, saved=states[key], epoch=epoch, cause=cause, found=found)
         if any(shard.cause for shard in self._shards.values()):
@@ -383,7 +384,10 @@ class _Round:
     def _look_up(self, rows: Mapping[str, Sequence[PublishedEntry]]) -> dict[str, list[EntryState]]:
         """Each lookup checks the witness of the one before it, so that no loss fits between the two."""
         states = {key: self._shards[key].state for key in rows}
-        answers = self._verifier.look_up({key: (s.epoch, [*rows[key], *s.witnesses]) for key, s in states.items()})
+        answers = self._verifier.look_up(
+            {key: (state.epoch, [*rows[key], *state.witnesses]) for key, state in states.items()},
+            shards=self._shard_counts,
+        )
         of_rows = {}
         for key, state in states.items():
             found = answers.get(key)

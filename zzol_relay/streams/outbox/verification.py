@@ -14,7 +14,7 @@ from zzol_relay.core.delivery.shard_state import EntryState, Holdings, Published
 from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.streams import scripts
 from zzol_relay.streams.epochs import epoch_command
-from zzol_relay.streams.keys import ShardKeys
+from zzol_relay.streams.keys import ShardKeys, logical_stream
 from zzol_relay.streams.servers.cluster import Servers
 from zzol_relay.streams.servers.errors import describe, error_code
 from zzol_relay.streams.servers.sync_client import exchange
@@ -80,14 +80,23 @@ class Verifier:
         return None if reply is None else (reply[0], reply[2])
 
     def look_up(
-        self, wanted: Mapping[str, tuple[str, Iterable[Witness | PublishedEntry]]], *, describe: bool = False
+        self,
+        wanted: Mapping[str, tuple[str, Iterable[Witness | PublishedEntry]]],
+        *,
+        describe: bool = False,
+        shards: Mapping[str, int] | None = None,
     ) -> dict[str, Lookup]:
         """Look for up to ``AT_ONCE`` entries in each shard. ``wanted`` has its epoch ('': any), and the entries.
 
-        A shard that is in another epoch is left out. With ``describe``, the answers have ``holdings``.
+        A shard that is in another epoch is left out. With ``describe``, the answers have ``holdings``. ``shards`` has
+        the database's number of shards, by stream. Without it, an entry that was moved and trimmed may be lost.
         """
         option = _Option.DESCRIBE if describe else _Option.NONE
-        commands = {key: _verify_command(key, epoch, option, entries) for key, (epoch, entries) in wanted.items()}
+        counts = shards or {}
+        commands = {
+            key: _verify_command(key, epoch, option, entries, shards=counts.get(logical_stream(key), 0))
+            for key, (epoch, entries) in wanted.items()
+        }
         return {key: _lookup(reply) for key, reply in self._ask(commands).items() if reply is not None}
 
     def states_by_age(self, stream_key: str, entries: Sequence[Witness]) -> list[EntryState]:
@@ -160,10 +169,10 @@ class Verifier:
 
 
 def _verify_command(
-    key: str, epoch: str, option: _Option, entries: Iterable[Witness | PublishedEntry]
+    key: str, epoch: str, option: _Option, entries: Iterable[Witness | PublishedEntry], *, shards: int = 0
 ) -> tuple[str, ...]:
     pairs = itertools.chain.from_iterable((each.entry_id, each.mark) for each in entries)
-    return ("EVAL", scripts.VERIFY_ENTRIES, "2", key, ShardKeys(key).shard, epoch, option.value, *pairs)
+    return ("EVAL", scripts.VERIFY_ENTRIES, "2", key, ShardKeys(key).shard, epoch, option.value, str(shards), *pairs)
 
 
 def _lookup(reply: Sequence[Any]) -> Lookup:

@@ -1,10 +1,11 @@
 -- Find out which entries a shard has, and what else it holds at the same moment. No data is sent.
 --
 -- KEYS  1 the stream
---       2 hash of the shard (epoch, lost_to, lost_before_move, moved, retention_ms, shards, trimmed_from, trimmed_to)
+--       2 hash of the shard (epoch, lost_to, moved, moved_in, retention_ms, shards, trimmed_from, trimmed_to)
 -- ARGV  1 the epoch that the caller expects, or ''
 --       2 'describe' to describe the shard too, 'by-age' (see below), or ''
---       3 and more: pairs of an entry id and the end of its event's id
+--       3 the stream's number of shards according to the database, or 0
+--       4 and more: pairs of an entry id and the end of its event's id
 --
 -- Replies nil in another epoch. Else {letters, id of the newest entry, end of its event's id}, with a letter for each pair:
 --   P  present
@@ -26,7 +27,7 @@ local function by_name(reply)
   return found
 end
 
-local shard = redis.call('HMGET', KEYS[2], 'epoch', 'lost_to', 'retention_ms', 'shards', 'lost_before_move')
+local shard = redis.call('HMGET', KEYS[2], 'epoch', 'lost_to', 'retention_ms', 'shards', 'moved_in')
 if ARGV[1] ~= '' and shard[1] ~= ARGV[1] then
   return false
 end
@@ -38,12 +39,13 @@ local info = exists and by_name(redis.call('XINFO', 'STREAM', KEYS[1])) or {}
 local first, newest, last = info['first-entry'], info['last-entry'], info['last-generated-id'] or '0-0'
 local was_trimmed = info['entries-added'] ~= info['length']
 local lost_to = shard[2]
--- A change of shards begins an epoch too, but loses nothing.
-local is_whole_since_move = lost_to and lost_to == shard[5]
+-- A change of shards begins an epoch too, but loses nothing. A database from before the change still has the other
+-- number of shards. Its rows name entries that were moved away, and these must not pass for trimmed.
+local is_whole_since_move = shard[5] == shard[1] and shard[4] == ARGV[3]
 
 local is_present = presence(KEYS[1], KEYS[2])
 local letters = {}
-for i = 3, #ARGV, 2 do
+for i = 4, #ARGV, 2 do
   local id, letter = ARGV[i], 'A'
   if first and is_present(id, ARGV[i + 1]) then
     letter = 'P'

@@ -18,7 +18,7 @@
 --   layout       the same, for processes without a database (see layout_notes.lua, also for layout_at and guesses)
 --   moved        entries up to this id are history: live readers begin behind it
 --   moved_count  how many entries the stream had ever had at that id
---   lost_before_move  lost_to at this moment, or '' if the stream stays. While both are equal, no moved entry is lost.
+--   moved_in     the new epoch, or '' if the stream stays. As long as that epoch lasts, no moved entry is lost.
 --   ended        the last id of its former contents. A reader that had not come so far has missed entries.
 
 -- include entry_ids.lua
@@ -89,7 +89,7 @@ lost_to = below(lost_to, moved) and moved or lost_to
 redis.call(
   'HSET', KEYS[2], 'epoch', epoch, 'cause', epoch .. ' restart', 'plan', plan, 'shards', ARGV[1], 'layout', ARGV[1],
   'moved', moved, 'moved_count', count, 'ended', ended, 'lost_to', lost_to,
-  'lost_before_move', copied ~= '' and lost_to or '',
+  'moved_in', copied ~= '' and epoch or '',
   'trimmed_from', '0-0', 'trimmed_to', string.format('%s-%.0f', ms, number + 1)
 )
 redis.call('DEL', KEYS[3])
