@@ -129,7 +129,10 @@ export function roulette(game) {
       if (game.room) show(game.room);
       element.append(beans());
     };
-    disc.addEventListener("transitionend", stop, { once: true });
+    disc.addEventListener("transitionend", (event) => {
+      // A busy browser may move the start of the transition later, and reports that as an end after no time.
+      if (event.elapsedTime > 0) stop();
+    });
     // Should the browser have slept through it.
     late = setTimeout(stop, LONGEST_SPIN);
   }

@@ -288,6 +288,8 @@ async def test_who_pays_is_shown_when_the_wheel_stands_still(browser):
     assert play.state.payer
     stage.tell(play, "room.went_on")
     await stage.page.wait_for_selector(".wheel.spun")
+    # A busy Chromium sometimes sends this at the start.
+    await stage.page.eval_on_selector(".wheel", "wheel => wheel.dispatchEvent(new TransitionEvent('transitionend'))")
     assert await stage.page.locator(".roulette.over, .payer, .bill:visible").count() == 0
     assert await stage.page.inner_text("h1") == "Who pays?"
     await stage.page.eval_on_selector(".wheel", "wheel => wheel.getAnimations().forEach((turn) => turn.finish())")
