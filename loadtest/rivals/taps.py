@@ -124,6 +124,8 @@ def plot(figures: Mapping[str, Figures]) -> str:
         colors=[color for name in figures for color in TAPPED[name].colors],
         font_family="system-ui, sans-serif",
         height=380,
+        legend_columns=4,
+        truncate_legend=-1,
         x_title="taps a second, each to five players",
         y_title="from a tap to its arrival (ms)",
     )

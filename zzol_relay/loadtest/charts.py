@@ -80,6 +80,7 @@ def line_chart(
     )
     # With a title under the axis, pygal puts the legend below the edge of the picture.
     bottom = 44 if "x_title" in options else 16
+    legend_columns = options.pop("legend_columns", len(lines) + 1)
     xs = [*marks[1], *(x for points in lines.values() for x, _ in points)]
     placed = _place(labels, xs)
     rows = len({label.row for label in placed})
@@ -88,7 +89,7 @@ def line_chart(
         options["margin_top"] = _MARGIN + rows * _ROW
     plot = XY(
         style=style, js=[], disable_xml_declaration=True, show_dots=False, width=_WIDTH, legend_at_bottom=True,
-        legend_at_bottom_columns=len(lines) + 1, legend_box_size=10, margin=_MARGIN, margin_bottom=bottom,
+        legend_at_bottom_columns=legend_columns, legend_box_size=10, margin=_MARGIN, margin_bottom=bottom,
         stroke_style={"width": 2.5, "linejoin": "round"}, no_data_text="nothing measured", range=y_range, **options,
     )  # fmt: skip
     for name, points in lines.items():
