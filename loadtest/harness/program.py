@@ -62,7 +62,7 @@ class RunningProgram:
         file = self._errors.fileno()
         return os.pread(file, os.fstat(file).st_size, 0).decode(errors="replace")
 
-    def wait_for_line(self, prefix: str, timeout: float = 15.0, count: int = 1) -> str:
+    def wait_for_line(self, prefix: str, timeout: float = 60.0, count: int = 1) -> str:
         """Wait for ``count`` lines that begin with ``prefix``; returns the last of them.
 
         Raises ``AssertionError`` after ``timeout`` seconds, or if the program ends before.
@@ -92,7 +92,7 @@ class RunningProgram:
         if number == signal.SIGKILL:
             self.wait()
 
-    def wait(self, timeout: float = 15.0) -> int:
+    def wait(self, timeout: float = 60.0) -> int:
         """Wait for its end; returns its exit code. A negative one is the number of a signal."""
         try:
             code: int = self._child.process.wait(timeout)

@@ -104,7 +104,6 @@ async def test_a_handler_may_read_first_and_its_context_reaches_the_callbacks(wi
         await peer.cut()
 
 
-@pytest.mark.skipif(OLDER, reason="in older versions, the logger of a connection may keep it alive")
 @pytest.mark.parametrize("how", ["goodbye", "cut", "reset", "by the server"])
 async def test_a_closed_connection_is_freed_without_a_garbage_collection(how, serve, request):
     server = await serve()

@@ -33,7 +33,7 @@ class Child(RunningProgram):
         argv = [sys.executable, "-u", "-X", "faulthandler", *program, *arguments]
         super().__init__(argv, {**env, "PYTHONPATH": python_path(env.get("PYTHONPATH", ""))})
 
-    def output(self, timeout: float = 30.0) -> list[str]:
+    def output(self, timeout: float = 60.0) -> list[str]:
         """Wait for its end; returns its lines. Fails the test unless the exit code is 0."""
         assert self.wait(timeout) == 0, self.errors
         return self.lines

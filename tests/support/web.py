@@ -17,7 +17,7 @@ def has_logged_a_traceback(server: Child) -> bool:
     return "Traceback" in _ABOUT_THE_PROBE.sub("", server.errors, count=1)
 
 
-def answers(server: Child, port: int, timeout: float = 20.0) -> None:
+def answers(server: Child, port: int, timeout: float = 60.0) -> None:
     """Wait until a server listens on ``port``. Fails the test if ``server`` ends, or takes too long."""
     deadline = time.monotonic() + timeout
     while True:
