@@ -83,6 +83,7 @@ class Setback:
 
     ``lost`` are the rows of the outbox that it has lost, and ``unhandled`` the events whose handling it has lost.
     ``listed`` was the list of undone events before. By ``judged``, the relay had compared Redis with the database.
+    ``unsent`` are the surviving events whose rows named no entry afterwards.
     """
 
     since: float
@@ -92,6 +93,7 @@ class Setback:
     unhandled: Collection[str] = ()
     listed: Sequence[Listed] = ()
     judged: float = math.inf
+    unsent: Collection[str] = ()
 
     def has_lost_events_of(self, channel: str) -> bool:
         return any(row.channel == channel for row in self.lost.values())

@@ -127,6 +127,7 @@ class DatabaseSetbacks:
             lost={event_id: row for event_id, row in former.rows.items() if event_id not in kept.rows},
             unhandled=former.handled - kept.handled,
             listed=former.listed,
+            unsent={event_id for event_id, row in kept.rows.items() if not row.entry_id},
         )
         self._setbacks.append(setback)
 

@@ -273,12 +273,28 @@ def _surviving_client(evidence: Evidence, client: Client) -> Client:
     last_load = client.spans[-1].began if client.spans else -math.inf
     setbacks = [one for one in evidence.setbacks if one.has_lost_events_of(client.channel) and one.began <= last_load]
     spans = [_until_setback(evidence, setbacks, span, after) for span, after in itertools.pairwise(client.spans)]
+    if not client.durable:
+        spans = [_until_forgotten_sending(evidence, span) for span in spans]
     spans += client.spans[-1:]
     if client.durable:
         first_setback = min(one.began for one in evidence.setbacks)
         reloads = [span for span in spans if span.began >= first_setback]
         spans = [_until_position(span, reloads) for span in spans]
     return dataclasses.replace(client, spans=spans)
+
+
+def _until_forgotten_sending(evidence: Evidence, span: Span) -> Span:
+    """If the database has forgotten that an event was sent, and Redis loses its entry, it comes again as a new one."""
+
+    def is_remembered(event: tuple[str, int]) -> bool:
+        event_id, _ = event
+        row = evidence.rows.get(event_id)
+        if row is None or not row.entry_id:
+            return True
+        setbacks = [one for one in evidence.setbacks if event_id in one.unsent and span.began < one.over]
+        return not any(during(evidence.lossy, one.since, time_of(row.entry_id)) for one in setbacks)
+
+    return dataclasses.replace(span, events=list(itertools.takewhile(is_remembered, span.events)))
 
 
 def _until_position(span: Span, reloads: Sequence[Span]) -> Span:

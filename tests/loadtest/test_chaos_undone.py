@@ -119,6 +119,16 @@ def test_a_durable_client_gets_again_what_lies_behind_the_position_that_it_has_l
     assert found(**client(*spans)) == findings
 
 
+@pytest.mark.parametrize(
+    ("unsent", "lossy", "is_excused"), [({"b"}, [(6.0, 6.5)], True), ({"b"}, [], False), ((), [(6.0, 6.5)], False)]
+)
+def test_an_ordinary_client_gets_an_event_again_only_if_both_servers_forgot_its_sending(unsent, lossy, is_excused):
+    setback = dataclasses.replace(SETBACK, lost={}, unsent=unsent)
+    ann = Client("ann", "room:A", False, [span("ab"), span("bc", began=8.5, after=1)], subscribed=True)
+    findings = found(setbacks=[setback], lossy=lossy, clients=[ann])
+    assert ("ordinary_client duplicated b" not in findings) == is_excused
+
+
 def test_an_entry_that_followed_an_undone_one_must_be_listed():
     assert {"outbox out_of_order b", "outbox duplicated c"} <= set(found(listed=[U]))
 
