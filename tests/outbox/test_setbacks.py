@@ -304,6 +304,36 @@ def test_redis_returns_with_a_copy_from_before_the_setback(first, engine, make_r
 
 
 @ON_ONE_DATABASE
+@pytest.mark.parametrize("application_is", ["running", "new"])
+def test_no_event_slips_in_behind_an_undone_one_that_a_copy_of_redis_brings_back(
+    application_is, engine, make_relay, own_redis, own_client
+):
+    """In the copy, the channel ends with the undone 2. The new 3 comes before the worker sees the copy."""
+    worker = make_relay(engine, STREAMS, redis_url=own_redis.url, **BY_HAND)
+    send(worker, engine, "a")
+    settle(worker, engine)
+    restore = back_up(engine)
+    send(worker, engine, "b")
+    settle(worker, engine)
+    own_client.save()
+    restore()
+    send(worker, engine, "x")
+    settle(worker, engine)
+    application = make_relay(engine, STREAMS, redis_url=own_redis.url, worker=False, start=application_is == "running")
+    own_redis.kill()
+    own_redis.start()
+    if application_is == "new":
+        application.start()
+    wait_until(lambda: not application._process.outbox.circuit.is_open)
+    application._process.following.learn()
+    send(application, engine, "y")
+    application.stop()
+    make_due(engine)
+    settle(worker, engine)
+    assert stream(own_client) == [(1, "a"), (2, "b"), (2, "x"), (3, "y")]
+
+
+@ON_ONE_DATABASE
 def test_a_backup_from_before_a_change_of_shards(engine, relay, redis_client):
     send(relay, engine, "a")
     settle(relay, engine)

@@ -3,13 +3,15 @@
 A change of shards pauses the stream and then begins new epochs in Redis. A process uses an epoch only after it has read
 the pauses and the numbers, later than that epoch. So Redis refuses the recorded events of a process that has missed the
 change, however long it was frozen, and whatever Redis has lost meanwhile.
+
+Before it uses an epoch, it also tells the shard of the database's last setback, which an older copy of Redis lacks.
 """
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 
 from sqlalchemy.exc import SQLAlchemyError
@@ -17,7 +19,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from zzol_relay.app.declarations import Declarations
 from zzol_relay.app.shard_counts import ShardCounts
 from zzol_relay.core.delivery.pauses import KnownPauses
-from zzol_relay.core.delivery.timeline import Identity
+from zzol_relay.core.delivery.timeline import Identity, Timeline
 from zzol_relay.core.errors import BrokerUnavailableError, SchemaError
 from zzol_relay.core.log import get_logger
 from zzol_relay.core.telemetry import Observer
@@ -28,6 +30,7 @@ from zzol_relay.database.outbox.timeline.store import DatabaseState
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.database.servers.errors import log_failure
 from zzol_relay.outbox.timeline.current_redis import CurrentRedis
+from zzol_relay.outbox.timeline.older_copies import OlderCopies
 from zzol_relay.outbox.timeline.own_databases import OwnDatabases
 from zzol_relay.settings import Settings
 from zzol_relay.streams.layouts import KnownLayouts
@@ -65,6 +68,7 @@ class Following:
         self._on_change = on_change
         self._pause_store = PauseStore(database)
         self._layout_store = LayoutStore(database)
+        self._older_copies = OlderCopies(redis, settings)
         self._reading = threading.Lock()
         self.pauses = KnownPauses(on_resume)
         self.shards = ShardCounts(redis, settings, layouts, on_change)
@@ -82,7 +86,8 @@ class Following:
             started = time.monotonic()
             pauses = self._pause_store.all()
             was_declared = self.declarations.are_stored
-            shards = self._read_servers(with_shards=True).shards
+            state = self._read_servers(with_shards=True)
+            shards = state.shards
             if not (was_declared and self.declarations.are_stored):
                 # The heartbeat tries again, and reports the error.
                 with suppress(SQLAlchemyError, SchemaError):
@@ -91,7 +96,7 @@ class Following:
             # Read after the pauses, and used before them: when a change of shards lifts its pause, its number is known.
             self.shards.follow(shards, pauses, started)
             self.pauses.replace(pauses)
-        self.publisher.use(epochs)
+        self._use(epochs, state.timeline.value)
         if self.changing():
             self._on_change()
 
@@ -120,6 +125,13 @@ class Following:
     def write_notes(self) -> None:
         """See ``ShardCounts.write_notes``."""
         self.shards.write_notes(self.publisher.epochs())
+
+    def _use(self, epochs: Mapping[str, str], timeline: Timeline | None) -> None:
+        """If Redis is away, the next refresh tries again. Until then, it refuses events for their old epoch."""
+        new = [key for key, epoch in epochs.items() if epoch != self.publisher.epoch(key)]
+        with suppress(BrokerUnavailableError):
+            self._older_copies.note_setbacks(new, timeline)
+            self.publisher.use(epochs)
 
     def _catch_up(self) -> bool:
         try:

@@ -45,6 +45,8 @@ rows. While no worker polls, a process that has sent events counts up instead, a
    takes its next event only when the database has confirmed its order.
 6. A setback touches only the shards of the worker's own ``key_prefix``. Rows with the prefix of another database are
    neither sent nor repaired.
+7. A sender uses a new epoch of a shard only after it has told the shard of the last setback. So an older copy of Redis
+   cannot bring the undone sequences back.
 
 **One failure.** Redis has 1 to 5 of ``room:A``. The primary dies, and its replica has only 1 to 3. A new event gets
 the sequence 4, Redis refuses it, and it waits. The worker finds no rows for the entries 4 and 5. When the old primary's
@@ -69,7 +71,7 @@ servers that were left as ``retired``. That decides no move here, but release 1.
 1. ``detector``: a round. ``refusals`` brings it the events whose sequences Redis has refused.
 2. ``scan``: compares the entries with the outbox, and lists the undone ones.
 3. In every process: ``own_databases`` knows the origin, ``stand_in`` counts without a worker, ``other_prefixes`` keeps
-   a copy away from production, and ``current_redis`` moves.
+   a copy away from production, ``older_copies`` tells Redis of past setbacks, and ``current_redis`` moves.
 4. ``timeline``, ``undone`` and ``redis_choice`` in ``core/delivery``: the rules for a database, an entry and a move.
 5. ``database/outbox/timeline``: the SQL.
 6. ``streams/outbox/timeline``: the commands for Redis. ``streams/channel_state.lua`` is the part in ``publish.lua``.
