@@ -87,7 +87,7 @@ class GameServer:
     @contextlib.asynccontextmanager
     async def serve(self, host: str, port: int, *, reuse_port: bool = False) -> AsyncIterator[tuple[str, int]]:
         """Accept connections, also while Redis is away. Yields the address. At the end, clients are sent elsewhere."""
-        options = with_pages(self.hub, self._relay) | {"reuse_port": reuse_port or None}
+        options = {**with_pages(self.hub, self._relay), "reuse_port": reuse_port or None}
         # The rooms come first, so that they have applied each entry when the hub renders it.
         async with self.rooms, self.hub, serve(self._handle, host, port, **options) as server:
             steps = {

@@ -82,7 +82,8 @@ class OldEvent:
 
     def completed(self, event_id: uuid.UUID, occurred_at: datetime) -> Event:
         fields = {field.name: getattr(self, field.name) for field in dataclasses.fields(Event)}
-        return Event(**fields | {"event_id": event_id, "occurred_at": occurred_at})
+        fields.update(event_id=event_id, occurred_at=occurred_at)
+        return Event(**fields)
 
 
 class OldEntry:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any, TypeVarTuple
 
 from sqlalchemy import (
     BigInteger,
@@ -25,7 +25,7 @@ from zzol_relay.core.events import MAX_CHANNEL, MAX_NAME, MAX_TYPE
 from zzol_relay.core.reporting.error_report import MAX_ERROR, MAX_LOCATION, MAX_TRACEBACK
 from zzol_relay.database.dialect import ascii_name, big_id, blob, fixed_ascii, unicode_name, utc_datetime, uuid_bytes
 
-T = TypeVar("T", bound=tuple[Any, ...])
+Ts = TypeVarTuple("Ts")
 
 __all__ = ["UNCLAIMED", "Tables"]
 
@@ -324,7 +324,7 @@ class Tables:
             Column("since", utc_datetime(), nullable=False),
         )
 
-    def by_due(self, statement: Select[T]) -> Select[T]:
+    def by_due(self, statement: Select[*Ts]) -> Select[*Ts]:
         """Make a query of the outbox read the index of due rows, in its order.
 
         On a tiny table a server would use no index, and a locking read would then lock every row.
@@ -332,11 +332,11 @@ class Tables:
         due = f"ix_{self.outbox.name}_due"
         return self._forced(statement.order_by(self.outbox.c.due_at, self.outbox.c.id), due)
 
-    def by_id(self, statement: Select[T]) -> Select[T]:
+    def by_id(self, statement: Select[*Ts]) -> Select[*Ts]:
         """Make a query of the outbox read the primary key, in its order."""
         return self._forced(statement.order_by(self.outbox.c.id), "PRIMARY")
 
-    def _forced(self, statement: Select[T], index: str) -> Select[T]:
+    def _forced(self, statement: Select[*Ts], index: str) -> Select[*Ts]:
         hint = f"FORCE INDEX ({index})"
         return statement.with_hint(self.outbox, hint, "mysql").with_hint(self.outbox, hint, "mariadb")
 

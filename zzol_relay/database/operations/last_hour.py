@@ -79,7 +79,7 @@ def read_last_hour(database: Database) -> HourRows:
 
 def _by_minute(connection: Connection, newest_first: Select[Any]) -> list[int | None]:
     rows = newest_first.limit(_DEAD_LETTERS).subquery()
-    grouped: Select[Any] = select(func.floor(seconds_since(rows.c.at) / 60).label("ago"), func.count()).group_by("ago")
+    grouped = select(func.floor(seconds_since(rows.c.at) / 60).label("ago"), func.count()).group_by("ago")
     counts = {int(minute): count for minute, count in connection.execute(grouped)}
     known = max(counts) if sum(counts.values()) == _DEAD_LETTERS else MINUTES
     return [counts.get(minute, 0) if minute <= known else None for minute in range(MINUTES)]
@@ -88,7 +88,7 @@ def _by_minute(connection: Connection, newest_first: Select[Any]) -> list[int | 
 def _passages(connection: Connection, tables: Tables) -> list[Passage]:
     c = tables.outbox.c
     resent = (c.replays > 0) | c.former_entry_ids.is_not(None)
-    columns: Select[Any] = select(c.id, c.status, seconds_since(c.created_at), seconds_since(c.due_at), resent)
+    columns = select(c.id, c.status, seconds_since(c.created_at), seconds_since(c.due_at), resent)
     # By id, because a row may change its status between two statements.
     found: dict[int, tuple[Any, int]] = {}
     crowded = set()

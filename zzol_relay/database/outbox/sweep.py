@@ -90,6 +90,7 @@ class Sweep:
 
         def work(connection: Connection) -> tuple[Sequence[Row[Any]], int]:
             rows = connection.execute(self._page(part, span, last)).all()
+            old: list[Sequence[Any]]
             old = [row[2:] for row in rows if row.at <= _limit(limits, row.channel.partition(":")[0])]
             # A row that has changed meanwhile has a later time. By primary key: a range would also lock gaps.
             unchanged = delete(table).where(part, self.at <= span.end)

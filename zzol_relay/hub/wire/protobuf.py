@@ -134,8 +134,8 @@ def _command_of(message: Any) -> Command:
     try:
         return msgspec.convert(_read(message), Command)
     except UnicodeDecodeError:
-        outline = {field.name: {} for field, _ in message.ListFields()} | {"id": message.id}
-        return msgspec.convert(outline, UnreadableCommand)
+        outline: dict[str, Any] = {field.name: {} for field, _ in message.ListFields()}
+        return msgspec.convert(outline | {"id": message.id}, UnreadableCommand)
 
 
 def _read(value: Any, name: str = "") -> Any:

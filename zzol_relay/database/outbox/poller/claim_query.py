@@ -9,6 +9,7 @@ found rows.
 
 from __future__ import annotations
 
+import itertools
 import time
 import uuid
 from collections.abc import Collection, Sequence
@@ -127,7 +128,7 @@ class DueRows:
             return []
         rows = connection.execute(self._lock_by_id, {"ids": ids}).all() or connection.execute(lock, values).all()
         places = {id_: place for place, id_ in enumerate(ids)}
-        return sorted((to_outgoing(*row) for row in rows), key=lambda row: places.get(row.id, len(ids)))
+        return sorted(itertools.starmap(to_outgoing, rows), key=lambda row: places.get(row.id, len(ids)))
 
     def _lock_any(
         self, connection: Connection, any_row: Prepared, lock: Prepared, values: dict[str, int]
