@@ -304,7 +304,7 @@ def test_redis_returns_with_a_copy_from_before_the_setback(first, engine, make_r
 
 
 @ON_ONE_DATABASE
-@pytest.mark.parametrize("application_is", ["running", "new"])
+@pytest.mark.parametrize("application_is", ["running", "new", "cut off while it tells the shard"])
 def test_no_event_slips_in_behind_an_undone_one_that_a_copy_of_redis_brings_back(
     application_is, engine, make_relay, own_redis, own_client
 ):
@@ -319,7 +319,10 @@ def test_no_event_slips_in_behind_an_undone_one_that_a_copy_of_redis_brings_back
     restore()
     send(worker, engine, "x")
     settle(worker, engine)
-    application = make_relay(engine, STREAMS, redis_url=own_redis.url, worker=False, start=application_is == "running")
+    application = make_relay(engine, STREAMS, redis_url=own_redis.url, worker=False, start=application_is != "new")
+    if application_is.startswith("cut off"):
+        shards = application._process.following._older_copies._shards
+        shards.open = mock.Mock(side_effect=BrokerUnavailableError("cut off"))
     own_redis.kill()
     own_redis.start()
     if application_is == "new":
@@ -331,6 +334,16 @@ def test_no_event_slips_in_behind_an_undone_one_that_a_copy_of_redis_brings_back
     make_due(engine)
     settle(worker, engine)
     assert stream(own_client) == [(1, "a"), (2, "b"), (2, "x"), (3, "y")]
+
+
+@ON_ONE_DATABASE
+def test_a_sender_tells_no_shard_of_another_prefix_of_its_setback(engine, relay, gone_back, redis_client):
+    settle(relay, engine)
+    foreign = "production:{room:0}"
+    relay._process.following.publisher.learn([foreign])
+    assert relay._process.following.publisher.epoch(foreign)
+    assert redis_client.hexists(f"{KEY}:shard", "setback")
+    assert not redis_client.hexists(f"{foreign}:shard", "setback")
 
 
 @ON_ONE_DATABASE
