@@ -110,6 +110,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
                 item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT))
     part = config.getoption("part")
     if part is not None:
+        config.hook.pytest_deselected(items=[item for item in items if _part_of(item) != part])
         items[:] = [item for item in items if _part_of(item) == part]
     yield
     if hasattr(config, "workerinput"):
