@@ -14,7 +14,7 @@ import pytest
 import redis
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
@@ -55,6 +55,14 @@ class Interleavings(RuleBasedStateMachine):
         self.marks: list[Any] = []
         self.claims: list[Any] = []
         self.sent: list[tuple[bytes, Any]] = []
+
+    @initialize(channels=st.lists(st.sampled_from("AB"), min_size=3, max_size=6), first=st.integers(0, 3))
+    def begin_with_commits(self, channels: list[str], first: int) -> None:
+        """By chance alone, few examples would commit two events of one channel and then send one of them."""
+        for channel in channels:
+            self.record(channel, 1)
+            self.end_transaction(True)
+        self.dispatch(first, 1, "read")
 
     @rule(channel=st.sampled_from("AB"), count=st.integers(1, 2))
     def record(self, channel: str, count: int) -> None:
@@ -99,10 +107,11 @@ class Interleavings(RuleBasedStateMachine):
             self.rolled_back |= set(self.uncommitted[0])
             self.uncommitted = [[]]
 
-    @rule(count=st.integers(1, 3), answer=st.sampled_from(["read", "read", "lost"]))
-    def dispatch(self, count: int, answer: str) -> None:
-        batch = self.inflight[:count]
-        del self.inflight[:count]
+    @rule(first=st.integers(0, 2), count=st.integers(1, 3), answer=st.sampled_from(["read", "read", "lost"]))
+    def dispatch(self, first: int, count: int, answer: str) -> None:
+        """The events before ``first`` belong to a slower process."""
+        batch = self.inflight[first : first + count]
+        del self.inflight[first : first + count]
         if batch:
             marks = list(self.marks)
             commit = _Commit(len(batch), time.monotonic())
@@ -197,6 +206,8 @@ class Interleavings(RuleBasedStateMachine):
 
     def check(self) -> None:
         found = entries_in_order(self.client)
+        # The relay would take an event that was overtaken for a setback of the database, and send it as a replay.
+        assert [entry for entry in found if entry.replay] == [], "check_order leaves these out"
         in_stream = {entry.event_id for entry in found}
         rows = outbox_rows(self.engine)
         dead = {str(uuid.UUID(bytes=row.event_id)) for row in rows if row.status == "DEAD_LETTER"}
@@ -210,7 +221,6 @@ class Interleavings(RuleBasedStateMachine):
                 assert "its poller died" in row.last_error
 
 
-@pytest.mark.timeout(180)
 def test_random_interleavings_keep_every_promise(engine, redis_client, make_relay, request):
     """The orders of the steps are explored on one server. On the others, fewer show that the SQL agrees."""
     is_variant = request.node.get_closest_marker("variant") is not None
