@@ -1,6 +1,7 @@
 """A member of a consumer group, to be killed. Usage: consumer_child.py POINT, with DATABASE_URL and REDIS_URL.
 
-POINT: ``run``; ``handler``: stops inside the handler; ``before_ack``: stops between commit and acknowledgement.
+POINT: ``run``; ``handler``: stops inside the handler; ``before_inbox``: stops between the handlers and the inbox's
+rows; ``before_ack``: stops between commit and acknowledgement.
 """
 
 import os
@@ -12,6 +13,7 @@ import time
 from typing import Any
 
 from sqlalchemy import create_engine
+from sqlalchemy.event import listens_for
 from sqlalchemy.orm import Session
 
 from tests.support.consumers import FAST, ORDERS, write
@@ -35,6 +37,13 @@ def main(point: str) -> None:
         write(session, event)
         if point == "handler":
             reach(point)
+
+    if point == "before_inbox":
+
+        @listens_for(engine, "before_cursor_execute")
+        def stop_at_the_inbox(connection: Any, cursor: Any, statement: str, *_: Any) -> None:
+            if statement.startswith("INSERT INTO zzol_inbox_event "):
+                reach(point)
 
     if point == "before_ack":
         from zzol_relay.streams.consumers.group import Group
