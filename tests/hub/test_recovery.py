@@ -13,6 +13,7 @@ from zzol_relay.hub import Limits, NotRecoverableError
 from zzol_relay.hub.rooms.positions import entry_id_of, offset_of
 from zzol_relay.hub.rooms.publication import Publication
 from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer, Total
+from zzol_relay.hub.rooms.shard import Shard
 
 
 async def has_read(server, entry_id):
@@ -199,6 +200,34 @@ async def test_without_redis_clients_recover_from_memory_or_try_again(
     redis_proxy.refuse(False)
     assert (await far.subscribe_patiently())["recovered"]
     await asyncio.gather(inside.has(2, 3), near.has(2, 3), far.has(1, 2, 3))
+
+
+async def test_a_server_that_is_behind_a_client_repeats_nothing(
+    serve, redis_proxy, proxied_url, redis_client, monkeypatch
+):
+    fast, lagging = await serve(), await serve(settings={"redis_url": proxied_url})
+    ann, inside = await fast.peer("A"), await lagging.peer("A")
+    # Its reader hears nothing more. The past of a room is read on a new connection.
+    redis_proxy.forget_connections()
+    add(redis_client, "A", 1)
+    await ann.has(1)
+
+    history, answers = Shard.history, []
+
+    async def read_and_note(*arguments, **options):
+        answers.append(await history(*arguments, **options))
+        return answers[-1]
+
+    monkeypatch.setattr(Shard, "history", read_and_note)
+    back = await lagging.peer(like=ann)
+    subscribing = asyncio.create_task(back.subscribe_patiently())
+    await until(lambda: answers)
+    assert not inside.data
+    redis_proxy.cut()
+    assert (await subscribing)["recovered"]
+    add(redis_client, "A", 2)
+    await inside.has(1, 2)
+    await back.has(2)
 
 
 async def test_each_entry_comes_once_while_clients_move_between_a_fast_and_a_lagging_server(
