@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.outbox import execute, record
+from tests.support.outbox import column, execute, record
 from tests.support.streams import entries, statuses
 from tests.support.waiting import wait_until
 
@@ -16,7 +16,7 @@ WORKER = """
     import os, sys, time
     from zzol_relay import Relay
 
-    with Relay(os.environ["DATABASE_URL"], redis_url=os.environ["REDIS_URL"]):
+    with Relay(os.environ["DATABASE_URL"], redis_url=os.environ["REDIS_URL"], poller_lease=1.0):
         for _ in sys.stdin:
             print("time", time.time())
 """
@@ -47,6 +47,15 @@ def test_the_clock_of_the_host(engine, producer, run_child, child_env, redis_cli
     (tmp_path / "next").replace(offset)
     child.send("")
     assert float(child.wait_for_line("time", count=2).split()[1]) < before - 400
+
+    # New events wake the poller, so it would go on until the end of its lease even if all timers stood still.
+    renewals = set()
+
+    def has_renewed_its_lease_twice() -> bool:
+        renewals.update(column(engine, "SELECT lease_until FROM zzol_relay_duty WHERE name = 'poller'"))
+        return len(renewals) > 2
+
+    wait_until(has_renewed_its_lease_twice)
     for count in range(2, 6):
         record(producer, engine)
         wait_until(lambda count=count: len(entries(redis_client)) == count)
