@@ -248,6 +248,15 @@ def test_the_first_claim_of_a_poller_delays_no_events(producer, worker, engine, 
     assert [fact.reason for fact in facts.of(Deferred)] == ["epoch"]
 
 
+def test_an_outage_that_the_poller_meets_costs_no_attempt(producer, engine, make_relay, own_redis, own_client):
+    worker = make_relay(engine, STREAMS, start=False, worker=False, redis_url=own_redis.url, max_attempts=1)
+    record(producer, engine, "A", 2)
+    with before_sending(lambda events: own_client.config_set("maxmemory", 1)):
+        assert worker.run_once() == 0
+    assert worker.circuit == "open"
+    assert outbox_rows(engine, "status, retry_count") == [("PENDING", 0)] * 2
+
+
 def test_with_an_open_circuit_the_poller_claims_nothing(producer, engine, make_relay, own_redis, facts):
     """Otherwise it would claim the backlog and give it back during the whole outage. It tries to reach Redis first."""
     slow = {"reconnect_delay": 60.0, "reconnect_delay_max": 60.0}
