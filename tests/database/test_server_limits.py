@@ -52,6 +52,14 @@ def test_the_server_stops_waiting_for_a_lock_before_we_do(timeout, engine):
     database.dispose()
 
 
+def test_the_server_ends_a_frozen_transaction_as_soon_as_the_manual_says(engine, database_server):
+    limits = {"mariadb": ("idle_transaction_timeout", 10), "mysql": ("wait_timeout", 70)}
+    variable, seconds = limits[database_server.kind]
+    database = Database(engine, Settings())
+    assert database.read("test", text(f"SELECT @@{variable}")) == [(seconds,)]
+    database.dispose()
+
+
 def test_the_server_stops_waiting_for_a_handlers_lock_when_we_do(database_url, make_shop):
     relay = make_shop(on=database_url, database_timeout=20.0)
     waits = []
