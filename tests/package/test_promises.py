@@ -16,31 +16,44 @@ PROMISES = {
         "outbox/test_crashes::killed_before_publishing_the_poller_publishes",
         "outbox/test_recording::a_rollback_publishes_nothing_and_leaves_no_row",
     ],
-    "Recorded events of one channel": ["outbox/test_interleavings::random_interleavings_keep_every_promise"],
+    "Recorded events of one channel": [
+        "outbox/test_interleavings::random_interleavings_keep_every_promise",
+        "streams/test_publish_script::next_publishes_only_after_its_predecessor",
+    ],
     "If Redis is down": [
         "outbox/test_redis_faults::errors_that_concern_all_events_are_an_outage",
         "outbox/test_repair::an_emptied_redis_gets_everything_back_and_nobody_is_alerted",
     ],
     "If the database loses commits": ["outbox/test_setbacks::reused_sequences_arrive_and_the_undone_events_are_listed"],
-    "A consumer's change": ["consumers/test_consumers::a_resent_event_has_no_second_effect"],
+    "A consumer's change": [
+        "consumers/test_consumers::a_resent_event_has_no_second_effect",
+        "consumers/test_crashes::killed_in_the_handler_or_between_commit_and_ack",
+    ],
     "A client that reconnects": [
         "hub/test_recovery::each_entry_comes_once_while_clients_move_between_a_fast_and_a_lagging_server",
         "hub/test_recovery::a_client_that_cannot_recover_gets_no_part_of_what_it_missed",
+        "hub/test_recovery::a_server_that_is_behind_a_client_repeats_nothing",
+        "hub/test_durable::deleted_rows_give_false_and_never_a_gap",
     ],
 }
 OF_A_PROCESS = {
     "dies after a commit": ["outbox/test_crashes::killed_after_publishing_the_events_are_not_added_again"],
     "dies while it polls or consumes": [
         "outbox/test_crashes::the_claims_of_a_killed_poller_are_recovered",
+        "outbox/test_poller_lease::the_events_of_a_killed_poller_need_not_wait_for_their_claims",
         "consumers/test_crashes::killed_in_the_handler_or_between_commit_and_ack",
     ],
     "freezes inside a handler's transaction": [
         "consumers/test_held_channels::other_channels_go_on_and_the_wait_costs_no_attempt"
     ],
     "dies while its hub has clients": ["hub/test_servers::a_drain_closes_in_batches_and_clients_recover_elsewhere"],
-    "freezes": ["outbox/test_crashes::a_poller_that_was_paused_for_too_long_changes_nothing"],
+    "freezes": [
+        "outbox/test_crashes::a_poller_that_was_paused_for_too_long_changes_nothing",
+        "outbox/test_poller::a_poller_that_has_lost_its_claim_changes_nothing",
+    ],
     "freezes inside one of the relay's": [
-        "outbox/test_fault_timing::the_server_frees_the_rows_of_a_process_that_froze_in_a_transaction"
+        "outbox/test_fault_timing::the_server_frees_the_rows_of_a_process_that_froze_in_a_transaction",
+        "database/test_server_limits::the_server_ends_a_frozen_transaction_as_soon_as_the_manual_says",
     ],
     "freezes inside your transaction": [
         "outbox/test_database_faults::an_open_transaction_holds_up_only_the_channel_that_it_has_recorded_in"
@@ -49,7 +62,10 @@ OF_A_PROCESS = {
     "has its clock set back": ["outbox/test_clocks::the_clock_of_the_host"],
 }
 OF_REDIS = {
-    "is down, read-only, full": ["outbox/test_redis_faults::errors_that_concern_all_events_are_an_outage"],
+    "is down, read-only, full": [
+        "outbox/test_redis_faults::errors_that_concern_all_events_are_an_outage",
+        "outbox/test_poller::an_outage_that_the_poller_meets_costs_no_attempt",
+    ],
     "comes back empty or with older data": [
         "outbox/test_repair::the_same_copy_twice_gives_three_epochs_and_every_event_once",
         "streams/test_redis_cluster::a_primary_dies_and_its_replica_takes_over",
