@@ -206,8 +206,7 @@ class Interleavings(RuleBasedStateMachine):
 
     def check(self) -> None:
         found = entries_in_order(self.client)
-        # The relay would take an event that was overtaken for a setback of the database, and send it as a replay.
-        assert [entry for entry in found if entry.replay] == [], "check_order leaves these out"
+        assert [entry for entry in found if entry.replay] == [], "no operator has replayed anything"
         in_stream = {entry.event_id for entry in found}
         rows = outbox_rows(self.engine)
         dead = {str(uuid.UUID(bytes=row.event_id)) for row in rows if row.status == "DEAD_LETTER"}

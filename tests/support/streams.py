@@ -22,6 +22,7 @@ class Entry:
     sequence: int | None
     data: Any
     replay: str | None
+    is_reused: bool
 
 
 def entries(client: redis.Redis, stream: str = "room", shards: int = 1, prefix: str = "zzol") -> list[Entry]:
@@ -39,13 +40,16 @@ def entries(client: redis.Redis, stream: str = "room", shards: int = 1, prefix: 
                     int(fields["sequence"]) if "sequence" in fields else None,
                     orjson.loads(fields["data"]),
                     fields.get("replay"),
+                    "reusedsequence" in fields,
                 )
             )
     return found
 
 
 def check_order(found: list[Entry]) -> None:
-    """Assert that no event appears twice and that each channel is in order. Replayed events are ignored."""
+    """Assert that no event appears twice and that each channel is in order. An operator's replays are ignored."""
+    # The relay takes an event that was overtaken for a setback of the database, and sends it as a replay.
+    assert [entry for entry in found if entry.is_reused] == [], "a sequence was used twice, or overtaken"
     first = [entry for entry in found if entry.replay is None]
     ids = [entry.event_id for entry in first]
     assert len(ids) == len(set(ids)), "an event appears twice"
