@@ -36,7 +36,7 @@ from tests.support import caches, disturbance, durations, evidence, leftovers, p
 from tests.support.consumers import FAST as FAST_CONSUMERS
 from tests.support.consumers import ORDERS, effects, start_consumer  # noqa: F401 - fixtures
 from tests.support.dashboard import PASSWORD, READONLY, TOKEN, Visitor, served
-from tests.support.databases import TABLES, Databases
+from tests.support.databases import TABLES, Databases, NotInstalledError
 from tests.support.direct import publisher  # noqa: F401 - a fixture
 from tests.support.facts import Facts
 from tests.support.outbox import STREAMS
@@ -156,7 +156,7 @@ def database_server(_database_kind: str, _databases: Databases) -> DatabaseServe
     """The server that all tests share, of each kind in turn. It runs, even if an earlier test has killed it."""
     try:
         return _databases.server(_database_kind)
-    except EmbeddedServiceError as error:
+    except NotInstalledError as error:
         if _database_kind == "mariadb":
             _missing(str(error))
         pytest.skip(str(error))

@@ -52,6 +52,10 @@ class _Shared:
     shape: list[str]
 
 
+class NotInstalledError(Exception):
+    """This machine has no such server. One that is there and does not start is a failure instead."""
+
+
 class Databases:
     """One server of each kind, started when a test needs it. ``mysql_root`` is the Debian tree with MySQL 9.
 
@@ -62,17 +66,17 @@ class Databases:
     def __init__(self, mysql_root: Path) -> None:
         self._mysql_root = mysql_root
         self._servers: dict[str, DatabaseServer] = {}
-        self._failures: dict[str, EmbeddedServiceError] = {}
+        self._failures: dict[str, Exception] = {}
         self._shared: dict[DatabaseServer, _Shared] = {}
 
     def server(self, kind: str) -> DatabaseServer:
-        """The server of a kind, running. Raises ``EmbeddedServiceError`` if it cannot start."""
+        """The server of a kind, running. Raises ``NotInstalledError``, or ``EmbeddedServiceError`` if it fails."""
         if kind in self._failures:
             raise self._failures[kind]
         if kind not in self._servers:
             try:
-                self._servers[kind] = self._make(kind).start()
-            except EmbeddedServiceError as error:
+                self._servers[kind] = self._installed(kind).start()
+            except (NotInstalledError, EmbeddedServiceError) as error:
                 self._failures[kind] = error
                 raise
         server = self._servers[kind]
@@ -94,6 +98,12 @@ class Databases:
         yield server.create_database(name)
         _revive(server)
         server.drop_database(name)
+
+    def _installed(self, kind: str) -> DatabaseServer:
+        try:
+            return self._make(kind)
+        except EmbeddedServiceError as error:
+            raise NotInstalledError(str(error)) from None
 
     def _make(self, kind: str) -> DatabaseServer:
         if kind == "mariadb":
