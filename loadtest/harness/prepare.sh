@@ -38,7 +38,7 @@ is_root() { [ "$(id -u)" -eq 0 ]; }
 
 has_mariadb() {
     # my_print_defaults is called by mariadb-install-db, but comes with the client.
-    has mariadb-install-db && has my_print_defaults && { has mariadbd || mysqld --version 2>/dev/null | grep -q MariaDB; }
+    has mariadb-install-db && has my_print_defaults && { has mariadbd || grep -q MariaDB < <(mysqld --version 2>/dev/null); }
 }
 
 has_redis() {
@@ -53,7 +53,7 @@ has_redis() {
 has_chromium() { has chromium-headless-shell || has chromium || has chromium-browser || has google-chrome; }
 
 has_mysql() {
-    has mysqld && mysqld --no-defaults --version 2>/dev/null | grep -v MariaDB | grep -qE 'Ver ([89]|[1-9][0-9])\.'
+    has mysqld && grep -qE 'Ver ([89]|[1-9][0-9])\.' < <(mysqld --no-defaults --version 2>/dev/null | grep -v MariaDB)
 }
 
 policy=/usr/sbin/policy-rc.d
