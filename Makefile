@@ -173,7 +173,8 @@ $(TEST_READY): $(PY) pyproject.toml $(CONSTRAINTS)
 	$(PIP_INSTALL) -e '.[test]'
 	@touch $@ $(DEMO_READY) $(SERVE_READY)
 
-$(DEV_READY): $(PY) pyproject.toml $(CONSTRAINTS)
+# The tests of the wheel need the installed version to be that of the code.
+$(DEV_READY): $(PY) pyproject.toml zzol_relay/version.py $(CONSTRAINTS)
 	$(PIP_INSTALL) -e '.[dev]'
 	@touch $@ $(TEST_READY) $(DEMO_READY) $(SERVE_READY) $(DOCS_READY)
 
