@@ -9,7 +9,7 @@ from sqlalchemy.exc import OperationalError
 from tests.support.consumers import KEY, ORDERS, order, record
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.losses import wait_until_seen
-from tests.support.outbox import execute
+from tests.support.outbox import column, execute
 from tests.support.streams import entries, statuses
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, ReshardError
@@ -181,6 +181,32 @@ def test_a_stray_process_has_met_a_restart(engine, make_relay, redis_client, own
     wait_until(lambda: sent(redis_client) == [1])
     age_the_worker(engine, 31)
     assert (decide(stray), decide(only)) == ("retired", "current")
+
+
+@pytest.mark.parametrize("job", ["loss-check", "overdue-cleanup"])
+def test_a_worker_that_has_not_read_its_standing_yet_judges_nothing_by_another_redis(
+    job, engine, make_relay, database, own_redis
+):
+    """It has started while the database was away, and this job is the first that reaches it."""
+    application = make_relay(engine, [ORDERS], worker=False)
+    worker = make_relay(engine, [ORDERS])
+    sell(application, engine, 1, 2)
+    wait_until(lambda: statuses(engine) == {"PUBLISHED": 2})
+    wait_until_seen(engine, "orders")
+    worker.stop()
+    store = TimelineStore(database, worker.settings)
+    checked_to = store.read().timeline.value.checked_to
+
+    stray = make_relay(engine, [ORDERS], redis_url=own_redis.url, start=False)
+    away = OperationalError("", None, Exception(2013, "Lost connection"))
+    stray._process.following.databases.read = mock.Mock(side_effect=away)
+    stray._process.outbox.poller.run_once = mock.Mock(return_value=0)
+    stray.start()
+    jobs = {each.name: each for each in stray._process.outbox.jobs()}
+    wait_until(lambda: jobs["poller-lease"].run() or stray._process.outbox.poller_lease.held)
+    jobs[job].run()
+    assert column(engine, "SELECT former_entry_ids FROM zzol_outbox_event") == [None, None]
+    assert store.read().timeline.value.checked_to == checked_to
 
 
 def test_a_stray_worker_wins_only_when_ours_stays_away(engine, make_relay, own_redis, long_uptime):

@@ -178,6 +178,7 @@ class Outbox:
             refusals=refusals,
             process=process_id.hex(),
             used=lambda: following.databases.used,
+            is_current=following.current_redis.is_current,
             on_setback=self._after_setback,
         )
         self.stand_in = StandIn(
@@ -388,10 +389,13 @@ class Outbox:
             FailedAttempts(self._database).end_finished()
 
     def _clean_up(self, not_within: float) -> None:
+        def may_continue() -> bool:
+            return self._is_running() and not self.circuit.is_open
+
         with self._liveness.watching("cleanup", self._settings.liveness_grace):
             # After a long time without a worker, rows may be old and not yet looked up in Redis.
-            if not self.circuit.is_open and self.detector.run_once(self._is_running):
-                self.loss_check.run_once(self._is_running)
+            if not self.circuit.is_open and self.detector.run_once(may_continue):
+                self.loss_check.run_once(may_continue)
             self.cleanup.run_once(not_within=not_within)
 
     # What the parts call

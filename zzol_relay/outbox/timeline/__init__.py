@@ -47,6 +47,7 @@ rows. While no worker polls, a process that has sent events counts up instead, a
    neither sent nor repaired.
 7. A sender uses a new epoch of a shard only after it has told the shard of the last setback. So an older copy of Redis
    cannot bring the undone sequences back.
+8. Each round reads which Redis is current. On another one it judges nothing, and no loss check follows.
 
 **One failure.** Redis has 1 to 5 of ``room:A``. The primary dies, and its replica has only 1 to 3. A new event gets
 the sequence 4, Redis refuses it, and it waits. The worker finds no rows for the entries 4 and 5. When the old primary's

@@ -95,6 +95,10 @@ class CurrentRedis:
                 self.standing = standing
                 self._on_change(standing)
 
+    def is_current(self, named: NamedRedis | None) -> bool:
+        """By what the database has just said. ``standing`` may be older, and is a guess until the first ``follow``."""
+        return named is None or named.address == self._address or named.id == self.id
+
     def settle(self, state: DatabaseState) -> bool:
         """Compare the id with Redis, and take over if it is our turn. Raises the database's errors.
 

@@ -24,7 +24,7 @@ from zzol_relay.core.errors import BrokerUnavailableError
 from zzol_relay.core.log import get_logger
 from zzol_relay.database.consumers.bookmarks import oldest_bookmarks
 from zzol_relay.database.outbox.losses.verification import VerificationStore
-from zzol_relay.database.outbox.timeline.store import DatabaseState, TimelineStore
+from zzol_relay.database.outbox.timeline.store import DatabaseState, NamedRedis, TimelineStore
 from zzol_relay.database.outbox.timeline.undone import UndoneStore
 from zzol_relay.database.servers.connection import Database
 from zzol_relay.outbox.timeline.other_prefixes import prefix_of
@@ -88,6 +88,7 @@ class _Evidence:
 class SetbackDetector:
     """``used`` has the databases that this process has reached. ``on_setback`` is called when the events may go on.
 
+    ``is_current`` says whether this process's Redis is the one that the database names.
     Two detectors at the same time are safe: only one saves the timeline, and an entry is listed once.
     """
 
@@ -100,6 +101,7 @@ class SetbackDetector:
         *,
         process: str,
         used: Callable[[], Collection[Identity]],
+        is_current: Callable[[NamedRedis | None], bool],
         on_setback: Callable[[], None],
     ) -> None:
         self._database = database
@@ -108,6 +110,7 @@ class SetbackDetector:
         self._refusals = refusals
         self._process = process
         self._used = used
+        self._is_current = is_current
         self._on_setback = on_setback
         self._store = TimelineStore(database, settings)
         self._counters = OriginCounters(redis, settings.key_prefix)
@@ -119,13 +122,15 @@ class SetbackDetector:
         """What this process waits for with its evidence, since ``_waiting_since``."""
         self._waiting_since = 0
         self._was_behind = False
+        self._has_current_redis = False
         self.problem = ""
         """Why a setback cannot be handled, for operators."""
 
     def run_once(self, may_continue: Callable[[], bool] = lambda: True, *, scan: bool = False) -> bool:
         """One round. With ``scan``, it needs no suspicion. Raises if the database fails.
 
-        Returns False if a setback is about to be handled. Until then, the loss check must leave what it knows as it is.
+        Returns False if the loss check must leave what it knows as it is: a setback is about to be handled, or this
+        Redis is not known to be the current one. Another Redis lacks entries that are not lost.
         """
         with self._turn:
             try:
@@ -133,7 +138,7 @@ class SetbackDetector:
             except (BrokerUnavailableError, ScanInterruptedError):
                 # The poller reports an outage. The next round begins with a scan.
                 self._saved_count = None
-            return self._step is not Step.WAIT_FOR_REPLACED
+            return self._has_current_redis and self._step is not Step.WAIT_FOR_REPLACED
 
     def stand_by(self) -> None:
         """Another process polls."""
@@ -144,7 +149,8 @@ class SetbackDetector:
         refused = self._own_refusals()
         now, counters = self._counters.read()
         state = self._store.read()
-        if not state.identity.deployment:
+        self._has_current_redis = self._is_current(state.redis.value)
+        if not state.identity.deployment or not self._has_current_redis:
             return
         round_ = _Round(now=now, counters=counters, state=state, shards=state.shards, refused=refused)
         timeline = round_.timeline
