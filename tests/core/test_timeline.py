@@ -110,7 +110,7 @@ AT = datetime(2026, 1, 1)
 EVENT = InboundEvent(
     "room:A", "t", sequence=5, event_id=uuid.uuid4(), occurred_at=AT.replace(tzinfo=UTC), entry_id="1-0"
 )
-ROW = RecordedRow(id=1, channel="room:A", sequence=5, occurred_at=AT, status=Status.PUBLISHED)
+ROW = RecordedRow(id=1, channel="room:A", sequence=5, occurred_at=AT, status=Status.PUBLISHED, created_at=AT)
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """The database goes back, and Redis stays: new events arrive in order, and the undone ones are listed."""
 
 import uuid
+from datetime import UTC, datetime
 from unittest import mock
 
 import pytest
@@ -198,6 +199,40 @@ def test_an_event_that_is_recorded_again_with_its_id_is_no_duplicate(engine, rel
     settle(relay, engine)
     assert stream(redis_client)[3:] == [(1, "timer")]
     assert {data for _, _, data in undone(engine)} == {"lost", "timer", "unordered"}
+
+
+@ON_ONE_DATABASE
+def test_readers_are_told_if_an_event_is_recorded_again_just_as_it_was(engine, relay, redis_client):
+    """A client that has loaded its state in between lacks the timer, and its position is behind the only entry."""
+    send(relay, engine, "old news", channel="news:A")
+    settle(relay, engine)
+    restore = back_up(engine)
+    timer = {"event_id": uuid.uuid4(), "occurred_at": datetime(2026, 1, 1, tzinfo=UTC)}
+    send(relay, engine, "timer", **timer)
+    settle(relay, engine)
+    before = shard_epoch(redis_client), shard_epoch(redis_client, "news")
+    restore()
+    send(relay, engine, "timer", **timer)
+    # The restore has taken a while.
+    execute(engine, "UPDATE zzol_outbox_event SET created_at = created_at + INTERVAL 1 SECOND WHERE channel = 'room:A'")
+    settle(relay, engine)
+    assert (stream(redis_client), undone(engine)) == ([(1, "timer")], [])
+    assert shard_epoch(redis_client) != before[0]
+    assert shard_epoch(redis_client, "news") == before[1]
+
+
+@ON_ONE_DATABASE
+def test_a_row_that_seems_younger_than_its_entry_is_no_setback(engine, relay, redis_client):
+    """The database's clock is ahead."""
+    settle(relay, engine)
+    before = shard_epoch(redis_client)
+    send(relay, engine, "a")
+    execute(engine, "UPDATE zzol_outbox_event SET created_at = created_at + INTERVAL 1 HOUR")
+    relay._process.outbox.poller.run_once()
+    assert stream(redis_client) == [(1, "a")]
+    with mock.patch.object(type(relay._process.outbox.detector), "_may_be_other_database", return_value=True):
+        settle(relay, engine)
+    assert shard_epoch(redis_client) == before
 
 
 @ON_ONE_DATABASE

@@ -5,12 +5,12 @@ from __future__ import annotations
 import dataclasses
 import heapq
 from collections.abc import Callable, Collection, Iterable, Iterator
-from datetime import datetime
+from datetime import datetime, timedelta
 from enum import Enum, auto
 from typing import NamedTuple, TypeVar
 
 from zzol_relay.core.delivery.lifecycle import Status
-from zzol_relay.core.entries.entry_ids import entry_order
+from zzol_relay.core.entries.entry_ids import added_at, entry_order
 from zzol_relay.core.entries.inbound_event import InboundEvent
 
 __all__ = [
@@ -25,6 +25,7 @@ __all__ = [
     "in_order_of_time",
     "is_listed",
     "is_lost",
+    "seems_recorded_again",
 ]
 
 T = TypeVar("T")
@@ -33,6 +34,7 @@ ORIGIN = "zzolorigin"
 """The field in which a recorded entry names its database."""
 REUSED = "reusedsequence"
 """The field of an entry whose sequence an undone event may have had. ``publish.lua`` adds it."""
+_CLOCKS_DIFFER_BY = timedelta(milliseconds=100)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -53,6 +55,7 @@ class RecordedRow(NamedTuple):
     sequence: int | None
     occurred_at: datetime
     status: Status
+    created_at: datetime
 
     def is_row_of(self, event: InboundEvent) -> bool:
         """False if the event was recorded again with the same id, as a scheduled one is after a restore."""
@@ -95,6 +98,15 @@ def is_listed(entry_id: str, listed: Collection[str], *, has_row: bool) -> bool:
         return entry_id in listed
     milliseconds = entry_order(entry_id)[0]
     return any(entry_order(each)[0] == milliseconds for each in listed)
+
+
+def seems_recorded_again(entry_id: str, row_created_at: datetime) -> bool:
+    """Whether the row is younger than its entry. That compares the clocks of two servers, so it proves no setback.
+
+    The database has lost a scheduled event, and has recorded it again with the same sequence and time. Its entry stays
+    valid. But a client that has loaded its state in between lacks the event, and reads on behind that entry.
+    """
+    return row_created_at > added_at(entry_id) + _CLOCKS_DIFFER_BY
 
 
 class Fate(Enum):

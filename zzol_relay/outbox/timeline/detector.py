@@ -279,13 +279,14 @@ class SetbackDetector:
             return _Evidence(streams, keys)
 
         signs = {shard.key: self._sign(scan, shard) for shard in shards}
-        affected = {key for key, sign in signs.items() if sign is not Sign.NONE}
+        affected = {key for key, sign in signs.items() if sign in (Sign.MISSING_ROW, Sign.LOST_COMMIT)}
         refused = self._refused_since_last_setback(round_)
         went_back = Sign.LOST_COMMIT in signs.values() or known.highest_count > round_.timeline.count
         if not went_back:
             refused = self._never_sent(refused, scan, shards)
             went_back = bool(affected) and (bool(refused) or self._may_be_other_database(round_, known))
         if went_back:
+            affected |= {key for key, sign in signs.items() if sign is Sign.YOUNGER_ROW}
             affected |= {row.stream_key for row in refused}
             affected |= self._incomplete(round_, shards)
             return _Evidence(streams, affected)

@@ -25,6 +25,8 @@ class Sign(Enum):
     """What the entries of a shard say about a setback."""
 
     NONE = auto()
+    YOUNGER_ROW = auto()
+    """An event seems to have been recorded again. That is no evidence, but after a setback its readers are told."""
     MISSING_ROW = auto()
     """An entry has no row. That alone proves nothing, because somebody may have deleted it."""
     LOST_COMMIT = auto()
@@ -74,6 +76,8 @@ class EntryScan:
         sign = Sign.NONE
         for page in self._pages(shard, str(self.until), with_data=False):
             for each in self.store.judge(page):
+                if each.has_younger_row and sign is Sign.NONE:
+                    sign = Sign.YOUNGER_ROW
                 if each.fate is not Fate.UNDONE or each.is_listed:
                     continue
                 if not each.only_lacks_row:

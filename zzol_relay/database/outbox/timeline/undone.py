@@ -21,6 +21,7 @@ from zzol_relay.core.delivery.undone import (
     fate_of,
     is_listed,
     is_lost,
+    seems_recorded_again,
 )
 from zzol_relay.core.entries.entry_ids import added_at
 from zzol_relay.core.entries.inbound_event import InboundEvent
@@ -37,12 +38,14 @@ class Judged:
     """An entry with its fate. ``is_listed``: an earlier scan has listed it.
 
     ``only_lacks_row``: it counts as undone, but all would look the same if somebody had deleted its row.
+    ``has_younger_row``: see ``seems_recorded_again``.
     """
 
     event: InboundEvent
     fate: Fate
     is_listed: bool = False
     only_lacks_row: bool = False
+    has_younger_row: bool = False
 
 
 def listed_entries(connection: Connection, tables: Tables, ids: Collection[bytes]) -> defaultdict[bytes, set[str]]:
@@ -113,13 +116,15 @@ class UndoneStore:
             lost = row is None and was_lost(event)
             fate = fate_of(entry, row, was_lost=lost, follows_undone=broken.follows_undone(entry))
             has_counter = event.sequence is not None and event.channel in counters
-            judged.append(Judged(event, fate, only_lacks_row=row is None and not has_counter))
+            only_lacks_row = row is None and not has_counter
+            has_younger_row = row is not None and seems_recorded_again(event.entry_id, row.created_at)
+            judged.append(Judged(event, fate, only_lacks_row=only_lacks_row, has_younger_row=has_younger_row))
             broken.note(entry, fate)
         return judged
 
     def _rows(self, connection: Connection, events: Sequence[InboundEvent]) -> dict[bytes, RecordedRow]:
         c = self._tables.outbox.c
-        columns = (c.event_id, c.id, c.channel, c.sequence, c.occurred_at, c.status)
+        columns = (c.event_id, c.id, c.channel, c.sequence, c.occurred_at, c.status, c.created_at)
         found = connection.execute(select(*columns).where(c.event_id.in_([_id(event) for event in events])))
         return {
             bytes(row.event_id): RecordedRow(
@@ -128,6 +133,7 @@ class UndoneStore:
                 sequence=row.sequence,
                 occurred_at=row.occurred_at,
                 status=Status(row.status),
+                created_at=row.created_at,
             )
             for row in found
         }
