@@ -125,12 +125,18 @@ class ActionLog:
 
 
 def stop_event() -> threading.Event:
-    """An event that SIGTERM sets. If the process still runs 20 s later, it logs what its threads are doing."""
+    """An event that SIGTERM sets. If the process still runs 20 s later, it logs what its threads are doing.
+
+    Call it before any thread starts. A handler would run only in the main thread, which sleeps on if another thread
+    receives the signal. So all threads block it, and one waits for it.
+    """
     event = threading.Event()
 
-    def stop(*_: object) -> None:
-        event.set()
+    def wait_for_signal() -> None:
+        signal.sigwait({signal.SIGTERM})
         faulthandler.dump_traceback_later(20.0)
+        event.set()
 
-    signal.signal(signal.SIGTERM, stop)
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    threading.Thread(target=wait_for_signal, name="sigterm", daemon=True).start()
     return event
