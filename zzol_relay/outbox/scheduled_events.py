@@ -131,11 +131,12 @@ class ScheduledEvents:
 
     def _report_late(self) -> None:
         now = time.monotonic()
-        late = [channel for channel, since in tuple(self._busy.items()) if now - since >= _LATE]
+        late = [(since, channel) for channel, since in tuple(self._busy.items()) if now - since >= _LATE]
         if late and now - self._reported >= _LATE:
             self._reported = now
+            _, held_longest = min(late)
             others = f" and of {len(late) - 1} other channels" if late[1:] else ""
-            error = f"an open transaction holds up the scheduled events of {late[0]}{others}"
+            error = f"an open transaction holds up the scheduled events of {held_longest}{others}"
             _log.warning("scheduled events are late", extra={"error": error})
             self._observe(LoopFailed("scheduled-busy", error, 0.0))
 
