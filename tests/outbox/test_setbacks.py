@@ -6,6 +6,7 @@ from unittest import mock
 
 import pytest
 from sqlalchemy import create_engine
+from sqlalchemy.event import listens_for
 
 from loadtest.harness import dumps
 from tests.support.backups import back_up, undone
@@ -96,6 +97,20 @@ def test_reused_sequences_arrive_and_the_undone_events_are_listed(engine, relay,
     assert shard_epoch(redis_client) != epochs[0]
     assert shard_epoch(redis_client, "news") == epochs[1], "its readers have got nothing that is undone"
     assert not relay.facts.of(DataLossDetected), "Redis has lost nothing"
+
+
+def test_two_workers_that_list_at_the_same_moment_list_each_event_once(engine, make_relay, relay, gone_back):
+    others = [make_relay(engine, STREAMS, **BY_HAND)]
+
+    @listens_for(relay._process.database.engine, "before_cursor_execute", named=True)
+    def let_the_other_be_first(statement, **_):
+        if others and "INSERT INTO zzol_outbox_undone" in statement:
+            others.pop().run_once()
+            assert len(undone(engine)) == 2
+
+    relay.run_once()
+    assert not others
+    assert undone(engine) == [("room:A", 2, "b"), ("room:A", 3, "c")]
 
 
 @ON_ONE_DATABASE

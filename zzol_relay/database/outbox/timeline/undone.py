@@ -10,6 +10,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from sqlalchemy import Connection, case, func, select, update
+from sqlalchemy.exc import IntegrityError
 
 from zzol_relay.core.delivery.lifecycle import Status
 from zzol_relay.core.delivery.undone import (
@@ -91,7 +92,11 @@ class UndoneStore:
                 if _id(event) in rows:
                     connection.execute(self._sending_again(rows[_id(event)], event.entry_id))
 
-        self._db.run("timeline", work)
+        try:
+            self._db.run("timeline", work)
+        except IntegrityError:
+            # The other worker has listed some of them since we looked. Now we see those.
+            self._db.run("timeline", work)
 
     def _judge(self, connection: Connection, entries: Sequence[SentEntry], broken: BrokenChannels) -> list[Judged]:
         events = [entry.event for entry in entries]
