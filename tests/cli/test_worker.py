@@ -27,7 +27,7 @@ def event(sqlite_url: str, sqlite_engine: Engine, make_relay: Any) -> Event:
 def test_it_publishes_until_a_signal(number, event, cli_env, redis_client, run_child):
     child = run_child(WORKER, "--log-json", "worker", **cli_env)
     wait_until(lambda: [entry.event_id for entry in entries(redis_client)] == [str(event.event_id)], 20)
-    child.kill(number)
+    child.signal_a_thread(number)
     assert child.wait(PATIENCE) == 0
     lines = [json.loads(line) for line in child.lines]
     assert [line["signal"] for line in lines if line["message"] == "stopping"] == [number.name]

@@ -32,7 +32,7 @@ def test_the_worker_publishes_although_the_setting_says_no_worker(project, run_c
     answers(worker, port, 60)
     wait_until(lambda: entries(redis_client), 30)
     assert request(port, "/live", "GET")[0] == 200
-    worker.kill(15)
+    worker.signal_a_thread(15)
     assert worker.wait(30) == 0
     assert "relay stopped" in worker.errors
 

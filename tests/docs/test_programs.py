@@ -173,7 +173,7 @@ def test_consumer(page, run_program, engine, redis_server, redis_client, relay_t
         wait_until(functools.partial(wins_are, wins))
         wait_until(lambda: redis_client.xinfo_groups("zzol:{results:0}")[0]["lag"] == 0)
         wait_until(lambda: redis_client.xinfo_groups("zzol:{results:0}")[0]["pending"] == 0)
-        child.kill(signal.SIGTERM)
+        child.signal_a_thread(signal.SIGTERM)
         assert child.wait() == 0, child.errors
         assert wins_are(wins)
     sender.stop()

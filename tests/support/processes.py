@@ -7,6 +7,7 @@ import os
 import sys
 import textwrap
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from loadtest.harness.program import ROOT, RunningProgram
@@ -44,6 +45,19 @@ class Child(RunningProgram):
     def _printed(self) -> str:
         errors = self.errors if self._errors_at_its_end is None else self._errors_at_its_end
         return "\n".join([*self.lines, "standard error:", errors])
+
+    def signal_a_thread(self, number: int) -> None:
+        """Send a signal so that another thread than the main one receives it, as happens now and then by itself.
+
+        Only Linux lets us choose the thread. Elsewhere this is ``kill``.
+        """
+        threads = {int(path.name) for path in Path(f"/proc/{self.pid}/task").glob("*")}
+        for thread in sorted(threads - {self.pid}):
+            with suppress(ProcessLookupError):
+                os.kill(thread, number)
+                return
+        assert sys.platform != "linux", "the program has no second thread"
+        self.kill(number)
 
     def output(self, timeout: float = 60.0) -> list[str]:
         """Wait for its end; returns its lines. Fails the test unless the exit code is 0."""
