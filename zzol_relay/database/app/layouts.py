@@ -85,7 +85,8 @@ class LayoutStore:
 
     def change(self, name: str, old: int, new: int) -> bool:
         """Store another number of shards, unless ``reshard`` has chosen the old one, or may be at work."""
-        t, pause = self._t, self._db.tables.pause.c
+        t = self._t
+        pause = self._db.tables.pause.c
         paused = select(pause.kind).where(pause.name == name).exists()
         change = update(t).where(t.c.name == name, t.c.shards == old, t.c.resharded == 0, ~paused).values(shards=new)
         return self._db.run("layouts", lambda connection: bool(connection.execute(change).rowcount))

@@ -128,7 +128,8 @@ class StatisticsStore:
         ids = connection.execute(self._tables.by_due(chosen)).scalars().all()
         if not ids:
             return 0
-        dead, behind = t.alias("dead"), t.alias("behind")
+        dead = t.alias("dead")
+        behind = t.alias("behind")
         next_status = (
             select(behind.c.status)
             .where(behind.c.channel == dead.c.channel, behind.c.sequence > dead.c.sequence)
@@ -153,7 +154,8 @@ def _read_backlog(connection: Connection, tables: Tables, statuses: Iterable[Sta
         counts[status.value] = number
         if lowest is not None and status in UNPUBLISHED:
             oldest.append(lowest)
-    age, repaired = None, read_repaired(connection, tables)
+    age = None
+    repaired = read_repaired(connection, tables)
     if oldest:
         # No index holds created_at, but ids grow in the order of creation.
         first = select(seconds_since(t.c.created_at), t.c.former_entry_ids).where(t.c.id.in_(oldest))
@@ -186,7 +188,8 @@ def _count_undone(connection: Connection, tables: Tables) -> int:
 
 
 def _read_unverified_age(connection: Connection, tables: Tables) -> float:
-    c, check = tables.outbox.c, tables.check.c
+    c = tables.outbox.c
+    check = tables.check.c
     oldest = select(seconds_since(c.due_at)).where(c.status == Status.PUBLISHED.value)
     if checked := connection.execute(select(check.checked_at, check.checked_id)).first():
         # The index can only use the first condition.

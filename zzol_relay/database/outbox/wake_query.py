@@ -51,7 +51,8 @@ class WakeQuery:
     def close(self) -> None:
         """The next ``due`` connects again."""
         self._db.close_dedicated(self._connection)
-        self._connection, self._until = None, 0.0
+        self._connection = None
+        self._until = 0.0
 
     def _open(self, holds: tuple[Hold, ...]) -> None:
         self.close()
@@ -59,11 +60,13 @@ class WakeQuery:
         self._connection.autocommit(True)
         self._cursor = self._connection.cursor()
         self._cursor.execute("PREPARE zzol_probe FROM %s", (self._compile(holds),))
-        self._holds, self._until = holds, time.monotonic() + _RECONNECT
+        self._holds = holds
+        self._until = time.monotonic() + _RECONNECT
 
     def _compile(self, holds: tuple[Hold, ...]) -> str:
         tables = self._db.tables
-        outbox, recent = tables.outbox.c, (from_now(-_RECENT), utc_now())
+        outbox = tables.outbox.c
+        recent = (from_now(-_RECENT), utc_now())
         # The server answers MIN from the index, without making a plan.
         rows: Any = select(func.min(outbox.due_at)).where(outbox.status == Status.PENDING.value)
         rows = rows.where(*(~hold.covers(tables.outbox) for hold in holds))

@@ -56,9 +56,11 @@ def _read(database: Database, settings: Settings, role: Role) -> DatabaseFacts:
         clock_ahead = _clock_ahead(connection)
         silent_transaction = None if database.is_sqlite else _silent_transaction(connection)
         if database.is_sqlite:
-            version, variables = str(connection.exec_driver_sql("SELECT sqlite_version()").scalar()), {}
+            version = str(connection.exec_driver_sql("SELECT sqlite_version()").scalar())
+            variables = {}
         else:
-            version, variables = str(connection.execute(text("SELECT VERSION()")).scalar()), _variables(connection)
+            version = str(connection.execute(text("SELECT VERSION()")).scalar())
+            variables = _variables(connection)
     fault = _schema_fault(database)
     denied = tuple(_denied(database, role)) if fault is None else ()
     packet = variables.get("max_allowed_packet")

@@ -325,7 +325,8 @@ def _opener(engine: Engine, timeout: float) -> Callable[[Any], Any]:
     kept = inspect.getclosurevars(engine.pool._creator).nonlocals
 
     def connect(entry: Any) -> Any:
-        arguments, keywords = list(kept["cargs_tup"]), dict(kept["cparams"])
+        arguments = list(kept["cargs_tup"])
+        keywords = dict(kept["cparams"])
         # A listener may set a new password for each connection, or open the connection itself.
         for listener in dialect.dispatch.do_connect:
             connection = listener(dialect, entry, arguments, keywords)

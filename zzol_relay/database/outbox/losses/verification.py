@@ -75,7 +75,8 @@ class CheckProgress:
 
 def read_progress(connection: Connection, database: Database, keys: Collection[str] | None = None) -> CheckProgress:
     """With the states of all shards, or of these."""
-    check, shard = database.tables.check, database.tables.shard
+    check = database.tables.check
+    shard = database.tables.shard
     is_chosen = true() if keys is None else shard.c.stream_key.in_(sorted(keys))
     # The poller asks every second, so it is one statement. It has a row for each shard, and at least one.
     both = select(check, shard, utc_now().label("now")).select_from(check.outerjoin(shard, is_chosen))
@@ -89,7 +90,8 @@ def read_progress(connection: Connection, database: Database, keys: Collection[s
     now = row.now
     start = Cursor(now - SLOWEST_MARKING)
     shards = _states(rows)
-    checked, rechecked = Cursor(row.checked_at, row.checked_id), Cursor(row.rechecked_at, row.rechecked_id)
+    checked = Cursor(row.checked_at, row.checked_id)
+    rechecked = Cursor(row.rechecked_at, row.rechecked_id)
     if checked.at > now:
         # The clock was set back. Rows that were marked since then stand before the cursor.
         checked = rechecked = min(start, rechecked)
@@ -185,7 +187,8 @@ class VerificationStore:
 
         Cursors and witnesses belong together: a witness only stands for the rows that were looked up with it.
         """
-        check, shard = self._db.tables.check, self._db.tables.shard
+        check = self._db.tables.check
+        shard = self._db.tables.shard
         changed = {key: state for key, state in new.shards.items() if state != old.shards.get(key)}
         if old.version and not changed and (old.checked, old.rechecked) == (new.checked, new.rechecked):
             return True

@@ -83,7 +83,8 @@ class ParkingStore:
 
     def blocked_channels(self, at_least: int) -> frozenset[Hold]:
         """The channels with the most events behind a dead letter, if these are ``at_least`` so many."""
-        t, channel = self._db.tables.outbox, self._db.tables.channel
+        t = self._db.tables.outbox
+        channel = self._db.tables.channel
         chosen = select(t.c.channel, t.c.sequence).where(t.c.status == Status.DEAD_LETTER.value)
         dead = self._db.tables.by_due(chosen.limit(_DEAD_LETTERS)).subquery()
         behind = channel.c.last_sequence - dead.c.sequence

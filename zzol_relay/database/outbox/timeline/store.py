@@ -157,9 +157,11 @@ class TimelineStore:
 
         def read(connection: Connection) -> set[str]:
             if getattr(connection.dialect, "is_mariadb", False):
-                logged, id_in_gtid = "@@global.gtid_binlog_state", r"\d+-(\d+)-\d+"
+                logged = "@@global.gtid_binlog_state"
+                id_in_gtid = r"\d+-(\d+)-\d+"
             else:
-                logged, id_in_gtid = "GTID_SUBTRACT(@@global.gtid_executed, @@global.gtid_purged)", r"[0-9a-f-]{36}"
+                logged = "GTID_SUBTRACT(@@global.gtid_executed, @@global.gtid_purged)"
+                id_in_gtid = r"[0-9a-f-]{36}"
             gtids, own = connection.execute(text(f"SELECT {logged}, {_SERVER_ID}")).one()
             # Unrelated servers can have the same id, such as MariaDB's default. A replica never has its primary's.
             return set(re.findall(id_in_gtid, gtids or "")) - {str(own)}
