@@ -1,7 +1,7 @@
 """The programs of ``--disturb``. Each ends when its standard input is closed.
 
 ``neighbour SEED`` is busy for half of its time. ``freezer GAP LOG`` freezes its parent, and the processes below that.
-It reads a seed for each test that begins.
+It reads a seed for each test, and one for its setup. The seed's first word says which of them begins.
 """
 
 import contextlib
@@ -38,7 +38,7 @@ def freezer(gap: float, log: Path) -> None:
     threading.Thread(target=_read_seeds, args=(seeds,), daemon=True).start()
     seed = seeds.get()
     while seed:
-        seed = _disturb_one_test(tests, random.Random(seed), gap, seeds, log)
+        seed = _disturb_one_phase(tests, seed, gap, seeds, log)
 
 
 def _read_seeds(seeds: queue.SimpleQueue[str]) -> None:
@@ -47,10 +47,10 @@ def _read_seeds(seeds: queue.SimpleQueue[str]) -> None:
     seeds.put("")
 
 
-def _disturb_one_test(
-    tests: psutil.Process, chance: random.Random, gap: float, seeds: queue.SimpleQueue[str], log: Path
-) -> str:
-    """Freeze processes until the next test begins. Returns its seed, or "" at the end."""
+def _disturb_one_phase(tests: psutil.Process, seed: str, gap: float, seeds: queue.SimpleQueue[str], log: Path) -> str:
+    """Freeze processes until the next test or setup begins. Returns its seed, or "" at the end."""
+    phase = seed.split()[0]
+    chance = random.Random(seed)
     began = time.monotonic()
     rest = 0.0
     while True:
@@ -60,7 +60,7 @@ def _disturb_one_test(
         with contextlib.suppress(psutil.NoSuchProcess):
             name, victims = _choose(tests, chance)
             with log.open("a") as lines:
-                print(f"after {time.monotonic() - began:.2f} s, for {seconds:.2f} s: {name}", file=lines)
+                print(f"after {time.monotonic() - began:.2f} s of the {phase}, for {seconds:.2f} s: {name}", file=lines)
             _freeze(victims, seconds)
         rest = REST
 

@@ -75,7 +75,12 @@ class _Freezes:
 
     def pytest_runtest_logstart(self, nodeid: str) -> None:
         self._of_this_test = []
-        print(f"{self._seed} {nodeid!r}", file=self._freezer.stdin)
+        print(f"setup {self._seed} {nodeid!r}", file=self._freezer.stdin)
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtest_call(self, item: pytest.Item) -> None:
+        # The clock starts again, because the setup takes seconds longer if this test is the first to need a server.
+        print(f"test {self._seed} {item.nodeid!r}", file=self._freezer.stdin)
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(self) -> Iterator[None]:
