@@ -102,6 +102,42 @@ def test_each_kind_points_to_the_other_while_that_has_entries(operator, command)
     assert operator.run(*command.split()).err == ""
 
 
+@pytest.mark.parametrize("command", ["show", "replay", "discard --yes"])
+def test_the_event_id_of_a_consumer_dead_letter_leads_to_its_numbers(operator, command):
+    event_id = uuid.UUID(int=3)
+    add_consumer_dead_letter(operator.engine, 5, event_id=event_id.bytes)
+    before = operator.statuses(CONSUMERS)
+    answer = operator.run(*command.split(), str(event_id))
+    assert answer.code == 1
+    for consumer, number in (("mail", 3), ("billing", 5)):
+        assert f"consumer {consumer}. Run 'zzol-relay dead-letters {command.split()[0]} {number}'" in answer.err
+    assert operator.statuses(CONSUMERS) == before
+    discarded = uuid.UUID(int=4)
+    assert "consumer" not in operator.run(*command.split(), str(discarded)).err
+
+
+def test_a_number_with_a_filter_is_not_only_sent_to_all(operator):
+    answer = operator.run("replay", "3", "--consumer", "mail")
+    assert answer.code == 2
+    assert "leave out" in answer.err
+
+
+@pytest.mark.parametrize("command", ["list", "errors", "replay --all --yes", "discard --all --yes"])
+def test_a_mistyped_consumer_leads_to_those_that_have_dead_letters(operator, command):
+    assert "These have some: billing, mail." in operator.run(*command.split(), "--consumer", "mial").err
+    assert "These have some" not in operator.run(*command.split(), "--consumer", "mail").err
+    operator.run("discard", "--all", "--consumers", "--yes")
+    assert "These have some" not in operator.run(*command.split(), "--consumer", "mail").err
+
+
+@pytest.mark.usefixtures("relay_tables")
+def test_the_notes_on_consumers_work_on_a_server(engine, database_url, redis_server):
+    add_consumer_dead_letter(engine, 7)
+    operator = Operator(engine, {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url})
+    assert "dead-letters replay 7" in operator.run("replay", str(uuid.UUID(int=7))).err
+    assert "These have some: billing." in operator.run("list", "--consumer", "Billing").err
+
+
 def test_show_prints_the_payload_only_on_request(operator):
     event_id = operator.events[0]
     plain = operator.run("show", event_id)

@@ -13,6 +13,7 @@ import typer
 
 from zzol_relay.app import Relay
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
+from zzol_relay.cli.dead_letter_notes import point_to_numbers, point_to_other_consumers, point_to_other_kind
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.filters import (
     After,
@@ -29,6 +30,7 @@ from zzol_relay.cli.filters import (
     WithError,
 )
 from zzol_relay.cli.output import print_groups, print_json, print_pairs, print_table, progress, record_fields
+from zzol_relay.core.errors import DeadLetterError
 from zzol_relay.database.consumers.dead_letters import ConsumerDeadLetter
 from zzol_relay.database.operations.audit import AuditEntry
 from zzol_relay.database.operations.failures.failure_list import DeadLetterFilter
@@ -37,8 +39,7 @@ from zzol_relay.operations.formatting import format_time
 
 __all__ = ["app"]
 
-_COUNTED = 10_000
-"""Dead letters of the other kind that are counted at most."""
+_ID = "An event id for the outbox. For a consumer, the number that list shows."
 
 app = typer.Typer(
     help="List, replay and discard dead letters.\n\n"
@@ -89,7 +90,8 @@ def list_(
     with open_relay(options_of(context)) as relay:
         letters = _dead_letters(relay, consumers)
         if not json:
-            _point_to_other_kind(relay, consumers, "see")
+            point_to_other_kind(relay, consumers, "see")
+            point_to_other_consumers(relay, consumer)
         if count:
             print(letters.count(wanted))
             return
@@ -109,7 +111,8 @@ def errors(
     with open_relay(options_of(context)) as relay:
         consumers = consumers or consumer is not None
         if not json:
-            _point_to_other_kind(relay, consumers, "see")
+            point_to_other_kind(relay, consumers, "see")
+            point_to_other_consumers(relay, consumer)
         letters = _dead_letters(relay, consumers)
         print_groups(letters.groups(DeadLetterFilter(consumer=consumer)), json)
 
@@ -117,17 +120,25 @@ def errors(
 @app.command()
 def show(
     context: typer.Context,
-    id: Annotated[Any, typer.Argument(metavar="ID", parser=_parse_id, show_default=False)],
+    id: Annotated[Any, typer.Argument(metavar="ID", parser=_parse_id, show_default=False, help=_ID)],
     payload: Payload = False,
     json: Json = False,
 ) -> None:
     """Show one dead letter, and how many events of its channel wait behind it.
 
-    The payload may contain personal data. It is printed only with --payload.
+    The payload may contain personal data. It is printed only with --payload, and its values are <data> in the error.
+    "zzol-relay find EVENT_ID" shows where a consumer's handler has failed.
     """
     with open_relay(options_of(context)) as relay:
         of_consumer = isinstance(id, int)
-        fields = _fields(_dead_letters(relay, of_consumer).show(id), payload, json=json)
+        try:
+            letter = _dead_letters(relay, of_consumer).show(id)
+        except DeadLetterError as error:
+            if of_consumer:
+                raise
+            point_to_numbers(relay, [id], "show")
+            raise DeadLetterError(f"in the outbox, {error}") from None
+        fields = _fields(letter, payload, json=json)
         if not of_consumer:
             fields["waiting_behind"] = relay.events.waiting_behind(id)
     if json:
@@ -140,7 +151,9 @@ def show(
 @app.command("discard", help="Give up dead letters for good. Asks for confirmation.")
 def move(
     context: typer.Context,
-    ids: Annotated[list[Any] | None, typer.Argument(metavar="ID", parser=_parse_id, show_default=False)] = None,
+    ids: Annotated[
+        list[Any] | None, typer.Argument(metavar="ID", parser=_parse_id, show_default=False, help=_ID)
+    ] = None,
     every: All = False,
     consumers: Consumers = False,
     consumer: OfConsumer = None,
@@ -166,18 +179,23 @@ def move(
     if every == bool(ids):
         raise typer.BadParameter("give either ids or --all")
     if ids and (consumers or wanted.given()):
-        raise typer.BadParameter("filters need --all")
+        raise typer.BadParameter(
+            "filters need --all. With ids, leave out the filters and --consumers;"
+            " the number that list shows is enough for a consumer's dead letter"
+        )
     if len({isinstance(id, int) for id in ids}) > 1:
         raise typer.BadParameter("give either event ids or numbers, not both")
     consumers = consumers or consumer is not None or any(isinstance(id, int) for id in ids)
     replay = context.info_name == "replay"
+    command = "replay" if replay else "discard"
     done = "replayed" if replay else "discarded"
     question = "Replay {} dead letter(s){}?" if replay else "Discard {} dead letter(s) for good{}?"
     with open_relay(options_of(context)) as relay:
         letters = _dead_letters(relay, consumers)
         act = letters.replay if replay else letters.discard
         if every:
-            _point_to_other_kind(relay, consumers, "replay" if replay else "discard")
+            point_to_other_kind(relay, consumers, command)
+            point_to_other_consumers(relay, consumer)
             filters = ", ".join(f"{name} {value}" for name, value in wanted.given().items())
             if not yes:
                 # Nobody confirms what dies while the question is open.
@@ -192,7 +210,10 @@ def move(
                 confirm(question.format(len(ids), ""), yes)
             moved = act(ids)
             if moved < len(ids):
-                print(f"zzol-relay: {len(ids) - moved} of {len(ids)} are not dead letters", file=sys.stderr)
+                kind = "dead letters" if consumers else "dead letters of the outbox"
+                print(f"zzol-relay: {len(ids) - moved} of {len(ids)} are not {kind}", file=sys.stderr)
+                if not consumers:
+                    point_to_numbers(relay, ids, command)
     print(f"{done} {moved}")
     if not moved:
         raise typer.Exit(Exit.FAILED)
@@ -215,19 +236,6 @@ def audit(
 
 def _dead_letters(relay: Relay, of_consumers: bool) -> Any:
     return relay.consumer_dead_letters if of_consumers else relay.dead_letters
-
-
-def _point_to_other_kind(relay: Relay, of_consumers: bool, verb: str) -> None:
-    """Lists and ``--all`` cover one kind. Without this note, "replayed 0" would look as if no event were dead."""
-    others = _dead_letters(relay, not of_consumers).store.count(DeadLetterFilter(), scan_limit=_COUNTED)
-    if not others.number:
-        return
-    number = f"{others.number:,}" if others.exact else f"over {others.number:,}"
-    if of_consumers:
-        note = f"dead letters in the outbox: {number}. Leave out --consumers and --consumer to {verb} them."
-    else:
-        note = f"consumer dead letters: {number}. Add --consumers to {verb} them."
-    print(f"zzol-relay: there are also {note}", file=sys.stderr)
 
 
 def _fields(letter: OutboxRecord | ConsumerDeadLetter, payload: bool = False, *, json: bool) -> dict[str, Any]:

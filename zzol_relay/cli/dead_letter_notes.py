@@ -1,0 +1,66 @@
+"""Notes on stderr for an operator who looks for dead letters in the wrong place.
+
+Without them, an empty list or "replayed 0" would look as if no event were dead.
+"""
+
+from __future__ import annotations
+
+import sys
+import uuid
+from collections.abc import Sequence
+from contextlib import suppress
+
+from sqlalchemy.exc import SQLAlchemyError
+
+from zzol_relay.app import Relay
+from zzol_relay.database.operations.failures.dead_letters import ConsumerDeadLetterStore
+from zzol_relay.database.operations.failures.failure_list import DeadLetterFilter
+
+__all__ = ["point_to_numbers", "point_to_other_consumers", "point_to_other_kind"]
+
+_SEARCHED = 10_000
+"""Dead letters that are counted or searched for a note, at most."""
+_NAMED = 20
+
+
+def point_to_other_kind(relay: Relay, of_consumers: bool, verb: str) -> None:
+    """Lists and ``--all`` cover either the outbox or the consumers."""
+    store = relay.dead_letters.store if of_consumers else relay.consumer_dead_letters.store
+    others = store.count(DeadLetterFilter(), scan_limit=_SEARCHED)
+    if not others.number:
+        return
+    number = f"{others.number:,}" if others.exact else f"over {others.number:,}"
+    if of_consumers:
+        note = f"dead letters in the outbox: {number}. Leave out --consumers and --consumer to {verb} them."
+    else:
+        note = f"consumer dead letters: {number}. Add --consumers to {verb} them."
+    _say(f"there are also {note}")
+
+
+def point_to_other_consumers(relay: Relay, consumer: str | None) -> None:
+    """The name in ``--consumer`` may be mistyped."""
+    store = _store_of_consumers(relay)
+    if consumer is None or store.page(DeadLetterFilter(consumer=consumer), limit=1).letters:
+        return
+    others = store.consumers(limit=_NAMED)
+    if others:
+        _say(f"the consumer {consumer!r} has no dead letters. These have some: {', '.join(others)}.")
+
+
+def point_to_numbers(relay: Relay, event_ids: Sequence[uuid.UUID], command: str) -> None:
+    """An event id means the outbox, although the list of consumer dead letters shows event ids too."""
+    # The command has its result already, and a note must not hide that.
+    with suppress(SQLAlchemyError):
+        for letter in _store_of_consumers(relay).of_events(event_ids, limit=_NAMED, scan_limit=_SEARCHED):
+            _say(
+                f"{letter.event_id} is a dead letter of the consumer {letter.consumer}."
+                f" Run 'zzol-relay dead-letters {command} {letter.id}'."
+            )
+
+
+def _store_of_consumers(relay: Relay) -> ConsumerDeadLetterStore:
+    return ConsumerDeadLetterStore(relay._process.database, relay.settings)
+
+
+def _say(note: str) -> None:
+    print(f"zzol-relay: {note}", file=sys.stderr)
