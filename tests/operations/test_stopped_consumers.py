@@ -66,6 +66,20 @@ def test_status_check_and_the_dashboard_say_it_until_the_consumer_runs(
 
 
 @ON_ONE_DATABASE
+def test_check_says_it_at_once_but_does_not_warn_of_a_restart(
+    stopped, redis_client, redis_server, database_url, monkeypatch
+):
+    monkeypatch.setattr("zzol_relay.operations.diagnosis._LATE", 3600.0)
+    env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}
+    migrate(database_url)
+    assert run_cli("check", "--json", **env).line("waiting events")["found"] == "nothing holds them up"
+    add_old_entry(redis_client)
+    line = run_cli("check", "--json", **env).line("waiting events")
+    assert line["verdict"] == "ok"
+    assert "no process runs now: billing" in line["found"]
+
+
+@ON_ONE_DATABASE
 def test_time_counts_only_while_events_wait(stopped, worker, redis_client):
     sampler = Sampler(worker._process.operator)
     assert sampler.look().unattended == {}

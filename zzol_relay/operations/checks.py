@@ -55,12 +55,18 @@ def check_delivery(settings: Settings, engine: Engine | None = None) -> list[Che
     if sample.neighbours_error is not None:
         (shared,) = not_checked([shared.name], sample.neighbours_error)
 
+    causes = (*_CAUSES, "no-consumer") if waiting else ("no-consumer",)
+    without_finding = "nothing holds them up"
+    if sample.unattended and not sample.is_another_redis:
+        # This may be a restart or a pause, so it is no warning.
+        without_finding = f"some wait for consumers that no process runs now: {', '.join(sorted(sample.unattended))}"
+
     return [
         _formats(settings, sample.redis),
         *check_old_shards(settings, say_if_unsure=True),
         line("stream keys", ("shard",), "no other program uses them", fails=True),
         shared,
-        line("waiting events", (*_CAUSES, "no-consumer") if waiting else ("no-consumer",), "nothing holds them up"),
+        line("waiting events", causes, without_finding),
     ]
 
 

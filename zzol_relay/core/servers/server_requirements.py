@@ -284,7 +284,8 @@ def _timeouts(facts: DatabaseFacts) -> Check:
         wanted += " and SET wait_timeout = 60"
     lasts = "until wait_timeout" if seconds is None else f"for {seconds} s"
     found = f"by default, your commits wait for a silent server, and a vanished application keeps its locks {lasts}"
-    return Check("timeouts", "ok", found, f"give your application's connections {wanted}; see docs/connections.md")
+    fix = f"give your application's connections {wanted}, which this check cannot see; see docs/connections.md"
+    return Check("timeouts", "ok", found, fix)
 
 
 def _not_shown(name: str, variable: str) -> Check:
