@@ -206,6 +206,20 @@ def test_a_terminal_asks_for_confirmation_with_the_count(operator):
     assert "failed_before" in operator.run("audit", "--json").json[0]["detail"]["filter"], "only what was confirmed"
 
 
+@pytest.mark.parametrize("command", ["replay", "discard"])
+def test_the_history_of_an_event_has_no_action_that_left_it_alone(operator, command):
+    dead, pending = operator.events[0], operator.events[3]
+    operator.run(command, "--yes", dead, pending)
+    operator.run(command, "--yes", pending)
+
+    def actions(event_id):
+        return [entry["action"] for entry in run_cli("find", event_id, "--json", **operator.env).json["audit"]]
+
+    assert actions(dead) == [command]
+    assert actions(pending) == []
+    assert operator.run("audit").rows[1][2:] == [command, "0", pending], "the audit still has the attempt"
+
+
 def test_audit_shows_the_filter_and_the_events(operator):
     operator.run("discard", "--all", "--error", "red", "--yes")
     (entry,) = operator.run("audit", "--json").json

@@ -138,6 +138,12 @@ def test_like_problems_share_their_advice_and_come_after_the_figures(database, a
     assert len(json.loads(admin.get("/state.json").text)["findings"]) == 20
 
 
+def test_the_audit_names_the_event_of_a_replay_that_changed_nothing(producer, engine, admin):
+    (event,) = record(producer, engine)
+    assert producer.dead_letters.replay([event.event_id]) == 0
+    assert f"/events/{event.event_id}" in admin.get("/audit").text
+
+
 def test_many_pauses_take_few_lines_on_other_pages(database, engine, admin):
     for number in range(6):
         execute(engine, f"INSERT INTO zzol_relay_pause VALUES ('consumer', 'c{number}', 'why', 'ann', UTC_TIMESTAMP)")

@@ -264,9 +264,13 @@ class FailureList(Generic[Letter, Id]):
             moved, changed = self._change(connection, action, letters, failed_by) if letters else (0, ())
             # The history of an event finds the entry by the event's id.
             event_ids = [letter.event_id for letter in changed if letter.event_id is not None]
+            named: dict[str, list[Any]] = {"event_ids": list(ids)}
+            if set(ids) != set(event_ids):
+                # The operator gave numbers, or also events that were no dead letters.
+                named = {"event_ids": event_ids, "ids": list(ids)}
             write_audit(
                 connection, self._db.tables, actor=actor, action=f"{self._audit_prefix}{action}", affected=moved,
-                detail={"event_ids": event_ids, f"{self._id.name}s": list(ids), **detail},
+                detail={**named, **detail},
             )  # fmt: skip
             return moved
 
