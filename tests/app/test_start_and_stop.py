@@ -68,6 +68,7 @@ async def test_a_cancelled_start_leaves_no_threads(sqlite_engine, make_relay, mo
 
 @ON_ONE_DATABASE
 @pytest.mark.usefixtures("relay_tables")
+@pytest.mark.timed
 async def test_a_relay_stops_in_time_while_a_handler_and_the_database_hang(engine, make_relay, database_server):
     relay = make_relay(engine, [ORDERS], start=False, shutdown_timeout=2.0)
     entered, let_go = threading.Event(), threading.Event()

@@ -110,8 +110,9 @@ async def test_without_an_answer_the_request_times_out(relays):
     listener = Answering(answering, silent=True)
     requests = listener.requests
     async with asking, answering, answering.subscribe("room", listener):
-        with within(1.0, at_least=0.29), pytest.raises(TimeoutError) as caught:
-            await asking.request(ask(1), timeout=0.3)
+        with within(SHORT + 0.7, at_least=SHORT - 0.01), pytest.raises(TimeoutError) as caught:
+            await asking.request(ask(1), timeout=SHORT)
+        await until(lambda: requests)
         error = caught.value
         assert isinstance(error, RequestTimeoutError)
         assert error.entry_id == requests[0].id
