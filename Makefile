@@ -15,7 +15,6 @@ endif
 export VENV := .venv
 # The demo and the benchmarks start many programs. Python should compile the code once, and not for each.
 unexport PYTHONDONTWRITEBYTECODE
-export MYPY_NUM_WORKERS := 2
 # For the newest versions of everything: make test VENV=.venv-newest CONSTRAINTS=/dev/null
 CONSTRAINTS := constraints.txt
 PY := $(VENV)/bin/python
@@ -37,7 +36,7 @@ QUICK_TESTS := tests/core tests/background $(patsubst %,tests/%.py, \
 	metrics/test_values operations/test_checks operations/test_diagnosis outbox/test_circuit_breaker \
 	package/test_public_api streams/test_entry streams/test_keys streams/test_seen_events upgrades/test_surface \
 	outbox/test_recording outbox/test_poller streams/test_publish_script consumers/test_consumers hub/test_commands)
-CHECK_WHEN_IDLE := nice -n 19 $(MAKE) --no-print-directory check MYPY_NUM_WORKERS=
+CHECK_WHEN_IDLE := nice -n 19 $(MAKE) --no-print-directory check
 BENCH_ARGS ?= --quick
 
 # mypy checks the source. ruff checks the tests too.
