@@ -9,9 +9,9 @@ import pytest
 import redis
 
 from loadtest.harness.cluster import start_cluster
-from loadtest.harness.sentinel import SentinelServer
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import serving
+from tests.support.sentinel import patient_sentinel
 from tests.support.waiting import until
 from zzol_relay import Stream
 from zzol_relay.embedded import RedisServer
@@ -84,7 +84,7 @@ async def test_when_sentinel_names_another_primary(sqlite_engine, make_relay):
     with (
         RedisServer() as old,
         RedisServer() as new,
-        SentinelServer(old, down_after_ms=60_000) as sentinel,
+        patient_sentinel(old) as sentinel,
         redis.Redis.from_url(sentinel.url) as watch,
         redis.Redis.from_url(old.url, decode_responses=True) as before,
         redis.Redis.from_url(new.url, decode_responses=True) as after,

@@ -15,6 +15,7 @@ from loadtest.harness.sentinel import QUICK, SentinelServer
 from tests.support.direct import tap
 from tests.support.older import Older, older_redis
 from tests.support.patience import SHORT, patient_settings
+from tests.support.sentinel import patient_sentinel
 from tests.support.subscriptions import KEY, add
 from tests.support.waiting import until, wait_until
 from zzol_relay import BrokerError, Event, Stream
@@ -166,7 +167,7 @@ def replicated() -> Iterator[tuple[RedisServer, RedisServer, SentinelServer]]:
         with redis.Redis.from_url(replica.url) as client:
             client.execute_command("REPLICAOF", "127.0.0.1", str(primary.port))
             wait_until(lambda: client.info("replication")["master_link_status"] == "up")
-        with SentinelServer(primary, down_after_ms=int(1000 * SHORT)) as sentinel:
+        with patient_sentinel(primary, down_after_ms=int(1000 * SHORT)) as sentinel:
             yield primary, replica, sentinel
 
 
@@ -218,7 +219,7 @@ async def test_a_primary_that_sentinel_has_replaced_is_left_though_it_accepts_wr
     with (
         RedisServer() as old,
         RedisServer() as new,
-        SentinelServer(old, down_after_ms=60_000) as sentinel,
+        patient_sentinel(old) as sentinel,
         redis.Redis.from_url(sentinel.url) as watch,
         redis.Redis.from_url(new.url) as client,
     ):
