@@ -90,6 +90,37 @@ async def test_each_call_tries_a_failed_event_once_more_and_handles_replays(rela
     assert seen(engine) == ["created"]
 
 
+def yielding(session, event):
+    yield save(session, event)
+
+
+async def async_yielding(session, event):
+    yield save(session, event)
+
+
+@pytest.mark.parametrize("handler", [yielding, async_yielding, lambda session, event: yielding(session, event)])
+async def test_a_handler_that_yields_fails_and_its_event_is_kept(handler, relay, engine, make_relay):
+    relay.consumer("rooms", stream="room")(handler)
+    record(relay, engine, "created")
+    with pytest.raises(AssertionError, match="must not yield"):
+        await run_consumers(relay, timeout=PATIENT)
+    corrected = make_relay(engine, STREAMS, start=False)
+    corrected.consumer("rooms", stream="room")(save)
+    await run_consumers(corrected, timeout=PATIENT)
+    assert seen(engine) == ["created"]
+
+
+async def test_a_handler_that_has_run_may_return_a_generator_expression(relay, engine):
+    @relay.consumer("rooms", stream="room")
+    def handle(session, event):
+        save(session, event)
+        return (letter for letter in event.type)
+
+    record(relay, engine, "created")
+    await run_consumers(relay, timeout=PATIENT)
+    assert seen(engine) == ["created"]
+
+
 async def test_it_says_why_the_consumers_are_not_done(relay, engine):
     relay.consumer("rooms", stream="room")(save)
     await run_consumers(relay, timeout=PATIENT)

@@ -387,6 +387,8 @@ class Transaction:
                     "the handler returned a coroutine, which nothing awaits: a plain def, such as a decorator, hides"
                     " an async def"
                 )
+            if _is_result_of_yield(result):
+                raise RelayError("the handler must not yield, or its code never runs")
         except ForbiddenTransitionError as error:
             if event.gap:
                 advice = "events before it are missing: replay them first, then this one"
@@ -424,3 +426,11 @@ def _id(event: InboundEvent) -> uuid.UUID:
     if event.event_id is None:
         raise InvalidEventError("event_id", f"the upcast of {event.entry_id} dropped the event's id")
     return event.event_id
+
+
+def _is_result_of_yield(result: object) -> bool:
+    """Calling a function with ``yield`` runs none of its code. One that returns ``(x for x in y)`` has run."""
+    if inspect.isgenerator(result):
+        is_expression = result.gi_code.co_name == "<genexpr>"
+        return not is_expression and inspect.getgeneratorstate(result) == inspect.GEN_CREATED
+    return inspect.isasyncgen(result)
