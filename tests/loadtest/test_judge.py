@@ -74,3 +74,15 @@ def test_a_room_that_plays_on_does_not_raise_the_rate():
     for second in range(6):
         result.add(second, Meter(Counter(delivered=10)))
     assert dict(result.summary)["deliveries"].endswith(", 10 a second")
+
+
+@pytest.mark.parametrize(("failed", "ending"), [(47, "But 47 of 48 turns failed."), (2, "could be judged.")])
+def test_the_headline_says_if_most_turns_failed(failed, ending):
+    plan = LoadPlan(rooms=1, players=1, publishers=1, rate=1, size=60, seconds=2, drops=0, patience=1)
+    result = GameResult(plan, "here")
+    counts = {"sent": 48, "acknowledged": 1, "delivered": 1, "step play": 48, "failed step play": failed}
+    meter = Meter(Counter(counts))
+    meter.took["step play"].add(0.1)
+    result.add(0, meter)
+    assert result.exact
+    assert result.headline.endswith(ending)

@@ -80,6 +80,14 @@ class GameResult(Result):
 
     @property
     def headline(self) -> str:
+        turns = self.total.counts[f"{STEP}play"]
+        failed = self.total.counts[f"failed {STEP}play"]
+        # That fails no run: a game may rightly refuse most moves, as all but the quickest buzzer.
+        if self.exact and failed > turns / 2:
+            return f"{self._outcome()} But {failed:,} of {turns:,} turns failed."
+        return self._outcome()
+
+    def _outcome(self) -> str:
         if self.traceback:
             return f"Failed: an error in {self.plan.script} ended the run."
         if self.exact and not self.verdict["expected"]:
