@@ -80,6 +80,14 @@ def test_check_says_it_at_once_but_does_not_warn_of_a_restart(
 
 
 @ON_ONE_DATABASE
+def test_check_names_a_paused_consumer_although_the_outbox_is_empty(worker, redis_server, database_url):
+    migrate(database_url)
+    worker.pauses.pause("consumer", "billing", reason="a repair", force=True)
+    answer = run_cli("check", "--json", ZZOL_DATABASE_URL=database_url, ZZOL_REDIS_URL=redis_server.url)
+    assert "billing is paused" in answer.line("waiting events")["found"]
+
+
+@ON_ONE_DATABASE
 def test_time_counts_only_while_events_wait(stopped, worker, redis_client):
     sampler = Sampler(worker._process.operator)
     assert sampler.look().unattended == {}

@@ -9,7 +9,7 @@ from sqlalchemy import Engine
 from zzol_relay.core.delivery.lifecycle import UNPUBLISHED
 from zzol_relay.core.early.lazy_adapters import load
 from zzol_relay.core.servers.server_requirements import Check, not_checked
-from zzol_relay.operations.deployment_state import Sampler
+from zzol_relay.operations.deployment_state import Sample, Sampler
 from zzol_relay.operations.diagnosis import diagnose
 from zzol_relay.operations.operator import DashboardTools, Operator
 from zzol_relay.settings import Settings
@@ -56,18 +56,22 @@ def check_delivery(settings: Settings, engine: Engine | None = None) -> list[Che
         (shared,) = not_checked([shared.name], sample.neighbours_error)
 
     causes = (*_CAUSES, "no-consumer") if waiting else ("no-consumer",)
-    without_finding = "nothing holds them up"
-    if sample.unattended and not sample.is_another_redis:
-        # This may be a restart or a pause, so it is no warning.
-        without_finding = f"some wait for consumers that no process runs now: {', '.join(sorted(sample.unattended))}"
 
     return [
         _formats(settings, sample.redis),
         *check_old_shards(settings, say_if_unsure=True),
         line("stream keys", ("shard",), "no other program uses them", fails=True),
         shared,
-        line("waiting events", causes, without_finding),
+        line("waiting events", causes, _intended_waits(sample) or "nothing holds them up"),
     ]
+
+
+def _intended_waits(sample: Sample) -> str:
+    """Pauses, and consumers that may only be restarting. They hold events up, but need no warning."""
+    waits = [str(pause) for pause in sample.pauses[:5]]
+    if sample.unattended and not sample.is_another_redis:
+        waits.append(f"some wait for consumers that no process runs now: {', '.join(sorted(sample.unattended))}")
+    return "; ".join(waits)
 
 
 def _formats(settings: Settings, redis: RedisState) -> Check:
