@@ -116,6 +116,14 @@ def test_the_event_id_of_a_consumer_dead_letter_leads_to_its_numbers(operator, c
     assert "consumer" not in operator.run(*command.split(), str(discarded)).err
 
 
+def test_a_number_from_the_list_of_the_outbox_gets_a_warning_before_the_question(operator):
+    unconfirmed = operator.run("discard", "1")
+    assert unconfirmed.code == 2
+    assert "For number 1 of the outbox, give its event id" in unconfirmed.err
+    operator.run("discard", "--all", "--yes")
+    assert operator.run("discard", "1", "--yes").err == ""
+
+
 def test_a_number_with_a_filter_is_not_only_sent_to_all(operator):
     answer = operator.run("replay", "3", "--consumer", "mail")
     assert answer.code == 2
@@ -209,7 +217,7 @@ def test_a_terminal_asks_for_confirmation_with_the_count(operator):
 @pytest.mark.parametrize("command", ["replay", "discard"])
 def test_the_history_of_an_event_has_no_action_that_left_it_alone(operator, command):
     dead, pending = operator.events[0], operator.events[3]
-    operator.run(command, "--yes", dead, pending)
+    operator.run(command, "--yes", pending, dead)
     operator.run(command, "--yes", pending)
 
     def actions(event_id):
@@ -217,7 +225,7 @@ def test_the_history_of_an_event_has_no_action_that_left_it_alone(operator, comm
 
     assert actions(dead) == [command]
     assert actions(pending) == []
-    assert operator.run("audit").rows[1][2:] == [command, "0", pending], "the audit still has the attempt"
+    assert [row[2:] for row in operator.run("audit").rows[1:]] == [[command, "0", pending], [command, "1", dead]]
 
 
 def test_audit_shows_the_filter_and_the_events(operator):

@@ -132,13 +132,14 @@ def test_each_batch_is_committed_with_its_audit_entry(engine, producer, monkeypa
 )
 def test_a_row_that_another_operator_moved_after_it_was_read_is_left_alone(engine, producer, change):
     record(producer, engine, "A")
-    record(producer, engine, "B")
+    (moved,) = record(producer, engine, "B")
     make_dead(engine)
     with meanwhile(producer, "channel", f"UPDATE zzol_outbox_event SET {change} WHERE channel = 'room:A'"):
         assert producer.dead_letters.replay(DeadLetterFilter()) == 1
     kept = "DISCARDED" if "DISCARDED" in change else "DEAD_LETTER"
     assert {row.channel: row.status for row in outbox_rows(engine)} == {"room:A": kept, "room:B": "PENDING"}
-    assert producer.dead_letters.audit()[0].affected == 1
+    (entry,) = producer.dead_letters.audit()
+    assert (entry.affected, entry.detail["event_ids"]) == (1, [str(moved.event_id)])
 
 
 def test_by_id_only_dead_letters_move_and_in_batches(engine, producer, monkeypatch):

@@ -13,20 +13,20 @@ from contextlib import suppress
 from sqlalchemy.exc import SQLAlchemyError
 
 from zzol_relay.app import Relay
-from zzol_relay.database.operations.failures.dead_letters import ConsumerDeadLetterStore
+from zzol_relay.database.operations.failures.dead_letters import ConsumerDeadLetterStore, OutboxDeadLetterStore
 from zzol_relay.database.operations.failures.failure_list import DeadLetterFilter
 
-__all__ = ["point_to_numbers", "point_to_other_consumers", "point_to_other_kind"]
+__all__ = ["point_to_event_ids", "point_to_numbers", "point_to_other_consumers", "point_to_other_kind"]
 
-_SEARCHED = 10_000
-"""Dead letters that are counted or searched for a note, at most."""
+_COUNTED = 10_000
+"""Dead letters of the other kind that are counted at most."""
 _NAMED = 20
 
 
 def point_to_other_kind(relay: Relay, of_consumers: bool, verb: str) -> None:
     """Lists and ``--all`` cover either the outbox or the consumers."""
     store = relay.dead_letters.store if of_consumers else relay.consumer_dead_letters.store
-    others = store.count(DeadLetterFilter(), scan_limit=_SEARCHED)
+    others = store.count(DeadLetterFilter(), scan_limit=_COUNTED)
     if not others.number:
         return
     number = f"{others.number:,}" if others.exact else f"over {others.number:,}"
@@ -51,11 +51,20 @@ def point_to_numbers(relay: Relay, event_ids: Sequence[uuid.UUID], command: str)
     """An event id means the outbox, although the list of consumer dead letters shows event ids too."""
     # The command has its result already, and a note must not hide that.
     with suppress(SQLAlchemyError):
-        for letter in _store_of_consumers(relay).of_events(event_ids, limit=_NAMED, scan_limit=_SEARCHED):
+        for letter in _store_of_consumers(relay).of_events(event_ids, limit=_NAMED):
             _say(
                 f"{letter.event_id} is a dead letter of the consumer {letter.consumer}."
                 f" Run 'zzol-relay dead-letters {command} {letter.id}'."
             )
+
+
+def point_to_event_ids(relay: Relay, numbers: Sequence[int]) -> None:
+    """A number means a consumer, although the list of the outbox shows numbers too."""
+    outbox = OutboxDeadLetterStore(relay._process.database, relay.settings)
+    # The command itself does not need the outbox.
+    with suppress(SQLAlchemyError):
+        for number in outbox.dead_among(numbers, limit=_NAMED):
+            _say(f"{number} means a consumer's dead letter. For number {number} of the outbox, give its event id.")
 
 
 def _store_of_consumers(relay: Relay) -> ConsumerDeadLetterStore:

@@ -13,7 +13,12 @@ import typer
 
 from zzol_relay.app import Relay
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
-from zzol_relay.cli.dead_letter_notes import point_to_numbers, point_to_other_consumers, point_to_other_kind
+from zzol_relay.cli.dead_letter_notes import (
+    point_to_event_ids,
+    point_to_numbers,
+    point_to_other_consumers,
+    point_to_other_kind,
+)
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.filters import (
     After,
@@ -206,6 +211,8 @@ def move(
             with progress(done, total) as tell:
                 moved = act(wanted, progress=tell)
         else:
+            if consumers:
+                point_to_event_ids(relay, ids)
             if not replay:
                 confirm(question.format(len(ids), ""), yes)
             moved = act(ids)
@@ -272,6 +279,10 @@ def _audit_row(entry: AuditEntry) -> tuple[object, ...]:
     detail = {name: value for name, value in entry.detail.items() if value is not None}
     event_ids = detail.pop("event_ids", None)
     ids = detail.pop("ids", None) or event_ids or []
+    is_of_outbox = entry.action in ("replay", "discard")
+    if is_of_outbox and event_ids:
+        # Only those that have changed.
+        ids = event_ids
     what = f"{ids[0]} and {len(ids) - 1} more" if len(ids) > 1 else str(ids[0]) if ids else ""
     if detail:
         what = f"{orjson.dumps(detail).decode()} {what}".strip()

@@ -38,9 +38,9 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
         names = select(consumer).where(self._is_listed).distinct().order_by(consumer).limit(limit)
         return [name for (name,) in self._db.read("dead_letters", names)]
 
-    def of_events(self, event_ids: Sequence[uuid.UUID], *, limit: int, scan_limit: int) -> list[ConsumerDeadLetter]:
-        """The dead letters of these events. Event ids have no index, so only ``scan_limit`` rows are searched."""
-        searched, _ = self._searched(DeadLetterFilter(), "newest", scan_limit)
+    def of_events(self, event_ids: Sequence[uuid.UUID], *, limit: int) -> list[ConsumerDeadLetter]:
+        """The dead letters of these events. Event ids have no index, so this may read all dead letters."""
+        searched = self._listed(DeadLetterFilter(), "oldest", None)
         is_wanted = self._t.c.event_id.in_([event_id.bytes for event_id in event_ids])
         chosen = searched.with_only_columns(*self._columns(payloads=False)).where(is_wanted).limit(limit)
         return [self._letter(row, payload=False) for row in self._db.read("dead_letters", chosen)]
@@ -59,6 +59,12 @@ class OutboxDeadLetterStore(FailureList[OutboxRecord, uuid.UUID]):
         )
         self._blocks = settings.on_dead_letter == "block"
 
+    def dead_among(self, numbers: Sequence[int], *, limit: int) -> list[int]:
+        """Those of these row numbers that are dead letters."""
+        number = self._t.c.id
+        chosen = select(number).where(number.in_(numbers), self._is_listed).order_by(number).limit(limit)
+        return [found for (found,) in self._db.read("dead_letters", chosen)]
+
     def _letter(self, row: Row[Any], payload: bool) -> OutboxRecord:
         return to_record(row, payload=payload)
 
@@ -66,10 +72,8 @@ class OutboxDeadLetterStore(FailureList[OutboxRecord, uuid.UUID]):
         values = super()._values(action) | {"claim_token": UNCLAIMED}
         return values | {"retry_count": 0} if action == "replay" else values
 
-    def _change(
-        self, connection: Connection, action: Action, letters: Sequence[Any], failed_by: Any
-    ) -> tuple[int, Sequence[Any]]:
-        moved, letters = super()._change(connection, action, letters, failed_by)
+    def _change(self, connection: Connection, action: Action, letters: Sequence[Any], failed_by: Any) -> Sequence[Any]:
+        moved = super()._change(connection, action, letters, failed_by)
         if moved and self._blocks:
-            release_followers(connection, self._t, [(letter.channel, letter.sequence) for letter in letters])
-        return moved, letters
+            release_followers(connection, self._t, [(letter.channel, letter.sequence) for letter in moved])
+        return moved

@@ -104,6 +104,10 @@ class Count:
     exact: bool
 
 
+class _PartlyMovedError(Exception):
+    """Another operator was quicker with some rows of a batch. The count of one UPDATE does not say with which."""
+
+
 class FailureList(Generic[Letter, Id]):
     """The failed events of one table. Without the condition ``listed``, these are its dead letters.
 
@@ -260,8 +264,11 @@ class FailureList(Generic[Letter, Id]):
     ) -> int:
         """Move one batch and write its audit entry, in one transaction."""
 
-        def work(connection: Connection) -> int:
-            moved, changed = self._change(connection, action, letters, failed_by) if letters else (0, ())
+        def work(connection: Connection, parts: Sequence[Sequence[Any]]) -> int:
+            changed: list[Any] = []
+            for part in filter(None, parts):
+                changed += self._change(connection, action, part, failed_by)
+            moved = len(changed)
             # The history of an event finds the entry by the event's id.
             event_ids = [letter.event_id for letter in changed if letter.event_id is not None]
             named: dict[str, list[Any]] = {"event_ids": list(ids)}
@@ -274,17 +281,22 @@ class FailureList(Generic[Letter, Id]):
             )  # fmt: skip
             return moved
 
-        return self._db.run(action, work)
+        try:
+            return self._db.run(action, lambda connection: work(connection, [letters]))
+        except _PartlyMovedError:
+            one_by_one = [[letter] for letter in sorted(letters, key=lambda letter: letter.id)]
+            return self._db.run(action, lambda connection: work(connection, one_by_one))
 
-    def _change(
-        self, connection: Connection, action: Action, letters: Sequence[Any], failed_by: Any
-    ) -> tuple[int, Sequence[Any]]:
-        """Returns how many rows have changed, and ``letters`` without those that were refused."""
+    def _change(self, connection: Connection, action: Action, letters: Sequence[Any], failed_by: Any) -> Sequence[Any]:
+        """Returns the letters that have changed. Raises ``_PartlyMovedError``."""
         # Check the status again: another operator may have moved a row since it was read.
         moving = update(self._t).where(self._t.c.id.in_(sorted(letter.id for letter in letters)), self._is_listed)
         if failed_by is not None:
             moving = moving.where(self._failed_at <= failed_by)
-        return connection.execute(moving.values(self._values(action))).rowcount, letters
+        moved = connection.execute(moving.values(self._values(action))).rowcount
+        if 0 < moved < len(letters):
+            raise _PartlyMovedError
+        return letters if moved else ()
 
     def _values(self, action: Action) -> dict[str, Any]:
         moved_at = {self._failed_at.name: utc_now()}

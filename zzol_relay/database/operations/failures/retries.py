@@ -89,7 +89,7 @@ class RetryStore(FailureList[Retry, int]):
 
     def _change(
         self, connection: Connection, action: Action, letters: Sequence[Retry], failed_by: Any
-    ) -> tuple[int, Sequence[Any]]:
+    ) -> Sequence[Any]:
         letters = sorted(letters, key=lambda each: (each.channel, each.sequence or 0))
         of_outbox = [each for each in letters if not each.consumer and self._change_outbox(connection, action, each)]
         release_followers(connection, self._db.tables.outbox, [(each.channel, each.sequence) for each in of_outbox])
@@ -99,7 +99,7 @@ class RetryStore(FailureList[Retry, int]):
         # A consumer looks at this time every second. It also has to wake up to skip a discarded event.
         ids = sorted(each.id for each in (*of_outbox, *of_consumers))
         connection.execute(update(self._t).where(self._t.c.id.in_(ids)).values(next_at=utc_now()))
-        return len(ids), [*of_outbox, *of_consumers]
+        return [*of_outbox, *of_consumers]
 
     def _change_outbox(self, connection: Connection, action: Action, retry: Retry) -> bool:
         """False if a poller has the event right now, or has finished it, or if it cannot be discarded yet."""
