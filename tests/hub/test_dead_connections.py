@@ -1,6 +1,7 @@
 """A directive for a connection that is dead, although the hub still counts it."""
 
 import contextlib
+from unittest import mock
 
 import centrifuge
 import pytest
@@ -190,3 +191,25 @@ async def test_a_user_that_means_to_come_back_may_do_so(backend, redis_client, h
     # Its next reconnect is an ordinary one.
     again = await player(served, allow=["log"])
     assert (await again.ask("subscribe", channel="log:A", **position))["recovered"]
+
+
+async def test_a_removed_note_refuses_nobody_while_its_announcement_is_late(backend, redis_client, monkeypatch):
+    served = await backend.serve()
+    notes = served.hub._registry.unconfirmed
+    phone = await player(served, allow=["log"])
+    await phone.ask("subscribe", channel="log:A")
+    position = phone.positions["log:A"]
+    lose_network(phone)
+    await served.hub.unsubscribe("log:A", "ann")
+    await until(lambda: notes.of_user("ann"))
+    # From here on, the hub learns of no change in Redis.
+    monkeypatch.setattr(notes, "heard", mock.Mock())
+    monkeypatch.setattr(served.hub._directives, "_make_up", mock.Mock())
+    monkeypatch.setattr(notes, "_compare", mock.AsyncMock())
+    on_purpose = await player(served, allow=["log"])
+    assert "epoch" in await on_purpose.ask("subscribe", channel="log:A")
+    await until(lambda: not served.hub._unconfirmed._obsolete)
+    again = await player(served, allow=["log"])
+    answer = await again.ask("subscribe", channel="log:A", **position)
+    assert answer.get("recovered"), answer
+    assert noted(redis_client) == 0

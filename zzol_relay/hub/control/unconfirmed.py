@@ -135,7 +135,10 @@ class Unconfirmed:
         awaited.stored = note
 
     async def _remove(self, place: tuple[str, str]) -> None:
+        stored_at = self._table.changed_at(*place)
         await self._table.remove(_announcement(place))
+        # Our copy hears of the removal a moment later. Until then, the note would count again.
+        self._table.end(*place, stored_before=stored_at + 1)
         self._obsolete.pop(place, None)
 
     # The hub that gets the next connection
