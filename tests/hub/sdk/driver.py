@@ -1,11 +1,13 @@
 """Lets a test steer centrifuge-python: ``driver.py CONTROL_URL``. driver.js does the same for centrifuge-js."""
 
 import asyncio
+import functools
 import json
 import sys
 from typing import Any
 
 import centrifuge
+import websockets
 from websockets.asyncio.client import connect
 
 
@@ -137,6 +139,10 @@ async def drive(url: str) -> None:
 
 
 async def main(url: str) -> None:
+    if url.endswith("oldest"):
+        # Before 0.7, the library takes no further message once a close frame has arrived. If the queue of websockets is
+        # full then, nobody reads the end of the connection. With Python 3.11.2, the timeout ends the library's task.
+        websockets.connect = functools.partial(connect, max_queue=None)
     await asyncio.gather(drive(f"{url}-json"), drive(f"{url}-protobuf"))
 
 

@@ -111,6 +111,24 @@ def test_silent_redis_is_a_temporary_error(clients, start, port, record, redis_p
     clients.wait(lambda client: everything(client)[::2], [([False], [1, 2]), ([False], [1])])
 
 
+def test_a_drain_that_arrives_together_with_many_messages(clients, start, port, proxy, add):
+    server = start(presence=False)
+    witness = Clients(clients[:1])
+    witness.connect(port, "chat:A")
+    Clients(clients[1:]).connect(proxy.port, "chat:A")
+    proxy.stall("server")
+    # One by one, so that each event has a frame of its own.
+    for number in range(40):
+        add("chat:A", [number])
+        witness.wait(lambda client: len(client.data("chat:A")), number + 1)
+    server.kill(signal.SIGTERM)
+    server.wait_for_line("closed shutdown", PATIENCE)
+    proxy.resume()
+    assert server.wait(PATIENCE) == 0
+    start(presence=False)
+    clients.wait(lambda client: everything(client)[2], ([False, True], [*range(40)]))
+
+
 def test_a_quiet_room_is_recovered_after_its_last_entry_was_trimmed(clients, start, port, add, redis_client):
     server = start()
     clients.connect(port, "chat:quiet", "chat:unlucky", "chat:busy")
