@@ -91,7 +91,7 @@ class Peer:
         with suppress(TimeoutError):
             while (count := len(self.data)) < len(data):
                 await until(lambda: len(self.data) > count)
-        assert self.data == list(data), self.data
+        assert self.data == list(data), f"{self.data}, other pushes: {self.pushes}, closed: {self.websocket.close_code}"
 
     async def push(self) -> Any:
         """The next push that is no publication."""

@@ -181,7 +181,13 @@ class Hub:
         )
         self._forwarder = forwarder
         self._http_sessions = Sessions(feeds[0].settings)
-        self._maintenance = Maintenance(self._clients, self._rooms, limits, self._http_sessions.pong_may_be_lost)
+        self._maintenance = Maintenance(
+            self._clients,
+            self._rooms,
+            limits,
+            pong_may_be_lost=self._http_sessions.pong_may_be_lost,
+            pong_may_still_come=self._http_sessions.pong_may_still_come,
+        )
         self._overload = Overload(limits.max_delay, self._rooms.reader_is_behind)
         self._running = False
         self._tasks: list[asyncio.Task[None]] = []

@@ -20,7 +20,10 @@ _CLIENTS_AT_ONCE = 32
 
 
 class Maintenance:
-    """``pong_may_be_lost(client, pinged_at)`` says whether a missing pong may be our own fault."""
+    """``pong_may_be_lost(client, pinged_at)`` says whether a missing pong may be our own fault.
+
+    ``pong_may_still_come(client, overdue)`` says whether to go on waiting for one that is so many seconds late.
+    """
 
     def __init__(
         self,
@@ -28,12 +31,14 @@ class Maintenance:
         rooms: Rooms,
         limits: Limits,
         pong_may_be_lost: Callable[[Client, float], bool],
+        pong_may_still_come: Callable[[Client, float], bool],
     ) -> None:
         self.interval = min(1.0, limits.ping_interval / 4, limits.ping_timeout / 4, limits.handshake_timeout / 4)
         self._clients = clients
         self._rooms = rooms
         self._limits = limits
         self._pong_may_be_lost = pong_may_be_lost
+        self._pong_may_still_come = pong_may_still_come
         self._checked_at = time.monotonic()
 
     async def check(self) -> None:
@@ -69,6 +74,7 @@ class Maintenance:
     def _check_pings(self, client: Client, now: float) -> None:
         limits = self._limits
         if client.owes_pong_since is not None and now - client.owes_pong_since > limits.ping_timeout:
+            overdue = now - client.owes_pong_since - limits.ping_timeout
             if client.unsent:
                 # The ping waits behind what the client does not read.
                 client.close(CloseCode.SLOW, "too slow", abort=True)
@@ -76,9 +82,11 @@ class Maintenance:
                 # The next pings take the numbers of the unanswered ones, so that pongs count right again.
                 client.pings = client.pongs
                 client.owes_pong_since = None
-            else:
+            elif not self._pong_may_still_come(client, overdue):
                 client.close(CloseCode.NO_PONG, "no pong")
-        elif now - client.pinged_at >= limits.ping_interval - self.interval:
+        # Also while a pong is overdue: without pings, the client would take the hub for dead.
+        is_ping_due = now - client.pinged_at >= limits.ping_interval - self.interval
+        if is_ping_due and not client.closed:
             client.pinged_at = now
             client.owes_pong_since = client.owes_pong_since or now
             client.ping()

@@ -22,6 +22,8 @@ __all__ = ["Sessions"]
 
 _NODE = re.compile(r"[0-9a-f]{16}")
 _HEARTBEAT = 0.5
+_SLOW_WRITE = 1.0
+"""If Redis takes longer for a heartbeat, it holds up the commands from other hubs too."""
 _PAUSES = (0.02, 0.1, 0.4, 0.5, 0.5)
 """Before each further try of a command whose session Redis does not know. The session may be a moment old, or Redis was
 emptied. Together they are longer than a heartbeat and the pause after a failed one."""
@@ -39,6 +41,8 @@ class Sessions:
         self._clients: set[Client] = set()
         self._changed: set[str] = set()
         self._failed_at = -math.inf
+        self._writing_since = math.inf
+        self._last_write_was_slow = False
         self.is_running = False
 
     def start(self) -> None:
@@ -92,18 +96,28 @@ class Sessions:
         """Whether the client's answer to a ping may have reached another hub, which could not pass it on."""
         return self._failed_at > pinged_at and client in self._clients
 
+    def pong_may_still_come(self, client: Client, overdue: float) -> bool:
+        """Whether a slow Redis may hold up the client's answer to a ping. Another hub does not try for ever."""
+        if client not in self._clients or overdue > self._sender.timeout:
+            return False
+        return self._last_write_was_slow or self._is_write_slow()
+
     async def write(self) -> None:
         """Wait for a new session or the next heartbeat, and tell Redis."""
         await wait_for_event(self._has_new, _HEARTBEAT)
         self._has_new.clear()
         changed = self._changed
         self._changed = set()
+        self._writing_since = time.monotonic()
         try:
             await self._inbox.write(self._connections.keys(), changed)
         except Exception:
             self._failed_at = time.monotonic()
             self._has_new.set()
             raise
+        finally:
+            self._last_write_was_slow = self._is_write_slow()
+            self._writing_since = math.inf
 
     async def read(self) -> None:
         """Wait a moment for commands that have reached other hubs."""
@@ -114,6 +128,9 @@ class Sessions:
             raise
         for digest, commands in found:
             self._deliver_here(digest, commands)
+
+    def _is_write_slow(self) -> bool:
+        return time.monotonic() - self._writing_since > _SLOW_WRITE
 
     def _deliver_here(self, digest: str, commands: bytes) -> Outcome:
         connection = self._connections.get(digest)

@@ -119,7 +119,7 @@ class InboxSender:
     def __init__(self, settings: Settings) -> None:
         self._prefix = settings.key_prefix
         # One exchange may be under way before ours, and each may need a new connection.
-        self._timeout = 4 * settings.redis_timeout
+        self.timeout = 4 * settings.redis_timeout
         self._clients = NodeClients(settings)
         self._waiting: dict[Address | None, dict[asyncio.Future[bytes], Command]] = {}
         self._under_way: Counter[str] = Counter()
@@ -134,7 +134,7 @@ class InboxSender:
         size = len(data) + _ENTRY_COST
         self._under_way[session] += size
         try:
-            async with asyncio.timeout(self._timeout):
+            async with asyncio.timeout(self.timeout):
                 if len(data) > _SMALL:
                     outcome = await self._run(keys, keys.script("ask", session, _ROOM))
                     if outcome is not Outcome.ACCEPTED:
