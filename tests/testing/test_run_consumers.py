@@ -1,6 +1,7 @@
 """``run_consumers``: it returns when the consumers are done, and never hides a failure."""
 
 import asyncio
+import functools
 
 import pytest
 from sqlalchemy import text
@@ -98,7 +99,26 @@ async def async_yielding(session, event):
     yield save(session, event)
 
 
-@pytest.mark.parametrize("handler", [yielding, async_yielding, lambda session, event: yielding(session, event)])
+@functools.wraps(yielding)
+def decorated(session, event):
+    return yielding(session, event)
+
+
+@functools.wraps(async_yielding)
+async def async_decorated(session, event):
+    return async_yielding(session, event)
+
+
+class Yielding:
+    def __call__(self, session, event):
+        yield save(session, event)
+
+
+@pytest.mark.parametrize(
+    "handler",
+    [yielding, async_yielding, decorated, functools.partial(decorated), Yielding()],
+    ids=["plain", "async", "decorated", "partial", "object"],
+)
 async def test_a_handler_that_yields_fails_and_its_event_is_kept(handler, relay, engine, make_relay):
     relay.consumer("rooms", stream="room")(handler)
     record(relay, engine, "created")
@@ -110,11 +130,22 @@ async def test_a_handler_that_yields_fails_and_its_event_is_kept(handler, relay,
     assert seen(engine) == ["created"]
 
 
-async def test_a_handler_that_has_run_may_return_a_generator_expression(relay, engine):
+async def test_a_handler_that_yields_fails_behind_an_async_decorator(engine, make_relay):
+    async_engine = create_async_engine(engine.url.set(drivername="mysql+aiomysql"))
+    relay = make_relay(async_engine, STREAMS, start=False)
+    relay.consumer("rooms", stream="room")(async_decorated)
+    record(relay, engine, "created")
+    with pytest.raises(AssertionError, match="must not yield"):
+        await run_consumers(relay, timeout=PATIENT)
+    await async_engine.dispose()
+
+
+@pytest.mark.parametrize("other", [yielding, async_yielding, lambda session, event: (each for each in event.type)])
+async def test_a_handler_that_has_run_may_return_another_generator(other, relay, engine):
     @relay.consumer("rooms", stream="room")
     def handle(session, event):
         save(session, event)
-        return (letter for letter in event.type)
+        return other(session, event)
 
     record(relay, engine, "created")
     await run_consumers(relay, timeout=PATIENT)

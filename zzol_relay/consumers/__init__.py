@@ -13,7 +13,7 @@ An entry's way from Redis to the commit of your handler, file by file:
 6. ``transaction``: checks the inbox, calls your handler and updates the inbox, all in one transaction.
 7. ``sequence_check``: decides whether an event is applied, ignored, or waits for an earlier one.
 8. ``savepoint``: undoes a handler that fails, and notices if the transaction has ended under it. ``sessions`` has
-   the session that a handler gets.
+   the session that a handler gets. ``generators`` recognizes a handler that yields.
 
 A webhook is a consumer without a handler. ``webhook_execution`` takes the place of steps 5 and 8 for it.
 ``webhook`` makes its requests. ``webhook_sender`` finds out whether the events or the backend are to blame for a

@@ -24,6 +24,7 @@ from sqlalchemy.util.concurrency import await_
 from zzol_relay.background.own_threads import OwnThreads
 from zzol_relay.consumers.bookkeeping import Bookkeeping
 from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.generators import is_own_generator
 from zzol_relay.consumers.lanes import Batch, BatchResult, Lanes
 from zzol_relay.consumers.sessions import Scope, SessionScope, handler_session_class
 from zzol_relay.consumers.transaction import (
@@ -214,8 +215,10 @@ class Execution:
         session = make(self._bind, expire_on_commit=False, sync_session_class=handler_session_class(chosen))
         async with self._share.async_place(), session:
 
-            def call_handler(event: InboundEvent) -> None:
-                await_(handler(session, event))
+            def call_handler(event: InboundEvent) -> object:
+                result = await_(handler(session, event))
+                # An async def may return a coroutine after its work, so nothing else of its result is judged.
+                return result if is_own_generator(handler, result) else None
 
             return await session.run_sync(self._transact, call_handler, work)
 

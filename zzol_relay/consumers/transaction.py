@@ -20,6 +20,7 @@ from sqlalchemy import Connection
 
 from zzol_relay.consumers.bookkeeping import Bookkeeping
 from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.generators import is_own_generator
 from zzol_relay.consumers.lanes import Batch, BatchResult, channel_of, lane_of
 from zzol_relay.consumers.sequence_check import (
     Decision,
@@ -387,7 +388,7 @@ class Transaction:
                     "the handler returned a coroutine, which nothing awaits: a plain def, such as a decorator, hides"
                     " an async def"
                 )
-            if _is_result_of_yield(result):
+            if is_own_generator(self._consumer.handler, result):
                 raise RelayError("the handler must not yield, or its code never runs")
         except ForbiddenTransitionError as error:
             if event.gap:
@@ -426,11 +427,3 @@ def _id(event: InboundEvent) -> uuid.UUID:
     if event.event_id is None:
         raise InvalidEventError("event_id", f"the upcast of {event.entry_id} dropped the event's id")
     return event.event_id
-
-
-def _is_result_of_yield(result: object) -> bool:
-    """Calling a function with ``yield`` runs none of its code. One that returns ``(x for x in y)`` has run."""
-    if inspect.isgenerator(result):
-        is_expression = result.gi_code.co_name == "<genexpr>"
-        return not is_expression and inspect.getgeneratorstate(result) == inspect.GEN_CREATED
-    return inspect.isasyncgen(result)
