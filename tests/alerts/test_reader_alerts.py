@@ -114,7 +114,8 @@ def test_ConsumerLostEntries(start, stop, prometheus, runbook, engine, redis_cli
 
 def test_StreamTrimmedByTime(start, stop, prometheus, runbook, engine, monkeypatch):
     monkeypatch.setattr("zzol_relay.consumers.shard_reader._TRIM_INTERVAL", 0.0)
-    start("app", CONSUMED, Handler())
+    # Each new connection of a publisher writes its retention to the shard. A worker would open some at any time.
+    start("app", CONSUMED, Handler(), worker=False)
     wrong = start("wrong", [Stream(name="room")])
     record(wrong, engine)
     wait_until(lambda: prometheus.highest("consumer_trimmed_after") == 600)
