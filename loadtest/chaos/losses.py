@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import time
+from collections.abc import Callable
 
 import redis
 
@@ -41,10 +42,11 @@ class RedisLosses:
         shutil.copytree(self._copy, self._data)
         self._server.start()
 
-    def restore_twice(self, between: float) -> None:
+    def restore_twice(self, between: float, before_second: Callable[[], None]) -> None:
         """It comes back with the same copy twice, and works for ``between`` seconds in between."""
         self.restore(0.0)
         time.sleep(between)
+        before_second()
         self.restore(0.0)
 
     def _erase(self, down: float) -> None:

@@ -114,6 +114,7 @@ class _WatchedFaults(_Faults):
     def _do(self, fault: Fault, killed: Sequence[Killable]) -> None:
         if self._plan.loses_entries(fault.kind):
             self._views.look()
+            self._views.glance()
             # The time of the look excuses nothing.
             occurrence = next(one for one in self.occurrences if one.fault is fault)
             occurrence.began = time.time()
@@ -135,6 +136,7 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
         stack.on_move = operator.move_to
         began = time.time()
         views = Views(lambda: stack.redis_url, lambda: stack.redis_urls.copy())
+        stack.before_second_loss = views.glance
         with views.watching():
             first = _reshard_first(plan, stack, operator, progress)
             (directory / GENTLE).unlink(missing_ok=True)

@@ -57,6 +57,7 @@ class Stack:
     without the ``proxy``, so it works during the faults. ``faults`` has those that ``loadtest run`` lacks; each
     takes the fault's seconds. ``environment`` has the settings of all processes.
     ``on_move`` gets the URL of a new Redis. ``redis_urls`` has each Redis that a deploy has named so far.
+    ``before_second_loss`` is called within a fault that lets Redis lose entries twice.
     """
 
     def __init__(self, plan: Plan, directory: Path) -> None:
@@ -67,6 +68,7 @@ class Stack:
         self._pair: ReplicatedDatabase | None = None
         self.setbacks: DatabaseSetbacks | None = None
         self.on_move: Callable[[str], None] = lambda redis_url: None
+        self.before_second_loss: Callable[[], None] = lambda: None
         with self._exits:
             self.redis, self.redis_url = self._start_redis(plan)
             self.redis_urls = [self.redis_url]
@@ -157,7 +159,7 @@ class Stack:
             "flush-redis": lambda _: losses.flush(),
             "empty-redis": losses.empty,
             "restore-redis": losses.restore,
-            "restore-redis-twice": losses.restore_twice,
+            "restore-redis-twice": lambda between: losses.restore_twice(between, self.before_second_loss),
             "move-redis": lambda _: self._move_redis(),
             "stray-redis-process": self._run_stray_process,
             "wrong-redis-deploy": self._deploy_and_roll_back,

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import bisect
 import collections
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import redis
@@ -15,6 +16,7 @@ from loadtest.chaos.evidence import entries_in
 from loadtest.chaos.facts import Entry
 from loadtest.chaos.shared import ALL_KEYS
 from zzol_relay import RelayError
+from zzol_relay.core.batches import batched
 from zzol_relay.core.entries.entry_ids import entry_order
 from zzol_relay.streams.servers.cluster import Servers
 
@@ -36,6 +38,16 @@ end
 return groups
 """
 """A script, so that no loss fits between the two questions about a group."""
+_NEWEST = """
+local lines = {}
+for _, entry in ipairs(redis.call('XREVRANGE', KEYS[1], '+', '-', 'COUNT', 2000)) do
+    local fields = {}
+    for place = 1, #entry[2], 2 do fields[entry[2][place]] = entry[2][place + 1] end
+    table.insert(lines, entry[1] .. ' ' .. fields['id'] .. ' ' .. (fields['sequence'] and 'recorded' or 'direct'))
+end
+return table.concat(lines, '\\n')
+"""
+"""One text with a line for each entry. Most of the time of a look goes into parsing the many parts of its replies."""
 
 
 class _Group(NamedTuple):
@@ -96,24 +108,65 @@ class Views:
                     for key in ALL_KEYS:
                         self._look_at(servers.of(key), key, url, is_current=url == current)
 
+    def glance(self) -> None:
+        """Note the newest entries of the current Redis, in one exchange. Call it right before a loss.
+
+        A look takes seconds on a busy machine, and the loss would excuse every event of that time.
+        """
+        url = self._redis_url()
+        # The verdict tells the shards apart by their times.
+        began = time.time()
+        times = {key: began + place * 1e-6 for place, key in enumerate(ALL_KEYS)}
+        commands = [(key, ("EVAL", script, 1, key)) for key in ALL_KEYS for script in (_GROUPS, _NEWEST, _GROUPS)]
+        try:
+            with contextlib.closing(Servers(url, timeout=1.0)) as servers:
+                replies = servers.ask(commands)
+        except (redis.RedisError, RelayError, OSError):
+            return
+
+        for key, of_shard in zip(ALL_KEYS, batched(replies, 3), strict=True):
+            if any(isinstance(reply, Exception) for reply in of_shard):
+                continue
+            before, newest, after = of_shard
+            direct = []
+            for entry_id, event_id, kind in map(str.split, newest.splitlines()):
+                self._note_sighting(entry_id, event_id, times[key])
+                self.redis_of[entry_id, event_id] = url
+                if kind == "direct":
+                    direct.append((entry_id, event_id))
+            self._note_acknowledged(direct, _groups(before), _groups(after))
+
     def _look_at(self, client: redis.Redis, key: str, url: str, *, is_current: bool) -> None:
         now = time.time()
         # If Redis loses data meanwhile, only one of the two answers about the groups is about these entries.
-        before = _groups(client, key)
+        before = _groups(client.eval(_GROUPS, 1, key))
         entries = list(entries_in(client, key))
-        after = _groups(client, key)
+        after = _groups(client.eval(_GROUPS, 1, key))
 
         if is_current:
             self._note_view(key, entries)
             for entry in entries:
-                self.sightings.setdefault((entry.id, entry.event_id), []).append(now)
+                self._note_sighting(entry.id, entry.event_id, now)
         for entry in entries:
             self.redis_of[entry.id, entry.event_id] = url
-        direct = [entry for entry in entries if entry.sequence is None]
+        direct = [(entry.id, entry.event_id) for entry in entries if entry.sequence is None]
+        self._note_acknowledged(direct, before, after)
+
+    def _note_sighting(self, entry_id: str, event_id: str, at: float) -> None:
+        # A glance can overtake a look.
+        bisect.insort(self.sightings.setdefault((entry_id, event_id), []), at)
+
+    def _note_acknowledged(
+        self, direct: Sequence[tuple[str, str]], before: Mapping[str, _Group], after: Mapping[str, _Group]
+    ) -> None:
+        """``direct`` are (entry id, event id)."""
         for name in before.keys() & after.keys():
-            for entry in direct:
-                if before[name].has_acknowledged(entry.id) and after[name].has_acknowledged(entry.id):
-                    self.acknowledged[name].add(entry.event_id)
+            done = self.acknowledged[name]
+            for entry_id, event_id in direct:
+                if event_id in done:
+                    continue
+                if before[name].has_acknowledged(entry_id) and after[name].has_acknowledged(entry_id):
+                    done.add(event_id)
 
     def _note_view(self, key: str, entries: Sequence[Entry]) -> None:
         newest = self._newest.get(key)
@@ -124,6 +177,5 @@ class Views:
         newest[:] = entries
 
 
-def _groups(client: redis.Redis, key: str) -> dict[str, _Group]:
-    found: Any = client.eval(_GROUPS, 1, key)
+def _groups(found: Any) -> dict[str, _Group]:
     return {name: _Group(last_delivered, frozenset(pending)) for name, last_delivered, pending in found}
