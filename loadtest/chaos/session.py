@@ -128,8 +128,9 @@ class _WatchedFaults(_Faults):
 def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda text: None) -> Outcome:
     """Run the plan. Logs go to ``directory``. Raises ``EmbeddedServiceError`` if a server cannot be started."""
     progress("starting")
-    if plan.reshards_first:
-        (directory / GENTLE).touch()
+    # Nobody watches Redis while the processes start, and the readers would meet the first loss with that backlog. Of
+    # those events, the verdict could judge few.
+    (directory / GENTLE).touch()
     with Stack(plan, directory) as stack:
         log = ActionLog(directory / "operator.log")
         operator = Operator(Settings.load(stack.environment), streams(plan.activities), log, plan.seed)
