@@ -22,7 +22,7 @@ _CLIENTS_AT_ONCE = 32
 class Maintenance:
     """``pong_may_be_lost(client, pinged_at)`` says whether a missing pong may be our own fault.
 
-    ``pong_may_still_come(client, overdue)`` says whether to go on waiting for one that is so many seconds late.
+    ``pong_may_still_come(client, pinged_at, ping_timeout)`` says whether to go on waiting for one that is late.
     """
 
     def __init__(
@@ -31,7 +31,7 @@ class Maintenance:
         rooms: Rooms,
         limits: Limits,
         pong_may_be_lost: Callable[[Client, float], bool],
-        pong_may_still_come: Callable[[Client, float], bool],
+        pong_may_still_come: Callable[[Client, float, float], bool],
     ) -> None:
         self.interval = min(1.0, limits.ping_interval / 4, limits.ping_timeout / 4, limits.handshake_timeout / 4)
         self._clients = clients
@@ -74,15 +74,15 @@ class Maintenance:
     def _check_pings(self, client: Client, now: float) -> None:
         limits = self._limits
         if client.owes_pong_since is not None and now - client.owes_pong_since > limits.ping_timeout:
-            overdue = now - client.owes_pong_since - limits.ping_timeout
-            if client.unsent:
+            may_still_come = self._pong_may_still_come(client, client.owes_pong_since, limits.ping_timeout)
+            if client.unsent and not may_still_come:
                 # The ping waits behind what the client does not read.
                 client.close(CloseCode.SLOW, "too slow", abort=True)
             elif self._pong_may_be_lost(client, client.owes_pong_since):
                 # The next pings take the numbers of the unanswered ones, so that pongs count right again.
                 client.pings = client.pongs
                 client.owes_pong_since = None
-            elif not self._pong_may_still_come(client, overdue):
+            elif not may_still_come:
                 client.close(CloseCode.NO_PONG, "no pong")
         # Also while a pong is overdue: without pings, the client would take the hub for dead.
         is_ping_due = now - client.pinged_at >= limits.ping_interval - self.interval

@@ -151,6 +151,20 @@ async def test_clients_stay_while_redis_is_slower_than_a_pong_may_be(serve_http,
     assert await far.closed() == CloseCode.NO_PONG
 
 
+async def test_a_pong_has_its_whole_time_again_after_redis_was_slow(serve_http, http, redis_proxy, proxied_url):
+    settings = {"redis_url": proxied_url, "redis_timeout": 5 * SHORT}
+    here = await serve_http(settings=settings, ping_interval=0.5, ping_timeout=SHORT)
+    far = await http_peer(http, here, via=await serve_http(settings=settings))
+    far.answers_pings = False
+    redis_proxy.stall()
+    began = time.monotonic()
+    await until(lambda: time.monotonic() - began > SHORT)
+    healed_at = time.monotonic()
+    redis_proxy.heal()
+    assert await far.closed() == CloseCode.NO_PONG
+    assert time.monotonic() - healed_at >= SHORT
+
+
 async def test_a_server_that_drains_still_passes_commands_on(serve_http, http):
     here = await serve_http(rpc=echo)
     there = await serve_http()

@@ -24,6 +24,8 @@ _NODE = re.compile(r"[0-9a-f]{16}")
 _HEARTBEAT = 0.5
 _SLOW_WRITE = 1.0
 """If Redis takes longer for a heartbeat, it holds up the commands from other hubs too."""
+_NEXT_SLOW_WRITE = _HEARTBEAT + _SLOW_WRITE
+"""Seconds after a heartbeat until the next one can prove slow."""
 _PAUSES = (0.02, 0.1, 0.4, 0.5, 0.5)
 """Before each further try of a command whose session Redis does not know. The session may be a moment old, or Redis was
 emptied. Together they are longer than a heartbeat and the pause after a failed one."""
@@ -42,7 +44,7 @@ class Sessions:
         self._changed: set[str] = set()
         self._failed_at = -math.inf
         self._writing_since = math.inf
-        self._last_write_was_slow = False
+        self._slow_write_ended_at = -math.inf
         self.is_running = False
 
     def start(self) -> None:
@@ -96,11 +98,15 @@ class Sessions:
         """Whether the client's answer to a ping may have reached another hub, which could not pass it on."""
         return self._failed_at > pinged_at and client in self._clients
 
-    def pong_may_still_come(self, client: Client, overdue: float) -> bool:
+    def pong_may_still_come(self, client: Client, pinged_at: float, ping_timeout: float) -> bool:
         """Whether a slow Redis may hold up the client's answer to a ping. Another hub does not try for ever."""
+        now = time.monotonic()
+        overdue = now - pinged_at - ping_timeout
         if client not in self._clients or overdue > self._sender.timeout:
             return False
-        return self._last_write_was_slow or self._is_write_slow()
+        # Redis may answer us sooner than the other hub, so the pong gets its whole time again.
+        was_slow_lately = now - self._slow_write_ended_at < max(ping_timeout, _NEXT_SLOW_WRITE)
+        return was_slow_lately or self._is_write_slow()
 
     async def write(self) -> None:
         """Wait for a new session or the next heartbeat, and tell Redis."""
@@ -116,7 +122,8 @@ class Sessions:
             self._has_new.set()
             raise
         finally:
-            self._last_write_was_slow = self._is_write_slow()
+            if self._is_write_slow():
+                self._slow_write_ended_at = time.monotonic()
             self._writing_since = math.inf
 
     async def read(self) -> None:
