@@ -306,10 +306,15 @@ def test_mistakes_are_refused_when_the_consumer_is_declared(configure, sqlite_ur
 
     async def awaited(event): ...
 
+    class Yielding:
+        def __call__(self, event):
+            yield
+
     for handler, advice in [
         (awaited, "plain def"),
         (transaction.atomic(awaited), "plain def"),
         (lambda event: (yield), "yield"),
+        (Yielding(), "yield"),
         (lambda session, event: None, "def handle\\(event\\)"),
     ]:
         with pytest.raises(ConfigurationError, match=advice):

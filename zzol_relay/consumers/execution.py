@@ -24,7 +24,7 @@ from sqlalchemy.util.concurrency import await_
 from zzol_relay.background.own_threads import OwnThreads
 from zzol_relay.consumers.bookkeeping import Bookkeeping
 from zzol_relay.consumers.consumer import Consumer
-from zzol_relay.consumers.generators import is_own_generator
+from zzol_relay.consumers.generators import GeneratorCheck, is_unstarted_generator
 from zzol_relay.consumers.lanes import Batch, BatchResult, Lanes
 from zzol_relay.consumers.sessions import Scope, SessionScope, handler_session_class
 from zzol_relay.consumers.transaction import (
@@ -114,6 +114,7 @@ class Execution:
         self._share = share
         self._threads: ThreadPoolExecutor | None = None
         self._note_takers = OwnThreads("failures", settings.consumer_concurrency)
+        self._generators = GeneratorCheck(consumer)
         self._warned_of_commit = False
 
     @property
@@ -218,7 +219,7 @@ class Execution:
             def call_handler(event: InboundEvent) -> object:
                 result = await_(handler(session, event))
                 # An async def may return a coroutine after its work, so nothing else of its result is judged.
-                return result if is_own_generator(handler, result) else None
+                return result if is_unstarted_generator(result) else None
 
             return await session.run_sync(self._transact, call_handler, work)
 
@@ -238,7 +239,7 @@ class Execution:
 
     def _work_in(self, scope: Scope, work: Callable[[Transaction], T]) -> T:
         try:
-            return work(Transaction(self._consumer, self._books, scope))
+            return work(Transaction(self._consumer, self._books, scope, self._generators))
         except StatementError as error:
             # The error will be logged, and its parameters may come from the payload.
             error.hide_parameters = True

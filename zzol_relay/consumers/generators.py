@@ -5,17 +5,50 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
+from types import AsyncGeneratorType, GeneratorType
+from typing import Any, TypeGuard
 
-__all__ = ["is_own_generator"]
+from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.core.errors import RelayError
+from zzol_relay.core.log import get_logger
+
+__all__ = ["GeneratorCheck", "is_unstarted_generator"]
+
+_log = get_logger("zzol_relay.consumer")
 
 
-def is_own_generator(handler: Callable[..., object], result: object) -> bool:
-    """Whether a call of the handler gave its own generator.
+class GeneratorCheck:
+    """Judges what the handler of one consumer returns.
 
-    Both matter: a decorator may run the generator, and a handler that has run may return that of another function.
+    Its own generator fails the event. Any other gets a warning: the handler may have done its work before it returned
+    that, or a lambda may hide one that yields.
     """
-    is_unstarted = inspect.isgenerator(result) and inspect.getgeneratorstate(result) == inspect.GEN_CREATED
-    return (is_unstarted or inspect.isasyncgen(result)) and _yields(handler)
+
+    def __init__(self, consumer: Consumer) -> None:
+        self._consumer = consumer
+        self._has_warned = False
+
+    def judge(self, result: object) -> None:
+        if not is_unstarted_generator(result):
+            return
+        # A decorator may run the handler's generator, and return an expression over its results.
+        is_expression = result.__name__ == "<genexpr>"
+        if _yields(self._consumer.handler) and not is_expression:
+            raise RelayError("the handler must not yield, or its code never runs")
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "a handler returned a generator, which nothing runs, and its events count as applied;"
+                " do the work in the handler, and return nothing",
+                extra={"consumer": self._consumer.name, "generator": result.__qualname__},
+            )
+
+
+def is_unstarted_generator(result: object) -> TypeGuard[GeneratorType[Any, Any, Any] | AsyncGeneratorType[Any, Any]]:
+    if inspect.isgenerator(result):
+        return inspect.getgeneratorstate(result) == inspect.GEN_CREATED
+    # Python 3.11 does not tell the state of an async one.
+    return inspect.isasyncgen(result)
 
 
 def _yields(handler: Callable[..., object]) -> bool:

@@ -20,7 +20,7 @@ from sqlalchemy import Connection
 
 from zzol_relay.consumers.bookkeeping import Bookkeeping
 from zzol_relay.consumers.consumer import Consumer
-from zzol_relay.consumers.generators import is_own_generator
+from zzol_relay.consumers.generators import GeneratorCheck
 from zzol_relay.consumers.lanes import Batch, BatchResult, channel_of, lane_of
 from zzol_relay.consumers.sequence_check import (
     Decision,
@@ -97,13 +97,14 @@ class Transaction:
     ``handler_seconds`` is the time of all handlers, without our own statements.
     """
 
-    def __init__(self, consumer: Consumer, books: Bookkeeping, scope: Scope) -> None:
+    def __init__(self, consumer: Consumer, books: Bookkeeping, scope: Scope, generators: GeneratorCheck) -> None:
         self._consumer = consumer
         self._inbox = books.inbox
         self._dead_letters = books.dead_letters
         self._repaired = books.repaired
         self._undone = books.undone
         self._scope = scope
+        self._generators = generators
         self.applied = 0
         self.failure: tuple[Received, Exception] | None = None
         self.was_committed = False
@@ -388,8 +389,7 @@ class Transaction:
                     "the handler returned a coroutine, which nothing awaits: a plain def, such as a decorator, hides"
                     " an async def"
                 )
-            if is_own_generator(self._consumer.handler, result):
-                raise RelayError("the handler must not yield, or its code never runs")
+            self._generators.judge(result)
         except ForbiddenTransitionError as error:
             if event.gap:
                 advice = "events before it are missing: replay them first, then this one"

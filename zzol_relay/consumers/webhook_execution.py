@@ -84,7 +84,7 @@ class _Steps(Transaction):
     """
 
     def __init__(self, consumer: Consumer, books: Bookkeeping, connection: Connection) -> None:
-        super().__init__(consumer, books, scope=None)  # type: ignore[arg-type]
+        super().__init__(consumer, books, scope=None, generators=None)  # type: ignore[arg-type]
         self._connection = connection
         self.events: list[InboundEvent] = []
         self.peeked: Mapping[str, LaneProgress] = {}

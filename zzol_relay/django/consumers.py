@@ -101,5 +101,6 @@ def _check_handler(name: str, handler: Callable[..., Any]) -> None:
     # A decorator such as transaction.atomic hides that it is async.
     if any(map(iscoroutinefunction, (handler, inspect.unwrap(handler), type(handler).__call__))):
         raise ConfigurationError(f"consumer {name!r}: write a plain def, because Django has no async transactions")
-    if any(is_lazy(inspect.unwrap(handler)) for is_lazy in (inspect.isgeneratorfunction, inspect.isasyncgenfunction)):
+    functions = (inspect.unwrap(handler), type(handler).__call__)
+    if any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in functions):
         raise ConfigurationError(f"consumer {name!r}: its handler must not yield, or its code would never run")
