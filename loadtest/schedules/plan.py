@@ -87,7 +87,7 @@ class _Planner:
         )
 
     def _lagging_copy(self) -> list[Step]:
-        """A server loses only its last moments. A process records before that and after it."""
+        """A server loses only its last moments. A channel gets events before that, and while the relay recovers."""
         process = self._process()
         redis = self._redis()
         copies: dict[tuple[Step, Step], float] = {
@@ -98,7 +98,17 @@ class _Planner:
         scenes = {self._work: 2, self._wait: 1}
         meanwhile = [step for _ in range(self._chance.randint(0, 2)) for step in self._one_of(scenes)()]
         channel = self._one_of(_CHANNELS)
-        return [copy, *self._record(process, channel), *meanwhile, going_back, *self._record(process, channel)]
+        before = self._record(process, channel)
+        afterwards = [*self._check_for_losses(), *self._record(process, channel)]
+        if self._chance.random() < 0.5:
+            afterwards += self._record(channel=channel)
+        return [copy, *before, *meanwhile, going_back, *afterwards]
+
+    def _check_for_losses(self) -> list[Step]:
+        """Sometimes the worker has found the damage, and its poller has not mended it yet."""
+        check = (Wait(2), Run("W", "poller-lease"), Run("W", "loss-check"))
+        choices: dict[tuple[Step, ...], float] = {(): 2, check: 1}
+        return list(self._one_of(choices))
 
     def _record(self, process: str = "", channel: str = "") -> list[Step]:
         process = process or self._process()

@@ -36,7 +36,7 @@ _ROUND = (
     "read",
 )  # fmt: skip
 _LOST_CONNECTION = 2013
-_LOCK_TIMEOUT = 1205
+LOCK_TIMEOUT = 1205
 
 
 @dataclasses.dataclass
@@ -106,7 +106,7 @@ class SteppedProcess:
         except BrokerError:
             pass
         except DBAPIError as error:
-            if error_code(error) not in (_LOST_CONNECTION, _LOCK_TIMEOUT):
+            if error_code(error) not in (_LOST_CONNECTION, LOCK_TIMEOUT):
                 raise
         self._process.observers(LoopSucceeded(job, 0.0))
 

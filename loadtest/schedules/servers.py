@@ -43,9 +43,12 @@ end
 
 def _fastest_engine(url: str) -> Engine:
     """The relay's connections are made like this engine's. With TLS, each would load all certificates."""
+    # Nobody could end another transaction while a step waits for its lock.
+    impatient = {"init_command": "SET innodb_lock_wait_timeout = 1"}
     if importlib.util.find_spec("MySQLdb"):
-        return create_engine(url.replace("pymysql", "mysqldb", 1), pool_size=10, connect_args={"ssl_mode": "DISABLED"})
-    return create_engine(url, pool_size=10, connect_args={"ssl_disabled": True})
+        url = url.replace("pymysql", "mysqldb", 1)
+        return create_engine(url, pool_size=10, connect_args={"ssl_mode": "DISABLED", **impatient})
+    return create_engine(url, pool_size=10, connect_args={"ssl_disabled": True, **impatient})
 
 
 class Database:
@@ -84,6 +87,7 @@ class Database:
 
     def empty(self) -> None:
         self._run(*(f"DELETE FROM {table}" for table in self._tables))
+        self._renew_outbox()
         self._set_start_time(self._clock.now() - 3600)
 
     def back_up(self) -> None:
@@ -91,8 +95,8 @@ class Database:
 
     def go_back(self) -> None:
         """The ids of the lost rows are given to other rows."""
+        self._renew_outbox()
         self._copy(self._name_of_copy, self._name)
-        self._run(*(f"ALTER TABLE zzol_outbox_{table} AUTO_INCREMENT = 1" for table in ("event", "scheduled")))
 
     def restart(self) -> None:
         self._clock.advance(1)
@@ -102,6 +106,10 @@ class Database:
         self.engine.dispose()
         self._run(f"DROP DATABASE {self._name_of_copy}")
         self._connection.close()
+
+    def _renew_outbox(self) -> None:
+        """A deleted row would linger in the unique keys. A new row with its sequence would then lock its neighbours."""
+        self._run(*(f"TRUNCATE zzol_outbox_{table}" for table in ("event", "scheduled")))
 
     def _set_start_time(self, at: float) -> None:
         self._run(f"UPDATE {self._name_of_copy}.server SET started = {int(at)}")

@@ -7,11 +7,12 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 
 import msgspec
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from loadtest.schedules import traps
 from loadtest.schedules.ledger import Ledger, Recorded
-from loadtest.schedules.process import SteppedProcess, Subscriber
+from loadtest.schedules.process import LOCK_TIMEOUT, SteppedProcess, Subscriber
 from loadtest.schedules.servers import Servers
 from loadtest.schedules.steps import (
     Backup,
@@ -36,6 +37,7 @@ from loadtest.schedules.steps import (
     Wait,
 )
 from zzol_relay import Event, Settings, Stream
+from zzol_relay.base.database.connections.errors import error_code
 from zzol_relay.base.redis.keys import ShardKeys, stream_keys
 
 _NEVER = 1e6
@@ -205,7 +207,14 @@ class World:
             for _ in range(step.count)
         ]
         savepoint = transaction.session.begin_nested() if "savepoint" in step.way else None
-        self._write(process, transaction.session, events)
+        try:
+            self._write(process, transaction.session, events)
+        except DBAPIError as error:
+            # After a rollback to a savepoint, InnoDB locks the gaps of the undone rows until their transaction ends.
+            if error_code(error) != LOCK_TIMEOUT:
+                raise
+            self._end_transaction(step.process, "rolls back")
+            return
         if savepoint is not None and step.way == "in a savepoint that it rolls back":
             savepoint.rollback()
         else:

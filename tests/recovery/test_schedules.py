@@ -55,6 +55,9 @@ FOUND = {
     "a consumer begins while the other Redis is still current": Schedule(
         (Kill("R"), *SENT, Wait(31), Restore(), *STRAY_WORKER, Start("R", "reader"), Round()), readers=True
     ),
+    "Redis loses only handled events, which have expired while no worker ran": Schedule(
+        (StopAll(), Start("W", "worker", redis=1), Wait(700), Round()), retention=300, readers=True
+    ),
 }
 
 

@@ -73,6 +73,16 @@ def test_how_far_a_loss_may_reach(saved, witness, lacks):
 
 
 @pytest.mark.parametrize(
+    ("needs", "lacks"),
+    [(ago(5, 1), (ago(20), ago(5))), (ago(40), (ago(40), ago(5))), ("", (ago(60), ago(5)))],
+    ids=["handled", "not handled", "unknown"],
+)
+def test_an_expired_entry_is_missed_only_if_a_group_had_not_handled_it(needs, lacks):
+    saved = seen(kept_from=ago(60), needs={"mail": needs})
+    assert rules.may_lack(saved, [EntryState.ABSENT], expired=ago(20)) == lacks
+
+
+@pytest.mark.parametrize(
     ("state", "trim_minutes", "retention_minutes", "bounds", "minutes_back"),
     [
         (ShardState(), 0, 10, (ago(10), ""), 11),

@@ -241,7 +241,8 @@ class _Round:
             self._plan_search(shard, self._suspects.get(key, datetime.max))
         # The search may have given up entries that have expired meanwhile.
         bounded = dataclasses.replace(saved, given_up_until=shard.state.given_up_until)
-        shard.may_lack = rules.may_lack(bounded, found.states)
+        expired = rules.expired_below(shard.holdings, shard.retention_ms)
+        shard.may_lack = rules.may_lack(bounded, found.states, expired)
         if in_new_epoch:
             shard.state = dataclasses.replace(shard.state, doubted_at=self._progress.now)
             self._bring_groups_back(shard)

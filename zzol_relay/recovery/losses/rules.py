@@ -52,11 +52,15 @@ def is_sorted_otherwise(holdings: Holdings, shards: int, *, was_resharded: bool)
     return holdings.sorted_for != shards
 
 
-def may_lack(saved: ShardState, witnesses: Sequence[EntryState]) -> EntryRange | None:
-    """The entries that the shard may have lost with its witness. None if it has lost nothing that anybody needs."""
+def may_lack(saved: ShardState, witnesses: Sequence[EntryState], expired: str = "") -> EntryRange | None:
+    """The entries that the shard may have lost with its witness. None if it has lost nothing that anybody needs.
+
+    The entries below ``expired`` have passed their retention by now. They count only if a group had not handled them.
+    """
     if EntryState.ABSENT not in witnesses or not saved.kept_from:
         return None
-    oldest = later(saved.kept_from, saved.given_up_until)
+    needed_from = earlier(expired, *saved.needs.values()) if saved.groups else ""
+    oldest = later(saved.kept_from, saved.given_up_until, needed_from)
     if entry_order(oldest) > entry_order(saved.witness.entry_id):
         return None
     return EntryRange(oldest, saved.witness.entry_id)
@@ -68,10 +72,15 @@ def before_search(state: ShardState, holdings: Holdings, retention_ms: int) -> S
         # No check has seen the shard. It is assumed to hold the events of its retention.
         looks_back = timedelta(milliseconds=retention_ms) or SLOWEST_MARKING
         state = dataclasses.replace(state, kept_from=holdings.id_before(looks_back))
-    if holdings.trim_ms and not state.groups:
-        expired = holdings.id_before(timedelta(milliseconds=holdings.trim_ms) + _GRACE)
+    if not state.groups:
+        expired = expired_below(holdings, holdings.trim_ms)
         state = dataclasses.replace(state, given_up_until=later(state.given_up_until, expired))
     return state
+
+
+def expired_below(holdings: Holdings, retention_ms: int) -> str:
+    """The entries below this id have passed the retention and its grace. '' if it is 0: unknown or endless."""
+    return holdings.id_before(timedelta(milliseconds=retention_ms) + _GRACE) if retention_ms else ""
 
 
 def search_start(state: ShardState, holdings: Holdings, now: datetime) -> datetime:
