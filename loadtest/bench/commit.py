@@ -8,67 +8,38 @@ import json
 import statistics
 import threading
 import time
-import uuid
 from contextlib import ExitStack
-from datetime import UTC, datetime
 from types import ModuleType
 from typing import Any
 
 import redis
 from sqlalchemy import Connection, Engine, Table, create_engine, update
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
-from sqlalchemy.types import String
+from sqlalchemy.orm import Session
 
+from loadtest.bench import commit_async
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
+from loadtest.bench.commit_work import (
+    COUNT_UP,
+    SHARDS,
+    Base,
+    MarkedRows,
+    data_of,
+    entry_of,
+    insert_plain_row,
+    plain_row,
+    result_row,
+    round_finished,
+)
 from loadtest.bench.game_events import EVENTS_PER_ROOM, GameEvents
 from loadtest.harness.measuring import interleave, median_ratio, percentile
 from loadtest.harness.servers import Services, create_tables
-from zzol_relay import Event, Relay, Stream, TelemetryEvent
-from zzol_relay.base.database.dialect import utc_after, utc_now
+from zzol_relay import Relay, Stream
+from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.tables import UNCLAIMED
-from zzol_relay.core.telemetry import Settled
 
 __all__ = ["BENCHMARK"]
 
 _THREADS = 8
-_SHARDS = 4
-
-
-class _Base(DeclarativeBase):
-    pass
-
-
-class _Result(_Base):
-    """The row that the application writes in each transaction."""
-
-    __tablename__ = "bench_result"
-
-    id: Mapped[int] = mapped_column(primary_key=True)
-    room: Mapped[str] = mapped_column(String(32))
-    round: Mapped[int]
-    winner: Mapped[str] = mapped_column(String(32))
-    points: Mapped[int]
-
-
-def _result(room: str, number: int) -> _Result:
-    return _Result(room=room, round=number, winner="ann", points=number * 10)
-
-
-def _data(room: str, number: int) -> dict[str, Any]:
-    players = [{"name": name, "rank": rank, "points": 40 - rank} for rank, name in enumerate(("ann", "bob", "cyd"), 1)]
-    return {"room": room, "round": number, "game": "racing", "players": players}
-
-
-def _plain_row(room: str, number: int) -> dict[str, Any]:
-    return {
-        "event_id": uuid.uuid4().bytes,
-        "stream_key": f"plain:{number % _SHARDS}",
-        "channel": f"room:{room}",
-        "sequence": number,
-        "prev_sequence": number - 1,
-        "payload": json.dumps(_data(room, number)).encode(),
-        "occurred_at": datetime.now(UTC).replace(tzinfo=None),
-    }
 
 
 class _BusinessRow:
@@ -80,7 +51,7 @@ class _BusinessRow:
 
     def transact(self) -> None:
         with Session(self._engine) as session, session.begin():
-            session.add(_result(*self._events.next_round()))
+            session.add(result_row(*self._events.next_round()))
 
     def wait(self, transactions: int) -> None:
         """Wait for what so many transactions have left to do."""
@@ -95,19 +66,16 @@ class _OutboxRow(_BusinessRow):
     def __init__(self, engine: Engine, outbox: Table) -> None:
         super().__init__(engine)
         self._outbox = outbox
-        self._insert = outbox.insert().values(
-            status="PENDING", retry_count=0, replays=0, schema_version=1, event_type="round.finished",
-            due_at=utc_after(2_000_000), claim_token=UNCLAIMED, created_at=utc_now(),
-        )  # fmt: skip
+        self._insert = insert_plain_row(outbox)
 
     def transact(self) -> None:
         self._record()
 
     def _record(self) -> tuple[int, dict[str, Any]]:
         room, number = self._events.next_round()
-        row = _plain_row(room, number)
+        row = plain_row(room, number)
         with Session(self._engine) as session, session.begin():
-            session.add(_result(room, number))
+            session.add(result_row(room, number))
             row_id = self._write(session.connection(), row)
         return row_id, row
 
@@ -130,17 +98,7 @@ class _PublishByHand(_OutboxRow):
 
     def _record_and_publish(self) -> int:
         row_id, row = self._record()
-        self._client.xadd(
-            row["stream_key"],
-            {
-                "id": str(uuid.UUID(bytes=row["event_id"])),
-                "type": "round.finished",
-                "subject": row["channel"],
-                "sequence": row["sequence"],
-                "time": row["occurred_at"].isoformat(),
-                "data": row["payload"],
-            },
-        )
+        self._client.xadd(row["stream_key"], entry_of(row))
         return row_id
 
 
@@ -151,10 +109,7 @@ class _RoundTrips(_PublishByHand):
         self._record_and_publish()
 
     def _write(self, connection: Connection, row: dict[str, Any]) -> int:
-        connection.exec_driver_sql(
-            "INSERT INTO plain_outbox_channel VALUES (%s, 1) ON DUPLICATE KEY UPDATE last_sequence = last_sequence + 1",
-            (row["channel"],),
-        )
+        connection.exec_driver_sql(COUNT_UP, (row["channel"],))
         return super()._write(connection, row)
 
 
@@ -162,30 +117,17 @@ class _WithRelay(_BusinessRow):
     def __init__(self, engine: Engine, relay: Relay) -> None:
         super().__init__(engine)
         self._relay = relay
-        self._changed = threading.Condition()
-        self._recorded = 0
-        self._settled = 0
-        relay.observe(self._observe)
+        self._marked = MarkedRows(relay)
 
     def transact(self) -> None:
         room, number = self._events.next_round()
-        event = Event(f"room:{room}", "round.finished", _data(room, number))
+        event = round_finished(room, number)
         with Session(self._engine) as session, session.begin():
-            session.add(_result(room, number))
+            session.add(result_row(room, number))
             self._relay.record(session, event)
 
     def wait(self, transactions: int) -> None:
-        """Wait until the rows are marked as published, so that no other variant pays for it."""
-        with self._changed:
-            self._recorded += transactions
-            if not self._changed.wait_for(lambda: self._settled >= self._recorded, 30.0):
-                raise TimeoutError(f"{self._recorded - self._settled} rows were not marked within 30 s")
-
-    def _observe(self, event: TelemetryEvent) -> None:
-        if isinstance(event, Settled):
-            with self._changed:
-                self._settled += len(event.event_ids)
-                self._changed.notify_all()
+        self._marked.wait(transactions)
 
 
 class _DjangoOutboxRow(_BusinessRow):
@@ -196,7 +138,7 @@ class _DjangoOutboxRow(_BusinessRow):
 
     def transact(self) -> None:
         room, number = self._events.next_round()
-        self._transact(room, number, _plain_row(room, number) | {"claim_token": UNCLAIMED})
+        self._transact(room, number, plain_row(room, number) | {"claim_token": UNCLAIMED})
 
     def end_thread(self) -> None:
         self._close()
@@ -210,7 +152,7 @@ class _DjangoWithRelay(_WithRelay):
 
     def transact(self) -> None:
         room, number = self._events.next_round()
-        self._transact(room, number, Event(f"room:{room}", "round.finished", _data(room, number)))
+        self._transact(room, number, round_finished(room, number))
 
     def end_thread(self) -> None:
         self._close()
@@ -281,10 +223,10 @@ def _run(services: Services, options: Options) -> Findings:
     count, threaded_count = options.choose((3, 8), (100, 800))
     threaded_rounds, warmup = max(1, rounds // 3), options.choose(0, 1)
     engine = services.engine
-    _Base.metadata.create_all(engine)
+    Base.metadata.create_all(engine)
     create_tables(engine)
     plain, by_hand = (create_tables(engine, prefix).outbox for prefix in ("plain_", "by_hand_"))
-    streams = [Stream(name="room", shards=_SHARDS)]
+    streams = [Stream(name="room", shards=SHARDS)]
     with ExitStack() as stack:
 
         def relay_on(engine: Engine) -> Relay:
@@ -316,6 +258,7 @@ def _run(services: Services, options: Options) -> Findings:
             warmup=warmup,
         )
         counters = relay.status().counters
+    with_asyncio = commit_async.measure(services, plain, streams, rounds=rounds, count=count)
     p50 = {name: [statistics.median(one) for one in each] for name, each in times.items()}
     figures = {
         "round_trips_ratio_to_outbox_row": median_ratio(p50["round_trips"], p50["outbox_row"]),
@@ -346,10 +289,11 @@ def _run(services: Services, options: Options) -> Findings:
             "threaded_rounds": threaded_rounds,
             "transactions_per_threaded_round": threaded_count,
             "events_per_channel": EVENTS_PER_ROOM,
-            "shards": _SHARDS,
-            "payload_bytes": len(json.dumps(_data("R00000001", 1))),
+            "shards": SHARDS,
+            "payload_bytes": len(json.dumps(data_of("R00000001", 1))),
             "relay_mode": "hybrid",
             "relay_counters": counters,
+            **with_asyncio.settings,
         },
         variants={
             name: {
@@ -358,8 +302,9 @@ def _run(services: Services, options: Options) -> Findings:
                 "threads_per_s": statistics.median(rates[name]),
             }
             for name, each in times.items()
-        },
-        aims=aims,
+        }
+        | dict(with_asyncio.variants),
+        aims=aims | dict(with_asyncio.aims),
         figures=figures,
     )
 
@@ -380,5 +325,6 @@ BENCHMARK = Benchmark(
         "django_relay": "in Django: the same row, and record()",
         "django_outbox_row_mysqldb": "django_outbox_row with mysqlclient instead of PyMySQL",
         "django_relay_mysqldb": "django_relay with mysqlclient instead of PyMySQL",
+        **commit_async.VARIANTS,
     },
 )

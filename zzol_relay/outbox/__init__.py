@@ -6,7 +6,8 @@ An event's way from ``record()`` to its stream, file by file:
    ``outbox/sql/sequences.py``. ``repeated_ids`` explains an id that was used before.
 2. ``transactions``: finds out whether that transaction was committed. ``sessions`` tells it how a Session has ended,
    and ``routed_sessions`` refuses one that has written your data on another connection.
-3. ``after_commit``: publishes the event right then, and has its row marked a moment later.
+3. ``after_commit``: publishes the event right then, and has its row marked a moment later. ``waiters`` lets the commit
+   wait for that.
 4. ``poller``: claims the rows that are left, and publishes them in batches. ``ordering`` says which may go, and
    ``outbox/sql/poller/claims.py`` changes the rows.
 5. ``delivery``: sends events to Redis and marks their rows, for both of them. It returns a ``delivery_result``.

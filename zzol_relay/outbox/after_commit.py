@@ -11,17 +11,15 @@ The thread that commits also publishes, because a hand-over to another thread co
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 import queue
 import threading
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
 from contextlib import suppress
 from typing import Literal, TypeVar
 
-from sqlalchemy.util.concurrency import await_, in_greenlet
+from sqlalchemy.util.concurrency import in_greenlet
 
 from zzol_relay.base.background.loops import LoopHealth
 from zzol_relay.base.database.connections.errors import outage_text
@@ -31,6 +29,7 @@ from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.settings import Settings
 from zzol_relay.base.telemetry import DeferReason, Deferred, Observer
+from zzol_relay.outbox import waiters
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.delivery import Delivery
 from zzol_relay.outbox.delivery_result import DeliveryResult, SentRow
@@ -62,15 +61,11 @@ _ENVELOPE = 500
 
 @dataclasses.dataclass(slots=True)
 class _Commit:
-    """``published`` ends when each event of a commit was published or left to the poller."""
+    """``waiter`` is woken when each event of a commit was published or left to the poller. None if it does not wait."""
 
     left: int
     deadline: float
-    published: Future[None] = dataclasses.field(default_factory=Future)
-
-    def __post_init__(self) -> None:
-        # From now on, those who wait for it cannot cancel it.
-        self.published.set_running_or_notify_cancel()
+    waiter: waiters.Waiter | None
 
 
 @dataclasses.dataclass(slots=True)
@@ -170,21 +165,12 @@ class AfterCommit:
             events = [row for rows in (*result.deferred.values(), result.undecided) for row in rows]
             if not events:
                 return
-        commit = _Commit(len(events), deadline)
-        # A thread waits on this queue, and not on the future. If the handler of a signal raised there, the future
-        # could stay locked, and the dispatcher would wait for it for ever.
-        finished: queue.SimpleQueue[object] = queue.SimpleQueue()
-        commit.published.add_done_callback(finished.put)
+        waiter = waiters.new_waiter() if may_wait else None
+        commit = _Commit(len(events), deadline, waiter)
         for event in events:
             self._queue.put(_Waiting(event, commit))
-        if not may_wait or self._circuit.is_open:
-            return
-        if in_greenlet():
-            # This is an AsyncSession, so the wait must not block the event loop.
-            await_(_wait(commit.published, self._settings.commit_wait))
-        else:
-            with suppress(queue.Empty):
-                finished.get(timeout=max(0.0, deadline - time.monotonic()))
+        if waiter is not None and not self._circuit.is_open:
+            waiters.wait(waiter, max(0.0, deadline - time.monotonic()))
 
     def _without_held(self, events: Sequence[OutgoingEvent]) -> list[OutgoingEvent]:
         free = []
@@ -342,11 +328,14 @@ class AfterCommit:
         batch = [waiting for waiting in batch if not waiting.finished]
         if batch and reason:
             self._report_deferred([waiting.event for waiting in batch], reason)
+        ended = []
         for waiting in batch:
             waiting.finished = True
-            waiting.commit.left -= 1
-            if not waiting.commit.left:
-                waiting.commit.published.set_result(None)
+            commit = waiting.commit
+            commit.left -= 1
+            if not commit.left and commit.waiter is not None:
+                ended.append(commit.waiter)
+        waiters.wake(ended)
 
     # The settler
 
@@ -377,12 +366,3 @@ def _take(source: queue.SimpleQueue[T | None], most: int, timeout: float) -> lis
         while len(items) < most:
             items.append(source.get_nowait())
     return [item for item in items if item is not None]
-
-
-async def _wait(future: Future[None], timeout: float) -> None:
-    wrapped = asyncio.wrap_future(future)
-    try:
-        await asyncio.wait([wrapped], timeout=timeout)
-    finally:
-        # Otherwise its end would be reported to an event loop that may be closed by then.
-        wrapped.cancel()

@@ -10,7 +10,7 @@ import functools
 import weakref
 from typing import Any
 
-from sqlalchemy import Connection
+from sqlalchemy import AdaptedConnection, Connection
 
 _KEY = "zzol_relay_tripwire"
 _SENDING = ("query", "send_query")
@@ -23,7 +23,9 @@ def last_command(connection: Connection) -> object | None:
     kind: type = type(driver)
     if _is_mysqlclient(kind):
         return _tripwire_of(driver)
-    # PyMySQL replaces this with each command. One that fails leaves None.
+    if isinstance(driver, AdaptedConnection):
+        driver = driver.driver_connection
+    # PyMySQL, aiomysql and asyncmy replace this with each command. One that fails or is cancelled leaves None.
     return getattr(driver, "_result", None)
 
 
