@@ -1,4 +1,4 @@
-"""The part of ``bench fanout`` that has hidden hands. It returns the figures of its two variants, round by round."""
+"""The parts of ``bench fanout`` that have a big room. Each returns the figures of its two variants, round by round."""
 
 from __future__ import annotations
 
@@ -22,11 +22,16 @@ from loadtest.harness.servers import Services
 from zzol_relay.loadtest.crowd import allow_open_files
 from zzol_relay.loadtest.processes import Processes
 
+__all__ = ["beside_a_big_room", "with_hidden_hands"]
+
 Rounds = dict[str, list[dict[str, float]]]
 
 _SIZE = 130
 _PLAYERS = 4
 _HANDS = b',"hands":{"p0":[7,9,11],"p1":[2,3,4],"p2":[5,6,8],"p3":[1,10,12]}}'
+_RATE = 100
+_BIG_EVERY = 50
+"""One of so many events is for the big room: two a second."""
 
 
 def with_hidden_hands(services: Services, admin: redis.Redis, options: Options) -> Rounds:
@@ -39,7 +44,7 @@ def with_hidden_hands(services: Services, admin: redis.Redis, options: Options) 
         servers = {}
         audiences = {}
         for name, field in (("per_user", "hands"), ("no_rule", None)):
-            servers[name], port = _start_server(stack, services, field)
+            servers[name], port = _start_server(stack, services, field, in_turns=True)
             audiences[name] = _connect(stack, port, members, JSON)
         for _ in range(rounds):
             before = {name: server_usage(server).cpu for name, server in servers.items()}
@@ -51,11 +56,36 @@ def with_hidden_hands(services: Services, admin: redis.Redis, options: Options) 
     return found
 
 
-def _start_server(stack: ExitStack, services: Services, field: str | None) -> tuple[Processes, int]:
+def beside_a_big_room(services: Services, admin: redis.Redis, options: Options) -> Rounds:
+    """How long the events of a small room take, while the same hub serves a crowd."""
+    spectators, big_events, rounds = options.choose((250, 1, 1), (5000, 4, 3))
+    small_events = big_events * (_BIG_EVERY - 1)
+    deliveries = big_events * spectators + small_events * _PLAYERS
+    found: Rounds = {"in_turns": [], "at_once": []}
+    for name, figures in found.items():
+        admin.flushall()
+        with ExitStack() as stack:
+            server, port = _start_server(stack, services, None, in_turns=name == "in_turns")
+            players = _connect(stack, port, _PLAYERS, JSON._replace(hello=_enter_small_room))
+            crowd = _connect(stack, port, spectators, JSON)
+            for _ in range(rounds):
+                before = server_usage(server).cpu
+                publish(admin, big_events * _BIG_EVERY, 1, _RATE, _SIZE, JSON._replace(entry=_entry_for_either_room))
+                small = _receive(players, small_events * _PLAYERS)
+                big = _receive(crowd, big_events * spectators)
+                figures.append({
+                    "cpu_us_per_delivery": (server_usage(server).cpu - before) / deliveries * 1e6,
+                    "small.p95_ms": small.percentile(0.95),
+                    "big.p95_ms": big.percentile(0.95),
+                })  # fmt: skip
+    return found
+
+
+def _start_server(stack: ExitStack, services: Services, field: str | None, *, in_turns: bool) -> tuple[Processes, int]:
     # A process may usually open 1,024 files. The server and the clients inherit the higher limit.
     allow_open_files()
     server = stack.enter_context(Processes())
-    server.start(1, crowd_server, services.database_url, services.redis_url, field)
+    server.start(1, crowd_server, services.database_url, services.redis_url, field, in_turns)
     return server, server.receive(30.0)[0]
 
 
@@ -75,3 +105,12 @@ def _receive(audience: Processes, wanted: int) -> Received:
 
 def _entry_with_hands(room: str, number: int, data: bytes) -> dict[Any, Any]:
     return JSON.entry(room, number, data.removesuffix(b"}") + _HANDS)
+
+
+def _entry_for_either_room(room: str, number: int, data: bytes) -> dict[Any, Any]:
+    return JSON.entry("small" if number % _BIG_EVERY else room, number, data)
+
+
+def _enter_small_room(channel: bytes) -> bytes:
+    assert JSON.hello is not None
+    return JSON.hello(b"room:small")

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import redis
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
-from loadtest.bench.crowds import with_hidden_hands
+from loadtest.bench.crowds import beside_a_big_room, with_hidden_hands
 from loadtest.harness.hub_processes import (
     EVENTS,
     HTTP_STREAM,
@@ -58,6 +58,7 @@ def _run(services: Services, options: Options) -> Findings:
                 admin.flushall()
                 found[name].append(measure(services, admin, *server, count, rooms, messages, seconds))
         found |= with_hidden_hands(services, admin, options)
+        found |= beside_a_big_room(services, admin, options)
     variants = {
         name: {key: statistics.median(one[key] for one in each) for key in each[0]} for name, each in found.items()
     }
@@ -92,9 +93,11 @@ def _run(services: Services, options: Options) -> Findings:
             "http.paced_cpu_ratio_to_websocket": Aim(http_to_websocket("paced.cpu_us_per_delivery"), "at most", 1.5),
             "http.memory_ratio_to_websocket": Aim(http_to_websocket("kib_per_conn"), "at most", 2.0),
             "per_user.cpu_ratio_to_no_rule": Aim(ratio("cpu_us_per_delivery", "per_user", "no_rule"), "at most", 1.2),
+            "big_room.small_p95_ratio_to_at_once": Aim(ratio("small.p95_ms", "in_turns", "at_once"), "at most", 0.2),
         },
         figures={
             "deliveries_per_s": hub["deliveries_per_s"],
+            "big_room.cpu_ratio_to_at_once": ratio("cpu_us_per_delivery", "in_turns", "at_once"),
             "paced.p50_ms": hub["paced.p50_ms"],
             "protobuf.cpu_us_per_delivery": variants["protobuf"]["cpu_us_per_delivery"],
         },
@@ -161,5 +164,7 @@ BENCHMARK = Benchmark(
         "events": "the same with /connection/events",
         "per_user": "four players with hidden hands, and 1,000 spectators",
         "no_rule": "the same events without the rule per_user",
+        "in_turns": "a small room beside one with 5,000 spectators",
+        "at_once": "the same, if the hub wrote to all spectators at once",
     },
 )

@@ -29,6 +29,7 @@ from loadtest.harness.measuring import percentile
 from zzol_relay import Relay, Stream, TelemetryEvent
 from zzol_relay.core.telemetry import HubClosed
 from zzol_relay.hub import Grant, Limits, Member, Rules
+from zzol_relay.hub.rooms import room as hub_room
 from zzol_relay.loadtest.processes import Processes
 
 __all__ = [
@@ -129,8 +130,15 @@ def hub_server(
     _serve(pipe, running, lambda: len(dropped))
 
 
-def crowd_server(pipe: Connection, number: int, database_url: str, redis_url: str, per_user: str | None) -> None:
-    """A hub for big rooms. Its first four members are the users ``p0`` to ``p3``, and all others are anonymous."""
+def crowd_server(
+    pipe: Connection, number: int, database_url: str, redis_url: str, per_user: str | None, in_turns: bool
+) -> None:
+    """A hub for big rooms. Its first four members are the users ``p0`` to ``p3``, and all others are anonymous.
+
+    Without ``in_turns`` it writes to all members of a room at once, as a baseline.
+    """
+    if not in_turns:
+        hub_room._FEW_MEMBERS = Limits().connections
     seats = itertools.count()
 
     def subscribe(member: Member) -> bool:

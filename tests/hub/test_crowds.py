@@ -168,13 +168,14 @@ async def test_another_room_is_answered_before_most_of_a_crowd(command, serve, c
     assert connect.writes.index(other) < SIZE / 2
 
 
-async def test_a_large_event_for_a_crowd_lets_other_rooms_pass_and_keeps_its_order(serve, connect):
+@pytest.mark.parametrize("size", [5, 50_000])
+async def test_an_event_for_a_crowd_lets_other_rooms_pass_and_keeps_its_order(serve, connect, size):
     server = await serve()
     crowd, (other,) = await connect(server, users()), await connect(server, ["other"])
     await ask_all(crowd, "subscribe")
     await ask_all([other], "subscribe", "room:B")
     connect.writes.clear()
-    server.hub.send("room:A", large := "x" * 50_000)
+    server.hub.send("room:A", large := "x" * size)
     server.hub.send("room:A", "small")
     server.hub.send("room:B", "other")
     last = server.hub.members("room:A")[-1]

@@ -75,6 +75,7 @@ class Client:
         self._queued: list[Frames] = []
         self._queued_bytes = 0
         self._flush_is_due = False
+        self._waits_for_room = False
         self._waiting: asyncio.Lock | None = None
         # A single message above this size, such as the presence of a full room, is allowed on top of max_buffered.
         self._large = limits.max_buffered // 2
@@ -143,7 +144,8 @@ class Client:
     def acknowledge(self, reply: Reply) -> None:
         """Answer a publication. That comes back from Redis a moment later, and then both share one system call."""
         frames = Frames((self.codec.encode(reply),), self.codec.binary)
-        if not self._queued:
+        # What is queued takes the answer along, but the turn in a big room may be far away.
+        if not self._queued or self._waits_for_room:
             self._turns.shortly(self.flush)
         self._queued.append(frames)
         self._queued_bytes += len(frames.wire)
@@ -188,10 +190,16 @@ class Client:
         """Write when it is the channel's turn, or with anything else that is written, so that the order stays."""
         if self._queued_bytes > self._large:
             self.flush()
-        if not self._queued:
-            self._turns.call(channel, self.flush)
+        # One step is enough, also if another write has emptied the queue since. More would pile up in a busy room.
+        if not self._queued and not self._waits_for_room:
+            self._turns.call(channel, self._flush_in_turn)
+            self._waits_for_room = True
         self._queued.append(frames)
         self._queued_bytes += len(frames.wire)
+
+    def _flush_in_turn(self) -> int:
+        self._waits_for_room = False
+        return self.flush()
 
     def flush(self) -> int:
         """Write what is queued now. Returns its size."""

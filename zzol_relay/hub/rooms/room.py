@@ -36,6 +36,8 @@ Write = Callable[[Client, Frames], None]
 
 _AT_ONCE = 2 * 1024 * 1024
 """If all members together get more bytes than this, they get them in turns."""
+_FEW_MEMBERS = 200
+"""More members get their messages in turns too, because each costs a system call, however small the message is."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -229,14 +231,24 @@ class Room(abc.ABC):
 
     def writer(self, members: int, size: int) -> Write:
         """How to write about ``size`` bytes to each of so many members: at once, or in turns if that is much."""
-        if not self.queued_bytes and members * size <= _AT_ONCE:
-            return Client.write
+        if not self.queued_bytes:
+            if members <= _FEW_MEMBERS and members * size <= _AT_ONCE:
+                return Client.write
+            # By then the caller has queued the writes.
+            asyncio.get_running_loop().call_soon(self._count_when_written)
+        self.queued_bytes += size
+        channel = self.channel
+        return lambda client, frames: client.write_in_turn(channel, frames)
+
+    def _count_when_written(self) -> None:
+        """Put a step behind the queued writes. The room has only one such step, however many events come meanwhile."""
+        size = self.queued_bytes
 
         def written() -> int:
             self.queued_bytes -= size
+            if self.queued_bytes:
+                self._count_when_written()
             return 0
 
-        self.queued_bytes += size
-        # By then the caller has queued the writes, and this comes behind them.
-        asyncio.get_running_loop().call_soon(self.shard.turns.call, self.channel, written)
-        return lambda client, frames: client.write_in_turn(self.channel, frames)
+        if size:
+            self.shard.turns.call(self.channel, written)
