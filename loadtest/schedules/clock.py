@@ -43,6 +43,12 @@ class Clock:
         }
         return ["env", *(f"{name}={value}" for name, value in variables.items()), *argv]
 
+    @staticmethod
+    def clean_up_after(pid: int) -> None:
+        """libfaketime leaves two files behind if its process is killed."""
+        for name in (f"faketime_shm_{pid}", f"sem.faketime_sem_{pid}"):
+            Path("/dev/shm", name).unlink(missing_ok=True)
+
     def now(self) -> float:
         return self.milliseconds / 1000
 

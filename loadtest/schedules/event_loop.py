@@ -60,6 +60,10 @@ class SteppedLoop(asyncio.SelectorEventLoop):
             if task.done():
                 task.result()
 
+    def default_exception_handler(self, context: dict[str, Any]) -> None:
+        if not isinstance(context.get("exception"), traps.Killed):
+            super().default_exception_handler(context)
+
     def cut_off(self) -> None:
         """As for a process that has died: nothing reaches Redis any more."""
         self._is_cut_off = True

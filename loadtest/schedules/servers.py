@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import importlib.util
 import itertools
+import json
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
@@ -20,6 +21,7 @@ from sqlalchemy import Engine, create_engine, make_url
 from loadtest.schedules.clock import Clock
 from zzol_relay import migrate
 from zzol_relay.base.events.entry_ids import entry_order
+from zzol_relay.base.events.event import ORIGIN
 from zzol_relay.embedded import DatabaseServer, RedisServer
 from zzol_relay.recovery.failover.sql import store
 
@@ -133,6 +135,7 @@ class Entry:
     key: str
     id: str
     number: int
+    origin: str
     is_trimmed: bool = False
     was_lost: bool = False
     """It stays set if an older copy brings the entry back."""
@@ -171,14 +174,18 @@ class Redis:
     def look(self, keys: Sequence[str]) -> None:
         """Bring ``history`` up to date. Call it before anything can trim or lose a new entry."""
         for key in keys:
-            present = {(id_, int(fields["data"])): None for id_, fields in self.client.xrange(key)}
+            present = {(id_, int(fields["data"])): fields.get(ORIGIN, "") for id_, fields in self.client.xrange(key)}
             for entry in self.history:
                 if entry.key == key:
                     entry.is_trimmed = (entry.id, entry.number) not in present
                     present.pop((entry.id, entry.number), None)
-            new = [Entry(key, id_, number) for id_, number in present]
+            new = [Entry(key, id_, number, origin) for (id_, number), origin in present.items()]
             self.history += new
             self.ever += new
+
+    def knows_origin(self, entry: Entry) -> bool:
+        """Whether a process has told it of the database that this entry comes from."""
+        return entry.origin in json.loads(self.client.get("zzol:origins") or "{}")
 
     def copy(self) -> None:
         self.client.eval(_COPY_KEYS, 0, self._number, self._number_of_copy)
@@ -219,6 +226,13 @@ class Servers:
     redises: Sequence[Redis]
 
 
+def _kill(server: DatabaseServer | RedisServer) -> None:
+    """An orderly end would wait for the clock."""
+    pid = server.pid
+    server.kill()
+    Clock.clean_up_after(pid)
+
+
 @contextmanager
 def start_servers(database_url: str = "") -> Iterator[Servers]:
     """With ``database_url``, it uses that empty database, which is slower than a MariaDB of its own.
@@ -239,13 +253,12 @@ def start_servers(database_url: str = "") -> Iterator[Servers]:
                 return clock.command(super()._prepare())
 
         redis_server = exits.enter_context(RedisWithClock(config=_REDIS_CONFIG))
-        # An orderly end would wait for the clock.
-        exits.callback(redis_server.kill)
+        exits.callback(_kill, redis_server)
         if database_url:
             exits.enter_context(clock.in_sessions())
         else:
             database_server = exits.enter_context(DatabaseWithClock(kind="mariadb", options=_DATABASE_OPTIONS))
-            exits.callback(database_server.kill)
+            exits.callback(_kill, database_server)
             database_url = database_server.url
         database = exits.enter_context(closing(Database(database_url, clock)))
         redises = [Redis(redis_server.port, number) for number in range(2)]

@@ -32,6 +32,7 @@ class Excuse(Enum):
     TRIMMED_UNREAD = ("api/relay.md", "if they were trimmed first")
     GONE_BEFORE_SCAN = ("failovers.md", "Redis has trimmed or lost it before the worker looked")
     SENT_LATE = ("failovers.md", "a frozen process sends it over a minute after the failover")
+    UNKNOWN_SERVER = ("failovers.md", "before any process had told Redis of it")
     LOOKS_DELETED = ("failovers.md", "the restore loses only the last five seconds")
     RECORDED_AGAIN = ("failovers.md", "An undone event that is recorded again with its id")
     TRIMMED_AND_NEEDED = ("failovers.md", "If a consumer needs trimmed events again")
@@ -72,7 +73,8 @@ class Verdict:
         self._events = world.ledger.events
         self._alive = world.ledger.alive()
         self._has_gone_back = bool(world.ledger.setbacks)
-        self._history = world.servers.redises[world.schedule.ends_on].history
+        self._redis = world.servers.redises[world.schedule.ends_on]
+        self._history = self._redis.history
         self._ever = [entry for redis in world.servers.redises for entry in redis.ever]
         read = world.servers.database.rows
         entry_ids = "CONCAT_WS(' ', stream_entry_id, former_entry_ids)"
@@ -242,6 +244,9 @@ class Verdict:
             return Excuse.GONE_BEFORE_SCAN
         if any(entry.added_at > event.undone_at + _LATE_SEND for entry in entries):
             return Excuse.SENT_LATE
+        has_failed_twice = len(self._world.ledger.setbacks) > 1
+        if has_failed_twice and any(not self._redis.knows_origin(each) for each in entries if each in self._history):
+            return Excuse.UNKNOWN_SERVER
         return Excuse.LOOKS_DELETED if event.looks_deleted else None
 
     def _lacks_rows(self) -> bool:

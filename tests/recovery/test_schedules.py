@@ -105,6 +105,14 @@ def test_a_late_move_back_repeats_an_event_without_a_key_but_not_its_effect(serv
     assert [(each.kind, each.excuse) for each in outcome.excused] == [("twice in the stream", Excuse.FORGOTTEN)]
 
 
+@pytest.mark.parametrize(("between", "excuses"), [((), {Excuse.UNKNOWN_SERVER}), ((Run("A", "heartbeat"),), set())])
+def test_the_events_of_a_short_lived_primary_are_listed_once_redis_was_told_of_it(servers, between, excuses):
+    on_new_primary = (Failover(), Run("A", "pauses"), *SENT, *between)
+    outcome = play(servers, Schedule((*on_new_primary, Failover())))
+    assert outcome.findings == []
+    assert {each.excuse for each in outcome.excused} == excuses
+
+
 def test_a_stray_worker_does_not_win_when_the_real_one_restarts_in_an_outage_of_its_redis(servers):
     outage = (RedisFault(0, "goes down"), Record("W", "room:A"), *(Wait(8), Round()) * 6)
     restart = (Stop("W"), Run("X", "heartbeat"), Start("W", "worker"), RedisFault(0, "is up"))
