@@ -39,6 +39,7 @@ T = TypeVar("T")
 _SCENES = 9
 _CHANNELS = {"room:A": 5, "room:D": 3, "room": 1}
 """With two shards, A and D are in different ones. The last has no key, and so no order."""
+_COUNTS = {1: 4, 2: 3, 5: 1}
 _ENDINGS: dict[Ending, float] = {
     "commits": 12,
     "leaves the transaction open": 2,
@@ -46,8 +47,9 @@ _ENDINGS: dict[Ending, float] = {
     "commits after the server has rolled back": 1,
 }
 _REQUESTS = {"poller": 8, "loss-check": 16, "heartbeat": 8, "pauses": 3, "poller-lease": 3, "scheduled": 2}
-_REQUESTS |= {"recovery": 4, "cleanup": 24, "send": 3, "mark": 2, "read": 8}
+_REQUESTS |= {"recovery": 4, "cleanup": 24, "send": 5, "mark": 2, "read": 8}
 """About how many requests each job makes when it has work."""
+_CHECK_FOR_LOSSES = (Wait(2), Run("W", "poller-lease"), Run("W", "loss-check"))
 
 
 def schedule_of(seed: int) -> Schedule:
@@ -99,16 +101,28 @@ class _Planner:
         meanwhile = [step for _ in range(self._chance.randint(0, 2)) for step in self._one_of(scenes)()]
         channel = self._one_of(_CHANNELS)
         before = self._record(process, channel)
-        afterwards = [*self._check_for_losses(), *self._record(process, channel)]
-        if self._chance.random() < 0.5:
-            afterwards += self._record(channel=channel)
-        return [copy, *before, *meanwhile, going_back, *afterwards]
+        recoveries: dict[Callable[[str, str], list[Step]], float] = {
+            self._record: 2,
+            self._record_twice: 2,
+            self._record_after_check: 1,
+            self._check_while_sending: 1,
+        }
+        return [copy, *before, *meanwhile, going_back, *self._one_of(recoveries)(process, channel)]
 
-    def _check_for_losses(self) -> list[Step]:
-        """Sometimes the worker has found the damage, and its poller has not mended it yet."""
-        check = (Wait(2), Run("W", "poller-lease"), Run("W", "loss-check"))
-        choices: dict[tuple[Step, ...], float] = {(): 2, check: 1}
-        return list(self._one_of(choices))
+    def _record_twice(self, process: str, channel: str) -> list[Step]:
+        """The second process sends before the first."""
+        second = "A" if process == "W" else "W"
+        return [Record(process, channel, self._one_of(_COUNTS)), Record(second, channel), Run(second, "send")]
+
+    def _record_after_check(self, process: str, channel: str) -> list[Step]:
+        """The worker has found the damage, and its poller has not mended it yet."""
+        return [*_CHECK_FOR_LOSSES, *self._record(process, channel)]
+
+    def _check_while_sending(self, _: str, channel: str) -> list[Step]:
+        """The app has sent again, and so knows the new epochs, before the worker looks."""
+        reconnect = [Record("A", "room"), Run("A", "send")]
+        send = Freeze("A", "send", self._chance.randint(1, _REQUESTS["send"]))
+        return [*reconnect, Record("A", channel), send, *_CHECK_FOR_LOSSES, Thaw("A")]
 
     def _record(self, process: str = "", channel: str = "") -> list[Step]:
         process = process or self._process()
@@ -122,8 +136,7 @@ class _Planner:
             "for 5 s later": 2,
             "with poison": 2 * may_poison,
         }
-        count = self._one_of({1: 4, 2: 3, 5: 1})
-        record = Record(process, channel, count, self._one_of(ways), self._one_of(_ENDINGS))
+        record = Record(process, channel, self._one_of(_COUNTS), self._one_of(ways), self._one_of(_ENDINGS))
         # Sending and marking are two threads. So the rows of earlier commits may be marked before this one is sent.
         jobs = self._one_of({(): 0.5, ("mark",): 0.5, ("send",): 1.5, ("send", "mark"): 2})
         return [record, *(Run(process, job) for job in jobs)]
