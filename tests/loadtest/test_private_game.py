@@ -1,15 +1,18 @@
 """``zzol-relay loadtest players.py --run ...`` starts the user's game, breaks it, and leaves nothing behind."""
 
+import dataclasses
 import functools
 import os
 import signal
 import socket
 import subprocess
 import sys
+import time
 import uuid
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -17,6 +20,7 @@ import pytest
 from tests.support.cli import run_cli
 from tests.support.processes import ROOT
 from tests.support.waiting import wait_until
+from zzol_relay.loadtest.faults import FaultRunner, Targets
 from zzol_relay.loadtest.game.private.result import PrivateGameResult
 from zzol_relay.loadtest.game.private.standard import standard_faults
 from zzol_relay.loadtest.game.shared import Turn
@@ -93,6 +97,7 @@ SERVER = f"{PYTHON} -m uvicorn game:app --port {{port}}"
 WORKER = f"WORKER=1 {PYTHON} -m zzol_relay worker game:relay"
 SETUP = f"{PYTHON} tables.py"
 WHOLE = ("--setup", SETUP, "--run", SERVER, "--run", WORKER)
+WITHOUT_WORKER = ("--setup", SETUP, "--run", f"WORKER=1 {SERVER}")
 SMALL = ("--rooms", "2", "--players", "2", "--rate", "5", "--drops", "0", "--seconds", "1", "--json")
 
 
@@ -151,12 +156,14 @@ def test_a_publish_after_the_commit_fails_in_the_words_of_the_game():
     assert (fault["disturbed_seconds"] > 0, "internal errors" in fault["meanwhile"][0]) == (True, True)
 
 
-def test_a_consumer_with_a_session_of_its_own_fails_when_it_is_killed_in_a_backlog():
+@pytest.mark.parametrize("commands", [WHOLE, WITHOUT_WORKER], ids=["in a worker", "in the web server"])
+def test_a_consumer_with_a_session_of_its_own_fails_when_it_is_killed_in_a_backlog(commands):
     # The pause keeps this test from depending on luck.
     plant('save(session, "ranking")', 'with engine.begin() as own: save(own, "ranking")\n        time.sleep(0.05)')
     options = ("--fault", "kill-busy-worker@0.5:2", "--seconds", "3", "--rooms", "6")
-    answer = loadtest(*WHOLE, *options, ZZOL_DATABASE_URL="mysql+pymysql://")
+    answer = loadtest(*commands, *options, ZZOL_DATABASE_URL="mysql+pymysql://")
     assert (answer.code, "check() says: the ranking has too many rolls" in answer.err) == (1, True), answer.err
+    assert answer.json["unhandled"] == 0
 
 
 @pytest.mark.parametrize(
@@ -231,9 +238,23 @@ def test_wrong_options_are_explained(options, said):
 
 
 def test_a_seed_repeats_the_standard_faults_and_another_changes_them():
-    first, again, other = (standard_faults(30, seed, has_worker=True, has_database_server=True) for seed in (1, 1, 2))
+    plan = functools.partial(standard_faults, 30, has_consumers=True, has_database_server=True)
+    first, again, other = map(plan, (1, 1, 2))
     assert first == again != other
     assert {fault.kind for fault in first} == {"kill-busy-worker", "redis-down", "kill-instance", "mysql-restart"}
+
+
+def test_the_standard_faults_never_overlap():
+    """Here they are all due at once."""
+    servers = Mock()
+    servers.web.name = "web"
+    servers.database.kill.side_effect = servers.redis.kill.side_effect = lambda: time.sleep(0.05)
+    faults = standard_faults(0.01, 1, has_consumers=False, has_database_server=True)
+    short = [dataclasses.replace(fault, seconds=0.05) for fault in faults]
+    runner = FaultRunner(Targets(servers.redis, servers.database, [servers.web]), short, time.time(), seed=1)
+    runner.start()
+    wait_until(lambda: not runner.running)
+    assert [name.partition(".")[2] for name, _, _ in servers.mock_calls] == ["kill", "start"] * 3
 
 
 def result_with(faults, broken=()):

@@ -180,7 +180,7 @@ def _own_game(run: list[str], setup: list[str], path: str, faults: list[str]) ->
             f"exactly one --run must have {PORT}, as in --run 'uvicorn game.app:app --port {PORT}'. For several web"
             " servers, add --servers."
         )
-    if not workers and any(fault.partition("@")[0] in WORKER_FAULTS for fault in faults):
+    if not workers and any(fault.partition("@")[0] == "kill-worker" for fault in faults):
         raise PlanError("there is no worker to kill: add its command, as in --run 'zzol-relay worker game.app:relay'")
     if not re.fullmatch(r"/[!-~]*", path):
         raise PlanError("--ws-path must be a path such as /ws")

@@ -41,11 +41,15 @@ _FAULT = re.compile(r"^([a-z-]+)@(\d+(?:\.\d+)?)(?::(\d+(?:\.\d+)?))?$")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Fault:
-    """``at`` counts the seconds after the ramp. ``seconds`` is its length, or 0 if it has none."""
+    """``at`` counts the seconds after the ramp. ``seconds`` is its length, or 0 if it has none.
+
+    With ``waits_for_others``, it begins only when all faults that are planned before it are over.
+    """
 
     kind: str
     at: float
     seconds: float = 0.0
+    waits_for_others: bool = False
 
     def __str__(self) -> str:
         return f"{self.kind}@{self.at:g}" + (f":{self.seconds:g}" if self.seconds else "")
@@ -124,6 +128,8 @@ class FaultRunner:
             killed = victims.get(fault.kind, ())
             servers: list[object] = [*map(id, killed)] or ["redis" if "redis" in fault.kind else "mysql"]
             earlier, over = [last_of[each] for each in servers if each in last_of], threading.Event()
+            if fault.waits_for_others:
+                earlier = list(last_of.values())
             last_of |= dict.fromkeys(servers, over)
             arguments = fault, killed, began + fault.at, earlier, over
             self._threads.append(threading.Thread(target=self._run, args=arguments, name=str(fault), daemon=True))

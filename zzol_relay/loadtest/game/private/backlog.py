@@ -20,6 +20,7 @@ from zzol_relay.operations.sql.statistics import StatisticsStore
 
 _PATIENCE = 15.0
 """Seconds for workers to begin with a backlog. After a restart, they first wait for ``consumer_lease``."""
+_LEFT_AT_THE_KILL = 0.75
 _POLL = 0.005
 
 
@@ -58,6 +59,11 @@ class GameBacklog:
         self._shards_of = shards_of
         return instances
 
+    @property
+    def consumers(self) -> list[str]:
+        """The names of those that are watched."""
+        return list(self._shards_of)
+
     def leftovers(self) -> Leftovers:
         instances = self.instances()
         unhandled = self._unhandled()
@@ -79,7 +85,7 @@ class GameBacklog:
         """Return when the consumers have handled a quarter of ``before`` events. Returns how many are left then."""
         deadline = time.monotonic() + _PATIENCE
         most = before
-        while (left := self.count()) > 0.75 * most and time.monotonic() < deadline:
+        while (left := self.count()) > _LEFT_AT_THE_KILL * most and time.monotonic() < deadline:
             most = max(most, left)
             time.sleep(_POLL)
         return left

@@ -8,7 +8,7 @@ import functools
 import os
 import socket
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -23,6 +23,7 @@ from zzol_relay.embedded.process import HOST, tail
 from zzol_relay.loadtest.deployment import Deployment
 from zzol_relay.loadtest.errors import PlanError
 from zzol_relay.loadtest.faults import DURABLE, Targets
+from zzol_relay.loadtest.game.private import busy
 from zzol_relay.loadtest.game.private.backlog import GameBacklog
 from zzol_relay.loadtest.game.private.commands import Command, run_setup
 from zzol_relay.loadtest.game.private.standard import standard_faults
@@ -54,8 +55,8 @@ def private_game(plan: LoadPlan, say: Callable[[str], None]) -> Iterator[Private
     with contextlib.ExitStack() as exits:
         redis = exits.enter_context(RedisServer(config=DURABLE))
         started = exits.enter_context(_start_database(plan, plan.settings))
-        plan = _with_all_faults(plan, game, started)
-        assert plan.settings
+        if started.server is None and any("mysql" in fault.kind for fault in plan.private.faults):
+            raise PlanError(f"mysql-restart needs MariaDB or MySQL; this is {started.description}")
         environment = _environment(_with_driver_of(plan.settings.database_url, started), redis.url)
         settings = replace(plan.settings, database_url=started.url, redis_url=redis.url, schema=None)
         database = Database(settings.database_url, settings)
@@ -77,14 +78,21 @@ def private_game(plan: LoadPlan, say: Callable[[str], None]) -> Iterator[Private
             say(f"Starting the {command.name}")
             _start_here(command, backlog, redis, seconds=_TIMES_PATIENCE * plan.patience)
 
+        if game.standard_faults:
+            plan = _with_standard_faults(plan, started, has_consumers=bool(workers or backlog.consumers))
+        if workers:
+            keep_busy = functools.partial(busy.by_stopping_workers, workers, backlog)
+        else:
+            keep_busy = functools.partial(busy.by_pausing_consumers, database, backlog)
         urls = tuple(f"ws://{HOST}:{server.port}{game.path}" for server in servers)
         targets = Targets(
             redis,
             started.server,
             servers,
-            workers,
+            # Without workers, the consumers run in the web servers.
+            workers or servers,
             flush=lambda: redis._ask(["FLUSHALL"], timeout=30.0),
-            keep_workers_busy=functools.partial(_keep_busy, workers, backlog),
+            keep_workers_busy=keep_busy,
         )
         deployment = Deployment(
             dataclasses.replace(plan, targets=urls, settings=settings, environment=environment),
@@ -100,16 +108,10 @@ def _start_database(plan: LoadPlan, settings: Settings) -> StartedDatabase:
     return start_database(plan.private.database or ("sqlite" if uses_sqlite else None))
 
 
-def _with_all_faults(plan: LoadPlan, game: OwnGame, database: StartedDatabase) -> LoadPlan:
+def _with_standard_faults(plan: LoadPlan, database: StartedDatabase, *, has_consumers: bool) -> LoadPlan:
     private = plan.private
     has_server = database.server is not None
-    if not has_server and any("mysql" in fault.kind for fault in private.faults):
-        raise PlanError(f"mysql-restart needs MariaDB or MySQL; this is {database.description}")
-    if not game.standard_faults:
-        return plan
-    standard = standard_faults(
-        plan.seconds, private.seed, has_worker=bool(game.workers), has_database_server=has_server
-    )
+    standard = standard_faults(plan.seconds, private.seed, has_consumers=has_consumers, has_database_server=has_server)
     return dataclasses.replace(plan, private=dataclasses.replace(private, faults=(*standard, *private.faults)))
 
 
@@ -134,9 +136,9 @@ def _environment(database_url: str, redis_url: str) -> dict[str, str]:
 def _complete_tables(game: OwnGame, database: Database, settings: Settings) -> None:
     """The relay's tables come last, because the user's migrations may make them."""
     tables = set(inspect(database.engine).get_table_names())
-    relays = {*(table.name for table in database.tables.outbox.metadata.tables.values())}
-    relays.add(f"{settings.table_prefix}alembic_version")
-    if game.setup and not tables - relays:
+    of_the_relay = {table.name for table in database.tables.outbox.metadata.tables.values()}
+    of_the_relay.add(f"{settings.table_prefix}alembic_version")
+    if game.setup and not tables - of_the_relay:
         raise PlanError(
             "--setup has made no table of your own in the private database, so it may have used another one. Your"
             f" commands {USE_THE_VARIABLES}. If the game has no tables, leave --setup out."
@@ -175,15 +177,3 @@ def _may_be_of(command: Command, instance: Instance) -> bool:
     host, _, pid = instance.name.rpartition(":")
     has_a_pid = host == socket.gethostname() and pid.isdigit()
     return command.has_process(int(pid)) if has_a_pid else True
-
-
-def _keep_busy(workers: Sequence[Command], backlog: GameBacklog, wait: Callable[[], object]) -> int:
-    for worker in workers:
-        worker.pause()
-    try:
-        wait()
-        before = backlog.count()
-    finally:
-        for worker in workers:
-            worker.resume()
-    return backlog.wait_until_midway(before)

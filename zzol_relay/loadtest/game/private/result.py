@@ -49,7 +49,9 @@ class PrivateGameResult(GameResult):
         return f"outside the faults, {text}" if text and self.faults else text
 
     def _is_touched(self, turn: Turn) -> bool:
-        return any(at < turn.ended + 1 and turn.began < over + _AFTERMATH for _, at, over in self.faults)
+        # The seconds of a turn are rounded down.
+        ended_by = turn.ended + 1
+        return any(at < ended_by and turn.began < over + _AFTERMATH for _, at, over in self.faults)
 
     def _turns_after_faults(self) -> Counter[Turn]:
         calm_from = max((over + _AFTERMATH for _, _, over in self.faults), default=0.0)
@@ -96,13 +98,16 @@ class PrivateGameResult(GameResult):
         slow_ms = max(_SLOW_MS, 2 * usual_ms)
         backlogs = iter(self.backlogs_at_kills)
         found = []
-        for (kind, at, over), first, next_first in zip(faults, firsts, [*firsts[1:], self.whole_seconds], strict=False):
+        next_firsts = [*firsts[1:], self.whole_seconds]
+        for (kind, at, over), first, next_first in zip(faults, firsts, next_firsts, strict=False):
             seconds = range(first, max(math.ceil(over) + 1, next_first))
             last = max((second for second in seconds if self._is_troubled(second, slow_ms)), default=None)
             if last is None:
-                lasted, meanwhile = 0, ["Players noticed nothing."]
+                lasted = 0
+                meanwhile = ["Players noticed nothing."]
             else:
-                lasted, meanwhile = math.ceil(last + 1 - at), _what_players_got(self._sum(range(first, last + 1)))
+                lasted = math.ceil(last + 1 - at)
+                meanwhile = _what_players_got(self._sum(range(first, last + 1)))
             if kind == "kill-busy-worker":
                 meanwhile.append(f"The consumers had {next(backlogs, 0):,} events left at the kill.")
             found.append(Disturbance(kind, at, over, lasted, meanwhile))

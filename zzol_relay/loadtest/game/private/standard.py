@@ -17,15 +17,22 @@ _AT = (0.25, 0.42, 0.59)
 _SHIFT = 0.03
 
 
-def standard_faults(seconds: float, seed: int, *, has_worker: bool, has_database_server: bool) -> list[Fault]:
-    """The seed chooses their order, and shifts their times."""
+def standard_faults(seconds: float, seed: int, *, has_consumers: bool, has_database_server: bool) -> list[Fault]:
+    """The seed chooses their order, and shifts their times.
+
+    They never overlap, also on a slow machine: a sound web server may refuse to start while the database is away.
+    """
     rng = random.Random(seed)
     kinds = [("redis-down", 3.0), ("kill-instance", 1.0)]
     if has_database_server:
         kinds.append(("mysql-restart", 0.0))
     rng.shuffle(kinds)
     planned = list(zip(_AT, kinds, strict=False))
-    if has_worker:
+    if has_consumers:
         # First, because the next worker has to wait for consumer_lease, and only a game that runs makes a backlog.
         planned.insert(0, (_SHIFT, ("kill-busy-worker", 3.0)))
-    return [Fault(kind, round((at + rng.uniform(0, _SHIFT)) * seconds, 1), length) for at, (kind, length) in planned]
+    faults = []
+    for share, (kind, length) in planned:
+        at = round((share + rng.uniform(0, _SHIFT)) * seconds, 1)
+        faults.append(Fault(kind, at, length, waits_for_others=True))
+    return faults
