@@ -12,7 +12,7 @@ from tests.loadtest.own_game import serving, tampered
 from tests.support.cli import run_cli
 from tests.support.hub import TOKENS
 from zzol_relay import Stream
-from zzol_relay.hub import Limits, RefusedError, Rules
+from zzol_relay.hub import Limits, RefusedError, Rules, Snapshot
 
 pytestmark = pytest.mark.slow
 
@@ -77,10 +77,10 @@ def play(make_relay, engine, database_url, relay_tables, tmp_path, monkeypatch):
             raise RefusedError("not your turn", 500)
         await relay.publish(member.channel, "said", {"in": member.channel})
 
-    async def run(file, options="", tamper=None):
+    async def run(file, options="", tamper=None, **callbacks):
         limits = Limits(messages_per_second=1000, handshake_timeout=60, command_timeout=60)
         rules = {"user": Rules(personal=True)}
-        hub = relay.hub("room", "user", tokens=TOKENS, publish=publish, rules=rules, limits=limits)
+        hub = relay.hub("room", "user", tokens=TOKENS, publish=publish, rules=rules, limits=limits, **callbacks)
         await asyncio.to_thread(Path("players.py").write_text, JOIN + file)
         async with hub, serving(tampered(application(relay, engine, hub), tamper)) as target:
             arguments = f"loadtest players.py --target {target} {SMALL} {options}".split()
@@ -185,3 +185,66 @@ async def test_most_turns_may_be_refused_but_not_break(play, ending, code):
     file = f'async def play(player):\n    await player.publish("hello")\n    if next(turns) % 8:\n        {ending}\n'
     answer = await play(file)
     assert (answer.code, "turns ended in an internal error" in answer.err) == (code, bool(code)), answer.err
+
+
+async def test_idle_turns_do_not_outweigh_the_moves_that_break(play):
+    file = """\
+async def play(player):
+    if next(turns) % 4 == 0:
+        await player.publish("hello")
+        await player.publish("crash")
+"""
+    answer = await play(file)
+    assert (answer.code, "turns ended in an internal error" in answer.err) == (1, True), answer.err
+    assert "of these refusals were internal errors" in answer.err
+
+
+async def test_a_player_that_changes_its_channel_when_the_load_ends_is_not_stranded(play):
+    """The first player keeps the room playing. Meanwhile the second hangs between two connections."""
+    file = """\
+import asyncio, time
+
+async def play(player):
+    began = time.monotonic()
+    is_after_the_load = began > player.room.setdefault("began", began) + 1
+    await player.publish("hello")
+    if player.seat == 0:
+        await asyncio.sleep(2)
+    elif is_after_the_load:
+        client = player._device.connection._client
+        disconnect = client.disconnect
+
+        async def disconnect_slowly():
+            client.disconnect = disconnect
+            await disconnect()
+            await asyncio.sleep(30)
+
+        client.disconnect = disconnect_slowly
+        await player.enter("room:next", player.room[player.name])
+"""
+    answer = await play(file)
+    assert (answer.code, answer.json["stranded"]) == (0, 0), answer.err
+
+
+@pytest.mark.parametrize(
+    ("watcher", "said"),
+    [
+        ('lambda data: data != {"in": f"user:#{player.name}"}', "watch() has returned False for load-"),
+        ("no_deck", "AssertionError: it has got the deck"),
+    ],
+    ids=["an event that nobody waits for", "a snapshot during the joins"],
+)
+async def test_what_a_player_watches_can_fail_the_run(play, watcher, said):
+    async def snapshot(member):
+        return Snapshot({"deck": [7]} if member.key == "table" else {})
+
+    file = f"""\
+    player.watch({watcher})
+    await player.subscribe("room:table")
+
+def no_deck(data):
+    assert "deck" not in data, "it has got the deck"
+
+"""
+    answer = await play(file + DEAL, snapshot=snapshot)
+    assert (answer.code, said in answer.json["traceback"]) == (1, True), answer.err

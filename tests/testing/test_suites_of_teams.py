@@ -138,6 +138,16 @@ async def test_another_loop(zzol_players):
     with pytest.raises(RuntimeError, match="loop_scope"):
         zzol_players(1)
 """
+WATCHING = """
+@on_the_loop
+async def test_watching(zzol_players):
+    (ann,) = await sit_down(zzol_players(1, patience=50))
+    with pytest.raises(TypeError, match="not 'async def'"):
+        ann.watch(sit_down)
+    ann.watch(lambda data: data["no such field"])
+    await ann.publish("begin")
+    await ann.wait_for("begun")
+"""
 FROZEN = """
 import asyncio
 from datetime import date
@@ -213,6 +223,12 @@ def test_an_application_that_does_not_start_shows_its_error(run_pytest):
     game = GAME.replace("async with relay, hub:", "async with relay, hub, no_such_thing:")
     output = run_pytest(CONFTEST + ON_OUR_SERVERS + game, WITH_PLAYERS, "-k", "refusals")
     assert ("has not started" in output, "NameError" in output) == (True, True), output
+
+
+def test_an_error_of_what_a_player_watches_is_raised_after_the_test(run_pytest):
+    output = run_pytest(CONFTEST + ON_OUR_SERVERS + GAME, WITH_PLAYERS + WATCHING, "-k", "watching")
+    assert re.search(r"^1 passed, .*1 error", output, re.MULTILINE), output
+    assert "KeyError: 'no such field'" in output
 
 
 def test_consumers_run_under_freezegun_and_see_its_date(run_pytest):

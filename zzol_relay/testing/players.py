@@ -62,6 +62,7 @@ class Players:
         self._port = port
         self._loop = asyncio.get_running_loop()
         self._devices: list[Device] = []
+        self._objection: Exception | None = None
 
     def __call__(self, count: int, *, path: str = "/ws", patience: float = 10.0) -> list[Player]:
         """So many new players, who share their ``room``. ``path`` is that of the hub's WebSocket."""
@@ -70,7 +71,8 @@ class Players:
                 "the application runs on the event loop of the session. Write the test with 'async def', and mark it"
                 ' with pytest.mark.asyncio(loop_scope="session").'
             )
-        shared = Shared(patience, about_the_address="Pass the path of your hub: zzol_players(2, path=...).")
+        advice = "Pass the path of your hub: zzol_players(2, path=...)."
+        shared = Shared(patience, self._on_objection, about_the_address=advice)
         target = f"ws://{HOST}:{self._port}/{path.removeprefix('/')}"
         group = secrets.token_hex(4)
         room: dict[str, Any] = {}
@@ -78,8 +80,14 @@ class Players:
         self._devices += devices
         return [Player(shared, device, f"test-{group}-{seat}", seat, room) for seat, device in enumerate(devices)]
 
+    def _on_objection(self, error: Exception) -> None:
+        self._objection = self._objection or error
+
     async def _close(self) -> None:
+        """Raises the first error of a function of ``Player.watch``."""
         await asyncio.gather(*(device.close() for device in self._devices))
+        if self._objection:
+            raise self._objection
 
     def _is_on_its_loop(self) -> bool:
         try:

@@ -21,13 +21,25 @@ _READ_THE_LOG = "The game has failed or is overloaded; read its log."
 
 
 class Connection:
-    """``entered`` is the channel for which it was made. It reconnects and recovers by itself."""
+    """``entered`` is the channel for which it was made. It reconnects and recovers by itself.
+
+    ``show`` gets the data of each snapshot, event and message.
+    """
 
     def __init__(
-        self, shared: Shared, player: str, *, target: str, channel: str, token: str, headers: Mapping[str, str]
+        self,
+        shared: Shared,
+        player: str,
+        show: Callable[[Any], None],
+        *,
+        target: str,
+        channel: str,
+        token: str,
+        headers: Mapping[str, str],
     ) -> None:
         self._shared = shared
         self._player = player
+        self._show = show
         self._target = target
         self._news = asyncio.Event()
         self._trouble: Trouble | None = None
@@ -37,6 +49,7 @@ class Connection:
         self._knocked_at = 0.0
         self.is_cut_off = False
         """It is away, and not by its own choice."""
+        self.is_closed = False
         self._client = new_client(
             target, _ServerEvents(self), token, protobuf=shared.protobuf, timeout=shared.patience, headers=headers
         )
@@ -89,6 +102,7 @@ class Connection:
                 await self._until(lambda: not self.is_returning)
 
     async def close(self) -> None:
+        self.is_closed = True
         for channel in self._channels.values():
             channel.stay.state = "left"
         await self._client.disconnect()
@@ -241,11 +255,16 @@ class Connection:
             meter.counts["back after a cut"] += self.is_cut_off
             meter.took["return"].add(time.monotonic() - self._knocked_at)
             self.is_cut_off = False
-        channel.begin_stretch(ctx.stream_position, self._decoded(ctx.data), recovered=ctx.recovered)
+        snapshot = self._decoded(ctx.data)
+        channel.begin_stretch(ctx.stream_position, snapshot, recovered=ctx.recovered)
+        if snapshot is not None:
+            self._show(snapshot)
         self._news.set()
 
     def on_publication(self, name: str, publication: centrifuge.Publication) -> None:
-        self._channels[name].receive(publication, self._decoded(publication.data))
+        data = self._decoded(publication.data)
+        self._channels[name].receive(publication, data)
+        self._show(data)
         self._news.set()
 
     def on_subscription_ended(self, channel: Channel, code: int, reason: str) -> None:

@@ -83,10 +83,13 @@ def _stream_of(channel: str) -> str:
 
 class _GameCrowd(Crowd[Compare]):
     def __init__(self, pipe: Pipe, number: int, plan: LoadPlan) -> None:
-        self._shared = Shared(plan.patience, plan.protobuf)
+        self._shared = Shared(plan.patience, self._on_objection, plan.protobuf)
         super().__init__(pipe, plan, self._shared.meter)
         self._number = number
         self._rooms: list[Room] = []
+        self._script: Script | None = None
+        self._objection: Broken | None = None
+        """The first error of a function of ``Player.watch``."""
         self._check: Callable[[], Awaitable[Checked]] | None = None
         if plan.private.game:
             self._shared.about_the_address = "Is --ws-path the path of the game's WebSocket?"
@@ -104,6 +107,8 @@ class _GameCrowd(Crowd[Compare]):
 
     def _begin(self, tasks: asyncio.TaskGroup, end: float) -> list[asyncio.Task[None]]:
         self._shared.load_has_begun = True
+        if self._objection:
+            self._pipe.send(self._objection)
         # The events of the joins must not hide that the load has brought none.
         del self._meter.counts["delivered"]
         playing = tasks.create_task(self._play(end))
@@ -121,6 +126,15 @@ class _GameCrowd(Crowd[Compare]):
     async def _leave(self) -> None:
         await asyncio.gather(*(device.close() for room in self._rooms for device in room.devices))
 
+    def _on_objection(self, error: Exception) -> None:
+        """One from the joins waits for the load, so that the run gets a verdict."""
+        assert self._script
+        if self._objection:
+            return
+        self._objection = Broken(self._script.traceback(error))
+        if self._shared.load_has_begun:
+            self._pipe.send(self._objection)
+
     def _show_warning(
         self, message: Warning | str, category: type[Warning], filename: str, lineno: int, *rest: Any, **more: Any
     ) -> None:
@@ -135,7 +149,7 @@ class _GameCrowd(Crowd[Compare]):
     async def _join(self) -> None:
         plan = self._plan
         assert plan.script
-        script = Script(plan.script)
+        script = self._script = Script(plan.script)
         if plan.private.game and self._number == 0 and (check := script.read_check()):
             self._check = lambda: run_check(script, check, LONGEST_WAIT * plan.patience)
         numbers = range(self._number, plan.rooms, plan.processes)
@@ -170,7 +184,9 @@ class _GameCrowd(Crowd[Compare]):
         self._pipe.send(Played(set(self._shared.logs), self._types(), self._streams(), self._shared.turns))
 
     def _connections(self) -> list[Connection]:
-        return [device.connection for room in self._rooms for device in room.devices if device.connection]
+        """The end of the load can cut ``enter`` off between two connections. Such a player is not stranded."""
+        latest = (device.connection for room in self._rooms for device in room.devices)
+        return [connection for connection in latest if connection and not connection.is_closed]
 
     def _inside(self) -> int:
         self._meter.counts["away after a cut"] = sum(connection.is_cut_off for connection in self._connections())

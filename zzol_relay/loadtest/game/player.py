@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import inspect
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any
@@ -28,6 +29,8 @@ class Device:
     connection: Connection | None = None
     is_in_doubt: bool = False
     """Its last input got no answer. So the server may be silent, although the connection is open."""
+    was_used: bool = False
+    """In this turn, the player has sent something, or waited for something."""
 
     async def close(self) -> None:
         if self.connection:
@@ -58,6 +61,7 @@ class Player:
         self._shared = shared
         self._device = device
         self._step_has_sent = False
+        self._watcher: Callable[[Any], object] | None = None
 
     @property
     def cookies(self) -> dict[str, str]:
@@ -73,11 +77,12 @@ class Player:
         if not isinstance(channel, str) or not isinstance(token, str):
             raise TypeError(f"enter() takes two strings, not {type(channel).__name__} and {type(token).__name__}")
         device = self._device
+        device.was_used = True
         if device.connection:
             await device.connection.close()
         headers = device.browser.cookie_header() | self.headers
         device.connection = Connection(
-            self._shared, self.name, target=device.target, channel=channel, token=token, headers=headers
+            self._shared, self.name, self._show, target=device.target, channel=channel, token=token, headers=headers
         )
         return await device.connection.open()
 
@@ -126,6 +131,17 @@ class Player:
         """
         return await self._connection().wait_for(type, where, channel)
 
+    def watch(self, function: Callable[[Any], object]) -> None:
+        """Call ``function(data)`` for each snapshot, event and message that the player gets from now on.
+
+        It sees all channels, also what ``wait_for`` skips, and the new snapshot after a break. So it can keep the
+        player's state, and check that no private data arrives. If it raises or returns False, the run fails.
+        A later call replaces the function.
+        """
+        if not callable(function) or inspect.iscoroutinefunction(function):
+            raise TypeError("watch() takes a plain function: write 'def', not 'async def'")
+        self._watcher = function
+
     @contextlib.contextmanager
     def step(self, name: str) -> Iterator[None]:
         """Measure a ``with`` block. The report has a row for each name. A block that raises counts as failed."""
@@ -145,12 +161,24 @@ class Player:
             raise
         shared.meter.took[key].add(time.monotonic() - began)
 
+    def _show(self, data: Any) -> None:
+        if self._watcher is None:
+            return
+        try:
+            # "lambda data: 'deck' not in data" must not pass whatever comes.
+            if self._watcher(data) is False:
+                raise AssertionError(f"the function of watch() has returned False for {self.name}")
+        except Exception as error:
+            self._shared.on_objection(error)
+
     def _connection(self) -> Connection:
+        self._device.was_used = True
         if self._device.connection is None:
             raise RuntimeError("the player is in no channel yet: first call 'await player.enter(channel, token)'")
         return self._device.connection
 
     async def _send(self, answer: Awaitable[Any]) -> Any:
+        self._device.was_used = True
         # What came before cannot be the answer, and would make the step look too fast.
         if self._device.connection and not self._step_has_sent:
             self._device.connection.forget()

@@ -167,6 +167,8 @@ class GameResult(Result):
             )
         if counts["refused"]:
             remarks.append(f"The game refused {counts['refused']:,} of {counts['sent']:,} inputs.")
+        if counts["internal errors"]:
+            remarks.append(f"{counts['internal errors']:,} of these refusals were internal errors.")
         if counts["uncertain"]:
             remarks.append(f"{counts['uncertain']:,} of {counts['sent']:,} inputs got no clear answer.")
         turns = counts[f"{STEP}play"]

@@ -81,7 +81,7 @@ class Room:
                 await _drop_out(device)
                 drop_at = self._next_drop(end)
                 continue
-            await self._turn(player, load_began=end - self._plan.seconds)
+            await self._turn(player, device, load_began=end - self._plan.seconds)
             # No burst after a delay.
             turn_at = max(turn_at + pause, time.monotonic())
 
@@ -91,8 +91,9 @@ class Room:
         due = time.monotonic() + random.expovariate(self._plan.drops / 60)
         return due if due < end else math.inf
 
-    async def _turn(self, player: Player, load_began: float) -> None:
+    async def _turn(self, player: Player, device: Device, load_began: float) -> None:
         began = self._turn_began[player.seat] = time.monotonic()
+        device.was_used = False
         cause = None
         try:
             await self._call("play", self._script.play, player)
@@ -103,6 +104,10 @@ class Room:
             self._meter.note_error(f"{self._script.place(cause)}: {str(cause) or type(cause).__name__}")
         finally:
             del self._turn_began[player.seat]
+        # In a game of turns, most players only see that it is not theirs. That must not outweigh the moves that break.
+        is_idle = cause is None and not device.was_used
+        if is_idle:
+            return
         turn = Turn(
             began=int(began - load_began),
             ended=int(time.monotonic() - load_began),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections import Counter, defaultdict
+from collections.abc import Callable
 from typing import NamedTuple
 
 from zzol_relay.hub.wire.codes import RefusedError
@@ -35,6 +36,8 @@ class Turn(NamedTuple):
 @dataclasses.dataclass(slots=True)
 class Shared:
     patience: float
+    on_objection: Callable[[Exception], None]
+    """Gets the error of a function of ``Player.watch``. It has no caller of the user's that it could be raised to."""
     protobuf: bool = False
     about_the_address: str = "Is --target the address of the game's WebSocket, with its path?"
     """The advice for a player that cannot connect."""
