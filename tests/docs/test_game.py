@@ -4,6 +4,7 @@ import os
 import re
 import signal
 import sys
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,18 @@ from tests.support.web import answers
 from zzol_relay.embedded import free_port
 
 SLOW = 60_000
+WITH_A_TEST_CLIENT = """
+import pytest
+from fastapi.testclient import TestClient
+
+from game.app import app
+
+{fixture}
+
+@pytest.mark.parametrize("name", ["ann", "bob"])
+def test_a_player_gets_a_token(client, name):
+    assert client.post(f"/rooms/red/players/{{name}}").json()["token"]
+"""
 
 
 @pytest.fixture
@@ -123,6 +136,19 @@ def test_the_game_survives_the_standard_faults(project, monkeypatch):
     load = project.run("zzol-relay loadtest players.py --setup", "--seconds", "16", "--rooms", "2", "--patience", "15")
 
     assert "It survived 4 faults. check() holds." in load
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.skipif(version("starlette").startswith("0."), reason="its TestClient needs httpx in place of httpx2")
+def test_the_fixture_with_a_test_client_serves_several_tests(project):
+    (fixture,) = [code for _, code in Page("testing.md")._snippets if "TestClient" in code]
+    (project.folder / "test_routes.py").write_text(WITH_A_TEST_CLIENT.format(fixture=fixture))
+    # The guide's conftest.py would start servers of its own.
+    (project.folder / "conftest.py").unlink()
+    for command in ("zzol-relay migrate", "alembic revision", "alembic upgrade"):
+        project.run(command)
+
+    assert "2 passed in" in project.run("pytest", "-p", "no:django", "test_routes.py")
 
 
 def test_the_player_has_at_most_30_lines():
