@@ -2,9 +2,12 @@
 
 import asyncio
 import json
+import os
 import re
 import shutil
+import sys
 from collections import Counter
+from pathlib import Path
 
 import pytest
 from playwright.async_api import expect
@@ -173,6 +176,12 @@ async def play_in_browser(browser, port, engine, screenshot):
     assert errors == []
 
 
+def copy_the_example(folder, servers, run_child):
+    example = ROOT / "docs/examples/cards"
+    shutil.copytree(example, folder, ignore=shutil.ignore_patterns("node_modules"), dirs_exist_ok=True)
+    return Project(folder, Page("cards.md", servers), run_child)
+
+
 async def crowd_the_lobby(port):
     seats = await asyncio.gather(*(asyncio.to_thread(request, port, f"/lobby/guest-{number}") for number in range(6)))
     assert list(Counter(game for _, game in seats).values()) == [2, 2, 2]
@@ -188,9 +197,7 @@ async def test_the_card_game(tmp_path, engine, redis_server, run_child, browser)
         "redis://127.0.0.1:6379/0": redis_server.url,
         "8000": str(port),
     }
-    example = ROOT / "docs/examples/cards"
-    shutil.copytree(example, tmp_path, ignore=shutil.ignore_patterns("node_modules"), dirs_exist_ok=True)
-    project = Project(tmp_path, Page("cards.md", servers), run_child)
+    project = copy_the_example(tmp_path, servers, run_child)
     project.install_libraries()
     project.run("zzol-relay migrate")
     assert project.compile_page() == ""
@@ -202,3 +209,35 @@ async def test_the_card_game(tmp_path, engine, redis_server, run_child, browser)
     await crowd_the_lobby(port)
 
     assert not has_logged_a_traceback(server), server.errors
+
+
+@pytest.fixture
+def project(tmp_path, run_child, monkeypatch):
+    """For the commands that start private servers."""
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    return copy_the_example(tmp_path, {"app:secret@127.0.0.1/game": "", "redis://127.0.0.1:6379/0": ""}, run_child)
+
+
+@pytest.mark.timeout(300)
+def test_its_own_tests_pass(project):
+    assert "3 passed in" in project.run("pytest", "-p", "no:django")
+
+
+@pytest.mark.timeout(300)
+def test_it_survives_the_standard_faults(project, monkeypatch):
+    monkeypatch.setenv("ZZOL_CONSUMER_LEASE", "3")
+
+    load = project.run("GAME_TURN_SECONDS", "--seconds", "12", "--rooms", "2", "--patience", "15")
+
+    assert "It survived 4 faults. check() holds." in load
+
+
+@pytest.mark.timeout(300)
+def test_its_players_fail_the_run_without_the_rule(project):
+    app = project.folder / "app.py"
+    app.write_text(app.read_text().replace('per_user="hands"', ""))
+
+    load = project.start("GAME_TURN_SECONDS", "--rooms", "1")
+
+    assert load.wait(200) == 1, load.errors
+    assert re.search(r"AssertionError: load-\S+ has got the hand of load-", "\n".join(load.lines))

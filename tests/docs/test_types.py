@@ -80,7 +80,8 @@ def write_examples(folder):
     for path in (ROOT / "docs/examples").rglob("*.py"):
         if path.parent.name == "cards":
             # Its modules import each other by name. Its page only shows parts of them.
-            shutil.copy(path, folder)
+            is_also_the_guides = (folder / path.name).exists()
+            shutil.copy(path, folder / f"cards_{path.name}" if is_also_the_guides else folder)
         else:
             examples[f"example {path.name}"] = path.read_text(encoding="utf-8")
     (folder / "pages").mkdir()

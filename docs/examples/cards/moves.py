@@ -1,5 +1,6 @@
 """The rules: two players get three cards each and play them in turns. The higher card wins the trick."""
 
+import os
 import random
 import secrets
 from datetime import timedelta
@@ -11,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from zzol_relay import InboundEvent
 from zzol_relay.hub import RefusedError
 
-TURN = timedelta(seconds=60)
+TURN = timedelta(seconds=int(os.environ.get("GAME_TURN_SECONDS", "60")))
 
 
 async def find_game(player: str) -> str:

@@ -1,0 +1,29 @@
+"""Starts a private database and a private Redis for the tests, before the game is imported."""
+
+import os
+
+import pytest
+
+from zzol_relay import migrate
+from zzol_relay.embedded import DatabaseServer, RedisServer
+
+pytest_plugins = ["zzol_relay.testing.plugin"]
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    database = DatabaseServer().start()
+    config.add_cleanup(database.stop)
+    redis = RedisServer().start()
+    config.add_cleanup(redis.stop)
+    os.environ["ZZOL_DATABASE_URL"] = database.url.replace("+pymysql", "+asyncmy")
+    os.environ["ZZOL_REDIS_URL"] = redis.url
+    os.environ["GAME_KEY"] = "only-for-these-tests-at-least-32-bytes"
+    os.environ["GAME_TURN_SECONDS"] = "60"
+    migrate(database.url)
+
+
+@pytest.fixture(scope="session")
+def zzol_app() -> object:
+    from app import app
+
+    return app
