@@ -29,8 +29,8 @@ from loadtest.schedules.verdict import Excuse
 from tests.support.processes import ROOT
 from zzol_relay.outbox.sql.poller.claims import ClaimStore
 
-SEEDS = (5, 6, 11, 16, 19, 24, 30, 37, 72, 83, 106, 109)
-"""Together they have each kind of step. Choose others if the plan changes."""
+SEEDS = (6, 7, 9, 18, 22, 39, 56, 90, 97, 103, 231, 253, 309, 2788)
+"""Together they have each kind of step, and need the main safeguards. Choose others if the plan changes."""
 SENT = (Record("A", "room:A"), Run("A", "send"), Run("A", "mark"))
 STRAY_WORKER = (Start("X", "worker", redis=1), Round(), Wait(9), Round())
 ROW_ID_USED_AGAIN = Schedule(
