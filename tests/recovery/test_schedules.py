@@ -55,6 +55,21 @@ FOUND = {
     "a consumer begins while the other Redis is still current": Schedule(
         (Kill("R"), *SENT, Wait(31), Restore(), *STRAY_WORKER, Start("R", "reader"), Round()), readers=True
     ),
+    "Redis returns with its memory of a scheduled event's undone entry": Schedule(
+        (
+            Record("A", "room:A", way="for 5 s later"),
+            Backup(),
+            *(Wait(9), Round(), Failover(), RedisFault(0, "is copied"), Round(), Round(), Round()),
+            RedisFault(0, "comes back as its copy"),
+        )
+    ),
+    "Redis returns with its memory of an entry that was replaced": Schedule(
+        (
+            *(*SENT, Failover(), Record("A", "room:A"), Record("W", "room:A"), Run("W", "send"), Run("W", "mark")),
+            *(RedisFault(0, "is copied"), Wait(4), Round(), Round(), Wait(4), Round()),
+            RedisFault(0, "comes back as its copy"),
+        )
+    ),
     "Redis loses only handled events, which have expired while no worker ran": Schedule(
         (StopAll(), Start("W", "worker", redis=1), Wait(700), Round()), retention=300, readers=True
     ),

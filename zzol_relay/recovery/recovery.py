@@ -21,12 +21,15 @@ from zzol_relay.outbox.delivery_result import DeliveryResult
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.outbox import Outbox
 from zzol_relay.outbox.redis.publisher import OutboxPublisher
-from zzol_relay.outbox.safeguards import Gap, Safeguards
+from zzol_relay.outbox.safeguards import Duplicate, Gap, Safeguards
 from zzol_relay.recovery.failover.detector import SetbackDetector
+from zzol_relay.recovery.failover.false_duplicates import false_duplicates
 from zzol_relay.recovery.failover.other_prefixes import OtherPrefixes, prefix_of
 from zzol_relay.recovery.failover.own_databases import OwnDatabases
+from zzol_relay.recovery.failover.redis.shards import SetbackShards
 from zzol_relay.recovery.failover.refusals import Refusals
 from zzol_relay.recovery.failover.sql.store import TimelineStore
+from zzol_relay.recovery.failover.sql.undone import UndoneStore
 from zzol_relay.recovery.failover.stand_in import StandIn
 from zzol_relay.recovery.losses.gaps import Gaps
 from zzol_relay.recovery.losses.loss_check import LossCheck
@@ -110,6 +113,8 @@ class Recovery(Part, Safeguards):
             oldest_bookmarks=oldest_bookmarks,
             on_setback=self._after_setback,
         )
+        self._undone = UndoneStore(database, settings)
+        self._shards = SetbackShards(redis, settings.sequence_ttl)
         self._stand_in = StandIn(database, redis, settings, process=process_id.hex(), used=lambda: databases.used)
 
     # What the process runs
@@ -160,6 +165,9 @@ class Recovery(Part, Safeguards):
     def may_skip(self, gaps: Sequence[Gap]) -> Sequence[Gap]:
         harmless = self._gaps.harmless([SequenceGap(gap.row, gap.last) for gap in gaps])
         return [Gap(gap.row, gap.last) for gap in harmless]
+
+    def must_send_again(self, duplicates: Sequence[Duplicate]) -> Sequence[Duplicate]:
+        return false_duplicates(duplicates, self._undone, self._shards)
 
     def sequence_was_used(self, row: OutgoingEvent, last: int) -> str | None:
         return _why_past(row, last, self._prefixes.own) if self._refusals.is_final(row) else None

@@ -67,7 +67,8 @@ consumer stops waiting and handles the entry.
 **The files.**
 
 1. ``detector``: a round. ``refusals`` brings it the events whose sequences Redis has refused.
-2. ``scan``: compares the entries with the outbox, and lists the undone ones.
+2. ``scan``: compares the entries with the outbox, and lists the undone ones. ``false_duplicates`` keeps that list
+   valid in an older copy of Redis.
 3. In every process: ``own_databases`` knows the origin, ``stand_in`` counts without a worker, ``other_prefixes`` keeps
    a copy away from production, and ``app/deployment_view.py`` tells an older copy of Redis of past setbacks.
 4. ``timeline`` and ``undone``: the rules for a database and for an entry, as pure functions.

@@ -118,7 +118,7 @@ class EntryScan:
             void = [each for each in judged if each.fate in (Fate.UNDONE, Fate.REPLACED) and not each.is_listed]
             if void:
                 # Redis first: a row that becomes pending again must not count as a duplicate.
-                self.shards.undo(shard.key, [each.event for each in void])
+                self.shards.undo(shard.key, [(each.event, each.event.entry_id) for each in void])
             replaced = [(shard.key, each) for each in void if each.fate is Fate.REPLACED]
             if replaced:
                 self.store.add(replaced)

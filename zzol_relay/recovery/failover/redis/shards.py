@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from redis.exceptions import ResponseError
 
 from zzol_relay.base.errors import BrokerUnavailableError, InvalidEventError
+from zzol_relay.base.events.event import Event
 from zzol_relay.base.events.inbound_event import InboundEvent, decode_event
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.connections.errors import is_outage
@@ -66,14 +67,14 @@ class SetbackShards:
     def close(self, key: str, origin: str) -> None:
         self._run(key, "close", origin, secrets.token_hex(8))
 
-    def undo(self, key: str, events: Sequence[InboundEvent]) -> None:
-        """Forget that these events were sent, and remember that their sequences were used."""
+    def undo(self, key: str, entries: Sequence[tuple[Event, str]]) -> None:
+        """Forget that these events were sent as these entries, and remember that their sequences were used."""
         shard = ShardKeys(key)
         keys: list[str] = []
         arguments: list[str] = []
-        for event in events:
+        for event, entry_id in entries:
             keys += (shard.seen(str(event.event_id)), shard.back(event.channel))
-            arguments += (event.entry_id, str(event.sequence or 0))
+            arguments += (entry_id, str(event.sequence or 0))
         self._run(key, "undo", *arguments, keys=keys)
 
     def remember(self, key: str, events: Sequence[InboundEvent]) -> None:

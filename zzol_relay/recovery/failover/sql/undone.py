@@ -70,6 +70,11 @@ class UndoneStore:
         before = broken or BrokenChannels()
         return self._db.run("timeline", lambda connection: self._judge(connection, entries, before.copy()))
 
+    def listed(self, event_ids: Sequence[uuid.UUID]) -> defaultdict[bytes, set[str]]:
+        """See ``listed_entries``."""
+        ids = [event_id.bytes for event_id in event_ids]
+        return self._db.run_singly("timeline", lambda connection: listed_entries(connection, self._tables, ids))
+
     def add(self, entries: Sequence[tuple[str, Judged]]) -> None:
         """List entries that are undone or replaced, in this order. Each comes with the key of its shard.
 

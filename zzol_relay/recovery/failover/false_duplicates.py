@@ -1,0 +1,37 @@
+"""Keeps an event from counting as sent because Redis remembers an entry of it that is listed as undone.
+
+A scheduled event is sent, the database loses that, and the worker lists the entry and lets Redis forget it. The event
+is recorded again. Now Redis returns as a copy from before the listing, and takes the event for a duplicate. But
+consumers skip the listed entry, so they would never get the event.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from sqlalchemy.exc import SQLAlchemyError
+
+from zzol_relay.base.database.connections.errors import log_failure
+from zzol_relay.base.errors import BrokerUnavailableError, SchemaError
+from zzol_relay.base.log import get_logger
+from zzol_relay.outbox.safeguards import Duplicate
+from zzol_relay.recovery.failover.redis.shards import SetbackShards
+from zzol_relay.recovery.failover.sql.undone import UndoneStore
+
+_log = get_logger("zzol_relay.delivery")
+
+
+def false_duplicates(duplicates: Sequence[Duplicate], store: UndoneStore, shards: SetbackShards) -> Sequence[Duplicate]:
+    """Those whose entries are listed. Redis forgets them. If the database fails, all count as false, and wait."""
+    try:
+        listed = store.listed([row.event_id for row, _ in duplicates])
+    except (SQLAlchemyError, SchemaError) as error:
+        log_failure(_log, "could not read the list of undone events; repeated events wait", error)
+        return duplicates
+    found = [each for each in duplicates if each.entry_id in listed[each.row.event_id.bytes]]
+    # If Redis is away, the next attempt finds them again.
+    with suppress(BrokerUnavailableError):
+        for row, entry_id in found:
+            shards.undo(row.stream_key, [(row.event, entry_id)])
+    return found
