@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_MARIADB_11_TOO]
 OLD = datetime(2001, 1, 1)
 YOUNG = datetime(2101, 1, 1)
 OF_CONSUMERS = (TABLES.inbox, TABLES.checkpoint)
+OTHERS = (TABLES.scheduled, TABLES.undone, TABLES.inbox_dead_letter, TABLES.failure, TABLES.audit)
 
 
 def rows_for(table, count, at, consumers=("mail",)):
@@ -92,11 +93,37 @@ def test_it_reads_only_old_rows_and_waits_for_no_handler(young, old, batch, engi
     assert read < 3 * 2 * old + 100
 
 
+@pytest.mark.parametrize("table", OTHERS, ids=lambda table: table.name)
+def test_it_waits_for_no_open_transaction_in_the_other_tables(table, engine, make_worker):
+    """Nearly all rows go, so a server would rather read the whole table."""
+    add(engine, table, 1200, OLD)
+    with engine.connect() as connection:
+        connection.execute(text(f"ANALYZE TABLE {table.name}"))
+    worker = make_worker(cleanup_batch=10_000, database_timeout=2)
+    with engine.connect().execution_options(isolation_level="READ COMMITTED") as application:
+        application.execute(table.insert(), rows_for(table, 1, YOUNG))
+        assert worker.cleanup() == 1200
+    assert worker.facts.of(DeadlockRetried) == []
+
+
+@pytest.mark.parametrize("table", OTHERS, ids=lambda table: table.name)
+def test_a_batch_does_not_read_what_earlier_batches_have_read(table, engine, make_worker):
+    young, old = 300, 600
+    add(engine, table, young, YOUNG)
+    add(engine, table, old, OLD)
+    worker = make_worker(cleanup_batch=50, database_pool=1)
+    deleted = []
+    read = rows_read(worker, lambda: deleted.append(worker.cleanup()))
+    assert deleted == [old]
+    assert read < young + 3 * old + 200
+
+
 def test_a_checkpoint_that_is_used_meanwhile_stays_and_new_rows_need_not_wait(engine, make_worker):
     table = TABLES.checkpoint
     add(engine, table, 100, OLD)
-    awake = rows_for(table, 1, OLD)[0]["channel"]
-    worker = make_worker()
+    # It is in the first batch, which then deletes fewer rows than it has found. The second batch must still follow.
+    awake = min(row["channel"] for row in rows_for(table, 100, OLD))
+    worker = make_worker(cleanup_batch=60)
     steps = []
 
     def as_a_handler(statement, *rows):

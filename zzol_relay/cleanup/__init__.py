@@ -3,7 +3,8 @@
 1. ``job``: when the cleanup runs, and in which process. An hourly job makes up for a run that was missed.
 2. ``cleanup/sql/store.py``: a method for each table, which says what may go.
 3. ``cleanup/sql/sweep.py``: walks through the two large tables without reading the rows that stay.
-4. ``cleanup/sql/by_key.py``: deletes the rows that they have found, and locks no others.
+4. ``cleanup/sql/old_rows.py``: walks through the other tables, where all streams keep their rows equally long.
+5. ``cleanup/sql/by_key.py``: deletes the rows that they have found, and locks no others.
 
 **Design decisions.**
 

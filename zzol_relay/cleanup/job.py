@@ -18,7 +18,6 @@ from zzol_relay.base.retry_policy import rest_after
 from zzol_relay.base.settings import Settings
 from zzol_relay.base.telemetry import CleanedUp, Observer
 from zzol_relay.cleanup.sql.store import CleanupStore
-from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue
 
 _log = get_logger("zzol_relay.upkeep")
 
@@ -45,7 +44,6 @@ class Cleanup(Part):
     ) -> None:
         self._store = CleanupStore(database, settings)
         self._leases = LeaseStore(database)
-        self._dead = DeadLetterQueue(database, settings)
         self._liveness = liveness
         self._check_for_losses = check_for_losses
         self._settings = settings
@@ -82,13 +80,13 @@ class Cleanup(Part):
         self._renewed = time.monotonic()
         for table, batches in (
             ("outbox_event", self._store.sweep_outbox(functools.partial(stream_keys, self._settings.key_prefix))),
-            ("outbox_scheduled", self._batches(self._store.delete_scheduled)),
-            ("outbox_undone", self._batches(self._store.delete_undone)),
+            ("outbox_scheduled", self._store.delete_scheduled()),
+            ("outbox_undone", self._store.delete_undone()),
             ("inbox_event", self._store.sweep_inbox()),
-            ("inbox_checkpoint", self._batches(self._store.delete_checkpoints)),
-            ("inbox_dead_letter", self._batches(self._dead.delete_settled)),
-            ("relay_failure", self._batches(self._store.delete_failures)),
-            ("relay_audit", self._batches(self._store.delete_audited)),
+            ("inbox_checkpoint", self._store.delete_checkpoints()),
+            ("inbox_dead_letter", self._store.delete_dead_letters()),
+            ("relay_failure", self._store.delete_failures()),
+            ("relay_audit", self._store.delete_audited()),
         ):
             deleted, complete = self._delete_all(table, batches)
             total += deleted
@@ -98,14 +96,6 @@ class Cleanup(Part):
             self._leases.release("cleanup", self._holder)
         _log.info("cleanup done", extra={"rows": total})
         return total
-
-    def _batches(self, delete: Callable[[], int]) -> Iterator[int]:
-        """Call ``delete`` until a batch is not full."""
-        while True:
-            deleted = delete()
-            yield deleted
-            if deleted < self._settings.cleanup_batch:
-                return
 
     def _delete_all(self, table: str, batches: Iterator[int]) -> tuple[int, bool]:
         """Delete batch by batch. Returns how many rows were deleted, and whether that were all."""

@@ -281,7 +281,7 @@ class Consumers(Part):
         bookmarks = {group.key: Bookmark(as_declared, group, saved, settings) for group in groups}
         books = Bookkeeping(
             inbox=Inbox(self._database.tables, consumer.name, blocks=consumer.on_dead_letter == "block"),
-            dead_letters=DeadLetterQueue(self._database, settings),
+            dead_letters=DeadLetterQueue(self._database),
             failures=failures,
             repaired=RepairedEntries(as_declared, store, memory),
             undone=UndoneCheck(saved, bookmarks, self._used, self._redis_id, memory),

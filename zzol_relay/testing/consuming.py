@@ -64,7 +64,7 @@ class _Progress:
     def __init__(self, relay: Relay) -> None:
         self._relay = relay
         settings = relay.settings
-        self._dead_letters = DeadLetterQueue(process_of(relay).database, settings)
+        self._dead_letters = DeadLetterQueue(process_of(relay).database)
         self._consumers = process_of(relay).consumers.declared
         self.groups = [
             Group(settings, key, name)

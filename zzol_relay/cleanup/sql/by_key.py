@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, Delete, Table, delete
+from sqlalchemy import ColumnElement, Connection, Delete, Dialect, Table, delete
 
 from zzol_relay.base.batches import batched
 
@@ -17,7 +17,15 @@ _MAX_KEYS = 500
 def delete_by_key(
     connection: Connection, table: Table, keys: Iterable[Sequence[Any]], *still: ColumnElement[bool]
 ) -> int:
-    """Delete those of these rows that still meet the conditions. Returns how many that were.
+    """Delete those of these rows that still meet the conditions. Returns how many that were."""
+    statements = deletes_by_key(connection.dialect, table, keys, *still)
+    return sum(connection.execute(statement).rowcount for statement in statements)
+
+
+def deletes_by_key(
+    dialect: Dialect, table: Table, keys: Iterable[Sequence[Any]], *still: ColumnElement[bool]
+) -> Iterator[Delete]:
+    """The statements of ``delete_by_key``.
 
     Rows share a statement if their keys differ only in the last column, as those of one consumer do.
     """
@@ -25,22 +33,20 @@ def delete_by_key(
     groups: defaultdict[tuple[Any, ...], list[Any]] = defaultdict(list)
     for *first_values, last_value in keys:
         groups[tuple(first_values)].append(last_value)
-    statement = _through_primary_key(connection, table).where(*still)
-    deleted = 0
+    statement = _through_primary_key(dialect, table).where(*still)
     for shared, last_values in groups.items():
         of_group = statement.where(*(column == value for column, value in zip(first_columns, shared, strict=True)))
         for some in batched(last_values, _MAX_KEYS):
-            deleted += connection.execute(of_group.where(last_column.in_(some))).rowcount
-    return deleted
+            yield of_group.where(last_column.in_(some))
 
 
-def _through_primary_key(connection: Connection, table: Table) -> Delete:
+def _through_primary_key(dialect: Dialect, table: Table) -> Delete:
     """If the keys are a large part of the table, a server would rather read all of it.
 
     A DELETE waits for each locked row that it reads, so it would wait for every running handler. Only the form for
     several tables takes a hint: ``DELETE t FROM t FORCE INDEX (PRIMARY)``.
     """
-    if connection.dialect.name == "sqlite":
+    if dialect.name == "sqlite":
         return delete(table)
-    name = connection.dialect.identifier_preparer.format_table(table)
+    name = dialect.identifier_preparer.format_table(table)
     return delete(table).prefix_with(name).with_hint("FORCE INDEX (PRIMARY)")

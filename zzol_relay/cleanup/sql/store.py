@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime, timedelta
 from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, Table, and_, delete, select, true
+from sqlalchemy import Connection, Row, Select, select, true
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.one_trip import change_in_one_trip
@@ -16,7 +16,8 @@ from zzol_relay.base.deployment.sql.durable_streams import DurableStore
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.events.entry_ids import added_at, entry_order
 from zzol_relay.base.settings import Settings
-from zzol_relay.cleanup.sql.by_key import delete_by_key
+from zzol_relay.cleanup.sql.by_key import delete_by_key, deletes_by_key
+from zzol_relay.cleanup.sql.old_rows import OldRows
 from zzol_relay.cleanup.sql.sweep import OTHER_STREAMS, Limits, Sweep
 from zzol_relay.recovery.losses.shard_state import BEGINNING
 from zzol_relay.recovery.losses.sql.verification import read_progress
@@ -27,6 +28,8 @@ _CLOCKS_DIFFER = timedelta(minutes=10)
 """The clock of Redis, which gives entries their ids, may be so far ahead of the database's."""
 
 _KeysOf = Callable[[str, int], Sequence[str]]
+_Page = tuple[Sequence[Row[Any]], int]
+"""The rows that a batch has found, and how many it has deleted. A row stays if it has changed meanwhile."""
 
 
 def longest_hold(settings: Settings, keep: float = 0.0) -> float:
@@ -38,7 +41,7 @@ def longest_hold(settings: Settings, keep: float = 0.0) -> float:
 
 
 class CleanupStore:
-    """Each method runs once; ``zzol_relay.outbox`` decides when."""
+    """Each method deletes batch by batch, and yields the count of each batch. ``job`` decides when."""
 
     def __init__(self, database: Database, settings: Settings) -> None:
         self._db = database
@@ -108,45 +111,69 @@ class CleanupStore:
                 times.setdefault(in_use[key], []).append(lost_since[key])
         return {stream: min(each) for stream, each in times.items()}
 
-    def delete_audited(self) -> int:
-        """Delete up to ``cleanup_batch`` audit entries older than ``audit_retention``; returns the count."""
+    def delete_audited(self) -> Iterator[int]:
+        """Delete the audit entries that are older than ``audit_retention``."""
         t = self._db.tables.audit
-        return self._delete_old(t, t.c.at, self._settings.audit_retention)
+        is_old = t.c.at <= from_now(-self._settings.audit_retention)
+        return self._batches(OldRows(t, "at", is_old), self._delete_page)
 
-    def delete_undone(self) -> int:
-        """Delete up to ``cleanup_batch`` undone events dealt with ``inbox_retention`` ago. Returns how many."""
+    def delete_undone(self) -> Iterator[int]:
+        """Delete the undone events that were dealt with ``inbox_retention`` ago."""
         t = self._db.tables.undone
         dealt_with = t.c.status.in_(("DISCARDED", "REPLACED"))
-        return self._delete_old(t, t.c.updated_at, self._settings.inbox_retention, dealt_with)
+        is_old = t.c.updated_at <= from_now(-self._settings.inbox_retention)
+        return self._batches(OldRows(t, "status", dealt_with & is_old), self._delete_page)
 
-    def delete_scheduled(self) -> int:
-        """Delete up to ``cleanup_batch`` scheduled events that ended ``retention`` ago; returns the count."""
+    def delete_dead_letters(self) -> Iterator[int]:
+        """Delete the consumers' dead letters that were done or discarded ``retention`` ago."""
+        t = self._db.tables.inbox_dead_letter
+        dealt_with = t.c.status.in_(("DISCARDED", "DONE"))
+        is_old = t.c.updated_at <= from_now(-self._settings.retention)
+        return self._batches(OldRows(t, "status", dealt_with & is_old), self._delete_page)
+
+    def delete_scheduled(self) -> Iterator[int]:
+        """Delete the scheduled events that ended ``retention`` ago."""
         t = self._db.tables.scheduled
         is_old = t.c.ended_at <= from_now(-self._settings.retention)
-        old = select(t.c.id).where(is_old).order_by(t.c.ended_at)
-        ids = [row.id for row in self._db.read("cleanup", old.limit(self._settings.cleanup_batch))]
-        # The application's cancel() may wait for these rows. After a failover, a new event may have such an id.
-        return change_in_one_trip(self._db, "cleanup", delete(t).where(t.c.id.in_(ids), is_old))[0] if ids else 0
+        # The application's cancel() may wait for these rows.
+        return self._batches(OldRows(t, "ended", is_old), self._delete_page_in_one_trip)
 
-    def delete_failures(self) -> int:
-        """Delete up to ``cleanup_batch`` notes of failed attempts older than ``inbox_retention``; returns the count."""
+    def delete_failures(self) -> Iterator[int]:
+        """Delete the notes of failed attempts that are older than ``inbox_retention``."""
         t = self._db.tables.failure
-        return self._delete_old(t, t.c.last_at, self._settings.inbox_retention)
+        is_old = t.c.last_at <= from_now(-self._settings.inbox_retention)
+        return self._batches(OldRows(t, "last", is_old), self._delete_page)
 
-    def delete_checkpoints(self) -> int:
-        """Delete up to ``cleanup_batch`` checkpoints unchanged for ``checkpoint_retention``; returns the count."""
+    def delete_checkpoints(self) -> Iterator[int]:
+        """Delete the checkpoints that have not changed for ``checkpoint_retention``."""
         t = self._db.tables.checkpoint
-        return self._delete_old(t, t.c.updated_at, self._settings.checkpoint_retention)
+        is_old = t.c.updated_at <= from_now(-self._settings.checkpoint_retention)
+        return self._batches(OldRows(t, "updated", is_old), self._delete_page)
 
-    def _delete_old(self, table: Table, time: Any, retention: float, *conditions: ColumnElement[bool]) -> int:
-        key = tuple(table.primary_key)
-        old = and_(time <= from_now(-retention), *conditions)
-        batch = select(*key).where(old).order_by(time).limit(self._settings.cleanup_batch)
+    def _batches(self, old: OldRows, delete_page: Callable[[OldRows, Select[Any]], _Page]) -> Iterator[int]:
+        size = self._settings.cleanup_batch
+        last = None
+        while True:
+            rows, deleted = delete_page(old, old.page(last, size))
+            yield deleted
+            if len(rows) < size:
+                return
+            last = rows[-1]
 
-        def work(connection: Connection) -> int:
-            return delete_by_key(connection, table, connection.execute(batch).all(), old)
+    def _delete_page(self, old: OldRows, page: Select[Any]) -> _Page:
+        def work(connection: Connection) -> _Page:
+            rows = connection.execute(page).all()
+            return rows, delete_by_key(connection, old.table, old.keys(rows), old.is_old)
 
         return self._db.run("cleanup", work)
+
+    def _delete_page_in_one_trip(self, old: OldRows, page: Select[Any]) -> _Page:
+        rows = self._db.read("cleanup", page)
+        if not rows:
+            return rows, 0
+        # After a failover, a new row may have one of these keys. So the condition is repeated.
+        statements = deletes_by_key(self._db.engine.dialect, old.table, old.keys(rows), old.is_old)
+        return rows, sum(change_in_one_trip(self._db, "cleanup", *statements))
 
 
 def _before(now: datetime, seconds: float) -> datetime:

@@ -88,7 +88,7 @@ def take_over(settings: Settings, tell: Callable[[str], None]) -> None:
 class _Letters:
     def __init__(self, settings: Settings) -> None:
         self._database = Database(settings.database_url, settings)
-        self._queue = DeadLetterQueue(self._database, settings)
+        self._queue = DeadLetterQueue(self._database)
 
     def add(self, consumer: str, key: str, entries: Sequence[Any]) -> int:
         """Returns how many of them an interrupted run had not stored."""

@@ -12,14 +12,13 @@ from datetime import datetime
 from typing import Any
 
 import msgspec
-from sqlalchemy import Connection, Row, delete, select, update
+from sqlalchemy import Connection, Row, select, update
 from sqlalchemy.exc import IntegrityError
 
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.dialect import from_now, utc_now
+from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.reporting.error_report import MAX_ERROR
-from zzol_relay.base.settings import Settings
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -51,10 +50,9 @@ class DeadLetterQueue:
     """A consumer adds a DEAD_LETTER. An operator's replay makes it PENDING. The consumer then handles it again, and it
     becomes DONE or a DEAD_LETTER once more."""
 
-    def __init__(self, database: Database, settings: Settings) -> None:
+    def __init__(self, database: Database) -> None:
         self._db = database
         self._t = database.tables.inbox_dead_letter
-        self._settings = settings
 
     def add(
         self,
@@ -127,18 +125,6 @@ class DeadLetterQueue:
     def fail(self, id: int, error: str) -> None:
         """``put_back`` in a transaction of its own."""
         self._db.run("inbox_replay", lambda connection: self.put_back(connection, id, error))
-
-    def delete_settled(self) -> int:
-        """Delete up to ``cleanup_batch`` rows that were done or discarded longer than ``retention`` ago."""
-        t = self._t
-        old = (t.c.status.in_(("DONE", "DISCARDED")), t.c.updated_at <= from_now(-self._settings.retention))
-        batch = select(t.c.id).where(*old).limit(self._settings.cleanup_batch)
-
-        def work(connection: Connection) -> int:
-            ids = connection.execute(batch).scalars().all()
-            return connection.execute(delete(t).where(t.c.id.in_(ids), *old)).rowcount if ids else 0
-
-        return self._db.run("cleanup", work)
 
     def _leave_pending(self, connection: Connection, id: int, values: dict[str, Any]) -> None:
         pending = (self._t.c.id == id, self._t.c.status == "PENDING")
