@@ -20,6 +20,7 @@ from loadtest.bench import (
     shards,
     slow,
     taps,
+    whole_way,
     writers,
 )
 from loadtest.bench.benchmark import Benchmark
@@ -45,6 +46,7 @@ _MODULES = (
     shards,
     slow,
     dashboard,
+    whole_way,
 )
 
 BENCHMARKS: dict[str, Benchmark] = {module.BENCHMARK.name: module.BENCHMARK for module in _MODULES}

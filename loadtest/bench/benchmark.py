@@ -63,13 +63,15 @@ class Aim:
 class Findings:
     """What a benchmark has measured. ``variants`` has the figures of each variant.
 
-    ``aims`` and ``figures`` are about the whole benchmark. ``settings`` says how it was measured.
+    ``aims`` and ``figures`` are about the whole benchmark, and so are ``names``, the results that are no numbers.
+    ``settings`` says how it was measured.
     """
 
     settings: Mapping[str, Any]
     variants: Mapping[str, Mapping[str, float]]
     aims: Mapping[str, Aim]
     figures: Mapping[str, float] = dataclasses.field(default_factory=dict)
+    names: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -102,12 +104,13 @@ class Report:
     versions: Mapping[str, str]
 
     def as_json(self) -> dict[str, Any]:
-        """One JSON object. ``aims`` and ``figures`` are top-level keys."""
+        """One JSON object. ``aims``, ``figures`` and ``names`` are top-level keys."""
         found = self.findings
         return {
             "bench": self.benchmark.name,
             "quick": self.quick,
             **_nested({**found.figures, **{name: aim.value for name, aim in found.aims.items()}}),
+            **found.names,
             "aims": {name: {"bound": aim.bound, "kind": aim.kind, "met": aim.met} for name, aim in found.aims.items()},
             "variants": {
                 name: {"what": self.benchmark.variants[name], **_nested(figures)}
@@ -133,10 +136,12 @@ class Report:
             table.add_column(heading, justify="right" if number else "left", no_wrap=is_turned and not number)
         for row in rows[1:]:
             table.add_row(*row)
-        table.caption = "\n".join(
+        names = [f"{name} = {value}" for name, value in self.findings.names.items()]
+        aims = [
             f"{name} = {aim.value:.2f}, {aim.kind} {aim.bound:g}: {aim.verdict(self.quick)}"
             for name, aim in self.findings.aims.items()
-        )
+        ]
+        table.caption = "\n".join(names + aims)
         return table
 
 

@@ -26,7 +26,8 @@ def bench(
     quick: Annotated[bool, typer.Option(help="Only show that it runs. The figures mean nothing.")] = False,
     rounds: Annotated[int, typer.Option(min=0, help="The number of rounds. 0: the benchmark's default.")] = 0,
     seconds: Annotated[
-        float, typer.Option(min=0, help="How long dashboard, fanout, game, slow, taps and writers run. 0: default.")
+        float,
+        typer.Option(min=0, help="How long dashboard, fanout, game, slow, taps, whole_way, writers run. 0: default."),
     ] = 0,
     events: Annotated[
         int, typer.Option(min=0, help="The events of cleanup, consume, dashboard, idle and memory. 0: the default.")

@@ -13,7 +13,7 @@ from loadtest.bench.benchmark import Aim
 from loadtest.cli import app
 from loadtest.harness.servers import Services
 
-CHECK_A_PROMISE = ("repair", "taps")
+CHECK_A_PROMISE = ("repair", "taps", "whole_way")
 
 
 def bench(*arguments: str) -> list[str]:

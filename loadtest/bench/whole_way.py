@@ -1,0 +1,119 @@
+"""How many events a second go the whole way, from the commit to the cleanup, and which stage gives way first.
+
+1. ``whole_way_processes``: the applications, the consumer and the worker.
+2. ``whole_way_deployment``: runs them together with a hub and its clients, and watches the backlog of each stage.
+3. ``whole_way_rule``: decides whether a rate holds, and which one to try next.
+
+Rows expire after seconds, and the cleanup runs every second, with its default batch and share of the time. It keeps up
+with a rate if a daily cleanup would delete a day's rows within a day. But a daily cleanup works in one stretch, and
+then disturbs the others more. The variant ``night`` measures that.
+"""
+
+from __future__ import annotations
+
+from loadtest.bench import binary_log
+from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
+from loadtest.bench.whole_way_deployment import WARM_UP, Deployment
+from loadtest.bench.whole_way_processes import APPLICATIONS, DATA_BYTES, RETENTION, ROOMS, THREADS
+from loadtest.bench.whole_way_rule import TOLERANCE, Limit, Trial, find_limit
+from loadtest.harness.servers import Services
+from zzol_relay import Settings
+
+__all__ = ["BENCHMARK"]
+
+_QUICK_RATE = 40.0
+_NIGHT = 30
+"""The cleanup of the night gets the events of so many seconds at the highest rate."""
+_OUTBOX = "zzol_outbox_event"
+_INBOX = "zzol_inbox_event"
+
+
+def _run(services: Services, options: Options) -> Findings:
+    seconds = options.seconds or options.choose(0.5, 8.0)
+    warm_up = options.choose(0.0, WARM_UP)
+    with Deployment(services) as deployment:
+        plain = _plain(services, deployment, seconds / 3)
+        guess = deployment.guess_rate(seconds / 3)
+        if options.quick:
+            only = deployment.try_rate(_QUICK_RATE, seconds, warm_up)
+            limit = Limit(held=only, failed=only)
+        else:
+            limit = find_limit(lambda rate: deployment.try_rate(rate, seconds), guess)
+        # A rate holds within a tolerance, so the commits may have been a little fewer than planned.
+        highest = min(limit.held.rate, limit.held.figures["per_s"])
+        half_rate = limit.held.rate / 2
+
+        deployment.wait_until_empty()
+        file = binary_log.begin_file(services.engine)
+        events_before = deployment.events
+        half = deployment.try_rate(half_rate, seconds, warm_up)
+        deployment.wait_until_empty()
+        logged = binary_log.bytes_by_table(services.engine, file, [_OUTBOX, _INBOX])
+        events = deployment.events - events_before
+
+        night = deployment.night(half_rate, round(limit.held.rate * _NIGHT))
+        lost_or_doubled = deployment.lost_or_doubled()
+
+    # The application and the handler each write one row of their own, which is no cost of the event.
+    outbox_bytes = logged[_OUTBOX] / events - plain["binlog_bytes"]
+    consumer_bytes = logged[_INBOX] / events - plain["binlog_bytes"]
+    aims = {
+        "ratio_to_plain": Aim(highest / plain["per_s"], "at least", 0.08),
+        "night_cleanup_ratio": Aim(night["cleaned_events_per_s"] / limit.held.rate, "at least", 1.5),
+        "binlog_bytes": Aim(outbox_bytes + consumer_bytes, "at most", 5000),
+        "lost_or_doubled": Aim(lost_or_doubled, "at most", 0),
+    }
+    names = {}
+    if not options.quick:
+        names["gives_way_first"] = limit.failed.weakest
+        aims["cleanup_gives_way_first"] = Aim(limit.failed.weakest == "cleanup", "at most", 0)
+    settings = Settings.load()
+    return Findings(
+        settings={
+            "seconds": seconds,
+            "producer_threads": APPLICATIONS * THREADS,
+            "channels": ROOMS,
+            "data_bytes": DATA_BYTES,
+            "retention": RETENTION,
+            "tolerance": TOLERANCE,
+            "cleanup_batch": settings.cleanup_batch,
+            "cleanup_share": settings.cleanup_share,
+        },
+        variants={
+            "plain": plain,
+            "highest": _figures(limit.held),
+            "too_high": _figures(limit.failed),
+            "half": _figures(half) | {"binlog_outbox_bytes": outbox_bytes, "binlog_consumer_bytes": consumer_bytes},
+            "night": night,
+        },
+        aims=aims,
+        figures={"per_s": highest},
+        names=names,
+    )
+
+
+def _plain(services: Services, deployment: Deployment, seconds: float) -> dict[str, float]:
+    file = binary_log.begin_file(services.engine)
+    commits, seconds = deployment.commit_plainly(seconds)
+    logged = binary_log.bytes_by_table(services.engine, file, ["bench_order"])
+    return {"per_s": commits / seconds, "binlog_bytes": logged["bench_order"] / max(1, commits)}
+
+
+def _figures(trial: Trial) -> dict[str, float]:
+    growth = {f"growth_percent.{stage}": 100 * share for stage, share in trial.growth.items()}
+    return {"planned_per_s": trial.rate, **trial.figures, **growth}
+
+
+BENCHMARK = Benchmark(
+    "whole_way",
+    "the highest rate from the commit to the cleanup, and the stage that gives way first",
+    _run,
+    {
+        "plain": "commits without events",
+        "highest": "no backlog grows",
+        "too_high": "a backlog grows",
+        "half": "half the highest rate",
+        "night": "the same beside a long cleanup",
+    },
+    database_options=("log-bin=binlog", "sync-binlog=1", "binlog-format=ROW"),
+)
