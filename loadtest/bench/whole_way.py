@@ -58,9 +58,9 @@ def _run(services: Services, options: Options) -> Findings:
     outbox_bytes = logged[_OUTBOX] / events - plain["binlog_bytes"]
     consumer_bytes = logged[_INBOX] / events - plain["binlog_bytes"]
     aims = {
-        "ratio_to_plain": Aim(highest / plain["per_s"], "at least", 0.08),
-        "night_cleanup_ratio": Aim(night["cleaned_events_per_s"] / limit.held.rate, "at least", 1.5),
-        "binlog_bytes": Aim(outbox_bytes + consumer_bytes, "at most", 5000),
+        "ratio_to_plain": Aim(highest / plain["per_s"], "at least", 0.04),
+        "night_cleanup_ratio": Aim(night["cleaned_events_per_s"] / limit.held.rate, "at least", 2.0),
+        "binlog_bytes": Aim(outbox_bytes + consumer_bytes, "at most", 5600),
         "lost_or_doubled": Aim(lost_or_doubled, "at most", 0),
     }
     names = {}

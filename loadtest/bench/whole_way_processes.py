@@ -8,7 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from multiprocessing.connection import Connection
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from sqlalchemy import Engine, create_engine, text
 from sqlalchemy.orm import Session
@@ -42,6 +42,16 @@ RETENTION = 4.0
 """Seconds for which the outbox and the inbox keep a row."""
 CLEANUP_EVERY = 1.0
 
+_SHORT_LIVED: dict[str, Any] = {
+    "retention": RETENTION,
+    "inbox_retention": RETENTION,
+    # The settings accept so short a retention only with these two.
+    "dedup_window": RETENTION,
+    "claim_lease": 1.9,
+}
+_BOOKMARK_EVERY = 1.0
+"""A consumer saves its bookmark with each heartbeat. If the cleanup deleted newer inbox rows before that, the consumer
+would conclude that the database has lost them."""
 _PAD = "x" * (DATA_BYTES - len(f'{{"t":{time.time_ns()},"pad":""}}'))
 _ORDER = text("INSERT INTO bench_order (room) VALUES (:room)")
 _RESULT = text("INSERT INTO bench_result (room) VALUES (:room)")
@@ -120,7 +130,15 @@ def consumer(pipe: Connection, number: int, database_url: str, redis_url: str) -
             with lock:
                 handled.count += event.applied
 
-    relay = Relay(create_engine(database_url), [STREAM], redis_url=redis_url, worker=False, observers=[observe])
+    relay = Relay(
+        create_engine(database_url),
+        [STREAM],
+        redis_url=redis_url,
+        worker=False,
+        observers=[observe],
+        heartbeat_interval=_BOOKMARK_EVERY,
+        **_SHORT_LIVED,
+    )
 
     @relay.consumer("results", stream=STREAM.name)
     def save(session: Session, event: InboundEvent) -> None:
@@ -143,16 +161,7 @@ def worker(pipe: Connection, number: int, database_url: str, redis_url: str) -> 
 
     It answers "pause" when no cleanup runs, and "once" with the rows and the seconds of one cleanup.
     """
-    relay = Relay(
-        database_url,
-        [STREAM],
-        redis_url=redis_url,
-        retention=RETENTION,
-        inbox_retention=RETENTION,
-        # The settings accept so short a retention only with these two.
-        dedup_window=RETENTION,
-        claim_lease=1.9,
-    )
+    relay = Relay(database_url, [STREAM], redis_url=redis_url, **_SHORT_LIVED)
 
     def clean_up() -> tuple[int, float]:
         began = time.perf_counter()
