@@ -173,7 +173,8 @@ class Deployment:
         return sum(self._applications.ask("count", _PATIENCE))
 
     def _read_by(self, name: str) -> int:
-        return self._taken[name] + sum(self._readers[name].ask("count", _PATIENCE))
+        since_then: int = self._readers[name].ask("count", _PATIENCE)[0]
+        return self._taken[name] + since_then
 
     def _sample(self, load: Load) -> Sample:
         committed = self._committed()

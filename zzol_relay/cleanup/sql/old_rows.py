@@ -42,4 +42,5 @@ def _behind(columns: Sequence[Column[Any]], values: Sequence[Any]) -> ColumnElem
     is_greater: ColumnElement[bool] = columns[0] > values[0]
     if len(columns) == 1:
         return is_greater
-    return is_greater | ((columns[0] == values[0]) & _behind(columns[1:], values[1:]))
+    is_equal: ColumnElement[bool] = columns[0] == values[0]
+    return is_greater | (is_equal & _behind(columns[1:], values[1:]))
