@@ -131,8 +131,9 @@ def measure(services: Services, outbox: Table, streams: list[Stream], *, rounds:
 
 def _fastest_loop() -> Callable[[], asyncio.AbstractEventLoop]:
     """The one that uvicorn would take."""
-    module = importlib.import_module("uvloop") if importlib.util.find_spec("uvloop") else asyncio
-    return module.new_event_loop
+    module = importlib.import_module("uvloop" if importlib.util.find_spec("uvloop") else "asyncio")
+    new_loop: Callable[[], asyncio.AbstractEventLoop] = module.new_event_loop
+    return new_loop
 
 
 def _findings(played: dict[str, list[_Round]], drivers: list[str]) -> Findings:

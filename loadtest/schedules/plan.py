@@ -120,7 +120,7 @@ class _Planner:
 
     def _check_while_sending(self, _: str, channel: str) -> list[Step]:
         """The app has sent again, and so knows the new epochs, before the worker looks."""
-        reconnect = [Record("A", "room"), Run("A", "send")]
+        reconnect: list[Step] = [Record("A", "room"), Run("A", "send")]
         send = Freeze("A", "send", self._chance.randint(1, _REQUESTS["send"]))
         return [*reconnect, Record("A", channel), send, *_CHECK_FOR_LOSSES, Thaw("A")]
 
