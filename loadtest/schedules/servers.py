@@ -162,12 +162,15 @@ class Redis:
         self.client.execute_command("ACL", "SETUSER", self._user, "on", ">secret", "~*", "&*", "+@all")
         self.history: list[Entry] = []
         self.ever: list[Entry] = []
+        self.has_failed = False
+        """It has been down, or has lost data."""
         self._history_of_copy: list[Entry] = []
 
     def empty(self) -> None:
         self.client.flushdb()
         self.history = []
         self.ever = []
+        self.has_failed = False
         self.copy()
         self.come_up()
 
@@ -206,6 +209,7 @@ class Redis:
         self.client.client_kill_filter(user=self._user)
 
     def go_down(self) -> None:
+        self.has_failed = True
         self.client.execute_command("ACL", "SETUSER", self._user, "off")
         self.client.client_kill_filter(user=self._user)
 
@@ -213,6 +217,7 @@ class Redis:
         self.client.execute_command("ACL", "SETUSER", self._user, "on")
 
     def _go_back_to(self, history: list[Entry]) -> None:
+        self.has_failed = True
         for entry in set(self.history) - set(history):
             entry.was_lost = True
         self.history = list(history)

@@ -231,6 +231,9 @@ class Verdict:
     def _why_overtaken(self, event: Recorded) -> Excuse | None:
         if any(entry.was_lost for entry in self._undone_entries(event.channel)):
             return Excuse.SLIPPED_IN
+        of_channel = (entry for entry in self._history if self._events[entry.number].channel == event.channel)
+        if any(self._is_of_unknown_server(entry) for entry in of_channel if entry.number > event.number):
+            return Excuse.UNKNOWN_SERVER
         return self._why_sent_again(event)
 
     def _why_recorded_again(self, event: Recorded) -> Excuse | None:
@@ -244,10 +247,15 @@ class Verdict:
             return Excuse.GONE_BEFORE_SCAN
         if any(entry.added_at > event.undone_at + _LATE_SEND for entry in entries):
             return Excuse.SENT_LATE
-        has_failed_twice = len(self._world.ledger.setbacks) > 1
-        if has_failed_twice and any(not self._redis.knows_origin(each) for each in entries if each in self._history):
+        if any(map(self._is_of_unknown_server, entries)):
             return Excuse.UNKNOWN_SERVER
         return Excuse.LOOKS_DELETED if event.looks_deleted else None
+
+    def _is_of_unknown_server(self, entry: Entry) -> bool:
+        """Only a fault of Redis explains that."""
+        has_failed_twice = len(self._world.ledger.setbacks) > 1
+        is_unknown = entry in self._history and not self._redis.knows_origin(entry)
+        return has_failed_twice and self._redis.has_failed and is_unknown
 
     def _lacks_rows(self) -> bool:
         return any(event.number not in self._rows for event in self._alive)

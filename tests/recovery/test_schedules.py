@@ -120,10 +120,10 @@ def test_a_late_move_back_repeats_an_event_without_a_key_but_not_its_effect(serv
     assert [(each.kind, each.excuse) for each in outcome.excused] == [("twice in the stream", Excuse.FORGOTTEN)]
 
 
-@pytest.mark.parametrize(("between", "excuses"), [((), {Excuse.UNKNOWN_SERVER}), ((Run("A", "heartbeat"),), set())])
-def test_the_events_of_a_short_lived_primary_are_listed_once_redis_was_told_of_it(servers, between, excuses):
-    on_new_primary = (Failover(), Run("A", "pauses"), *SENT, *between)
-    outcome = play(servers, Schedule((*on_new_primary, Failover())))
+@pytest.mark.parametrize(("redis", "excuses"), [("is up", set()), ("goes down", {Excuse.UNKNOWN_SERVER})])
+def test_the_events_of_a_short_lived_primary_are_listed_if_redis_could_be_told_of_it(servers, redis, excuses):
+    reach_it = (RedisFault(0, redis), Run("A", "pauses"), RedisFault(0, "is up"))
+    outcome = play(servers, Schedule((Failover(), *reach_it, *SENT, Failover())))
     assert outcome.findings == []
     assert {each.excuse for each in outcome.excused} == excuses
 

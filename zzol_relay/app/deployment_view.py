@@ -62,6 +62,7 @@ class DeploymentView(Part):
         layouts: KnownLayouts,
         observe: Observer,
         *,
+        process_id: bytes,
         is_worker: bool,
         beat: Callable[[], None],
         on_resume: Callable[[], None],
@@ -78,7 +79,7 @@ class DeploymentView(Part):
         self.pauses = KnownPauses(on_resume)
         self.shards = ShardCounts(redis, settings, layouts, on_change)
         self.declarations = Declarations(database, redis, settings, layouts, self.shards)
-        self.databases = OwnDatabases(database, redis, settings, self._follow_database)
+        self.databases = OwnDatabases(database, redis, settings, process_id.hex(), self._follow_database)
         self.current_redis = CurrentRedis(
             database, redis, settings, is_worker=is_worker, beat=beat, on_change=on_standing
         )

@@ -12,7 +12,7 @@ from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.settings import Settings
 from zzol_relay.recovery.failover.redis.counters import OriginCounters
 from zzol_relay.recovery.failover.sql.store import DatabaseState, TimelineStore
-from zzol_relay.recovery.failover.timeline import Identity
+from zzol_relay.recovery.failover.timeline import Identity, OriginCounter
 
 _USED = 8
 
@@ -21,8 +21,9 @@ class OwnDatabases:
     """``on_new`` is called when the process's connections lead to another database than before."""
 
     def __init__(
-        self, database: Database, redis: Servers, settings: Settings, on_new: Callable[[Identity], None]
+        self, database: Database, redis: Servers, settings: Settings, process: str, on_new: Callable[[Identity], None]
     ) -> None:
+        self._process = process
         self._database = database
         self._store = TimelineStore(database, settings)
         self._counters = OriginCounters(redis, settings.key_prefix)
@@ -39,11 +40,28 @@ class OwnDatabases:
         if self.is_member and not state.identity.deployment:
             read_identity(self._database, create=True)
             state = self._store.read(with_shards=with_shards)
-        identity = state.identity
-        if identity.deployment and identity not in self.used[:1]:
-            self.used = (identity, *self.used)[:_USED]
-            self._on_new(identity)
+        if self.is_member and self.used and self._is_new(state.identity):
+            state = state if with_shards else self._store.read()
+            self._tell_redis(state)
+        if self._is_new(state.identity):
+            self.used = (state.identity, *self.used)[:_USED]
+            self._on_new(state.identity)
         return state
+
+    def _is_new(self, identity: Identity) -> bool:
+        return bool(identity.deployment) and identity not in self.used[:1]
+
+    def _tell_redis(self, state: DatabaseState) -> None:
+        """Give a new primary its counter before any entry names it, because it may fail again at once.
+
+        Without a counter, the worker takes its entries for those of another deployment. If Redis is away, or the
+        process has only just started, ``StandIn`` writes the counter.
+        """
+        timeline = state.timeline.value
+        count = timeline.count if timeline else 0
+        counter = OriginCounter(state.identity, count=count, process=self._process, shards=state.shards)
+        with suppress(BrokerError):
+            self._counters.write(counter, if_missing=True)
 
     def all(self) -> list[Identity]:
         """Those in ``used``, and those that the deployment had before this process began. Asks Redis once."""
