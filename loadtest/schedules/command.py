@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import signal
 import time
 from collections import Counter
 from typing import Annotated
@@ -33,23 +34,31 @@ def schedules(
     """
     logging.getLogger("zzol_relay").setLevel(logging.CRITICAL)
     share_statements()
+    # So that SIGTERM also ends with the summary, and leaves no files behind.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     excused: Counter[str] = Counter()
+    played = 0
     failed = 0
     with exit_on_errors(), start_servers() as servers:
         began = time.monotonic()
-        for last in range(seed, seed + count):
-            outcome = play(servers, schedule_of(last))
-            excused.update(f"{each.kind} ({each.excuse})" for each in outcome.excused)
-            if outcome.findings:
-                failed += 1
-                typer.echo(f"Seed {last}: {'; '.join(map(str, outcome.findings))}")
-                if not keep_going:
-                    typer.echo(report(servers, last, outcome))
+        try:
+            for each_seed in range(seed, seed + count):
+                outcome = play(servers, schedule_of(each_seed))
+                played += 1
+                excused.update(f"{each.kind} ({each.excuse})" for each in outcome.excused)
+                if outcome.findings:
+                    failed += 1
+                    typer.echo(f"Seed {each_seed}: {'; '.join(map(str, outcome.findings))}")
+                    if not keep_going:
+                        typer.echo("Shrinking its schedule, which can take a minute or two.")
+                        typer.echo(report(servers, each_seed, outcome))
+                        break
+                if seconds is not None and time.monotonic() - began > seconds:
                     break
-            if seconds is not None and time.monotonic() - began > seconds:
-                break
-    typer.echo(f"Played the seeds {seed} to {last} in {time.monotonic() - began:.0f} s. With a finding: {failed}.")
-    for what, events in excused.most_common():
-        typer.echo(f"Excused {events} times: {what}")
+        finally:
+            took = time.monotonic() - began
+            typer.echo(f"Played {played} seeds from {seed} on, in {took:.0f} s. With a finding: {failed}.")
+            for what, events in excused.most_common():
+                typer.echo(f"Excused {events} times: {what}")
     if failed:
         raise typer.Exit(1)

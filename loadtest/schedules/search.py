@@ -54,7 +54,9 @@ def play(servers: Servers, schedule: Schedule) -> Outcome:
             world.play([Wait(_SECOND_LOOKUP), Record(min(world.processes), "room:A")])
             return _let_it_heal(world)
         except Exception as error:
-            return Outcome([Finding(f"raises {type(error).__name__}")], [], traceback.format_exc())
+            return Outcome(
+                [Finding(f"raises {type(error).__name__}", detail=str(error)[:200])], [], traceback.format_exc()
+            )
 
 
 def _let_it_heal(world: World) -> Outcome:
@@ -73,8 +75,8 @@ def report(servers: Servers, seed: int, outcome: Outcome) -> str:
     """The shortest schedule with the first finding of this seed: in words, with its end, and as code."""
     shortest = shrink(servers, schedule_of(seed), outcome.findings[0].kind)
     end = play(servers, shortest)
-    again = f"Play it again with 'python -m loadtest schedules --seed {seed} --count 1'. As code for a test:"
-    return "\n".join([str(shortest), *map(str, end.findings), end.state, again, repr(shortest)])
+    again = f"Play it again with 'python -m loadtest schedules --seed {seed} --count 1 --keep-going'."
+    return "\n".join([str(shortest), *map(str, end.findings), end.state, again, "As code for a test:", repr(shortest)])
 
 
 def shrink(servers: Servers, schedule: Schedule, kind: str) -> Schedule:

@@ -7,6 +7,7 @@ import importlib.util
 import itertools
 import json
 import tempfile
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
@@ -139,6 +140,7 @@ class Entry:
     is_trimmed: bool = False
     was_lost: bool = False
     """It stays set if an older copy brings the entry back."""
+    last_seen_at: float = 0.0
 
     @property
     def added_at(self) -> float:
@@ -181,6 +183,8 @@ class Redis:
             for entry in self.history:
                 if entry.key == key:
                     entry.is_trimmed = (entry.id, entry.number) not in present
+                    if not entry.is_trimmed:
+                        entry.last_seen_at = time.time()
                     present.pop((entry.id, entry.number), None)
             new = [Entry(key, id_, number, origin) for (id_, number), origin in present.items()]
             self.history += new

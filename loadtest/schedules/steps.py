@@ -184,5 +184,7 @@ class Schedule:
     def __str__(self) -> str:
         running = "The worker W, the app A and the reader R" if self.readers else "The worker W and the app A"
         begin = f"{running} use Redis 0. Shards: {self.shards}. Retention: {self.retention} s."
+        first = "A has recorded and sent event 0 in room:A. Then the database and Redis 0 were copied."
         lines = (f"{number:4}. {step}" for number, step in enumerate(self.steps, 1))
-        return "\n".join([begin, *lines, f"Then the faults end, and all processes use Redis {self.ends_on}."])
+        end = f"Then the faults end, and all processes {'move to' if self.ends_on else 'use'} Redis {self.ends_on}."
+        return "\n".join([begin, first, *lines, end])

@@ -14,6 +14,7 @@ from enum import Enum
 from loadtest.schedules.ledger import Recorded
 from loadtest.schedules.process import Subscriber
 from loadtest.schedules.servers import Entry
+from loadtest.schedules.steps import Wait
 from loadtest.schedules.world import World
 
 _LATE_SEND = 60
@@ -27,6 +28,7 @@ class Excuse(Enum):
     REFUSED = ("guarantees.md", "After `max_attempts`, the event becomes a")
     CRASHES = ("guarantees.md", "So does an event that crashes its worker each time")
     CLEANED_UP = ("guarantees.md", "The cleanup has deleted the events from the database")
+    CANNOT_TELL = ("guarantees.md", "the worker cannot always tell whether the cleanup has deleted lost events")
     NO_KEY = ("guarantees.md", "The reader recognises the repeat only if its channel has a key")
     FORGOTTEN = ("guarantees.md", "is added a second time if that Redis has forgotten it")
     TRIMMED_UNREAD = ("api/relay.md", "if they were trimmed first")
@@ -53,7 +55,8 @@ class Finding:
 
     def __str__(self) -> str:
         event = "" if self.number is None else f": event {self.number}"
-        return f"{self.kind}{event} {self.detail}".rstrip()
+        detail = f": {self.detail}" if self.detail else ""
+        return f"{self.kind}{event}{detail}"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -117,7 +120,7 @@ class Verdict:
 
     def _of_rows(self) -> Iterator[Finding]:
         for why in self._alerts:
-            excuse = Excuse.CLEANED_UP if "older than the outbox keeps" in why and self._lacks_rows() else None
+            excuse = self._why_too_old() if "older than the outbox keeps" in why else None
             yield Finding("left to the operator", excuse=excuse, detail=why)
         for row in self._rows.values():
             own_entries = {entry.id for entry in self._ever if entry.number == row.number}
@@ -172,7 +175,8 @@ class Verdict:
                     excuse = Excuse.TRIMMED_UNREAD if subscriber.was_told_of_trimming else self._why_lost(event)
                     yield Finding("missed by a subscription", event.number, excuse)
         for event in self._repeated(subscriber.numbers):
-            excuse = self._why_recorded_again(event) if event.has_key else Excuse.NO_KEY
+            was_added_again = len(self._entries_of(event)) > 1
+            excuse = Excuse.NO_KEY if was_added_again and not event.has_key else self._why_recorded_again(event)
             yield Finding("twice in a subscription", event.number, excuse)
         for event in self._overtaken(subscriber.numbers):
             excuse = Excuse.SLIPPED_IN if self._undone_entries(event.channel) else self._why_overtaken(event)
@@ -201,6 +205,14 @@ class Verdict:
                 highest[event.channel] = max(number, highest.get(event.channel, 0))
 
     # Excuses
+
+    def _why_too_old(self) -> Excuse | None:
+        if any(event.number not in self._rows for event in self._alive):
+            return Excuse.CLEANED_UP
+        schedule = self._world.schedule
+        without_worker = sum(step.seconds for step in schedule.steps if isinstance(step, Wait))
+        # The database keeps events twice as long as the stream.
+        return Excuse.CANNOT_TELL if schedule.readers and without_worker > schedule.retention else None
 
     def _why_dead(self, row: _Row) -> Excuse | None:
         if self._events[row.number].has_poison:
@@ -243,7 +255,8 @@ class Verdict:
         if event.undone_at is None:
             return None
         entries = self._entries_of(event)
-        if any(entry.is_trimmed or entry.was_lost for entry in entries):
+        looked_by = self._world.faults_ended_at + _REPAIR
+        if any(entry.was_lost or (entry.is_trimmed and entry.last_seen_at < looked_by) for entry in entries):
             return Excuse.GONE_BEFORE_SCAN
         if any(entry.added_at > event.undone_at + _LATE_SEND for entry in entries):
             return Excuse.SENT_LATE
@@ -256,9 +269,6 @@ class Verdict:
         has_failed_twice = len(self._world.ledger.setbacks) > 1
         is_unknown = entry in self._history and not self._redis.knows_origin(entry)
         return has_failed_twice and self._redis.has_failed and is_unknown
-
-    def _lacks_rows(self) -> bool:
-        return any(event.number not in self._rows for event in self._alive)
 
     def _entries_of(self, event: Recorded) -> list[Entry]:
         return [entry for entry in self._ever if entry.number == event.number]

@@ -26,13 +26,18 @@ from loadtest.schedules.steps import (
     Wait,
 )
 from loadtest.schedules.verdict import Excuse
+from loadtest.schedules.world import World
 from tests.support.processes import ROOT
 from zzol_relay.outbox.sql.poller.claims import ClaimStore
 
-SEEDS = (6, 7, 9, 18, 22, 39, 56, 90, 97, 103, 231, 253, 309, 2788)
+SEEDS = (4, 6, 7, 9, 18, 22, 39, 56, 90, 97, 103, 231, 253, 309, 2788)
 """Together they have each kind of step, and need the main safeguards. Choose others if the plan changes."""
 SENT = (Record("A", "room:A"), Run("A", "send"), Run("A", "mark"))
 STRAY_WORKER = (Start("X", "worker", redis=1), Round(), Wait(9), Round())
+IN_OTHER_REDIS = (
+    *(Start("R", "reader", redis=1), Record("R", "room:D"), Run("R", "send"), Run("R", "mark")),
+    *(Run("R", "read"), Wait(6), Run("R", "read")),
+)
 ROW_ID_USED_AGAIN = Schedule(
     (Record("A", "room:A"), Run("A", "send"), Failover(), Record("A", "room:A"), Run("A", "mark"))
 )
@@ -69,6 +74,40 @@ FOUND = {
             *(RedisFault(0, "is copied"), Wait(4), Round(), Round(), Wait(4), Round()),
             RedisFault(0, "comes back as its copy"),
         )
+    ),
+    "a consumer reads another Redis after a restore": Schedule(
+        (*SENT, Backup(), Round(), Restore(), Wait(31), *IN_OTHER_REDIS), readers=True
+    ),
+    "a consumer's work is lost after it has come back from another Redis": Schedule(
+        (
+            *(Stop("R"), *SENT, StopAll(), *IN_OTHER_REDIS, StopAll(), Backup()),
+            *(Start("W", "worker"), Start("R", "reader"), *(Wait(5), Round()) * 3, Failover()),
+        ),
+        readers=True,
+    ),
+    "a move back to a Redis whose entry the restored row has never learned": Schedule(
+        (
+            *(Record("A", "room:A"), Backup(), Run("A", "send"), Run("A", "mark"), Restore(), Wait(700)),
+            *(*STRAY_WORKER, Record("X", "room:D"), Run("X", "send"), Run("X", "mark")),
+        )
+    ),
+    "a move back to a Redis that has forgotten the sequences": Schedule(
+        (StopAll(), *STRAY_WORKER, Wait(90_000), Round()), retention=604_800
+    ),
+    "an undone event is sent late, after the worker's restart": Schedule(
+        (
+            *(Record("A", "room:A"), Freeze("A", "send", 1), Failover(), *(Wait(2), Round()) * 2),
+            *(Start("W", "worker"), Round(), Thaw("A")),
+        ),
+        readers=True,
+    ),
+    "a worker goes on with its search after a move": Schedule(
+        (
+            *(Stop("A"), Run("W", "poller-lease"), Freeze("W", "loss-check", 5), Wait(31), *STRAY_WORKER),
+            *(Record("X", "room"), Run("X", "send"), Run("X", "mark"), *(Wait(5), Round()) * 2),
+            *(Wait(700), Round(), Thaw("W")),
+        ),
+        ends_on=1,
     ),
     "Redis loses only handled events, which have expired while no worker ran": Schedule(
         (StopAll(), Start("W", "worker", redis=1), Wait(700), Round()), retention=300, readers=True
@@ -112,12 +151,28 @@ def test_a_restart_of_redis_sends_nothing_again_although_it_forgets_at_once(serv
     assert "1 trimmed" in outcome.state
 
 
-def test_a_late_move_back_repeats_an_event_without_a_key_but_not_its_effect(servers):
+def test_a_late_move_back_repeats_nothing(servers):
     sent = (Record("A", "room"), Run("A", "send"), Run("A", "mark"), Round())
     moved = (StopAll(), *STRAY_WORKER, Wait(700), Round())
     outcome = play(servers, Schedule((*sent, *moved), readers=True))
+    assert (outcome.findings, outcome.excused) == ([], [])
+
+
+def test_a_stray_worker_does_not_win_in_an_outage_of_a_redis_with_a_new_address(servers, monkeypatch):
+    redis = servers.redises[0]
+    start = World._start
+
+    def start_with_new_address(world, name, role, number):
+        if name == "N":
+            monkeypatch.setattr(redis, "url", redis.url.replace("127.0.0.1", "localhost"))
+        start(world, name, role, number)
+
+    monkeypatch.setattr(World, "_start", start_with_new_address)
+    deploy = (StopAll(), Start("N", "worker"), *(Wait(5), Round()) * 2)
+    outage = (RedisFault(0, "goes down"), Start("N", "worker"), Start("X", "worker", redis=1), *(Wait(8), Round()) * 6)
+    outcome = play(servers, Schedule((*deploy, *outage)))
     assert outcome.findings == []
-    assert [(each.kind, each.excuse) for each in outcome.excused] == [("twice in the stream", Excuse.FORGOTTEN)]
+    assert servers.redises[1].ever == []
 
 
 @pytest.mark.parametrize(("redis", "excuses"), [("is up", set()), ("goes down", {Excuse.UNKNOWN_SERVER})])

@@ -15,7 +15,7 @@ import asyncio
 import threading
 import time
 import uuid
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from datetime import datetime
 
 import msgspec
@@ -65,9 +65,14 @@ class Proof(msgspec.Struct, frozen=True):
 
 
 class Bookmark:
-    """Of one shard. ``proof``, ``position``, ``is_suspect`` and ``note`` are for any thread."""
+    """Of one shard. ``proof``, ``position``, ``is_suspect`` and ``note`` are for any thread.
 
-    def __init__(self, consumer: Consumer, group: Group, store: BookmarkStore, settings: Settings) -> None:
+    ``redis`` gives the id of this process's Redis, or '' while that is unknown.
+    """
+
+    def __init__(
+        self, consumer: Consumer, group: Group, store: BookmarkStore, settings: Settings, redis: Callable[[], str]
+    ) -> None:
         self.proof = Proof()
         self.position = ""
         """Every entry before this one has been handled."""
@@ -77,6 +82,9 @@ class Bookmark:
         self._consumer = consumer
         self._group = group
         self._store = store
+        self._redis = redis
+        self._resumed_in = ""
+        """The Redis whose own bookmark ``resume`` has respected. That of another one must stay as it is."""
         self._thread = OwnThreads("bookmark")
         # Commits end in any order. The last one of the database is among those that ran beside our last one.
         self._most_events = 2 * (settings.consumer_concurrency + 1)
@@ -116,7 +124,8 @@ class Bookmark:
             in_redis = await self._proof_in_redis()
             proofs = [own, in_redis]
             events = {each for proof in proofs for each in proof.events}
-            saved = await self._thread.run(self._store.read, self._group.key, events)
+            self._resumed_in = self._redis()
+            saved = await self._thread.run(self._store.read, self._group.key, events, self._resumed_in)
             current = [proof for proof in proofs if not proof.is_outdated_by(saved)]
             failed = [proof for proof in current if not proof.holds(saved.saved_at, saved.handled)]
             self.position = saved.position
@@ -170,7 +179,8 @@ class Bookmark:
         """Redis is a copy from before the bookmark was saved, so what it has acknowledged beyond it may be lost work.
 
         For example, a copy is made when 120 is handled. The database goes back to 100, and the consumer gets as far as
-        105 again. Then Redis returns with that copy, in which 106 to 120 are acknowledged.
+        105 again. Then Redis returns with that copy, in which 106 to 120 are acknowledged. The same holds if the
+        consumer has read another Redis in between.
         """
         oldest, _ = await self._group.oldest_needed()
         if entry_order(oldest) > entry_order(self.position):
@@ -189,7 +199,9 @@ class Bookmark:
         def holds(saved: SavedBookmark) -> bool:
             return proof.holds(saved.saved_at, saved.handled)
 
-        saved = await self._thread.run(self._store.save, self._group.key, position, holds, proof.events)
+        saved = await self._thread.run(
+            self._store.save, self._group.key, position, holds, proof.events, self._resumed_in
+        )
         if saved is None:
             return False
         self.position = position

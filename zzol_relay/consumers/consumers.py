@@ -278,7 +278,7 @@ class Consumers(Part):
         keys = stream_keys(settings.key_prefix, consumer.stream.name, self._shards(consumer))
         groups = [Group(settings, key, consumer.name) for key in keys]
         saved = BookmarkStore(self._database, consumer.name)
-        bookmarks = {group.key: Bookmark(as_declared, group, saved, settings) for group in groups}
+        bookmarks = {group.key: Bookmark(as_declared, group, saved, settings, self._redis_id) for group in groups}
         books = Bookkeeping(
             inbox=Inbox(self._database.tables, consumer.name, blocks=consumer.on_dead_letter == "block"),
             dead_letters=DeadLetterQueue(self._database),

@@ -1,6 +1,9 @@
 """The bookmarks of consumers, and what else shows a consumer that its database has gone back.
 
 A bookmark is a row of ``inbox_checkpoint``. Its number is an entry id, and its time rises with each save.
+
+An entry id says nothing about another Redis. So each save also writes a row for the Redis that the consumer reads. For
+example, a consumer has got to 100 in one Redis, and then to 900 in another. Back in the first, it needs 101 to 899 too.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 import msgspec
-from sqlalchemy import Connection, select
+from sqlalchemy import Connection, func, select
 from sqlalchemy.dialects import mysql, sqlite
 
 from zzol_relay.base.database.connections.connection import Database
@@ -52,18 +55,23 @@ class Traces:
 
 
 class BookmarkStore:
-    """The bookmarks of one consumer. ``key`` is that of a shard."""
+    """The bookmarks of one consumer. ``key`` is that of a shard, and ``redis`` the id of its Redis if known."""
 
     def __init__(self, database: Database, consumer: str) -> None:
         self._db = database
         self._tables = database.tables
         self._consumer = consumer
 
-    def read(self, key: str, events: Collection[uuid.UUID]) -> SavedBookmark:
-        return self._db.run("bookmarks", lambda connection: self._read(connection, key, events))
+    def read(self, key: str, events: Collection[uuid.UUID], redis: str = "") -> SavedBookmark:
+        return self._db.run("bookmarks", lambda connection: self._read(connection, key, events, redis))
 
     def save(
-        self, key: str, position: str, holds: Callable[[SavedBookmark], bool], events: Collection[uuid.UUID]
+        self,
+        key: str,
+        position: str,
+        holds: Callable[[SavedBookmark], bool],
+        events: Collection[uuid.UUID],
+        redis: str = "",
     ) -> SavedBookmark | None:
         """Save and return the bookmark, if ``holds`` is true of the present one. Otherwise returns None."""
         t = self._tables.checkpoint
@@ -71,12 +79,12 @@ class BookmarkStore:
         # Other programs may choose ids that are no times.
         as_number = min(milliseconds * _PER_MILLISECOND + min(number, _PER_MILLISECOND - 1), 2**63 - 1)
         values = {"last_sequence": as_number, "updated_at": utc_now()}
-        row = {"consumer": self._consumer, "channel": _lane(key), **values}
+        rows = [{"consumer": self._consumer, "channel": lane, **values} for lane in _lanes(key, redis)]
         upsert: Any
         if self._db.is_sqlite:
-            upsert = sqlite.insert(t).values(row).on_conflict_do_update(t.primary_key.columns, set_=values)
+            upsert = sqlite.insert(t).values(rows).on_conflict_do_update(t.primary_key.columns, set_=values)
         else:
-            upsert = mysql.insert(t).values(row).on_duplicate_key_update(values)
+            upsert = mysql.insert(t).values(rows).on_duplicate_key_update(values)
 
         def work(connection: Connection) -> SavedBookmark | None:
             # First the lock, so that a restore cannot come between the check and the write.
@@ -133,11 +141,12 @@ class BookmarkStore:
         stored = connection.execute(select(t.c.progress).where(t.c.name == TIMELINE)).scalar()
         return None if stored is None else msgspec.json.decode(bytes(stored), type=Timeline)
 
-    def _read(self, connection: Connection, key: str, events: Collection[uuid.UUID]) -> SavedBookmark:
+    def _read(self, connection: Connection, key: str, events: Collection[uuid.UUID], redis: str = "") -> SavedBookmark:
         c = self._tables.checkpoint.c
         duty = self._tables.lease.c
         deployment = select(duty.holder).where(duty.name == DEPLOYMENT)
-        number = select(c.last_sequence).filter_by(consumer=self._consumer, channel=_lane(key))
+        is_bookmark = (c.consumer == self._consumer) & c.channel.in_(_lanes(key, redis))
+        number = select(func.min(c.last_sequence)).where(is_bookmark)
         row = connection.execute(select(deployment.scalar_subquery(), number.scalar_subquery())).one()
         traces = self.traces(connection, key, list(events), ())
         return SavedBookmark(
@@ -166,6 +175,10 @@ def oldest_bookmarks(database: Database, keys: Collection[str]) -> dict[str, str
 def _lane(key: str) -> str:
     """No channel has such a name, because the name of a stream has no slash."""
     return f"bookmark/{key}"
+
+
+def _lanes(key: str, redis: str) -> list[str]:
+    return [_lane(key), f"{_lane(key)}/{redis}"] if redis else [_lane(key)]
 
 
 def _position(number: int) -> str:

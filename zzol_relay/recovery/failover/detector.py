@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import threading
-import time
 import uuid
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
@@ -38,9 +37,9 @@ from zzol_relay.recovery.losses.sql.verification import VerificationStore
 
 _log = get_logger("zzol_relay.loss_check")
 
-_LATE_SENDS = 60.0
-"""Seconds for which each round scans after a change of the server. A slow process may still send what it committed on
-the old one."""
+_LATE_SENDS_MS = 60_000
+"""For so long, each round scans after a change of a server. A slow process may still send what it committed on the old
+one."""
 _BEFORE_REFUSAL_MS = 180_000
 """A refused sequence may be the first sign of a setback. Then the timeline has passed its entries already."""
 _BEFORE_MARKING_MS = 5000
@@ -80,6 +79,15 @@ class _Round:
         if saved is None:
             return Timeline(origin=self.state.identity.origin, count=0, checked_to=self.now)
         return saved.for_redis(self.redis)
+
+    @property
+    def scans_until(self) -> int:
+        timeline = self.timeline
+        latest = self.now + _LATE_SENDS_MS
+        # While another Redis was current, the counters in this one could not show a setback.
+        has_other_server = timeline.origin != self.state.identity.origin or timeline.is_of_another(self.redis)
+        # The clock of Redis may have been set back since.
+        return latest if has_other_server else min(timeline.scans_until, latest)
 
 
 @dataclasses.dataclass(slots=True)
@@ -126,7 +134,6 @@ class SetbackDetector:
         self._shards = SetbackShards(redis, settings.sequence_ttl)
         self._turn = threading.Lock()
         self._saved_count: int | None = None
-        self._scans_until = 0.0
         self._step: Step | None = None
         """What this process waits for with its evidence, since ``_waiting_since``."""
         self._waiting_since = 0
@@ -164,13 +171,10 @@ class SetbackDetector:
         round_ = _Round(now=now, counters=counters, state=state, shards=state.shards, refused=refused)
         timeline = round_.timeline
         known = sort_databases(state.identity, state.timeline.value, counters, used=self._used())
-        # While another Redis was current, the counters in this one could not show a setback.
-        if timeline.origin != state.identity.origin or timeline.is_of_another(round_.redis):
-            self._scans_until = time.monotonic() + _LATE_SENDS
         is_steady = (
             timeline.count == self._saved_count
             and known.highest_count <= timeline.count
-            and time.monotonic() >= self._scans_until
+            and now >= round_.scans_until
             and not refused
             and self._step is None
         )
@@ -203,6 +207,9 @@ class SetbackDetector:
         origins = {each.origin for each in ours if each.deployment == identity.deployment}
         scan = EntryScan(self._shards, UndoneStore(self._database, self._settings), origins, round_.now, may_continue)
         shards = self._shards_to_scan(round_, known)
+        if round_.timeline.is_of_another(round_.redis):
+            for shard in shards:
+                scan.remember_all(shard)
         evidence = self._evidence(round_, known, scan, shards)
         if not evidence.streams:
             self.stand_by()
@@ -315,7 +322,7 @@ class SetbackDetector:
         """Whether there has been a restart, a failover, a restore or a move. Then missing rows count as lost."""
         checked_to = round_.timeline.checked_to if round_.state.timeline.value else 0
         recent = {each.identity.origin for each in known.history if each.at >= checked_to}
-        has_other_origin = time.monotonic() < self._scans_until or bool(recent - {round_.state.identity.origin})
+        has_other_origin = round_.now < round_.scans_until or bool(recent - {round_.state.identity.origin})
         return has_other_origin or self._store.operator_says_restored()
 
     def _never_sent(
@@ -405,6 +412,7 @@ class SetbackDetector:
             checked_to=round_.now,
             setbacks={**self._recent_setbacks(round_), **new_setbacks},
             redis=round_.redis,
+            scans_until=round_.scans_until,
         )
         self._saved_count = None
         if not self._store.save_timeline(round_.state, timeline, renew=new_setbacks):

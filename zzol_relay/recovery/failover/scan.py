@@ -109,6 +109,12 @@ class EntryScan:
             found |= {event_id for event_id in wanted if event_id in survivors}
         return found
 
+    def remember_all(self, shard: ShardRange) -> None:
+        """After a move back, the rows may name the entries of another Redis. Their repair must find these instead."""
+        for page in self._pages(shard, str(self.until), with_data=False):
+            survivors = [each.event for each in self.store.judge(page) if each.fate in (Fate.UNMARKED, Fate.SURVIVED)]
+            self._remember(shard, survivors)
+
     def _undone(self, shard: ShardRange) -> Iterator[tuple[str, Judged]]:
         """The entries that are still to be listed, with the shard's key. It lists the replaced ones itself."""
         broken = BrokenChannels()

@@ -55,6 +55,7 @@ class Timeline(msgspec.Struct, frozen=True):
     row, or is listed as undone. ``setbacks`` has the time of each stream's last setback, while that still matters.
 
     ``redis`` is the id of the Redis that ``checked_to`` speaks of. It is '' if an earlier release has saved this.
+    Up to ``scans_until``, each round scans, because the database or Redis has just been replaced or restarted.
     """
 
     origin: str
@@ -62,6 +63,7 @@ class Timeline(msgspec.Struct, frozen=True):
     checked_to: int
     setbacks: Mapping[str, int] = {}
     redis: str = ""
+    scans_until: int = 0
 
     def is_of_another(self, redis: str) -> bool:
         """Whether its last round has looked at another Redis than the one with this id."""

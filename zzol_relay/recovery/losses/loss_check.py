@@ -337,13 +337,17 @@ class _Round:
             starts[stream] = min(shard.search_from, starts.get(stream, datetime.max))
         now = self._progress.now
         surely_fits = functools.cache(lambda stream: self._repair.surely_fits(stream, starts[stream], now))
+        may_go_on = True
         for page in self._check.store.published_in(starts, now, _SEARCH_PAGE):
             # What the pages before have found need not wait for the end of the search, if the budget has room for all.
             self._send(filter(surely_fits, self._repair.streams_that_wait()), shards.values())
             self._search_page(shards, page)
-            if not self._go_on(shards.values()) or all(shard.failed for shard in shards.values()):
+            may_go_on = self._go_on(shards.values())
+            if all(shard.failed for shard in shards.values()):
                 break
-        self._send(self._repair.streams_that_wait(), shards.values())
+        # A worker that has lost its lease may have looked in a Redis that is not current any more.
+        if may_go_on:
+            self._send(self._repair.streams_that_wait(), shards.values())
         for shard in shards.values():
             shard.search_from = None
             self._report(shard)

@@ -17,7 +17,7 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.fences import Fences
 from zzol_relay.base.redis.keys import stream_keys
-from zzol_relay.base.reporting.masking import mask_url
+from zzol_relay.base.reporting.masking import mask_url, mask_value
 from zzol_relay.base.settings import Settings
 from zzol_relay.recovery.failover.redis.counters import OriginCounters, RedisId
 from zzol_relay.recovery.failover.sql.store import DatabaseState, NamedRedis, TimelineStore
@@ -125,6 +125,8 @@ class CurrentRedis:
             if found != self.id:
                 key.write(self.id)
             self._stay_visible()
+            if named.address != self._address and self._all_use_our_url():
+                self._name(state, retired=named.retired)
             return False
         self.id = found or key.offer(self.id or secrets.token_hex(8))
         self.follow(named)
@@ -138,6 +140,13 @@ class CurrentRedis:
             self._beat()
         # Only the heartbeat may have shown that the database was away.
         return self._is_our_turn(named) and self._take_over(state, named)
+
+    def _all_use_our_url(self) -> bool:
+        """Then the database gets the new address. By that, a process knows its Redis also while it is down."""
+        processes = InstanceStore(self._database).all()
+        living = (each for each in processes if not each.is_silent(self._settings.heartbeat_interval))
+        urls = {each.heartbeat.redis_url for each in living if each.heartbeat.redis in (self.id, None)}
+        return urls == {mask_value(self._settings.redis_url)}
 
     def _stay_visible(self) -> None:
         """A relay that only calls ``run_once`` has no job for its heartbeat. After a move, it must not fall silent."""
