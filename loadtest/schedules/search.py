@@ -14,12 +14,13 @@ from loadtest.schedules.process import without_threads
 from loadtest.schedules.servers import Servers
 from loadtest.schedules.steps import Record, Round, Schedule, Wait
 from loadtest.schedules.verdict import Finding, Verdict
-from loadtest.schedules.world import World
+from loadtest.schedules.world import MAX_ATTEMPTS, World
 
 _PAUSES = (0, 0, 1, 3, 3, 8, 8, 8, 8, 8, 8, 8, 8, 200, 0, 0, 3, 8, 2200, 0, 0, 3, 8, 8)
 """Seconds before each round after the faults. The short ones let leases end and killed processes fall silent. The long
 ones pass the second lookup of the loss check, and the longest wait of a worker or a consumer."""
 _SECOND_LOOKUP = 200
+_BETWEEN_ATTEMPTS = 8
 _FOR_GOOD = ("marked, but not sent", "sent, but rolled back", "consumed twice", "twice in a subscription")
 """Findings that no later round can heal."""
 
@@ -61,7 +62,9 @@ def play(servers: Servers, schedule: Schedule) -> Outcome:
 
 def _let_it_heal(world: World) -> Outcome:
     """Let the processes work until all promises hold, or the time is over."""
-    for pause in _PAUSES:
+    # The events of a channel use up their attempts one after the other.
+    attempts = MAX_ATTEMPTS * sum(event.has_poison for event in world.ledger.events)
+    for pause in (*_PAUSES, *[_BETWEEN_ATTEMPTS] * attempts):
         world.play([Wait(pause), Round()])
         verdict = Verdict(world)
         found = verdict.findings()

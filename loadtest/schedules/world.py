@@ -40,6 +40,7 @@ from zzol_relay import Event, Settings, Stream
 from zzol_relay.base.database.connections.errors import error_code
 from zzol_relay.base.redis.keys import ShardKeys, stream_keys
 
+MAX_ATTEMPTS = 4
 _NEVER = 1e6
 """Seconds. A request that waits while the clock jumps must not time out."""
 
@@ -165,7 +166,7 @@ class World:
             commit_wait=0,
             # So that a few events fill several batches, and a few failures make a dead letter.
             batch_rows=4,
-            max_attempts=4,
+            max_attempts=MAX_ATTEMPTS,
             retention=max(600, 2 * self.schedule.retention),
             cleanup_share=1,
         )
