@@ -1,11 +1,13 @@
 """``pass_time``: scheduled events fire as if the time had passed."""
 
 import asyncio
+import time
 from datetime import timedelta
 
 import pytest
 
 from tests.support.databases import ON_ONE_DATABASE
+from tests.support.waiting import until
 from zzol_relay import ConfigurationError, Stream
 from zzol_relay.testing import pass_time, run_consumers, stream_entries
 
@@ -61,6 +63,40 @@ async def test_timers_fire_in_the_order_of_their_times_up_to_the_last_moment(rel
     schedule(400, "late", "room:B")
     await pass_time(relay, 300, timeout=PATIENT)
     assert handled == ["tick", "tick", "between", "tick"]
+
+
+@pytest.mark.parametrize("started", [False, True], ids=["not started", "started"])
+def test_time_stands_still_while_a_handler_works(relay, schedule, started):
+    """The timers are shorter than their handlers take."""
+    handled = []
+
+    @relay.consumer("timers", stream="room")
+    def play(session, event):
+        handled.append(event.type)
+        if event.type == "begin":
+            relay.record(session, event.channel, "end", at=timedelta(milliseconds=35))
+        if "end" not in handled:
+            relay.record(session, event.channel, "tick", at=timedelta(milliseconds=10))
+        time.sleep(0.04)
+
+    if started:
+        relay.start()
+    schedule(1000, "begin")
+    asyncio.run(pass_time(relay, 2000, timeout=PATIENT))
+    assert handled == ["begin", "tick", "tick", "tick", "end", "tick"]
+
+
+async def test_a_timer_that_renews_itself_without_a_delay_ends_in_the_timeout(relay, schedule):
+    renewing(relay, 0)
+    schedule(100, "tick")
+    with pytest.raises(AssertionError, match=r"not done after 0\.5 s"):
+        await pass_time(relay, 100, timeout=0.5)
+
+
+async def test_timers_fire_by_themselves_again_afterwards(relay, schedule):
+    await pass_time(relay, 1, timeout=PATIENT)
+    schedule(0.001, "later")
+    await until(lambda: relay.run_once())
 
 
 async def test_a_timer_that_a_handler_cancels_does_not_fire(relay, schedule):

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any, NamedTuple
+from unittest import mock
 
 from sqlalchemy import Connection, Engine, event, inspect, select, table, text, update
 from sqlalchemy.exc import DBAPIError, OperationalError
@@ -15,6 +16,7 @@ from sqlalchemy.pool import PoolProxiedConnection
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import is_lock_timeout
 from zzol_relay.base.database.dialect import from_now, utc_now
+from zzol_relay.outbox.scheduled.job import ScheduledEvents
 
 _OPEN_TRANSACTIONS = text(
     "SELECT id FROM information_schema.processlist JOIN information_schema.innodb_trx ON trx_mysql_thread_id = id"
@@ -36,8 +38,30 @@ def read_timers(database: Database) -> dict[int, Timer]:
     return {id_: Timer(left=due - now, delay=due - created) for id_, due, created, now in rows}
 
 
+@contextmanager
+def holding_timers(job: ScheduledEvents, database: Database) -> Iterator[None]:
+    """Within the block, real time fires no scheduled event. The job takes only those that have no delay."""
+    c = database.tables.scheduled.c
+    store = job._store
+    with mock.patch.object(store, "_due", store._due.where(c.due_at <= c.created_at)):
+        yield
+
+
+def release_timers(database: Database, ids: Collection[int]) -> None:
+    """Take their delay away. Their events get the present time, so that they do not come from the future."""
+    scheduled = database.tables.scheduled
+    c = scheduled.c
+    release = update(scheduled).where(c.due_at.is_not(None)).values(due_at=c.created_at, occurred_at=utc_now())
+
+    def work(connection: Connection) -> None:
+        for id_ in ids:
+            connection.execute(release.where(c.id == id_))
+
+    database.run("testing", work)
+
+
 def move_timers(database: Database, left: Mapping[int, timedelta]) -> None:
-    """Make each one due after so much time. Its event gets that time too, so that it does not come from the future."""
+    """Make each one due after so much time. Its event gets that time too."""
     scheduled = database.tables.scheduled
     waiting = update(scheduled).where(scheduled.c.due_at.is_not(None))
 

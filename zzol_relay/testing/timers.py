@@ -18,9 +18,8 @@ from zzol_relay.app.entrance import process_of
 from zzol_relay.testing.clock import running_clock
 from zzol_relay.testing.consuming import run_consumers
 from zzol_relay.testing.publishing import run_relay_once
-from zzol_relay.testing.sql import move_timers, read_timers
+from zzol_relay.testing.sql import holding_timers, move_timers, read_timers, release_timers
 
-_NOW = timedelta(0)
 _PAUSE = 0.01
 
 
@@ -35,25 +34,32 @@ async def pass_time(relay: Relay, seconds: float, *, timeout: float = 10.0) -> N
     """
     if not 0 <= seconds < math.inf:
         raise ValueError(f"seconds must be 0 or more, not {seconds!r}")
-    consumers = process_of(relay).consumers
-    with running_clock():
+    process = process_of(relay)
+    consumers = process.consumers
+    with running_clock(), holding_timers(process.scheduled, process.database):
+        timers = await asyncio.to_thread(read_timers, process.database)
+        due = {id_: timer.left for id_, timer in timers.items()}
         # What has happened until now may still start a timer.
         await _settle(relay, timeout)
         async with consumers.running() if consumers.declared else nullcontext():
-            await _step_through(relay, timedelta(seconds=seconds), timeout)
+            await _step_through(relay, due, timedelta(seconds=seconds), timeout)
 
 
-async def _step_through(relay: Relay, end: timedelta, timeout: float) -> None:
+async def _step_through(relay: Relay, due: dict[int, timedelta], end: timedelta, timeout: float) -> None:
     """``now``, ``end`` and the times in ``due`` count from the beginning of the call."""
     database = process_of(relay).database
-    timers = await asyncio.to_thread(read_timers, database)
-    due = {id_: timer.left for id_, timer in timers.items()}
-    while due and (now := min(due.values())) <= end:
-        firing = [id_ for id_, at in due.items() if at == now]
-        await asyncio.to_thread(move_timers, database, dict.fromkeys(firing, _NOW))
-        await _fire(relay, firing, timeout)
+    now = timedelta(0)
+    while True:
         timers = await asyncio.to_thread(read_timers, database)
         due = {id_: due.get(id_, now + timer.delay) for id_, timer in timers.items()}
+        earliest = min(due.values(), default=timedelta.max)
+        if earliest > end:
+            break
+        # An overdue timer does not turn the time back.
+        now = max(now, earliest)
+        firing = [id_ for id_, at in due.items() if at == earliest]
+        await asyncio.to_thread(release_timers, database, firing)
+        await _fire(relay, firing, timeout)
     await asyncio.to_thread(move_timers, database, {id_: at - end for id_, at in due.items()})
 
 
