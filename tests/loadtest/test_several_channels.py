@@ -187,6 +187,20 @@ async def test_most_turns_may_be_refused_but_not_break(play, ending, code):
     assert (answer.code, "turns ended in an internal error" in answer.err) == (code, bool(code)), answer.err
 
 
+@pytest.mark.parametrize(("moves", "code"), [(["hello", "crash"], 1), (["crash", "hello", "refuse"], 0)])
+async def test_a_turn_that_catches_refusals_still_ends_in_an_internal_error(play, moves, code):
+    file = f"""\
+async def play(player):
+    for move in {moves}:
+        try:
+            await player.publish(move)
+        except RefusedError:
+            pass
+"""
+    answer = await play(file)
+    assert (answer.code, "turns ended in an internal error" in answer.err) == (code, bool(code)), answer.err
+
+
 async def test_idle_turns_do_not_outweigh_the_moves_that_break(play):
     file = """\
 async def play(player):

@@ -6,6 +6,7 @@ import abc
 import asyncio
 import time
 from collections.abc import Callable, Mapping
+from typing import cast
 
 import centrifuge
 
@@ -67,7 +68,8 @@ def new_client(
         events,
         token,
         use_protobuf=protobuf,
-        headers=dict(headers or {}),
+        # It passes them on to websockets, which takes any mapping. A copy would miss later cookies.
+        headers=cast("dict[str, str] | None", headers),
         timeout=timeout,
         max_reconnect_delay=LONGEST_PAUSE,
         proxy=None,

@@ -62,7 +62,7 @@ class Players:
         self._port = port
         self._loop = asyncio.get_running_loop()
         self._devices: list[Device] = []
-        self._objection: Exception | None = None
+        self._objection: BaseException | None = None
 
     def __call__(self, count: int, *, path: str = "/ws", patience: float = 10.0) -> list[Player]:
         """So many new players, who share their ``room``. ``path`` is that of the hub's WebSocket."""
@@ -80,7 +80,7 @@ class Players:
         self._devices += devices
         return [Player(shared, device, f"test-{group}-{seat}", seat, room) for seat, device in enumerate(devices)]
 
-    def _on_objection(self, error: Exception) -> None:
+    def _on_objection(self, error: BaseException) -> None:
         self._objection = self._objection or error
 
     async def _close(self) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from http import HTTPStatus
 from http.cookies import BaseCookie
 from typing import Any
@@ -97,3 +97,27 @@ class Browser:
 
     async def close(self) -> None:
         await self._session.close()
+
+
+class HandshakeHeaders(Mapping[str, str]):
+    """The SDK reads them at each handshake. So a player that comes back sends its newest cookies, like a browser."""
+
+    def __init__(self, browser: Browser, others: Mapping[str, str]) -> None:
+        self._browser = browser
+        self._others = dict(others)
+
+    def __getitem__(self, name: str) -> str:
+        return self._now()[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._now())
+
+    def __len__(self) -> int:
+        return len(self._now())
+
+    def __bool__(self) -> bool:
+        """The SDK would replace empty headers."""
+        return True
+
+    def _now(self) -> dict[str, str]:
+        return self._browser.cookie_header() | self._others

@@ -26,7 +26,10 @@ async def run_check(script: Script, check: Callable[[], object], seconds: float)
             outcome = await OwnThreads("check").run(check)
             if inspect.isawaitable(outcome):
                 outcome = await outcome
-    except (Exception, SystemExit) as error:
+    except asyncio.CancelledError:
+        raise
+    except BaseException as error:
+        # That of pytest.fail() is no Exception.
         if limit.expired():
             return _failed(f"it was not over after {seconds:g} s")
         return Checked(_in_the_users_words(script, error), script.traceback(error))

@@ -126,7 +126,7 @@ class _GameCrowd(Crowd[Compare]):
     async def _leave(self) -> None:
         await asyncio.gather(*(device.close() for room in self._rooms for device in room.devices))
 
-    def _on_objection(self, error: Exception) -> None:
+    def _on_objection(self, error: BaseException) -> None:
         """One from the joins waits for the load, so that the run gets a verdict."""
         assert self._script
         if self._objection:

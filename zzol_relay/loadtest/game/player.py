@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any
 
 from zzol_relay.hub.wire.codes import RefusedError
-from zzol_relay.loadtest.game.browser import Browser
+from zzol_relay.loadtest.game.browser import Browser, HandshakeHeaders
 from zzol_relay.loadtest.game.connection import Connection
 from zzol_relay.loadtest.game.shared import ServerError, Shared
 
@@ -18,6 +18,7 @@ STEP = "step "
 """In a ``Meter``, the name of each step begins with this."""
 
 _MOST_STEPS = 50
+_NOT_ASYNC = "watch() takes a plain function: write 'def', not 'async def'"
 
 
 @dataclasses.dataclass(slots=True)
@@ -31,6 +32,8 @@ class Device:
     """Its last input got no answer. So the server may be silent, although the connection is open."""
     was_used: bool = False
     """In this turn, the player has sent something, or waited for something."""
+    last_input_broke: bool = False
+    """The last input of this turn got an internal error or no answer, even if the user's file has caught that."""
 
     async def close(self) -> None:
         if self.connection:
@@ -60,7 +63,7 @@ class Player:
         self.headers = {}
         self._shared = shared
         self._device = device
-        self._step_has_sent = False
+        self._next_input_begins_step = False
         self._watcher: Callable[[Any], object] | None = None
 
     @property
@@ -80,7 +83,7 @@ class Player:
         device.was_used = True
         if device.connection:
             await device.connection.close()
-        headers = device.browser.cookie_header() | self.headers
+        headers = HandshakeHeaders(device.browser, self.headers)
         device.connection = Connection(
             self._shared, self.name, self._show, target=device.target, channel=channel, token=token, headers=headers
         )
@@ -139,7 +142,7 @@ class Player:
         A later call replaces the function.
         """
         if not callable(function) or inspect.iscoroutinefunction(function):
-            raise TypeError("watch() takes a plain function: write 'def', not 'async def'")
+            raise TypeError(_NOT_ASYNC)
         self._watcher = function
 
     @contextlib.contextmanager
@@ -152,7 +155,7 @@ class Player:
         key = f"{STEP}{name}"
         # So that the report has the steps in the order in which they begin.
         shared.meter.counts[key] += 1
-        self._step_has_sent = False
+        self._next_input_begins_step = True
         began = time.monotonic()
         try:
             yield
@@ -165,10 +168,18 @@ class Player:
         if self._watcher is None:
             return
         try:
+            outcome = self._watcher(data)
+            # Such as that of "lambda data: look(player, data)". Its checks would never run.
+            if inspect.iscoroutine(outcome):
+                outcome.close()
+                raise TypeError(_NOT_ASYNC)
             # "lambda data: 'deck' not in data" must not pass whatever comes.
-            if self._watcher(data) is False:
+            if outcome is False:
                 raise AssertionError(f"the function of watch() has returned False for {self.name}")
-        except Exception as error:
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:
+            # That of pytest.fail() is no Exception.
             self._shared.on_objection(error)
 
     def _connection(self) -> Connection:
@@ -180,25 +191,26 @@ class Player:
     async def _send(self, answer: Awaitable[Any]) -> Any:
         self._device.was_used = True
         # What came before cannot be the answer, and would make the step look too fast.
-        if self._device.connection and not self._step_has_sent:
+        if self._device.connection and self._next_input_begins_step:
             self._device.connection.forget()
-        self._step_has_sent = True
+        self._next_input_begins_step = False
         if not self._shared.load_has_begun:
             return await answer
         try:
             result = await answer
         except RefusedError as error:
-            self._count_input("refused")
+            self._count_input("refused", broke=isinstance(error, ServerError))
             self._shared.meter.counts["internal errors"] += isinstance(error, ServerError)
             raise
         except ConnectionError:
-            self._count_input("uncertain")
+            self._count_input("uncertain", broke=True)
             raise
-        self._count_input("acknowledged")
+        self._count_input("acknowledged", broke=False)
         return result
 
-    def _count_input(self, outcome: str) -> None:
+    def _count_input(self, outcome: str, *, broke: bool) -> None:
         """An input that the end of the load cuts off has no outcome, and does not count."""
         self._shared.meter.counts["sent"] += 1
         self._shared.meter.counts[outcome] += 1
         self._device.is_in_doubt = outcome == "uncertain"
+        self._device.last_input_broke = broke

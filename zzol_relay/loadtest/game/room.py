@@ -94,6 +94,7 @@ class Room:
     async def _turn(self, player: Player, device: Device, load_began: float) -> None:
         began = self._turn_began[player.seat] = time.monotonic()
         device.was_used = False
+        device.last_input_broke = False
         cause = None
         try:
             await self._call("play", self._script.play, player)
@@ -108,10 +109,12 @@ class Room:
         is_idle = cause is None and not device.was_used
         if is_idle:
             return
+        # A file that catches the game's refusals also catches its internal errors.
+        has_caught_a_break = cause is None and device.last_input_broke
         turn = Turn(
             began=int(began - load_began),
             ended=int(time.monotonic() - load_began),
-            broken=isinstance(cause, ServerError | ConnectionError | TimeoutError),
+            broken=has_caught_a_break or isinstance(cause, ServerError | ConnectionError | TimeoutError),
             unanswered=isinstance(cause, UnansweredError),
         )
         self._turns[turn] += 1

@@ -36,7 +36,7 @@ class Turn(NamedTuple):
 @dataclasses.dataclass(slots=True)
 class Shared:
     patience: float
-    on_objection: Callable[[Exception], None]
+    on_objection: Callable[[BaseException], None]
     """Gets the error of a function of ``Player.watch``. It has no caller of the user's that it could be raised to."""
     protobuf: bool = False
     about_the_address: str = "Is --target the address of the game's WebSocket, with its path?"

@@ -1,0 +1,86 @@
+"""What a player and ``check()`` do with the user's functions and cookies. No hub is needed."""
+
+import asyncio
+import sys
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from tests.support.waiting import until
+from zzol_relay.loadtest.game.browser import Browser
+from zzol_relay.loadtest.game.check import run_check
+from zzol_relay.loadtest.game.player import Device, Player
+from zzol_relay.loadtest.game.shared import Shared
+
+
+def player_on(device, on_objection=None):
+    return Player(Shared(50, on_objection), device, "ann", 0, {})
+
+
+async def look(data):
+    assert "deck" not in data
+
+
+@pytest.mark.parametrize(
+    ("watcher", "said"),
+    [
+        (lambda data: look(data), "write 'def', not 'async def'"),
+        (lambda data: pytest.fail("it has got the deck"), "it has got the deck"),
+        (lambda data: sys.exit("it has got the deck"), "it has got the deck"),
+    ],
+    ids=["a coroutine", "pytest.fail", "sys.exit"],
+)
+def test_no_objection_of_a_watcher_is_lost(watcher, said):
+    objections = []
+    player = player_on(Mock(), objections.append)
+    player.watch(watcher)
+    try:
+        player._show({"deck": [7]})
+    except BaseException as error:
+        raise AssertionError("it would end the task that reads the WebSocket") from error
+    assert [said in str(each) for each in objections] == [True]
+
+
+async def test_check_may_use_pytest_to_fail():
+    checked = await run_check(Mock(), lambda: pytest.fail("the ranking is wrong"), 50)
+    assert checked.error == "Failed: the ranking is wrong"
+
+
+async def test_only_a_step_forgets_the_events_from_before_its_input():
+    """A test in pytest need not have a step."""
+    connection = Mock(publish=AsyncMock())
+    player = player_on(Device("", Mock(), connection))
+    await player.publish("roll")
+    assert not connection.forget.called
+    with player.step("roll"):
+        await player.publish("roll")
+    assert connection.forget.called
+
+
+async def test_each_handshake_has_the_newest_cookies():
+    handshakes = []
+
+    async def log_in(request):
+        return web.Response(headers={"Set-Cookie": f"session={request.query['as']}"})
+
+    async def refuse(request):
+        handshakes.append((request.headers.get("Cookie"), request.headers.get("X-Seat")))
+        return web.Response(status=503)
+
+    app = web.Application()
+    app.add_routes([web.post("/login", log_in), web.get("/ws", refuse)])
+    async with TestServer(app, host="127.0.0.1") as server:
+        target = f"ws://127.0.0.1:{server.port}/ws"
+        device = Device(target, Browser(target, 50))
+        player = player_on(device)
+        player.headers["X-Seat"] = "1"
+        entering = asyncio.create_task(player.enter("room:A"))
+        try:
+            await until(lambda: (None, "1") in handshakes)
+            await player.request("POST", "/login?as=renewed")
+            await until(lambda: ("session=renewed", "1") in handshakes)
+        finally:
+            entering.cancel()
+            await device.close()
