@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 import uuid
 from collections import Counter
@@ -20,7 +21,9 @@ import pytest
 from tests.support.cli import run_cli
 from tests.support.processes import ROOT
 from tests.support.waiting import wait_until
+from zzol_relay.loadtest.deployment import Deployment
 from zzol_relay.loadtest.faults import FaultRunner, Targets
+from zzol_relay.loadtest.game.private.commands import Command
 from zzol_relay.loadtest.game.private.result import PrivateGameResult
 from zzol_relay.loadtest.game.private.standard import standard_faults
 from zzol_relay.loadtest.game.shared import Turn
@@ -178,19 +181,85 @@ def test_what_a_consumer_has_not_handled_fails_the_run(attempts, flaw, said, mon
     assert (answer.code, answer.json[flaw] > 0, said in answer.err) == (1, True, True), answer.err
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
-def test_nothing_is_left_after_a_signal(leftovers, number):
-    """The fixture waits for the end of all processes, also of the one that the command has put into the background."""
-    command = [PYTHON, "-m", "zzol_relay", "loadtest", "players.py", "--run", "sleep 600 & touch begun; sleep {port}"]
+FORKING = "sleep 600 & timeout 600 sh -c 'touch begun; sleep 600' & sleep 600"
+"""``timeout`` makes a process group of its own."""
+
+
+def interrupt(number, *options, when):
+    """Send the signal once the file ``when`` exists, and wait until no temporary file is left."""
+    command = [PYTHON, "-m", "zzol_relay", "loadtest", "players.py", *options]
     # If the tests were started in the background of a shell, the command would inherit that SIGINT is ignored.
     hear_sigint = functools.partial(signal.signal, signal.SIGINT, signal.SIG_DFL)
-    with subprocess.Popen(command, stderr=subprocess.DEVNULL, preexec_fn=hear_sigint) as process:
-        try:
-            wait_until(Path("begun").exists, 60)
-            assert any("redis" in each or "valkey" in each or each == "sleep 600" for each in leftovers())
-        finally:
-            process.send_signal(number)
-    assert process.returncode == (130 if number == signal.SIGINT else -signal.SIGKILL)
+    # The path of tmp_path can be too long for a socket.
+    with tempfile.TemporaryDirectory() as folder:
+        env = os.environ | {"TMPDIR": folder}
+        with subprocess.Popen(command, env=env, stderr=subprocess.DEVNULL, preexec_fn=hear_sigint) as process:
+            try:
+                wait_until(Path(when).exists, 60)
+                assert any(Path(folder).iterdir())
+            finally:
+                process.send_signal(number)
+        assert process.returncode == (130 if number == signal.SIGINT else -number)
+        wait_until(lambda: not any(Path(folder).iterdir()), 30)
+
+
+@pytest.mark.parametrize(
+    ("number", "options"),
+    [
+        (signal.SIGINT, ("--run", f"{FORKING} # {{port}}")),
+        (signal.SIGKILL, ("--run", f"{FORKING} # {{port}}")),
+        (signal.SIGTERM, ("--setup", FORKING, "--run", SERVER)),
+    ],
+    ids=["Ctrl-C", "kill -9", "kill in the setup"],
+)
+def test_nothing_is_left_after_a_signal(number, options):
+    """The fixture waits for the end of all processes, also of those that the command has put into the background."""
+    interrupt(number, *options, when="begun")
+
+
+def test_a_players_file_that_blocks_ends_after_a_kill():
+    blocks = """\
+import os, pathlib, time
+
+pathlib.Path("new").write_text(str(os.getpid()))
+os.rename("new", "pid")
+time.sleep(600)
+"""
+    Path("players.py").write_text(blocks)
+    interrupt(signal.SIGKILL, "--run", SERVER, when="pid")
+    wait_until(lambda: has_ended(int(Path("pid").read_text())), 30)
+
+
+def has_ended(pid):
+    try:
+        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+def test_the_faults_reach_a_process_that_has_a_group_of_its_own():
+    with Command("timeout 600 sh -c 'echo $$ > new; mv new pid; exec sleep 600'; true", os.environ, "/ws") as command:
+        wait_until(Path("pid").exists)
+        process = psutil.Process(int(Path("pid").read_text()))
+        assert command.has_process(process.pid)
+        command.pause()
+        wait_until(lambda: process.status() == psutil.STATUS_STOPPED)
+        command.kill()
+        wait_until(lambda: has_ended(process.pid))
+
+
+def test_a_fault_that_starts_a_command_again_does_not_hide_that_it_had_ended():
+    with Command("until rm crash 2>/dev/null; do sleep 0.01; done; echo last words", os.environ, "/ws") as worker:
+        deployment = Deployment(Mock(), "here", Mock(), [worker])
+        worker.kill()
+        worker.start()
+        assert deployment.crashes() == []
+        Path("crash").touch()
+        wait_until(lambda: not worker.running)
+        worker.kill()
+        worker.start()
+        (crash,) = deployment.crashes()
+    assert crash.endswith("has ended. Its log ends:\n  last words")
 
 
 @pytest.mark.parametrize(
@@ -278,6 +347,13 @@ def result_with(faults, broken=()):
 )
 def test_turns_may_break_only_around_a_fault(fault, broken, headline):
     assert result_with([("redis-down", *fault)], broken).headline.startswith(headline)
+
+
+@pytest.mark.parametrize(("over", "said"), [(10.0, "the game may stand still"), (26.0, "raise --seconds")])
+def test_the_report_says_why_no_turn_shows_whether_the_game_has_recovered(over, said):
+    result = result_with([("redis-down", 5.0, over)])
+    result.turns = Counter(Turn(second, second) for second in range(5))
+    assert said in " ".join(result.not_judged)
 
 
 def test_the_report_says_how_long_each_fault_has_disturbed_the_players():

@@ -19,12 +19,16 @@ _SYSTEM_DIRECTORIES = ("/usr/sbin", "/usr/local/sbin")
 
 # Reads process ids until this process ends and thereby closes the pipe. Then it kills the last one, waits for its end,
 # and deletes the directory. (Linux can send a signal to a child instead, but does so when the starting thread ends.)
-# A negative id is that of a process group.
+# A negative id is that of a session: it kills its first process group, and on Linux also its other processes.
 _WATCHDOG = """
 trap '' HUP INT TERM
 pid=
 while read -r line; do pid=$line; done
 [ -z "$pid" ] || kill -9 "$pid" 2>/dev/null
+kill_if_in_session() { [ "-$5" != "$pid" ] || kill -9 "$1"; }  # id, state, parent, group, session
+[ "${pid:-0}" -ge 0 ] || for stat in /proc/[0-9]*/stat; do
+  read -r line <"$stat" && kill_if_in_session "${line%% *}" ${line##*) }
+done
 [ -n "$1" ] || exit 0
 n=0
 while [ -n "$pid" ] && kill -0 "$pid" 2>/dev/null && [ $n -lt 20 ]; do sleep 0.1; n=$((n + 1)); done
@@ -165,7 +169,10 @@ class ChildProcess:
 
 
 class ProcessGroup(ChildProcess):
-    """A child such as a shell, together with the processes that it starts. Signals reach them all."""
+    """A child such as a shell, together with the processes that it starts. Signals reach them all.
+
+    That is its whole session, because programs such as ``timeout`` and ``supervisord`` make groups of their own.
+    """
 
     _has_ended = False
 
@@ -174,9 +181,20 @@ class ProcessGroup(ChildProcess):
 
     def signal(self, number: signal.Signals) -> None:
         # After its end, another group may get the id. macOS refuses a signal to a group of zombies.
-        if not self._has_ended:
+        if self._has_ended:
+            return
+        for group in (self.pid, *self._other_groups()):
             with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.killpg(self.pid, number)
+                os.killpg(group, number)
+
+    def _other_groups(self) -> set[int]:
+        """Only Linux lists them."""
+        groups = set()
+        for pid in (int(path.name) for path in Path("/proc").glob("[0-9]*")):
+            with contextlib.suppress(OSError):
+                if os.getsid(pid) == self.pid:
+                    groups.add(os.getpgid(pid))
+        return groups - {self.pid}
 
     def end(self, timeout: float = 0.0) -> None:
         """Kill them all at once, also if the child itself has ended."""

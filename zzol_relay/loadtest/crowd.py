@@ -14,6 +14,7 @@ import gc
 import itertools
 import logging
 import math
+import os
 import resource
 import signal
 import sys
@@ -34,6 +35,7 @@ LONGEST_WAIT = 10
 """At the end, players wait so many times ``patience`` if messages keep coming."""
 
 _PULSE = 0.05
+_TIME_TO_LEAVE = 5.0
 
 _Order = TypeVar("_Order")
 
@@ -158,6 +160,9 @@ def _listen(pipe: Connection, orders: asyncio.Queue[Any]) -> None:
                 while True:
                     loop.call_soon_threadsafe(orders.put_nowait, pipe.recv())
             loop.call_soon_threadsafe(main.cancel)
+        # The user's file may block, or have a thread that never ends. A parent that was killed cannot end this process.
+        time.sleep(_TIME_TO_LEAVE)
+        os._exit(1)
 
     threading.Thread(target=receive, daemon=True).start()
 

@@ -16,16 +16,37 @@ from typing import IO, NamedTuple
 import orjson
 
 from zzol_relay.base.settings import ENV_PREFIX, Settings
-from zzol_relay.embedded import RedisServer, Server, start_database
+from zzol_relay.embedded import RedisServer, Server
 from zzol_relay.embedded.process import HOST, ChildProcess, tail
 from zzol_relay.loadtest.errors import PlanError
 from zzol_relay.loadtest.faults import DURABLE, Targets
 from zzol_relay.loadtest.plan import SOCKET_PATH, LoadPlan
+from zzol_relay.loadtest.temporary import temporary_database
 from zzol_relay.server import schema
 from zzol_relay.server.config import load_config
 
 
-class _Serve(Server):
+class Program(Server):
+    """A process of the relay or of the game. It must not end by itself."""
+
+    _earlier_crash = ""
+
+    @property
+    def crash(self) -> str:
+        """A sentence with the end of its log, if it has ever ended by itself."""
+        # It has no child after a kill, or if it could not start again. The fault's error has shown that.
+        child = self._resources.child
+        if self._earlier_crash or child is None or child.running:
+            return self._earlier_crash
+        return f"A {self.name} has ended. Its log ends:\n{tail(self.log)}"
+
+    def kill(self) -> None:
+        # The fault will start it again, with a new log.
+        self._earlier_crash = self.crash
+        super().kill()
+
+
+class _Serve(Program):
     name = "server"
 
     def __init__(self, config: str) -> None:
@@ -61,13 +82,11 @@ class Deployment(NamedTuple):
     plan: LoadPlan
     description: str
     targets: Targets
-    servers: Sequence[Server]
+    servers: Sequence[Program]
 
     def crashes(self) -> list[str]:
         """The servers that have ended by themselves, each with the end of its log."""
-        # One that could not start again has no log any more. The fault's error has shown it.
-        ended = [each for each in self.servers if not each.running and each._resources.directory]
-        return [f"A {each.name} has ended. Its log ends:\n{tail(each.log)}" for each in ended]
+        return [each.crash for each in self.servers if each.crash]
 
     def last_words(self) -> list[str]:
         """The end of the log of each server that runs."""
@@ -82,7 +101,7 @@ def private_deployment(plan: LoadPlan) -> Iterator[Deployment]:
     config = load_config({"streams": {plan.stream: stream}}, {})
     with contextlib.ExitStack() as exits:
         redis = exits.enter_context(RedisServer(config=DURABLE))
-        database = exits.enter_context(start_database(private.database))
+        database = exits.enter_context(temporary_database(private.database))
         count = private.servers or (2 if database.server else 1)
         if database.server is None and (count > 1 or any("mysql" in fault.kind for fault in private.faults)):
             raise PlanError(f"several servers and mysql-restart need MariaDB or MySQL; this is {database.description}")

@@ -14,6 +14,8 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from multiprocessing import resource_tracker
+from multiprocessing.util import get_temp_dir
+from pathlib import Path
 
 from zzol_relay.loadtest.crowd import STOP, Second, Verdict, allow_open_files
 from zzol_relay.loadtest.deployment import Deployment
@@ -22,6 +24,7 @@ from zzol_relay.loadtest.faults import FaultRunner
 from zzol_relay.loadtest.plan import API_CONNECTIONS, LoadPlan
 from zzol_relay.loadtest.processes import Processes
 from zzol_relay.loadtest.result import Result
+from zzol_relay.loadtest.temporary import deleted_after_a_kill
 
 SLACK = 120.0
 """Seconds that a process gets beyond each deadline, to count."""
@@ -204,7 +207,8 @@ def check_open_files(plan: LoadPlan) -> None:
 @contextlib.contextmanager
 def gather(plan: LoadPlan, crowd: Callable[..., None], watcher: Watcher, *, patience: float) -> Iterator[Processes]:
     """Processes that run ``crowd``, with all players in their rooms. Leaving the block ends them."""
-    with Processes() as crowds:
+    # That directory has the socket of the fork server.
+    with deleted_after_a_kill(Path(get_temp_dir())), Processes() as crowds:
         _start(plan, crowds, crowd)
         _enter(plan, crowds, watcher, patience=patience)
         yield crowds

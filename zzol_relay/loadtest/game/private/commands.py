@@ -11,10 +11,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import IO
 
-from zzol_relay.embedded import Server
 from zzol_relay.embedded.process import HOST, ProcessGroup, tail
+from zzol_relay.loadtest.deployment import Program
 from zzol_relay.loadtest.errors import PlanError
 from zzol_relay.loadtest.plan import PORT
+from zzol_relay.loadtest.temporary import deleted_after_a_kill
 
 _SHELL = ("/bin/sh", "-c")
 _TIME_TO_SET_UP = 600.0
@@ -22,7 +23,7 @@ _TIME_TO_SET_UP = 600.0
 
 def run_setup(text: str, environment: Mapping[str, str]) -> None:
     """Run the command to its end. Raises ``PlanError`` with its output."""
-    with tempfile.NamedTemporaryFile(prefix="zzol-setup-") as log:
+    with tempfile.NamedTemporaryFile(prefix="zzol-setup-") as log, deleted_after_a_kill(Path(log.name)):
         child = ProcessGroup([*_SHELL, text], env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         try:
             code = child.process.wait(_TIME_TO_SET_UP)
@@ -35,7 +36,7 @@ def run_setup(text: str, environment: Mapping[str, str]) -> None:
             raise PlanError(f"--setup {text!r} {problem}. Its output ends:\n{tail(Path(log.name), 30)}")
 
 
-class Command(Server):
+class Command(Program):
     """One of ``--run``. A web server is ready when it answers a request for ``path``, and a worker at once."""
 
     def __init__(self, text: str, environment: Mapping[str, str], path: str) -> None:
@@ -47,7 +48,7 @@ class Command(Server):
 
     def has_process(self, pid: int) -> bool:
         try:
-            return os.getpgid(pid) == self.pid
+            return os.getsid(pid) == self.pid
         except OSError:
             return False
 

@@ -18,7 +18,7 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.url import backend_of
 from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.base.settings import ENV_PREFIX, Settings
-from zzol_relay.embedded import RedisServer, StartedDatabase, start_database
+from zzol_relay.embedded import RedisServer, StartedDatabase
 from zzol_relay.embedded.process import HOST, tail
 from zzol_relay.loadtest.deployment import Deployment
 from zzol_relay.loadtest.errors import PlanError
@@ -28,6 +28,7 @@ from zzol_relay.loadtest.game.private.backlog import GameBacklog
 from zzol_relay.loadtest.game.private.commands import Command, run_setup
 from zzol_relay.loadtest.game.private.standard import standard_faults
 from zzol_relay.loadtest.plan import LoadPlan, OwnGame
+from zzol_relay.loadtest.temporary import temporary_database
 from zzol_relay.migrations import migrate
 
 USE_THE_VARIABLES = f"must take their addresses from {ENV_PREFIX}DATABASE_URL and {ENV_PREFIX}REDIS_URL"
@@ -103,9 +104,9 @@ def private_game(plan: LoadPlan, say: Callable[[str], None]) -> Iterator[Private
         yield PrivateGame(deployment, database, backlog)
 
 
-def _start_database(plan: LoadPlan, settings: Settings) -> StartedDatabase:
+def _start_database(plan: LoadPlan, settings: Settings) -> contextlib.AbstractContextManager[StartedDatabase]:
     uses_sqlite = bool(settings.database_url) and backend_of(settings.database_url) == "sqlite"
-    return start_database(plan.private.database or ("sqlite" if uses_sqlite else None))
+    return temporary_database(plan.private.database or ("sqlite" if uses_sqlite else None))
 
 
 def _with_standard_faults(plan: LoadPlan, database: StartedDatabase, *, has_consumers: bool) -> LoadPlan:

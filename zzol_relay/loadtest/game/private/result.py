@@ -53,8 +53,11 @@ class PrivateGameResult(GameResult):
         ended_by = turn.ended + 1
         return any(at < ended_by and turn.began < over + _AFTERMATH for _, at, over in self.faults)
 
+    def _calm_from(self) -> float:
+        return max((over + _AFTERMATH for _, _, over in self.faults), default=0.0)
+
     def _turns_after_faults(self) -> Counter[Turn]:
-        calm_from = max((over + _AFTERMATH for _, _, over in self.faults), default=0.0)
+        calm_from = self._calm_from()
         return Counter({turn: count for turn, count in self.turns.items() if turn.began >= calm_from})
 
     def _outcome(self) -> str:
@@ -72,10 +75,17 @@ class PrivateGameResult(GameResult):
         if not self.checked:
             lines.append(f"Whether your own data is right. Add a function check() to {self.plan.script}.")
         if self.faults and not self._turns_after_faults():
-            lines.append("Whether the game recovers from the last fault. No turn came late enough: raise --seconds.")
+            lines.append(f"Whether the game recovers from the last fault. {self._why_no_late_turn()}")
         if 0 in self.backlogs_at_kills:
             lines.append("Whether a consumer survives a kill in its work. No event was waiting for one at the kill.")
         return lines
+
+    def _why_no_late_turn(self) -> str:
+        # Each player has a turn within this time, and the seconds of a turn are rounded down.
+        had_time = self._calm_from() + 1 / self.plan.rate + 1 < self.seconds
+        if had_time:
+            return "No player began a move after it. Unless all games were over, the game may stand still."
+        return "No turn came late enough: raise --seconds."
 
     def _on_deliveries(self) -> list[str]:
         leftovers = self.leftovers
