@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import math
 import os
 import signal
 import socket
@@ -23,8 +24,10 @@ from tests.support.processes import ROOT
 from tests.support.waiting import wait_until
 from zzol_relay.loadtest.deployment import Deployment
 from zzol_relay.loadtest.faults import FaultRunner, Targets
+from zzol_relay.loadtest.game.private.backlog import Leftovers
 from zzol_relay.loadtest.game.private.commands import Command
 from zzol_relay.loadtest.game.private.result import PrivateGameResult
+from zzol_relay.loadtest.game.private.session import _GameWithFaults
 from zzol_relay.loadtest.game.private.standard import standard_faults
 from zzol_relay.loadtest.game.shared import Turn
 from zzol_relay.loadtest.meter import Meter
@@ -354,6 +357,20 @@ def test_the_report_says_why_no_turn_shows_whether_the_game_has_recovered(over, 
     result = result_with([("redis-down", 5.0, over)])
     result.turns = Counter(Turn(second, second) for second in range(5))
     assert said in " ".join(result.not_judged)
+
+
+@pytest.mark.parametrize(
+    ("longest_wait", "since_last_timer", "passes"),
+    [(0.001, 0.001, True), (60, 0.001, False), (0.001, math.inf, False)],
+    ids=["it ticks", "an event hangs", "a consumer feeds itself"],
+)
+def test_a_game_need_not_rest_if_it_keeps_up_with_its_timers(longest_wait, since_last_timer, passes, monkeypatch):
+    monkeypatch.setattr("zzol_relay.loadtest.game.private.session.LONGEST_WAIT", 0.05)
+    backlog = Mock()
+    backlog.leftovers.return_value = Leftovers(3, Counter(ticks=1), 0, [], longest_wait, since_last_timer)
+    result = result_with([])
+    _GameWithFaults(result, None, backlog).judge(Mock(began=0))
+    assert (result.exact, "never came to rest" in " ".join(result.not_judged)) == (passes, passes)
 
 
 def test_the_report_says_how_long_each_fault_has_disturbed_the_players():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import math
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -15,6 +16,7 @@ from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.base.settings import Settings
 from zzol_relay.loadtest.sql.dead_letters import last_dead_letters
+from zzol_relay.loadtest.sql.timers import seconds_since_last_timer
 from zzol_relay.operations.redis.diagnostics import Inspector
 from zzol_relay.operations.sql.statistics import StatisticsStore
 
@@ -32,10 +34,18 @@ class Leftovers:
     unhandled: Counter[str]
     dead_letters: int
     errors: list[str]
+    longest_wait: float
+    """Seconds that the oldest unpublished or unhandled event has waited."""
+    since_last_timer: float
+    """Seconds since a scheduled event has fired or was cancelled."""
 
     @property
     def has_work(self) -> bool:
         return bool(self.unpublished or self.unhandled)
+
+    def is_only_from_timers(self, within: float) -> bool:
+        """Timers still fire, and the game keeps up with them: all that waits has come in the last seconds."""
+        return self.since_last_timer < within and self.longest_wait < within
 
 
 class GameBacklog:
@@ -66,7 +76,7 @@ class GameBacklog:
 
     def leftovers(self) -> Leftovers:
         instances = self.instances()
-        unhandled = self._unhandled()
+        unhandled, behind = self._unhandled()
         backlog = StatisticsStore(self._database).waiting()
         retried = [
             f"The consumer {name!r} fails: {failing.error}"
@@ -79,6 +89,8 @@ class GameBacklog:
             unhandled=unhandled,
             dead_letters=backlog.by_status.get(Status.DEAD_LETTER, 0) + sum(backlog.consumer_dead_letters.values()),
             errors=list(dict.fromkeys([*last_dead_letters(self._database), *retried])),
+            longest_wait=max(behind, backlog.oldest_unpublished_age or 0.0),
+            since_last_timer=seconds_since_last_timer(self._database),
         )
 
     def wait_until_midway(self, before: int) -> int:
@@ -93,23 +105,28 @@ class GameBacklog:
     def count(self) -> int:
         """The events that consumers have not handled. It needs only Redis, and is 0 while that is away."""
         with contextlib.suppress(BrokerUnavailableError):
-            return self._unhandled().total()
+            unhandled, _ = self._unhandled()
+            return unhandled.total()
         return 0
 
     def close(self) -> None:
         self._redis.close()
 
-    def _unhandled(self) -> Counter[str]:
+    def _unhandled(self) -> tuple[Counter[str], float]:
+        """Their number by consumer, and the seconds that the oldest has waited."""
         shards_of = self._shards_of
         keys: Sequence[str] = sorted({key for keys in shards_of.values() for key in keys})
         shards = {shard.key: shard for shard in self._redis.look(keys).streams}
         unhandled: Counter[str] = Counter()
+        behind = 0.0
         for name, its_keys in shards_of.items():
             for shard in (shards[key] for key in its_keys):
                 group = next((each for each in shard.groups if each.name == name), None)
                 if group is None:
                     unhandled[name] += shard.length or 0
+                    behind = math.inf if shard.length else behind
                 else:
                     # Redis does not always know the lag.
                     unhandled[name] += max(group.pending + (group.lag or 0), int(group.behind > 0))
-        return +unhandled
+                    behind = max(behind, group.behind)
+        return +unhandled, behind

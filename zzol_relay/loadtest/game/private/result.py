@@ -36,6 +36,8 @@ class PrivateGameResult(GameResult):
     leftovers: Leftovers | None = None
     checked: Checked | None = None
     """None if the file has no ``check``."""
+    never_rested: bool = False
+    """Its timers have kept the game busy to the end."""
 
     @property
     def calm_turns(self) -> Counter[Turn]:
@@ -76,6 +78,8 @@ class PrivateGameResult(GameResult):
             lines.append(f"Whether your own data is right. Add a function check() to {self.plan.script}.")
         if self.faults and not self._turns_after_faults():
             lines.append(f"Whether the game recovers from the last fault. {self._why_no_late_turn()}")
+        if self.never_rested:
+            lines.append("The newest events. The game never came to rest, because its scheduled events keep firing.")
         if 0 in self.backlogs_at_kills:
             lines.append("Whether a consumer survives a kill in its work. No event was waiting for one at the kill.")
         return lines

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import time
+from collections import Counter
 
 from sqlalchemy.exc import SQLAlchemyError
 
@@ -26,6 +27,8 @@ _WARNING = (
     " on your own data."
 )
 _PAUSE = 0.25
+_RECENT = 0.1
+"""This share of the wait for rest, at its end, is one ``patience``."""
 
 
 def run(plan: LoadPlan, watcher: Watcher) -> PrivateGameResult:
@@ -82,7 +85,8 @@ class _GameWithFaults(Game):
 
     def _wait_for_rest(self, load: Load) -> None:
         """An event may pass from the outbox to a consumer while we look. So two looks in a row must find no work."""
-        deadline = time.monotonic() + LONGEST_WAIT * self._plan.patience
+        seconds = LONGEST_WAIT * self._plan.patience
+        deadline = time.monotonic() + seconds
         was_idle = False
         while True:
             problem = self._look()
@@ -90,10 +94,21 @@ class _GameWithFaults(Game):
             if is_idle and was_idle:
                 return
             if time.monotonic() > deadline:
-                self._result.problems += [problem] if problem else []
+                if problem:
+                    self._result.problems.append(problem)
+                else:
+                    self._excuse_timers(within=_RECENT * seconds)
                 return
             was_idle = is_idle
             load.pause(_PAUSE)
+
+    def _excuse_timers(self, within: float) -> None:
+        """A game that ticks several times a second always has an event on its way. That event is not left over."""
+        result = self._result
+        leftovers = result.leftovers
+        if leftovers and leftovers.is_only_from_timers(within):
+            result.leftovers = dataclasses.replace(leftovers, unpublished=0, unhandled=Counter())
+            result.never_rested = True
 
     def _look(self) -> str:
         """Returns why it could not. The faults have cut our own connections too."""
