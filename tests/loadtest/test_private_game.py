@@ -379,3 +379,27 @@ def test_the_report_says_how_long_each_fault_has_disturbed_the_players():
     page = render(result)
     assert "from 5.0 s to 8.0 s, players disturbed for 5 s" in page
     assert ("5 without an answer" in page, "Players noticed nothing" in page) == (True, True)
+
+
+def test_a_game_that_refuses_every_turn_after_a_fault_is_not_said_to_have_survived():
+    result = result_with([("kill-instance", 5.0, 6.0)])
+    assert "It survived 1 fault" in result.headline
+    result.turns = Counter(Turn(second, second, refused=second >= 5) for second in range(30))
+    assert "survived" not in result.headline
+    assert "No turn succeeded after the last fault" in result.headline
+    assert "the game may stand still" in " ".join(result.not_judged)
+
+
+def test_a_turn_that_outlasts_a_fault_counts_for_that_fault():
+    result = result_with([("kill-busy-worker", 2.0, 5.0), ("redis-down", 12.0, 15.0)])
+    result.turns[Turn(3, 13, broken=True)] = 30
+    result.turns[Turn(11, 16)] = 4
+    first = result.disturbances[0]
+    assert first.disturbed_seconds == 10
+    assert "30 turns were still waiting when the next fault began." in first.meanwhile
+
+
+def test_the_report_of_a_fault_counts_the_refusals_of_the_game():
+    result = result_with([("redis-down", 5.0, 8.0)])
+    result.add(6, Meter(Counter({"sent": 9, "refused": 9, "internal errors": 2})))
+    assert "7 refused, 2 internal errors" in result.disturbances[0].meanwhile[0]

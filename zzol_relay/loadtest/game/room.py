@@ -116,6 +116,7 @@ class Room:
             ended=int(time.monotonic() - load_began),
             broken=has_caught_a_break or isinstance(cause, ServerError | ConnectionError | TimeoutError),
             unanswered=isinstance(cause, UnansweredError),
+            refused=isinstance(cause, RefusedError),
         )
         self._turns[turn] += 1
 

@@ -24,13 +24,14 @@ class Turn(NamedTuple):
     """``began`` and ``ended`` are whole seconds of the load.
 
     It is ``broken`` if an internal error, a timeout or a lost connection has ended it, and ``unanswered`` if that was
-    an ``UnansweredError``.
+    an ``UnansweredError``. It is ``refused`` if a ``RefusedError`` has ended it.
     """
 
     began: int
     ended: int
     broken: bool = False
     unanswered: bool = False
+    refused: bool = False
 
 
 @dataclasses.dataclass(slots=True)

@@ -62,6 +62,11 @@ class PrivateGameResult(GameResult):
         calm_from = self._calm_from()
         return Counter({turn: count for turn, count in self.turns.items() if turn.began >= calm_from})
 
+    def _may_stand_still(self) -> bool:
+        """That fails no run, because a game whose rounds are all over refuses each move too."""
+        late_turns = self._turns_after_faults()
+        return bool(self.faults and late_turns) and all(turn.refused or turn.broken for turn in late_turns)
+
     def _outcome(self) -> str:
         if self.checked and self.checked.error:
             others = [f"{count:,} {self.flaw_names[name]}" for name, count in self.flaws.items() if count]
@@ -69,6 +74,8 @@ class PrivateGameResult(GameResult):
         if not self.exact:
             return super()._outcome()
         faults = f" It survived {len(self.faults)} fault{'s' * (len(self.faults) > 1)}." if self.faults else ""
+        if self._may_stand_still():
+            faults = " No turn succeeded after the last fault."
         return f"{super()._outcome()}{faults}{' check() holds.' if self.checked else ''}"
 
     @property
@@ -78,6 +85,11 @@ class PrivateGameResult(GameResult):
             lines.append(f"Whether your own data is right. Add a function check() to {self.plan.script}.")
         if self.faults and not self._turns_after_faults():
             lines.append(f"Whether the game recovers from the last fault. {self._why_no_late_turn()}")
+        if self._may_stand_still():
+            lines.append(
+                "Whether the game recovers from the last fault. It accepted no turn after it. Unless all games were"
+                " over, the game may stand still: let check() look for rounds that have never ended."
+            )
         if self.never_rested:
             lines.append("The newest events. The game never came to rest, because its scheduled events keep firing.")
         if 0 in self.backlogs_at_kills:
@@ -116,16 +128,29 @@ class PrivateGameResult(GameResult):
         for (kind, at, over), first, next_first in zip(faults, firsts, next_firsts, strict=False):
             seconds = range(first, max(math.ceil(over) + 1, next_first))
             last = max((second for second in seconds if self._is_troubled(second, slow_ms)), default=None)
+            held_up = self._held_up(first, next_first, slow_ms) if next_first in firsts else 0
+            if held_up:
+                last = seconds[-1]
             if last is None:
                 lasted = 0
                 meanwhile = ["Players noticed nothing."]
             else:
                 lasted = math.ceil(last + 1 - at)
                 meanwhile = _what_players_got(self._sum(range(first, last + 1)))
+            if held_up:
+                meanwhile.append(f"{held_up:,} turns were still waiting when the next fault began.")
             if kind == "kill-busy-worker":
                 meanwhile.append(f"The consumers had {next(backlogs, 0):,} events left at the kill.")
             found.append(Disturbance(kind, at, over, lasted, meanwhile))
         return found
+
+    def _held_up(self, first: int, next_first: int, slow_ms: float) -> int:
+        """The turns that were slow already when the next fault began. The timeline has a turn only where it ends."""
+        # The seconds of a turn are rounded down.
+        last_begin = next_first - 1 - slow_ms / 1000
+        return sum(
+            count for turn, count in self.turns.items() if turn.began <= last_begin and turn.ended >= next_first > first
+        )
 
     def _is_troubled(self, second: int, slow_ms: float) -> bool:
         meter = self.timeline.get(second, Meter())
@@ -148,6 +173,7 @@ def _what_players_got(meter: Meter) -> list[str]:
     counts = meter.counts
     inputs = (
         (counts["acknowledged"], "accepted"),
+        (counts["refused"] - counts["internal errors"], "refused"),
         (counts["internal errors"], "internal errors"),
         (counts["uncertain"], "without an answer"),
     )
