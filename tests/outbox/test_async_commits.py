@@ -89,6 +89,24 @@ async def test_an_event_that_was_lost_through_the_bare_driver_is_not_published(
     assert values(redis_client) == []
 
 
+async def test_a_rollback_by_another_task_between_our_statements_makes_no_ghost(
+    relay, one_connection, engine, redis_client
+):
+    """Tasks must not share a session, but with ``gather`` they easily do. SQLAlchemy then lets them take turns."""
+
+    async def roll_back(connection, before):
+        for _ in range(before):
+            await connection.exec_driver_sql("DO 0")
+        await connection.exec_driver_sql("ROLLBACK")
+
+    for before in range(4):
+        async with AsyncSession(one_connection) as session, session.begin():
+            connection = await session.connection()
+            await asyncio.gather(relay.arecord(session, "room", "t", before), roll_back(connection, before))
+    assert values(redis_client) == [int(row.payload) for row in outbox_rows(engine)]
+    assert 3 not in values(redis_client)
+
+
 class CancelledAt:
     """Awaits ``work``, whose task is cancelled when it has to wait for the ``number``th time."""
 
