@@ -143,7 +143,7 @@ def _findings(played: dict[str, list[_Round]], drivers: list[str]) -> Findings:
     for driver in drivers:
         for figure, values in {"delay": p50, "cpu": cpu}.items():
             ratio = median_ratio(values[f"relay_{driver}"], values[f"round_trips_{driver}"])
-            aims[f"{driver}.{figure}_ratio_to_round_trips"] = Aim(ratio, "at most", 1.7)
+            aims[f"{driver}.{figure}_ratio_to_round_trips"] = Aim(ratio, "at most", 1.6)
     variants = {
         name: {
             "p50_ms": statistics.median(p50[name]),
