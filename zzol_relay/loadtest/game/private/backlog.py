@@ -24,6 +24,8 @@ _PATIENCE = 15.0
 """Seconds for workers to begin with a backlog. After a restart, they first wait for ``consumer_lease``."""
 _LEFT_AT_THE_KILL = 0.75
 _POLL = 0.005
+_INTO_NEXT_TRANSACTION = 0.05
+"""Seconds, at most. A small backlog must not be over by then."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -95,12 +97,15 @@ class GameBacklog:
 
     def wait_until_midway(self, before: int) -> int:
         """Return when the consumers have handled a quarter of ``before`` events. Returns how many are left then."""
-        deadline = time.monotonic() + _PATIENCE
+        began = time.monotonic()
+        deadline = began + _PATIENCE
         most = before
         while (left := self.count()) > _LEFT_AT_THE_KILL * most and time.monotonic() < deadline:
             most = max(most, left)
             time.sleep(_POLL)
-        return left
+        # The count falls when transactions end. A kill at that moment would often find no handler with open work.
+        time.sleep(min((time.monotonic() - began) / 3, _INTO_NEXT_TRANSACTION))
+        return self.count()
 
     def count(self) -> int:
         """The events that consumers have not handled. It needs only Redis, and is 0 while that is away."""
