@@ -58,6 +58,15 @@ def read(client: redis.Redis, group: str, count: int, *, but: str = "") -> None:
 
 
 @ON_EACH
+async def test_trimming_stops_at_the_bookmark_of_a_group_that_exists(exact, group):
+    all_ = add(exact, 10)
+    exact.xgroup_create(KEY, "mail", "0")
+    read(exact, "mail", 10)
+    await group.trim(60, None, {"mail": all_[6], "removed": all_[2]})
+    assert entry_ids(exact) == all_[6:]
+
+
+@ON_EACH
 async def test_trimming_keeps_what_any_group_still_needs(exact, group):
     """An entry that is unread, pending or younger than the retention stays, and so do all later ones."""
     all_ = add(exact, 10)

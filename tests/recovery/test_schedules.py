@@ -109,6 +109,11 @@ FOUND = {
         ),
         ends_on=1,
     ),
+    "a consumer trims what it needs again, before it notices that its work is lost": Schedule(
+        (Record("A", "room:A"), Wait(70), Backup(), Round(), Failover(), Wait(700)),
+        retention=300,
+        readers=True,
+    ),
     "ten events of a channel are refused": Schedule((Record("A", "room:A", 10, "with poison"),)),
     "Redis loses only handled events, which have expired while no worker ran": Schedule(
         (StopAll(), Start("W", "worker", redis=1), Wait(700), Round()), retention=300, readers=True
@@ -150,6 +155,14 @@ def test_a_restart_of_redis_sends_nothing_again_although_it_forgets_at_once(serv
     outcome = play(servers, Schedule((*sent, *trims_it, RedisFault(0, "restarts")), retention=1, settings=shortest))
     assert (outcome.findings, outcome.excused) == ([], [])
     assert "1 trimmed" in outcome.state
+
+
+def test_a_lost_marking_repeats_an_event_without_a_key_if_no_worker_has_run_since(servers):
+    checked = (Wait(2), Run("W", "poller-lease"), Run("W", "loss-check"))
+    sent = (Record("A", "room"), Run("A", "send"), *checked, Backup(), Run("A", "mark"))
+    outcome = play(servers, Schedule((*sent, Wait(700), Failover()), readers=True))
+    assert outcome.findings == []
+    assert Excuse.MARKING_LOST in {each.excuse for each in outcome.excused}
 
 
 def test_a_late_move_back_repeats_nothing(servers):

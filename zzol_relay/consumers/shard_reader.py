@@ -357,7 +357,9 @@ class ShardReader:
 
     async def _trim(self, retention: float) -> float:
         """Returns the seconds after which another process trims the shard, or 0."""
-        trimmed = await self.group.trim(retention, await self._thread.run(self._store.known, self.group.key))
+        known = await self._thread.run(self._store.known, self.group.key)
+        bookmarks = await self._thread.run(self._store.bookmarks, self.group.key)
+        trimmed = await self.group.trim(retention, known, bookmarks)
         if trimmed.by_time:
             _log.warning(
                 "a process declares this stream without groups=True, and trims entries that consumers have not read",

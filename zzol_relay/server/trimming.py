@@ -47,6 +47,7 @@ async def _keep_trimmed(relay: Relay, stream: Stream, database: Database, observ
     store = GroupStore(database, stream.name)
     thread = OwnThreads("trimmer")
     known: dict[str, ShardState] = {}
+    bookmarks: dict[str, dict[str, str]] = {}
     loops: dict[str, LoopHealth] = {}
     while True:
         await asyncio.sleep(interval)
@@ -57,11 +58,12 @@ async def _keep_trimmed(relay: Relay, stream: Stream, database: Database, observ
             try:
                 try:
                     known[key] = await thread.run(store.known, key)
+                    bookmarks[key] = await thread.run(store.bookmarks, key)
                 except Exception:
                     # Direct events go on without the database, and must not fill Redis meanwhile.
                     if key not in known:
                         raise
-                await group.trim(stream.retention, known[key])
+                await group.trim(stream.retention, known[key], bookmarks.get(key))
             except Exception as error:
                 loops[key].failed(error, retry_in=interval, stream_key=key)
             else:

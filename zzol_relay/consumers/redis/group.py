@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from redis.exceptions import ResponseError
@@ -308,17 +308,20 @@ class Group:
                 return group_lag(self.name, *figures)
         return GroupLag(self.name, consumers=0, pending=0, lag=None, behind=0.0)
 
-    async def trim(self, retention: float, known: ShardState | None = None) -> Trimmed:
+    async def trim(
+        self, retention: float, known: ShardState | None = None, bookmarks: Mapping[str, str] | None = None
+    ) -> Trimmed:
         """Drop entries that are older than ``retention`` seconds and that every group of the stream has handled.
 
-        Drops nothing while a group that is ``known`` to the database is lost.
+        Drops nothing while a group that is ``known`` to the database is lost, and nothing from a group's bookmark on.
         """
         if known is not None and await self.lost_groups(known):
             return Trimmed(0, 0.0)
+        pairs = [word for pair in (bookmarks or {}).items() for word in pair]
         dropped = 0
         while True:
             count, by_time = await self._execute(
-                "EVAL", _TRIM, 2, self.key, ShardKeys(self.key).shard, round(retention * 1000)
+                "EVAL", _TRIM, 2, self.key, ShardKeys(self.key).shard, round(retention * 1000), *pairs
             )
             dropped += count
             if not count:

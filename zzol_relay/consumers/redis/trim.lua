@@ -3,6 +3,7 @@
 -- KEYS  1 the stream
 --       2 hash of the shard (trimmed_from, trimmed_to, retention_ms)
 -- ARGV  1 retention in milliseconds
+--       2 and more: pairs of a group's name and its bookmark
 --
 -- Replies {number of deleted entries, retention_ms of the shard}. If retention_ms is above 0, publishers also trim the
 -- shard, and they only look at the time.
@@ -31,6 +32,7 @@ end
 local by_time = tonumber(redis.call('HGET', KEYS[2], 'retention_ms') or '0')
 local now = redis.call('TIME')
 local limit = string.format('%.0f-0', math.max(0, now[1] * 1000 + math.floor(now[2] / 1000) - ARGV[1]))
+local bookmarks = fields({unpack(ARGV, 2)})
 for _, reply in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
   local group = fields(reply)
   local ms, number = parse(group['last-delivered-id'])
@@ -39,6 +41,11 @@ for _, reply in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
   local pending = redis.call('XPENDING', KEYS[1], group['name'])
   if pending[1] > 0 then
     needed = pending[2]
+  end
+  -- If the database has gone back, the group needs entries again that it has acknowledged.
+  local bookmark = bookmarks[group['name']]
+  if bookmark and below(bookmark, needed) then
+    needed = bookmark
   end
   if below(needed, limit) then
     limit = needed

@@ -172,6 +172,19 @@ def oldest_bookmarks(database: Database, keys: Collection[str]) -> dict[str, str
     return database.run("bookmarks", read)
 
 
+def bookmarks_of_shard(database: Database, key: str) -> dict[str, str]:
+    """By consumer."""
+    c = database.tables.checkpoint.c
+
+    def read(connection: Connection) -> dict[str, str]:
+        # The primary key begins with the consumer.
+        consumers = connection.execute(select(c.consumer).distinct()).scalars().all()
+        chosen = select(c.consumer, c.last_sequence).where(c.consumer.in_(consumers), c.channel == _lane(key))
+        return {row.consumer: _position(row.last_sequence) for row in connection.execute(chosen)}
+
+    return database.run_singly("bookmarks", read)
+
+
 def _lane(key: str) -> str:
     """No channel has such a name, because the name of a stream has no slash."""
     return f"bookmark/{key}"

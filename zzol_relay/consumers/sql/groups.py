@@ -9,6 +9,7 @@ from sqlalchemy import Connection, delete, func, select
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.events.entry_ids import entry_order
+from zzol_relay.consumers.sql.bookmarks import bookmarks_of_shard
 from zzol_relay.recovery.losses.shard_state import ShardState
 from zzol_relay.recovery.losses.sql.verification import read_progress
 
@@ -27,6 +28,10 @@ class GroupStore:
         """The shard as the loss check has last seen it, with the names of its groups."""
         progress = self._db.run("groups", lambda connection: read_progress(connection, self._db, [key]))
         return progress.shards.get(key, ShardState())
+
+    def bookmarks(self, key: str) -> dict[str, str]:
+        """By consumer, the entry from which on it may need the shard."""
+        return bookmarks_of_shard(self._db, key)
 
     def note_start(self, consumer: str, key: str, entry_id: str) -> None:
         """Remember that the consumer has begun behind this entry, and does not want those up to it."""
