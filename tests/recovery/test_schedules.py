@@ -101,6 +101,9 @@ FOUND = {
         ),
         readers=True,
     ),
+    "an undone event is sent late, and the worker's next round comes much later": Schedule(
+        (Record("A", "room:A"), Failover(), Run("W", "loss-check"), Run("A", "send"), Wait(200))
+    ),
     "a worker goes on with its search after a move": Schedule(
         (
             *(Stop("A"), Run("W", "poller-lease"), Freeze("W", "loss-check", 5), Wait(31), *STRAY_WORKER),

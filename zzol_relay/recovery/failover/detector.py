@@ -89,6 +89,11 @@ class _Round:
         # The clock of Redis may have been set back since.
         return latest if has_other_server else min(timeline.scans_until, latest)
 
+    @property
+    def expects_late_sends(self) -> bool:
+        """Until a round has checked the entries up to ``scans_until``, however late that round comes."""
+        return min(self.timeline.checked_to, self.now) < self.scans_until
+
 
 @dataclasses.dataclass(slots=True)
 class _Evidence:
@@ -174,7 +179,7 @@ class SetbackDetector:
         is_steady = (
             timeline.count == self._saved_count
             and known.highest_count <= timeline.count
-            and now >= round_.scans_until
+            and not round_.expects_late_sends
             and not refused
             and self._step is None
         )
@@ -322,7 +327,7 @@ class SetbackDetector:
         """Whether there has been a restart, a failover, a restore or a move. Then missing rows count as lost."""
         checked_to = round_.timeline.checked_to if round_.state.timeline.value else 0
         recent = {each.identity.origin for each in known.history if each.at >= checked_to}
-        has_other_origin = round_.now < round_.scans_until or bool(recent - {round_.state.identity.origin})
+        has_other_origin = round_.expects_late_sends or bool(recent - {round_.state.identity.origin})
         return has_other_origin or self._store.operator_says_restored()
 
     def _never_sent(

@@ -55,7 +55,8 @@ class Timeline(msgspec.Struct, frozen=True):
     row, or is listed as undone. ``setbacks`` has the time of each stream's last setback, while that still matters.
 
     ``redis`` is the id of the Redis that ``checked_to`` speaks of. It is '' if an earlier release has saved this.
-    Up to ``scans_until``, each round scans, because the database or Redis has just been replaced or restarted.
+    Each round scans until ``checked_to`` has reached ``scans_until``, because the database or Redis has just been
+    replaced or restarted.
     """
 
     origin: str
