@@ -245,7 +245,7 @@ class Verdict:
         return Excuse.FORGOTTEN if was_repaired and id_is_forgotten and sequence_is_forgotten else None
 
     def _why_overtaken(self, event: Recorded) -> Excuse | None:
-        if any(entry.was_lost for entry in self._undone_entries(event.channel)):
+        if any(map(self._was_gone_before_scan, self._undone_entries(event.channel))):
             return Excuse.SLIPPED_IN
         of_channel = (entry for entry in self._history if self._events[entry.number].channel == event.channel)
         if any(self._is_of_unknown_server(entry) for entry in of_channel if entry.number > event.number):
@@ -259,14 +259,17 @@ class Verdict:
         if event.undone_at is None:
             return None
         entries = self._entries_of(event)
-        looked_by = self._world.faults_ended_at + _REPAIR
-        if any(entry.was_lost or (entry.is_trimmed and entry.last_seen_at < looked_by) for entry in entries):
+        if any(map(self._was_gone_before_scan, entries)):
             return Excuse.GONE_BEFORE_SCAN
         if any(entry.added_at > event.undone_at + _LATE_SEND for entry in entries):
             return Excuse.SENT_LATE
         if any(map(self._is_of_unknown_server, entries)):
             return Excuse.UNKNOWN_SERVER
         return Excuse.LOOKS_DELETED if event.looks_deleted else None
+
+    def _was_gone_before_scan(self, entry: Entry) -> bool:
+        looked_by = self._world.faults_ended_at + _REPAIR
+        return entry.was_lost or (entry.is_trimmed and entry.last_seen_at < looked_by)
 
     def _is_of_unknown_server(self, entry: Entry) -> bool:
         """Only a fault of Redis explains that."""

@@ -104,6 +104,13 @@ FOUND = {
     "an undone event is sent late, and the worker's next round comes much later": Schedule(
         (Record("A", "room:A"), Failover(), Run("W", "loss-check"), Run("A", "send"), Wait(200))
     ),
+    "a new event slips in behind an undone one, which is trimmed before a worker looks": Schedule(
+        (
+            *(Record("W", "room:D"), Run("W", "send"), Failover(), Record("W", "room:D"), Record("A", "room:D")),
+            *(Wait(700), Start("W", "worker")),
+        ),
+        retention=300,
+    ),
     "a worker goes on with its search after a move": Schedule(
         (
             *(Stop("A"), Run("W", "poller-lease"), Freeze("W", "loss-check", 5), Wait(31), *STRAY_WORKER),
