@@ -124,6 +124,11 @@ FOUND = {
         retention=300,
         readers=True,
     ),
+    "Redis loses an expired event before the consumer notices that its work on it is lost": Schedule(
+        (*SENT, Backup(), Wait(700), Round(), Failover(), Round(), RedisFault(0, "comes back empty")),
+        retention=300,
+        readers=True,
+    ),
     "ten events of a channel are refused": Schedule((Record("A", "room:A", 10, "with poison"),)),
     "Redis loses only handled events, which have expired while no worker ran": Schedule(
         (StopAll(), Start("W", "worker", redis=1), Wait(700), Round()), retention=300, readers=True

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -22,6 +22,7 @@ from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.outbox import Outbox
 from zzol_relay.outbox.redis.publisher import OutboxPublisher
 from zzol_relay.outbox.safeguards import Duplicate, Gap, Safeguards
+from zzol_relay.recovery.bookmarks import Bookmarks
 from zzol_relay.recovery.failover.detector import SetbackDetector
 from zzol_relay.recovery.failover.false_duplicates import false_duplicates
 from zzol_relay.recovery.failover.other_prefixes import OtherPrefixes, prefix_of
@@ -61,7 +62,7 @@ class Recovery(Part, Safeguards):
         databases: OwnDatabases,
         current_redis: CurrentRedis,
         refresh_deployment: Callable[[], None],
-        oldest_bookmarks: Callable[[Collection[str]], Mapping[str, str]],
+        bookmarks: Bookmarks,
         process_id: bytes,
         wake_job: Callable[[str], None],
         is_running: Callable[[], bool],
@@ -89,6 +90,7 @@ class Recovery(Part, Safeguards):
             losses=LossStore(database, settings),
             verifier=verifier,
             prefixes=prefixes,
+            bookmarks=bookmarks,
             make_repair=lambda: Repair(
                 store=repairs,
                 verifier=verifier,
@@ -110,7 +112,7 @@ class Recovery(Part, Safeguards):
             process=process_id.hex(),
             used=lambda: databases.used,
             is_current=current_redis.is_current,
-            oldest_bookmarks=oldest_bookmarks,
+            bookmarks=bookmarks,
             on_setback=self._after_setback,
         )
         self._undone = UndoneStore(database, settings)

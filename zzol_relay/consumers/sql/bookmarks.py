@@ -157,30 +157,21 @@ class BookmarkStore:
         )
 
 
-def oldest_bookmarks(database: Database, keys: Collection[str]) -> dict[str, str]:
-    """For each of these shards that has a consumer, the entry from which on one of them may need it."""
+def read_bookmarks(
+    database: Database, keys: Collection[str], consumers: Collection[str] = ()
+) -> dict[str, dict[str, str]]:
+    """The bookmarks in each of these shards, by consumer. Without ``consumers``, one more query finds all names."""
     c = database.tables.checkpoint.c
     shards = {_lane(key): key for key in keys}
 
-    def read(connection: Connection) -> dict[str, str]:
+    def read(connection: Connection) -> dict[str, dict[str, str]]:
         # The primary key begins with the consumer.
-        consumers = connection.execute(select(c.consumer).distinct()).scalars().all()
-        chosen = select(c.channel, c.last_sequence).where(c.consumer.in_(consumers), c.channel.in_(shards))
-        newest_first = connection.execute(chosen.order_by(c.last_sequence.desc()))
-        return {shards[row.channel]: _position(row.last_sequence) for row in newest_first}
-
-    return database.run("bookmarks", read)
-
-
-def bookmarks_of_shard(database: Database, key: str) -> dict[str, str]:
-    """By consumer."""
-    c = database.tables.checkpoint.c
-
-    def read(connection: Connection) -> dict[str, str]:
-        # The primary key begins with the consumer.
-        consumers = connection.execute(select(c.consumer).distinct()).scalars().all()
-        chosen = select(c.consumer, c.last_sequence).where(c.consumer.in_(consumers), c.channel == _lane(key))
-        return {row.consumer: _position(row.last_sequence) for row in connection.execute(chosen)}
+        names = consumers or connection.execute(select(c.consumer).distinct()).scalars().all()
+        chosen = select(c.consumer, c.channel, c.last_sequence).where(c.consumer.in_(names), c.channel.in_(shards))
+        found: dict[str, dict[str, str]] = {key: {} for key in keys}
+        for row in connection.execute(chosen):
+            found[shards[row.channel]][row.consumer] = _position(row.last_sequence)
+        return found
 
     return database.run_singly("bookmarks", read)
 

@@ -9,7 +9,7 @@ from sqlalchemy import Connection, delete, func, select
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.events.entry_ids import entry_order
-from zzol_relay.consumers.sql.bookmarks import bookmarks_of_shard
+from zzol_relay.consumers.sql.bookmarks import read_bookmarks
 from zzol_relay.recovery.losses.shard_state import ShardState
 from zzol_relay.recovery.losses.sql.verification import read_progress
 
@@ -31,7 +31,7 @@ class GroupStore:
 
     def bookmarks(self, key: str) -> dict[str, str]:
         """By consumer, the entry from which on it may need the shard."""
-        return bookmarks_of_shard(self._db, key)
+        return read_bookmarks(self._db, [key])[key]
 
     def note_start(self, consumer: str, key: str, entry_id: str) -> None:
         """Remember that the consumer has begun behind this entry, and does not want those up to it."""

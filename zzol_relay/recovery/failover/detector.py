@@ -16,6 +16,7 @@ from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.keys import logical_stream, stream_keys
 from zzol_relay.base.settings import Settings
 from zzol_relay.outbox.ordering import OutgoingEvent
+from zzol_relay.recovery.bookmarks import Bookmarks
 from zzol_relay.recovery.failover.other_prefixes import prefix_of
 from zzol_relay.recovery.failover.redis.counters import OriginCounters
 from zzol_relay.recovery.failover.redis.shards import SetbackShards
@@ -106,8 +107,7 @@ class _Evidence:
 class SetbackDetector:
     """``used`` has the databases that this process has reached. ``on_setback`` is called when the events may go on.
 
-    ``is_current`` says whether this process's Redis is the one that the database names. ``oldest_bookmarks`` gives,
-    for each shard that has a consumer, the entry from which on one of them may need it.
+    ``is_current`` says whether this process's Redis is the one that the database names.
 
     Two detectors at the same time are safe: only one saves the timeline, and an entry is listed once.
     """
@@ -122,7 +122,7 @@ class SetbackDetector:
         process: str,
         used: Callable[[], Collection[Identity]],
         is_current: Callable[[NamedRedis | None], bool],
-        oldest_bookmarks: Callable[[Collection[str]], Mapping[str, str]],
+        bookmarks: Bookmarks,
         on_setback: Callable[[], None],
     ) -> None:
         self._database = database
@@ -132,7 +132,7 @@ class SetbackDetector:
         self._process = process
         self._used = used
         self._is_current = is_current
-        self._oldest_bookmarks = oldest_bookmarks
+        self._bookmarks = bookmarks
         self._on_setback = on_setback
         self._store = TimelineStore(database, settings)
         self._counters = OriginCounters(redis, settings.key_prefix)
@@ -360,11 +360,11 @@ class SetbackDetector:
 
         In their new epoch, the loss check sends again what the consumers have not handled according to the database.
         """
-        bookmarks = self._oldest_bookmarks([shard.key for shard in shards])
+        bookmarks = self._bookmarks([shard.key for shard in shards])
         unchecked = "0-0" if round_.state.timeline.value is None else f"{round_.timeline.checked_to}-0"
         incomplete = set()
         for shard in shards:
-            needed = min(unchecked, bookmarks.get(shard.key, unchecked), key=entry_order)
+            needed = min([unchecked, *bookmarks[shard.key].values()], key=entry_order)
             if shard.lacks_entries_from(needed):
                 incomplete.add(shard.key)
         return incomplete

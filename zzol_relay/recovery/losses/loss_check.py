@@ -25,6 +25,7 @@ from zzol_relay.base.deployment.sql.layouts import LayoutStore, StreamLayout
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.keys import logical_stream, stream_keys
 from zzol_relay.outbox.delivery_result import DeliveryResult
+from zzol_relay.recovery.bookmarks import Bookmarks
 from zzol_relay.recovery.failover.other_prefixes import OtherPrefixes
 from zzol_relay.recovery.losses import rules
 from zzol_relay.recovery.losses.known_markings import KnownMarkings
@@ -68,6 +69,7 @@ class LossCheck:
     losses: LossStore
     verifier: Verifier
     prefixes: OtherPrefixes
+    bookmarks: Bookmarks
     make_repair: Callable[[], Repair]
     report_loss: Callable[[str, str, str], None]
     on_epoch: Callable[[], None]
@@ -217,11 +219,26 @@ class _Round:
         layouts = {key: self._layouts.get(logical_stream(key)) for key in keys}
         epochs = self._verifier.epochs(states, {key: each.trim_ms for key, each in layouts.items() if each})
         wanted = {key: (epoch, states[key].witnesses) for key, (epoch, _) in epochs.items()}
-        for key, found in self._verifier.look_up(wanted, describe=True, shards=self._shard_counts).items():
+        described = self._verifier.look_up(wanted, describe=True, shards=self._shard_counts)
+        for key, found in self._with_bookmarks(described, states).items():
             epoch, cause = epochs[key]
             self._begin_shard(key, saved=states[key], epoch=epoch, cause=cause, found=found)
         if any(shard.cause for shard in self._shards.values()):
             self._check.on_epoch()
+
+    def _with_bookmarks(self, described: Mapping[str, Lookup], saved: Mapping[str, ShardState]) -> dict[str, Lookup]:
+        """A group needs all from its bookmark on: the database may have lost the work that it has acknowledged."""
+        moved = {
+            key: holdings
+            for key, found in described.items()
+            if (holdings := found.holdings) and holdings.needs and holdings.needs != saved[key].needs
+        }
+        groups = {name for holdings in moved.values() for name in holdings.needs or ()}
+        bookmarks = self._check.bookmarks(moved, groups) if moved else {}
+        corrected = dict(described)
+        for key, holdings in moved.items():
+            corrected[key] = described[key]._replace(holdings=holdings.back_to(bookmarks[key]))
+        return corrected
 
     def _begin_shard(self, key: str, *, saved: ShardState, epoch: str, cause: str, found: Lookup) -> None:
         assert found.holdings is not None

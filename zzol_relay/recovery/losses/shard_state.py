@@ -94,6 +94,13 @@ class Holdings(NamedTuple):
         """The lowest id of the entries that were added so long ago."""
         return f"{max(0, self.now_ms - age // timedelta(milliseconds=1))}-0"
 
+    def back_to(self, bookmarks: Mapping[str, str]) -> Holdings:
+        """With the ``needs`` of each group no further than its bookmark, if it has one."""
+        if self.needs is None:
+            return self
+        needs = {group: earlier(needed, bookmarks.get(group, needed)) for group, needed in self.needs.items()}
+        return self._replace(needs=needs)
+
     def kept_from(self, retention_ms: int, before: str = "") -> str:
         """Nobody needs the entries below this id any more. A ``retention_ms`` of 0 is unknown or endless.
 
