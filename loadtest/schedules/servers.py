@@ -131,12 +131,14 @@ class Database:
 
 @dataclasses.dataclass(eq=False)
 class Entry:
-    """An entry that a Redis has had. ``number`` is that of its event."""
+    """An entry that a Redis has had. ``number`` is that of its event. ``earlier`` were in its Redis when it came."""
 
     key: str
     id: str
     number: int
     origin: str
+    sequence: int | None
+    earlier: Sequence[Entry] = dataclasses.field(repr=False)
     is_trimmed: bool = False
     was_lost: bool = False
     """It stays set if an older copy brings the entry back."""
@@ -179,16 +181,18 @@ class Redis:
     def look(self, keys: Sequence[str]) -> None:
         """Bring ``history`` up to date. Call it before anything can trim or lose a new entry."""
         for key in keys:
-            present = {(id_, int(fields["data"])): fields.get(ORIGIN, "") for id_, fields in self.client.xrange(key)}
+            present = {(id_, int(fields["data"])): fields for id_, fields in self.client.xrange(key)}
             for entry in self.history:
                 if entry.key == key:
                     entry.is_trimmed = (entry.id, entry.number) not in present
                     if not entry.is_trimmed:
                         entry.last_seen_at = time.time()
                     present.pop((entry.id, entry.number), None)
-            new = [Entry(key, id_, number, origin) for (id_, number), origin in present.items()]
-            self.history += new
-            self.ever += new
+            for (id_, number), fields in present.items():
+                sequence = int(fields["sequence"]) if "sequence" in fields else None
+                new = Entry(key, id_, number, fields.get(ORIGIN, ""), sequence, earlier=tuple(self.history))
+                self.history.append(new)
+                self.ever.append(new)
 
     def knows_origin(self, entry: Entry) -> bool:
         """Whether a process has told it of the database that this entry comes from."""

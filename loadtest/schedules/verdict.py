@@ -38,7 +38,7 @@ class Excuse(Enum):
     UNKNOWN_SERVER = ("failovers.md", "before any process had told Redis of it")
     LOOKS_DELETED = ("failovers.md", "the restore loses only the last five seconds")
     RECORDED_AGAIN = ("failovers.md", "An undone event that is recorded again with its id")
-    TRIMMED_AND_NEEDED = ("failovers.md", "If a consumer needs trimmed events again")
+    TRIMMED_AND_SENT_AGAIN = ("guarantees.md", "deleted for its age, can come again behind newer ones")
     SLIPPED_IN = ("failovers.md", "Rarely, a new 6 follows the old 5")
 
     def __str__(self) -> str:
@@ -173,14 +173,15 @@ class Verdict:
         if any(process.subscriber is subscriber for process in self._world.processes.values()):
             for event in self._missing(subscriber.numbers):
                 if event.number > subscriber.began_behind:
-                    excuse = Excuse.TRIMMED_UNREAD if subscriber.was_told_of_trimming else self._why_lost(event)
+                    is_known_gap = subscriber.was_told_of_trimming and self._was_trimmed(event)
+                    excuse = Excuse.TRIMMED_UNREAD if is_known_gap else self._why_lost(event)
                     yield Finding("missed by a subscription", event.number, excuse)
         for event in self._repeated(subscriber.numbers):
             was_added_again = len(self._entries_of(event)) > 1
             excuse = Excuse.NO_KEY if was_added_again and not event.has_key else self._why_recorded_again(event)
             yield Finding("twice in a subscription", event.number, excuse)
         for event in self._overtaken(subscriber.numbers):
-            excuse = Excuse.SLIPPED_IN if self._undone_entries(event.channel) else self._why_overtaken(event)
+            excuse = Excuse.SLIPPED_IN if self._slipped_behind(event) else self._why_overtaken(event)
             yield Finding("out of order in a subscription", event.number, excuse)
 
     # What a reader has got wrong, of the events that are alive
@@ -222,15 +223,14 @@ class Verdict:
 
     def _why_lost(self, event: Recorded) -> Excuse | None:
         """That the consumer has got it is checked without any excuse."""
-        expired = self._world.faults_ended_at + _REPAIR - self._world.schedule.retention
+        expired = self._world.faults_ended_at - self._world.schedule.retention
         entries = self._entries_of(event)
         is_past_retention = bool(entries) and all(entry.added_at < expired for entry in entries)
         return Excuse.PAST_RETENTION if is_past_retention else None
 
     def _why_sent_again(self, event: Recorded) -> Excuse | None:
-        was_trimmed = any(entry.is_trimmed for entry in self._entries_of(event))
-        if self._has_gone_back and was_trimmed:
-            return Excuse.TRIMMED_AND_NEEDED
+        if self._has_gone_back and self._was_trimmed(event):
+            return Excuse.TRIMMED_AND_SENT_AGAIN
         return self._why_recorded_again(event)
 
     def _why_forgotten(self, event: Recorded) -> Excuse | None:
@@ -245,7 +245,7 @@ class Verdict:
         return Excuse.FORGOTTEN if was_repaired and id_is_forgotten and sequence_is_forgotten else None
 
     def _why_overtaken(self, event: Recorded) -> Excuse | None:
-        if any(map(self._was_gone_before_scan, self._undone_entries(event.channel))):
+        if any(map(self._was_gone_before_scan, self._slipped_behind(event))):
             return Excuse.SLIPPED_IN
         of_channel = (entry for entry in self._history if self._events[entry.number].channel == event.channel)
         if any(self._is_of_unknown_server(entry) for entry in of_channel if entry.number > event.number):
@@ -261,7 +261,8 @@ class Verdict:
         entries = self._entries_of(event)
         if any(map(self._was_gone_before_scan, entries)):
             return Excuse.GONE_BEFORE_SCAN
-        if any(entry.added_at > event.undone_at + _LATE_SEND for entry in entries):
+        late = [entry for entry in entries if entry.added_at > event.undone_at + _LATE_SEND]
+        if late and not any(map(self._is_soon_followed, late)):
             return Excuse.SENT_LATE
         if any(map(self._is_of_unknown_server, entries)):
             return Excuse.UNKNOWN_SERVER
@@ -277,11 +278,34 @@ class Verdict:
         is_unknown = entry in self._history and not self._redis.knows_origin(entry)
         return has_failed_twice and self._redis.has_failed and is_unknown
 
+    def _is_soon_followed(self, late: Entry) -> bool:
+        """Whether a new event has got the sequence of this entry."""
+        channel = self._events[late.number].channel
+        return any(
+            late.sequence is not None and entry.sequence == late.sequence and entry.added_at < late.added_at + _REPAIR
+            for entry in self._history
+            if late in entry.earlier and self._events[entry.number].channel == channel
+        )
+
+    def _slipped_behind(self, overtaken: Recorded) -> list[Entry]:
+        """The undone entries that a later event of the channel has followed directly, as a new 6 follows the old 5."""
+        found = []
+        for entry in self._ever:
+            event = self._events[entry.number]
+            if event.channel != overtaken.channel or not event.is_alive or event.number <= overtaken.number:
+                continue
+            before = [each for each in entry.earlier if self._events[each.number].channel == event.channel]
+            if before and self._may_be_undone(before[-1]):
+                found.append(before[-1])
+        return found
+
+    def _may_be_undone(self, entry: Entry) -> bool:
+        """Also that of a scheduled event, which the database may have recorded again."""
+        event = self._events[entry.number]
+        return event.undone_at is not None or self._why_recorded_again(event) is not None
+
+    def _was_trimmed(self, event: Recorded) -> bool:
+        return any(entry.is_trimmed for entry in self._entries_of(event))
+
     def _entries_of(self, event: Recorded) -> list[Entry]:
         return [entry for entry in self._ever if entry.number == event.number]
-
-    def _undone_entries(self, channel: str) -> list[Entry]:
-        """Also those of scheduled events, which the database may have recorded again."""
-        events = [event for event in self._events if event.channel == channel]
-        undone = [event for event in events if event.undone_at is not None or self._why_recorded_again(event)]
-        return [entry for event in undone for entry in self._entries_of(event)]
