@@ -197,6 +197,19 @@ def test_it(zzol_relay, zzol_engine, case):
     assert "fails" not in case
     session.commit()
 """
+BEFORE_LOOP_SCOPE = """
+import pytest
+import pytest_asyncio
+
+pytest_asyncio.fixture = lambda function=None, **options: pytest.fixture(function, **options)
+"""
+WITH_AND_WITHOUT_PLAYERS = """
+def test_without(zzol_streams):
+    assert zzol_streams
+
+def test_with(zzol_players):
+    assert zzol_players
+"""
 
 
 @pytest.fixture
@@ -239,3 +252,9 @@ def test_consumers_run_under_freezegun_and_see_its_date(run_pytest):
 def test_a_test_that_fails_in_a_transaction_harms_no_other(run_pytest):
     output = run_pytest(CONFTEST + ON_OUR_SERVERS, FAILING)
     assert re.search(r"^2 failed, 2 passed(, \d+ warnings?)? in", output, re.MULTILINE), output
+
+
+def test_only_players_need_a_recent_pytest_asyncio(run_pytest):
+    output = run_pytest(BEFORE_LOOP_SCOPE + CONFTEST, WITH_AND_WITHOUT_PLAYERS)
+    assert re.search(r"^1 passed, .*1 error", output, re.MULTILINE), output
+    assert "zzol_players needs pytest-asyncio 0.24 or later" in output

@@ -7,9 +7,10 @@ change one, define a fixture with the same name. You have to do that for ``zzol_
 from __future__ import annotations
 
 import functools
+import inspect
 import uuid
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
@@ -148,15 +149,16 @@ def zzol_app() -> Any:
 
 def _on_the_sessions_loop(scope: Literal["session", "function"]) -> Callable[[Any], Any]:
     """Makes a fixture of an async generator. Only those who use it need pytest-asyncio."""
-    try:
+    with suppress(ImportError):
         import pytest_asyncio
-    except ImportError:
 
-        def explain() -> None:
-            raise pytest.UsageError("zzol_players needs pytest-asyncio 0.24 or later: install it")
+        if "loop_scope" in inspect.signature(pytest_asyncio.fixture).parameters:
+            return pytest_asyncio.fixture(scope=scope, loop_scope="session")
 
-        return lambda function: pytest.fixture(explain, scope=scope, name=function.__name__)
-    return pytest_asyncio.fixture(scope=scope, loop_scope="session")
+    def explain() -> None:
+        raise pytest.UsageError("zzol_players needs pytest-asyncio 0.24 or later: install it")
+
+    return lambda function: pytest.fixture(explain, scope=scope, name=function.__name__)
 
 
 @_on_the_sessions_loop("session")
