@@ -6,6 +6,7 @@ import random
 from types import SimpleNamespace
 
 from zzol_relay.hub import Client, Limits, Member
+from zzol_relay.hub.control.last_events import send_last_events
 from zzol_relay.hub.rooms.publication import publication_of
 from zzol_relay.hub.rooms.stream_room import StreamRoom
 from zzol_relay.hub.turns import Turns
@@ -125,3 +126,20 @@ async def test_the_answer_to_an_input_does_not_wait_for_the_turn_in_a_big_room()
     crowd[-1].acknowledge({"id": 1, "publish": {}})
     stage.turns._run_shortly()
     assert [next(iter(json.loads(each))) for each in crowd[-1].connection.messages] == ["push", "id"]
+
+
+async def test_a_client_that_is_removed_from_a_busy_room_waits_for_no_later_event():
+    stage = Stage()
+    crowd = stage.clients(CROWD)
+    big = stage.room("big", crowd)
+
+    async def keep_sending():
+        for number in range(1, 100):
+            send(big, number)
+            await asyncio.sleep(0)
+
+    send(big, 0)
+    sending = asyncio.create_task(keep_sending())
+    await send_last_events(None, crowd[-1], [], timeout=60)
+    sending.cancel()
+    assert data_of(crowd[-1]) == [0]

@@ -24,8 +24,9 @@ async def send_last_events(rooms: Rooms, client: Client, members: Collection[Mem
             async with asyncio.TaskGroup() as tasks:
                 for member in members:
                     tasks.create_task(_reach_end(rooms, member), name="zzol-relay-hub-order")
+            client.flush()
             # What is held back for a client that lags would be dropped with its connection.
-            while client.flush() or (client.unsent > client.connection.buffered and not client.closed):
+            while client.unsent > client.connection.buffered and not client.closed:
                 await asyncio.sleep(_PAUSE)
     except TimeoutError:
         _log.info("a client is removed without its last events, after Limits.kick_wait")
