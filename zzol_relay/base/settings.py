@@ -317,7 +317,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     second_webhook_secret: Secret = ""
     """It signs them too, while you change ``webhook_secret``."""
     inbox_retention: Seconds = 7 * 24 * 3600.0
-    """Consumers remember for this long which events they have handled. Keep it longer than events stay in a stream."""
+    """Consumers remember for this long which events they have handled. Keep it longer than events stay in a stream,
+    much longer than ``heartbeat_interval``, and longer than any outage. If the cleanup deletes a consumer's last events
+    from the inbox, the consumer can conclude that the database has lost them, and handle them again."""
     checkpoint_retention: Seconds = 90 * 24 * 3600.0
     """Consumers remember the last sequence of an inactive channel for this long."""
 
