@@ -129,6 +129,9 @@ FOUND = {
         retention=300,
         readers=True,
     ),
+    "a consumer's bookmark is older than all entries, and Redis loses those": Schedule(
+        (Failover(), Wait(250), RedisFault(0, "comes back empty")), retention=300, readers=True
+    ),
     "ten events of a channel are refused": Schedule((Record("A", "room:A", 10, "with poison"),)),
     "Redis loses only handled events, which have expired while no worker ran": Schedule(
         (StopAll(), Start("W", "worker", redis=1), Wait(700), Round()), retention=300, readers=True

@@ -95,10 +95,12 @@ class Holdings(NamedTuple):
         return f"{max(0, self.now_ms - age // timedelta(milliseconds=1))}-0"
 
     def back_to(self, bookmarks: Mapping[str, str]) -> Holdings:
-        """With the ``needs`` of each group no further than its bookmark, if it has one."""
-        if self.needs is None:
+        """With the ``needs`` of each group back at its bookmark, as far as the shard has entries there."""
+        if self.needs is None or not self.first:
             return self
-        needs = {group: earlier(needed, bookmarks.get(group, needed)) for group, needed in self.needs.items()}
+        needs = dict(self.needs)
+        for group in needs.keys() & bookmarks.keys():
+            needs[group] = earlier(needs[group], later(bookmarks[group], self.first))
         return self._replace(needs=needs)
 
     def kept_from(self, retention_ms: int, before: str = "") -> str:
