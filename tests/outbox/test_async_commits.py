@@ -5,6 +5,7 @@ import itertools
 from contextlib import suppress
 
 import pytest
+import sqlalchemy
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
@@ -129,6 +130,10 @@ class CancelledAt:
                 resume = self._work.throw, error
 
 
+@pytest.mark.skipif(
+    sqlalchemy.__version__ in ("2.1.0", "2.1.1"),
+    reason="also without a relay, its pool loses a connection whose task is cancelled while the pool resets it",
+)
 async def test_a_request_that_is_cancelled_at_any_wait_sends_just_what_it_has_committed(
     one_connection, engine, make_relay, redis_client
 ):
@@ -149,12 +154,14 @@ async def test_a_request_that_is_cancelled_at_any_wait_sends_just_what_it_has_co
         task = asyncio.create_task(cancelled_at(number))
         with suppress(asyncio.CancelledError):
             await task
-        if not task.cancelled():
+        # The pool of an older SQLAlchemy can swallow a cancellation on Python 3.11, so ``cancelled()`` would not do.
+        has_fewer_waits = not task.cancelling()
+        if has_fewer_waits:
             break
     await request(0)
 
     committed = column(engine, "SELECT number FROM note ORDER BY id")
-    assert 1 not in committed
+    assert 2 not in committed
     assert {number - 1, number} <= set(committed), "the last wait comes after the commit"
     await until(lambda: statuses(engine) == {"PUBLISHED": len(committed)})
     assert values(redis_client) == committed

@@ -20,6 +20,8 @@ AS_ON_WINDOWS = """
         for name in names.split():
             vars(module).pop(name, None)
     sys.modules.update(dict.fromkeys(["fcntl", "grp", "pwd", "resource", "termios"]))
+    # redis-py can import it through OpenTelemetry. Only its build for Linux needs those calls.
+    sys.modules["psutil"] = None
 
     def fstat(number, real=os.fstat):
         if stat.S_ISSOCK(real(number).st_mode):
