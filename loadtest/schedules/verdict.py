@@ -288,16 +288,25 @@ class Verdict:
         )
 
     def _slipped_behind(self, overtaken: Recorded) -> list[Entry]:
-        """The undone entries that a later event of the channel has followed directly, as a new 6 follows the old 5."""
+        """The undone entries that later events of the channel have followed, as a new 6 and 7 follow the old 5."""
         found = []
         for entry in self._ever:
             event = self._events[entry.number]
             if event.channel != overtaken.channel or not event.is_alive or event.number <= overtaken.number:
                 continue
             before = [each for each in entry.earlier if self._events[each.number].channel == event.channel]
+            while before and not self._may_be_undone(before[-1]) and self._is_early(before[-1]):
+                before.pop()
             if before and self._may_be_undone(before[-1]):
                 found.append(before[-1])
         return found
+
+    def _is_early(self, entry: Entry) -> bool:
+        """Whether it came before an earlier event of its channel."""
+        channel = self._events[entry.number].channel
+        sent = {each.number for each in entry.earlier}
+        earlier_events = (event for event in self._alive if event.channel == channel and event.number < entry.number)
+        return any(event.number not in sent for event in earlier_events)
 
     def _may_be_undone(self, entry: Entry) -> bool:
         """Also that of a scheduled event, which the database may have recorded again."""

@@ -111,6 +111,13 @@ FOUND = {
         ),
         retention=300,
     ),
+    "a subscription begins between two events that have slipped in": Schedule(
+        (
+            *(*SENT, Failover(), Record("W", "room:A"), Record("A", "room:A"), Run("A", "send")),
+            *(Start("R", "reader"), Record("A", "room:A"), Run("A", "send"), Run("R", "read")),
+        ),
+        readers=True,
+    ),
     "a worker goes on with its search after a move": Schedule(
         (
             *(Stop("A"), Run("W", "poller-lease"), Freeze("W", "loss-check", 5), Wait(31), *STRAY_WORKER),
