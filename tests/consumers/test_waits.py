@@ -76,6 +76,17 @@ def test_its_channel_waits_and_the_others_go_on(engine, start_consumer, redis_cl
     assert relay.facts.of(ConsumerFailed) == []
 
 
+def test_an_event_that_nobody_tries_again_does_not_go_on_waiting(engine, start_consumer, redis_client, effects):
+    add_numbers(redis_client, "A", [1])
+    relay = start_consumer(Mailer())
+    the_retry(relay)
+    relay.stop()
+    redis_client.flushdb()
+    four_minutes_ago = "UTC_TIMESTAMP() - INTERVAL 4 MINUTE"
+    execute(engine, f"UPDATE zzol_relay_failure SET first_at = {four_minutes_ago}, next_at = {four_minutes_ago}")
+    assert findings(start_consumer())["waiting:billing"].level == "notice"
+
+
 def test_a_waiting_event_can_be_discarded(start_consumer, redis_client, effects):
     add_numbers(redis_client, "A", [1, 2])
     relay = start_consumer(Mailer())

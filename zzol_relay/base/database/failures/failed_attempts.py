@@ -43,7 +43,7 @@ class Wait(enum.StrEnum):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class WaitingEvent:
-    """An event that has waited for ``seconds``, and was tried ``tries`` times."""
+    """An event that has waited for ``seconds``, at most until its next try was due, and was tried ``tries`` times."""
 
     consumer: str
     event_id: str
@@ -127,8 +127,9 @@ def read_waiting(connection: Connection, tables: Tables, limit: int) -> list[Wai
     """Events that hold up their channels, and will never become dead letters by themselves."""
     c = tables.failure.c
     age = seconds_since(c.first_at).label("age")
+    overdue = seconds_since(c.next_at).label("overdue")
     has_word = or_(*(c.last_error.startswith(why.before("")) for why in Wait))
-    chosen = select(c.consumer, c.event_id, c.channel, c.last_error, c.attempts, age)
+    chosen = select(c.consumer, c.event_id, c.channel, c.last_error, c.attempts, age, overdue)
     chosen = chosen.where(is_retrying(tables), has_word, c.next_at > from_now(-_ABANDONED)).limit(limit)
     found = []
     for row in connection.execute(chosen):
@@ -142,7 +143,8 @@ def read_waiting(connection: Connection, tables: Tables, limit: int) -> list[Wai
                 why=Wait(word),
                 reason=reason,
                 tries=row.attempts,
-                seconds=float(row.age),
+                # Nobody tries an event again that Redis has lost, so its wait has ended.
+                seconds=float(row.age - max(0, row.overdue)),
             )
             found.append(event)
     return found
