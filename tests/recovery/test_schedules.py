@@ -118,6 +118,12 @@ FOUND = {
         ),
         readers=True,
     ),
+    "a second failover interrupts the worker after it has listed, and a new event slips in": Schedule(
+        (
+            *(*SENT, Failover(), Wait(4), Run("W", "poller-lease"), Freeze("W", "loss-check", 7), Failover()),
+            *(Thaw("W"), Record("A", "room:A"), Record("W", "room:A"), Run("W", "send")),
+        )
+    ),
     "a worker goes on with its search after a move": Schedule(
         (
             *(Stop("A"), Run("W", "poller-lease"), Freeze("W", "loss-check", 5), Wait(31), *STRAY_WORKER),

@@ -117,7 +117,7 @@ class EntryScan:
 
     def _undone(self, shard: ShardRange) -> Iterator[tuple[str, Judged]]:
         """The entries that are still to be listed, with the shard's key. It lists the replaced ones itself."""
-        broken = BrokenChannels()
+        broken = BrokenChannels(was_interrupted=bool(shard.contents.closed))
         for page in self._pages(shard, "+", with_data=True):
             judged = self.store.judge(page, broken)
             self._remember(shard, [each.event for each in judged if each.fate is Fate.UNMARKED])
@@ -129,7 +129,9 @@ class EntryScan:
             if replaced:
                 self.store.add(replaced)
             for entry, each in zip(page, judged, strict=True):
-                if not each.is_listed:
+                if each.is_listed:
+                    broken.note_listed(entry)
+                else:
                     broken.note(entry, each.fate)
             yield from ((shard.key, each) for each in void if each.fate is Fate.UNDONE)
 

@@ -121,15 +121,19 @@ class BrokenChannels:
     Redis has the undone 4 and 5. A 6 behind them has slipped in. But a reused 4 is in its place, and so is all that
     follows it: a worker had handled that setback, and a second one has lost its list. Only a 7 is not, unless the 6
     has come again before it.
+
+    Entries that are listed already break no channel, unless that setback ``was_interrupted``. If another failover has
+    interrupted it, the shard has stayed open for the events of the newest primary, and a 6 may have slipped in since.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, was_interrupted: bool = False) -> None:
+        self._was_interrupted = was_interrupted
         self._reached: dict[str, int] = {}
         self._owed: dict[str, list[int]] = {}
         """Heaps of the sequences that have slipped in, and have not come again in their places."""
 
     def copy(self) -> BrokenChannels:
-        copied = BrokenChannels()
+        copied = BrokenChannels(was_interrupted=self._was_interrupted)
         copied._reached = self._reached.copy()
         copied._owed = {channel: owed.copy() for channel, owed in self._owed.items()}
         return copied
@@ -147,6 +151,10 @@ class BrokenChannels:
             return False
         begins_anew = entry.is_reused and sequence <= reached
         return not begins_anew
+
+    def note_listed(self, entry: SentEntry) -> None:
+        if self._was_interrupted:
+            self.note(entry, Fate.UNDONE)
 
     def note(self, entry: SentEntry, fate: Fate) -> None:
         channel = entry.event.channel

@@ -120,6 +120,7 @@ class UndoneStore:
             has_row = row is not None and row.is_row_of(event)
             if is_listed(event.entry_id, listed[_id(event)], has_row=has_row):
                 judged.append(Judged(event, Fate.UNDONE, is_listed=True))
+                broken.note_listed(entry)
                 continue
             lost = row is None and was_lost(event)
             fate = fate_of(entry, row, was_lost=lost, follows_undone=broken.follows_undone(entry))
