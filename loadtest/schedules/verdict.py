@@ -39,6 +39,7 @@ class Excuse(Enum):
     LOOKS_DELETED = ("failovers.md", "the restore loses only the last five seconds")
     RECORDED_AGAIN = ("failovers.md", "An undone event that is recorded again with its id")
     TRIMMED_AND_SENT_AGAIN = ("guarantees.md", "deleted for its age, can come again behind newer ones")
+    GIVEN_UP = ("failovers.md", "If 3 was past its retention, the relay has not waited for it")
     SLIPPED_IN = ("failovers.md", "Rarely, a new 6 follows the old 5")
 
     def __str__(self) -> str:
@@ -250,7 +251,15 @@ class Verdict:
         of_channel = (entry for entry in self._history if self._events[entry.number].channel == event.channel)
         if any(self._is_of_unknown_server(entry) for entry in of_channel if entry.number > event.number):
             return Excuse.UNKNOWN_SERVER
-        return self._why_sent_again(event)
+        return self._why_sent_again(event) or self._why_given_up(event)
+
+    def _why_given_up(self, event: Recorded) -> Excuse | None:
+        """Redis had lost it, and it expired. Then the database went back to where it was unsent."""
+        first, *others = sorted(self._entries_of(event), key=lambda entry: entry.added_at)
+        expired_at = first.added_at + self._world.schedule.retention
+        setbacks = [at for at in self._world.ledger.setbacks if at > expired_at]
+        came_again = any(at < entry.added_at for at in setbacks for entry in others)
+        return Excuse.GIVEN_UP if came_again and first not in self._history else None
 
     def _why_recorded_again(self, event: Recorded) -> Excuse | None:
         return Excuse.RECORDED_AGAIN if event.is_scheduled and self._has_gone_back else None

@@ -196,6 +196,14 @@ def test_a_lost_marking_repeats_an_event_without_a_key_if_no_worker_has_run_sinc
     assert Excuse.MARKING_LOST in {each.excuse for each in outcome.excused}
 
 
+def test_an_event_that_was_lost_and_has_expired_comes_late_if_the_database_loses_its_marking(servers):
+    unmarked = (Record("A", "room:D"), Run("A", "send"), Wait(700), RedisFault(0, "comes back as its copy"))
+    passed = (Record("W", "room:D"), Backup(), Run("A", "mark"), Round(), Round())
+    outcome = play(servers, Schedule((*unmarked, *passed, Failover()), retention=300))
+    assert outcome.findings == []
+    assert Excuse.GIVEN_UP in {each.excuse for each in outcome.excused}
+
+
 def test_a_late_move_back_repeats_nothing(servers):
     sent = (Record("A", "room"), Run("A", "send"), Run("A", "mark"), Round())
     moved = (StopAll(), *STRAY_WORKER, Wait(700), Round())
