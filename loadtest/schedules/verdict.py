@@ -31,7 +31,7 @@ class Excuse(Enum):
     CANNOT_TELL = ("guarantees.md", "the worker cannot always tell whether the cleanup has deleted lost events")
     NO_KEY = ("guarantees.md", "The reader recognises the repeat only if its channel has a key")
     FORGOTTEN = ("guarantees.md", "is added a second time if that Redis has forgotten it")
-    MARKING_LOST = ("failovers.md", "and no worker has run since the copy was made")
+    MARKING_LOST = ("failovers.md", "and the worker sends it before it has noticed the restore")
     TRIMMED_UNREAD = ("api/relay.md", "if they were trimmed first")
     GONE_BEFORE_SCAN = ("failovers.md", "Redis has trimmed or lost it before the worker looked")
     SENT_LATE = ("failovers.md", "a frozen process sends it over a minute after the failover")
@@ -239,8 +239,10 @@ class Verdict:
         first, *_, last = (entry for entry in self._valid if entry.number == event.number)
         was_repaired = any(entry not in self._history for entry in self._entries_of(event))
         id_is_forgotten = last.added_at - first.added_at > _DEDUP_WINDOW
-        went_back_between = any(first.added_at < at < last.added_at for at in self._world.ledger.setbacks)
-        if id_is_forgotten and went_back_between and not event.has_key:
+        setbacks = [at for at in self._world.ledger.setbacks if at < last.added_at]
+        went_back_between = any(first.added_at < at for at in setbacks)
+        lacks_sequence = not event.has_key or len(setbacks) > 1
+        if id_is_forgotten and went_back_between and lacks_sequence:
             return Excuse.MARKING_LOST
         sequence_is_forgotten = self._has_gone_back or not event.has_key
         return Excuse.FORGOTTEN if was_repaired and id_is_forgotten and sequence_is_forgotten else None

@@ -196,6 +196,15 @@ def test_a_lost_marking_repeats_an_event_without_a_key_if_no_worker_has_run_sinc
     assert Excuse.MARKING_LOST in {each.excuse for each in outcome.excused}
 
 
+def test_a_lost_marking_repeats_an_event_whose_sequence_an_earlier_failover_has_made_redis_forget(servers):
+    before_it_is_noticed = (Record("W", "room:D"), Backup(), Run("W", "send"), Run("W", "mark"))
+    late_poll = (Wait(700), Run("W", "poller-lease"), Run("W", "poller"))
+    steps = (*SENT, Failover(), *before_it_is_noticed, Wait(4), Round(), Failover(), *late_poll)
+    outcome = play(servers, Schedule(steps))
+    assert outcome.findings == []
+    assert Excuse.MARKING_LOST in {each.excuse for each in outcome.excused}
+
+
 def test_an_event_that_was_lost_and_has_expired_comes_late_if_the_database_loses_its_marking(servers):
     unmarked = (Record("A", "room:D"), Run("A", "send"), Wait(700), RedisFault(0, "comes back as its copy"))
     passed = (Record("W", "room:D"), Backup(), Run("A", "mark"), Round(), Round())
