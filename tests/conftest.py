@@ -199,7 +199,7 @@ def engine(database_url: str, engine_driver: str, _relays: ExitStack) -> Iterato
 
 @pytest.fixture
 def relay_tables(engine: Engine) -> Tables:
-    """The relay's tables, empty, in the database of ``engine``. New ids do not start at 1."""
+    """The relay's tables, empty, in the database of ``engine``. New ids need not start at 1."""
     # ``database_url`` has made them.
     return TABLES
 

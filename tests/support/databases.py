@@ -59,7 +59,7 @@ class NotInstalledError(Exception):
 class Databases:
     """One server of each kind, started when a test needs it. ``mysql_root`` is the Debian tree with MySQL 9.
 
-    Tests with the relay's tables share one database, which is emptied for each: that takes 15 ms, and a new one 200. It
+    Tests with the relay's tables share one database, which is emptied for each: that takes 30 ms, and a new one 200. It
     is replaced if a test has changed these tables, or left so many rows that the server's statistics would change.
     """
 
@@ -185,10 +185,17 @@ def _emptied(database: _Shared) -> bool:
             routines = text("SELECT routine_name FROM information_schema.routines WHERE routine_schema = DATABASE()")
             for procedure in connection.execute(routines).scalars().all():
                 connection.execute(text(f"DROP PROCEDURE `{procedure}`"))
-            return _shape(connection) == database.shape and all(
-                connection.execute(text(f"DELETE FROM {table} LIMIT {_MANY}")).rowcount < _MANY
+            if _shape(connection) != database.shape:
+                return False
+            deleted = {
+                table: connection.execute(text(f"DELETE FROM {table} LIMIT {_MANY}")).rowcount
                 for table in TABLES.metadata.tables
-            )
+            }
+            if deleted[TABLES.outbox.name]:
+                # Deleted rows stay in the unique index of sequences until the server purges them. The next test uses
+                # the same sequences, and its inserts would lock the gaps behind these rows.
+                connection.execute(text(f"TRUNCATE {TABLES.outbox.name}"))
+            return max(deleted.values()) < _MANY
     except SQLAlchemyError:
         return False
 
