@@ -172,6 +172,8 @@ def _excuse_for_place(evidence: Evidence, path: str, ahead: Arrival, late: Arriv
     direct = evidence.sent.get(late.event_id)
     if path == "consumer" and direct and evidence.cannot_be_handled_again(direct):
         return Excuse.HANDLING_LOST
+    if _may_have_come_from_another_redis(evidence, ahead, late):
+        return Excuse.OTHER_REDIS
     late_seen = evidence.sightings.get((late.latest, late.event_id), ())
     ahead_seen = evidence.sightings.get((ahead.earliest, ahead.event_id), ())
     if not set(late_seen).isdisjoint(ahead_seen):
@@ -189,6 +191,15 @@ def _excuse_for_place(evidence: Evidence, path: str, ahead: Arrival, late: Arriv
     if is_back and during(evidence.lossy, late_sent, ahead_sent):
         return Excuse.OLDER_COPY
     return None
+
+
+def _may_have_come_from_another_redis(evidence: Evidence, ahead: Arrival, late: Arrival) -> bool:
+    """Whether ``ahead`` had a second entry when it arrived, in a Redis that lacks the direct event ``late``."""
+    if ahead.latest == ahead.earliest or late.event_id not in evidence.sent:
+        return False
+    late_side = evidence.redis_of.get((late.latest, late.event_id))
+    ahead_side = evidence.redis_of.get((ahead.latest, ahead.event_id))
+    return late_side is not None and ahead_side is not None and late_side != ahead_side
 
 
 def owed_direct(evidence: Evidence, got: Sequence[Arrival], passed: Collection[str] = ()) -> Iterator[OwedDirect]:

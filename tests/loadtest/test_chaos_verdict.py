@@ -218,6 +218,23 @@ def test_a_deploy_hides_no_entry_of_the_webhooks_events():
     assert found(**changes, deploys=deploys) == ["webhook out_of_order a"]
 
 
+def test_an_event_may_overtake_a_direct_one_at_the_webhook_by_its_entry_on_another_redis():
+    """The old Redis has tap and then b. A deploy sends b to the new one at 3.2 s, and is rolled back later."""
+    changes = {
+        "posted": ["a", "b", "tap", "tip", "c"],
+        "first_posted": {"b": 3.3},
+        "lossy": [(3.1, 3.9)],
+        "split": [(3.1, 3.9)],
+        "deploys": [(3.1, 3.9)],
+        "sightings": dict.fromkeys(got("tap b"), (3.05,)),
+    }
+    old = dict.fromkeys(got("tap b"), "old")
+    assert found(**changes, redis_of=old | {("3200-0", "b"): "new"}) == []
+    assert found(**changes, redis_of=old | {("3200-0", "b"): "old"}) == ["webhook out_of_order tap"]
+    assert found(**changes, redis_of=old | {("3400-0", "b"): "new"}) == ["webhook out_of_order tap"]
+    assert found(**changes, redis_of=old) == ["webhook out_of_order tap"]
+
+
 def test_an_older_event_at_the_webhook_does_not_prove_that_a_direct_one_was_passed():
     """The backend got a during a restore, by one of its entries. Then Redis was flushed, with tap still in it."""
     restore, flush = (2.4, 2.6), (2.7, 2.8)
