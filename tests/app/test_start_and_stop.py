@@ -17,6 +17,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import PATIENCE, until
 from zzol_relay import ConfigurationError, Relay
 from zzol_relay.embedded import free_port
+from zzol_relay.testing import run_relay_once
 
 
 def relay_threads() -> set[str]:
@@ -30,6 +31,18 @@ def test_a_running_relay_needs_no_reference(sqlite_url, redis_server):
     relay = found()
     assert relay is not None
     relay.stop()
+
+
+def test_a_relay_that_was_never_started_leaves_no_threads(sqlite_engine):
+    before = set(threading.enumerate())
+    # Nothing listens there.
+    relay = Relay(sqlite_engine, redis_url=f"redis://127.0.0.1:{free_port()}", streams=[ORDERS])
+    with relay.begin(sqlite_engine) as connection:
+        relay.record(connection, "orders:1", "t")
+    with pytest.raises(AssertionError, match="Redis cannot be reached"):
+        run_relay_once(relay, timeout=0.05)
+    relay.stop()
+    assert [each.name for each in set(threading.enumerate()) - before if each.name.startswith("zzol-relay")] == []
 
 
 def test_a_failed_start_leaves_no_threads(make_relay):
