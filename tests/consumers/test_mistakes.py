@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import enum
 import functools
+import inspect
 import logging
 
 import pytest
@@ -21,7 +22,7 @@ async def handle_three(engine, make_shop, redis_client, caplog):
     """Returns the outcomes of three events, the errors of their dead letters, and the consumer's warnings."""
 
     async def run(handler):
-        is_async = asyncio.iscoroutinefunction(handler)
+        is_async = inspect.iscoroutinefunction(handler)
         on = create_async_engine(engine.url.set(drivername="mysql+asyncmy")) if is_async else engine
         relay = make_shop(on=on, max_attempts=1)
         relay.consumer("billing", stream="orders")(handler)
