@@ -183,7 +183,12 @@ def test_listeners_of_the_engine_provide_the_current_password(engine, make_relay
 async def test_an_asyncio_engine_lends_its_arguments_and_listeners(driver, engine, make_relay, redis_client):
     rotating = Rotating(engine)
     url = rotating.url.set(drivername=f"mysql+{driver}")
-    theirs = create_async_engine(url, connect_args={"init_command": "SET time_zone='+05:00'"})
+    arguments = {"init_command": "SET time_zone='+05:00'"}
+    # MySQL wants a new password encrypted, and asyncmy 0.3 does not ask for the key without TLS. MariaDB has no key.
+    with engine.connect() as connection:
+        for _, key in connection.execute(text("SHOW STATUS LIKE 'Caching_sha2_password_rsa_public_key'")):
+            arguments["server_public_key"] = key.encode()
+    theirs = create_async_engine(url, connect_args=arguments)
     relay = make_relay(theirs, start=False)
     rotating.provide_to(theirs.sync_engine)
     async with relay:
