@@ -143,7 +143,7 @@ class TextFormatter(logging.Formatter):
 
 
 def _traceback(formatter: logging.Formatter, record: logging.LogRecord) -> str:
-    assert record.exc_info is not None
+    assert record.exc_info
     if not _is_ours(record.name):
         # What the application logs itself is its own choice.
         return formatter.formatException(record.exc_info)
