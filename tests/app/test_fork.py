@@ -108,7 +108,8 @@ def test_a_relay_can_be_made_before_the_fork_and_started_in_each_child(fork, eng
 def test_a_relay_can_be_started_before_the_fork(fork, engine, redis_client):
     """Until the child calls ``start()``, pollers of other processes publish its events."""
     child = fork("""
-    relay = Relay(engine, streams, **options).start()
+    # If its lease ran out, the parent itself would close the connection of its wake query.
+    relay = Relay(engine, streams, poller_lease=60, **options).start()
     record(relay, "parent before")
     before = sessions(relay)
     assert all(before), before
