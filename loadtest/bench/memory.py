@@ -17,6 +17,7 @@ from loadtest.bench.outbox_rows import Rows, replace_rows
 from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, TelemetryEvent
 from zzol_relay.base.database.row_status import Status
+from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.core.telemetry import Settled
 from zzol_relay.loadtest.processes import Processes
@@ -46,6 +47,8 @@ def _run(services: Services, options: Options) -> Findings:
         admin.flushdb()
         entry_bytes = (filled - _redis_bytes(admin)) / rows.count
     row_bytes = _table_bytes(services.engine, tables.outbox.name, tables.channel.name) / rows.count
+    _mark_all_as_handled(services.engine, tables)
+    inbox_bytes = _table_bytes(services.engine, tables.inbox.name) / rows.count
     figures = {name: statistics.median(one[name] for one in found) for name in found[0]}
     figures["per_s"] = rows.count / figures["seconds"]
     return Findings(
@@ -58,8 +61,24 @@ def _run(services: Services, options: Options) -> Findings:
         },
         variants={"worker": figures},
         aims={"rss_growth_mib": Aim(max(one["rss_growth_mib"] for one in found), "at most", 20.0)},
-        figures={"per_s": figures["per_s"], "row_bytes": row_bytes, "entry_bytes": entry_bytes},
+        figures={
+            "per_s": figures["per_s"],
+            "row_bytes": row_bytes,
+            "inbox_bytes": inbox_bytes,
+            "entry_bytes": entry_bytes,
+        },
     )
+
+
+def _mark_all_as_handled(engine: Engine, tables: Tables) -> None:
+    """Write the inbox rows that one consumer leaves for the events of the outbox."""
+    handled = text(
+        f"INSERT INTO {tables.inbox.name} (consumer, event_id, channel, sequence, outcome, processed_at)"
+        f" SELECT 'results', event_id, channel, sequence, 'applied', created_at FROM {tables.outbox.name} ORDER BY id"
+    )
+    with engine.begin() as connection:
+        connection.execute(text(f"TRUNCATE TABLE {tables.inbox.name}"))
+        connection.execute(handled)
 
 
 def _redis_bytes(client: redis.Redis) -> int:
