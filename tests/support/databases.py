@@ -59,7 +59,7 @@ class NotInstalledError(Exception):
 class Databases:
     """One server of each kind, started when a test needs it. ``mysql_root`` is the Debian tree with MySQL 9.
 
-    Tests with the relay's tables share one database, which is emptied for each: that takes 30 ms, and a new one 200. It
+    Tests with the relay's tables share one database, which is emptied for each, because a new one takes longer. It
     is replaced if a test has changed these tables, or left so many rows that the server's statistics would change.
     """
 
