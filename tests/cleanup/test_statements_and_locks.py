@@ -8,6 +8,7 @@ import pytest
 from sqlalchemy import DateTime, Integer, event, func, select, text
 
 from tests.support.databases import ON_MARIADB_11_TOO, TABLES
+from tests.support.patience import SHORT
 from tests.support.rows import add_published, rows_read
 from zzol_relay.core.telemetry import DeadlockRetried
 
@@ -80,7 +81,7 @@ def test_it_reads_only_old_rows_and_waits_for_no_handler(young, old, batch, engi
         add(engine, table, young + 1, YOUNG)
         with engine.connect() as connection:
             connection.execute(text(f"ANALYZE TABLE {table.name}"))
-    worker = make_worker(cleanup_batch=batch, database_pool=1, database_timeout=2)
+    worker = make_worker(cleanup_batch=batch, database_pool=1, database_timeout=SHORT)
     deleted = []
     with engine.connect().execution_options(isolation_level="READ COMMITTED") as handler:
         for table in OF_CONSUMERS:
@@ -99,7 +100,7 @@ def test_it_waits_for_no_open_transaction_in_the_other_tables(table, engine, mak
     add(engine, table, 1200, OLD)
     with engine.connect() as connection:
         connection.execute(text(f"ANALYZE TABLE {table.name}"))
-    worker = make_worker(cleanup_batch=10_000, database_timeout=2)
+    worker = make_worker(cleanup_batch=10_000, database_timeout=SHORT)
     with engine.connect().execution_options(isolation_level="READ COMMITTED") as application:
         application.execute(table.insert(), rows_for(table, 1, YOUNG))
         assert worker.cleanup() == 1200
