@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import json
 from contextlib import suppress
 
 import pytest
@@ -13,6 +14,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.streams import outbox_rows, statuses, values
 from tests.support.waiting import until
+from zzol_relay import Event
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables")]
 
@@ -106,6 +108,36 @@ async def test_a_rollback_by_another_task_between_our_statements_makes_no_ghost(
             await asyncio.gather(relay.arecord(session, "room", "t", before), roll_back(connection, before))
     assert values(redis_client) == [int(row.payload) for row in outbox_rows(engine)]
     assert 3 not in values(redis_client)
+
+
+@pytest.mark.parametrize("calls", ["two records", "one record_all"])
+async def test_a_rollback_by_another_task_between_two_events_makes_no_ghost(
+    calls, one_connection, make_relay, engine, redis_client
+):
+    """The INSERT of the second event is the last command, but says nothing about the first."""
+    relay = make_relay(one_connection, worker=False, poller_delay=60, commit_wait=20, max_payload_bytes=1024)
+
+    async def record(session, events):
+        if calls == "one record_all":
+            await relay.arecord_all(session, events)
+        else:
+            for event in events:
+                await relay.arecord(session, event)
+
+    async def roll_back(connection, before):
+        for _ in range(before):
+            await connection.exec_driver_sql("DO 0")
+        await connection.exec_driver_sql("ROLLBACK")
+
+    for before in range(6):
+        # They are too large to share an INSERT.
+        events = [Event("room", "t", f"{before} {place}".ljust(1000)) for place in ("first", "second")]
+        async with AsyncSession(one_connection) as session, session.begin():
+            connection = await session.connection()
+            await asyncio.gather(record(session, events), roll_back(connection, before))
+    committed = [json.loads(row.payload).strip() for row in outbox_rows(engine)]
+    assert [value.strip() for value in values(redis_client)] == committed
+    assert any(f"{before} second" in committed and f"{before} first" not in committed for before in range(6))
 
 
 class CancelledAt:

@@ -85,7 +85,9 @@ class OpenTransaction:
         undisturbed = not self.events or self._nothing_happened()
         write()
         self.events += events
-        self._last_command = last_command(self.connection) if undisturbed else None
+        # Another task that shares the connection may have sent a ROLLBACK between the INSERTs of two events.
+        may_be_interleaved = self.connection.dialect.is_async and len(self.events) > 1
+        self._last_command = last_command(self.connection) if undisturbed and not may_be_interleaved else None
 
     def add_at_commit(self, row: OutgoingEvent) -> None:
         """Leave it to ``finish`` to write this event to the outbox."""
