@@ -110,7 +110,8 @@ def recover(context: typer.Context) -> None:
 def cleanup(context: typer.Context) -> None:
     """Delete old events now. Workers do this every day.
 
-    It deletes published and discarded events that are older than the retention.
+    It deletes published and discarded events, what consumers have noted about them, and other old rows, and prints
+    how many rows that were. It uses its own retentions, so give it the same ones as your workers.
     """
     with open_relay(options_of(context)) as relay:
         deleted = relay.cleanup()

@@ -10,7 +10,7 @@ from sqlalchemy import ColumnElement, Connection, Delete, Dialect, Table, delete
 
 from zzol_relay.base.batches import batched
 
-_MAX_KEYS = 500
+MAX_KEYS = 500
 """In one ``IN (...)``. From 1,000 on, MariaDB makes a subquery of the list, and may then read other rows."""
 
 
@@ -36,7 +36,7 @@ def deletes_by_key(
     statement = _through_primary_key(dialect, table).where(*still)
     for shared, last_values in groups.items():
         of_group = statement.where(*(column == value for column, value in zip(first_columns, shared, strict=True)))
-        for some in batched(last_values, _MAX_KEYS):
+        for some in batched(last_values, MAX_KEYS):
             yield of_group.where(last_column.in_(some))
 
 

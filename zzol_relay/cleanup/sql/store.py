@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime, timedelta
 from typing import Any
 
-from sqlalchemy import Connection, Row, Select, select, true
+from sqlalchemy import Connection, Row, Select, func, select, true
 
+from zzol_relay.base.batches import batched
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.one_trip import change_in_one_trip
 from zzol_relay.base.database.dialect import from_now
@@ -16,16 +17,18 @@ from zzol_relay.base.deployment.sql.durable_streams import DurableStore
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.events.entry_ids import added_at, entry_order
 from zzol_relay.base.settings import Settings
-from zzol_relay.cleanup.sql.by_key import delete_by_key, deletes_by_key
+from zzol_relay.cleanup.sql.by_key import MAX_KEYS, delete_by_key, deletes_by_key
 from zzol_relay.cleanup.sql.old_rows import OldRows
 from zzol_relay.cleanup.sql.sweep import OTHER_STREAMS, Limits, Sweep
 from zzol_relay.recovery.losses.shard_state import BEGINNING
-from zzol_relay.recovery.losses.sql.verification import read_progress
+from zzol_relay.recovery.losses.sql.verification import CheckProgress, VerificationStore
 
 _SETTLED = sorted((status.value for status in SETTLED), reverse=True)
 """PUBLISHED first, because nearly all rows are published."""
 _CLOCKS_DIFFER = timedelta(minutes=10)
 """The clock of Redis, which gives entries their ids, may be so far ahead of the database's."""
+_START_OF_CONSUMER = "/start-"
+"""In the channel of the checkpoints that ``consumers/sql/groups.py`` writes."""
 
 _KeysOf = Callable[[str, int], Sequence[str]]
 _Page = tuple[Sequence[Row[Any]], int]
@@ -47,6 +50,7 @@ class CleanupStore:
         self._db = database
         self._settings = settings
         self._durable = DurableStore(database)
+        self._verification = VerificationStore(database)
 
     def sweep_outbox(self, keys_of: _KeysOf) -> Iterator[int]:
         """Delete published and discarded rows that are older than ``retention`` and than their stream's ``keep``.
@@ -75,7 +79,24 @@ class CleanupStore:
             parts=[true()],
             read_limits=self._inbox_limits,
             batch=self._settings.cleanup_batch,
+            still_needed=self._still_in_outbox,
         ).batches()
+
+    def _still_in_outbox(self, connection: Connection, rows: Sequence[Row[Any]]) -> list[Row[Any]]:
+        """The inbox rows whose events a repair could send again.
+
+        Their age does not tell: a repair makes an outbox row young again, and the outbox may be swept hours earlier.
+        """
+        outbox = self._db.tables.outbox
+        lowest = connection.execute(select(func.min(outbox.c.event_id))).scalar()
+        if lowest is None:
+            return []
+        # The relay's event ids rise with time, so mostly none is left to look up.
+        possible = {row.event_id for row in rows if row.event_id >= lowest}
+        found: set[bytes] = set()
+        for some in batched(sorted(possible), MAX_KEYS):
+            found.update(connection.scalars(select(outbox.c.event_id).where(outbox.c.event_id.in_(some))))
+        return [row for row in rows if row.event_id in found]
 
     def _outbox_limits(self, keys_of: _KeysOf) -> Limits:
         now = self._db.now()
@@ -84,7 +105,7 @@ class CleanupStore:
         for stream, since in self._unhandled_since(keys_of).items():
             usual = limits.get(stream, limits[OTHER_STREAMS])
             at_most = _before(now, longest_hold(self._settings, keeps.get(stream, 0.0)))
-            limits[stream] = min(usual, max(since - _CLOCKS_DIFFER, at_most))
+            limits[stream] = min(usual, max(since, at_most))
         return limits
 
     def _inbox_limits(self) -> Limits:
@@ -93,9 +114,12 @@ class CleanupStore:
         return {stream: _before(now, longest_hold(self._settings, keep)) for stream, keep in keeps.items()}
 
     def _unhandled_since(self, keys_of: _KeysOf) -> dict[str, datetime]:
-        """By stream, when the oldest event was published that a consumer group had not handled at the last check."""
+        """By stream, a time before all events that a consumer group may not have handled."""
         c = self._db.tables.shard.c
-        states = self._db.run("cleanup", lambda connection: read_progress(connection, self._db)).shards
+        progress = self._verification.read()
+        states = progress.shards
+        has_groups = any(state.groups for state in states.values())
+        unchecked_since = self._unchecked_since(progress) if has_groups else None
         lost_since = dict(self._db.read("cleanup", select(c.stream_key, c.lost_since).where(c.lost_at.is_not(None))))
         shards = LayoutStore(self._db).shards()
         # Nobody reads the shards that a change of shards has left behind.
@@ -105,11 +129,21 @@ class CleanupStore:
             state = states[key]
             needed = state.unhandled_from
             if needed and entry_order(needed) <= entry_order(state.witness.entry_id):
-                times.setdefault(in_use[key], []).append(_time_of(needed))
+                times.setdefault(in_use[key], []).append(_time_of(needed) - _CLOCKS_DIFFER)
+            # The state says nothing about these events. They are many if no worker runs, or Redis is down.
+            if state.groups and unchecked_since is not None:
+                times.setdefault(in_use[key], []).append(unchecked_since)
             # A group has gone past these events, but will get them when the operator sends them again.
             if state.groups and key in lost_since:
-                times.setdefault(in_use[key], []).append(lost_since[key])
+                times.setdefault(in_use[key], []).append(lost_since[key] - _CLOCKS_DIFFER)
         return {stream: min(each) for stream, each in times.items()}
+
+    def _unchecked_since(self, progress: CheckProgress) -> datetime | None:
+        """The moment before the first published row that the loss check has not seen; None if it has seen all."""
+        first_page = next(self._verification.published(progress.checked, progress.now, size=1), None)
+        if first_page is None:
+            return None
+        return first_page[0].cursor.at - timedelta(microseconds=1)
 
     def delete_audited(self) -> Iterator[int]:
         """Delete the audit entries that are older than ``audit_retention``."""
@@ -145,10 +179,18 @@ class CleanupStore:
         return self._batches(OldRows(t, "last", is_old), self._delete_page)
 
     def delete_checkpoints(self) -> Iterator[int]:
-        """Delete the checkpoints that have not changed for ``checkpoint_retention``."""
+        """Delete the checkpoints that have not changed for ``checkpoint_retention``.
+
+        The row that says where a consumer has begun never changes. It stays while a repair can send earlier events.
+        """
         t = self._db.tables.checkpoint
-        is_old = t.c.updated_at <= from_now(-self._settings.checkpoint_retention)
-        return self._batches(OldRows(t, "updated", is_old), self._delete_page)
+        is_inactive = t.c.updated_at <= from_now(-self._settings.checkpoint_retention)
+        is_a_start = t.c.channel.contains(_START_OF_CONSUMER)
+        hold = longest_hold(self._settings, max(self._durable.keeps().values(), default=0.0))
+        # Twice as long, because a repair makes an outbox row young again.
+        earlier_events_are_gone = t.c.updated_at <= _before(self._db.now(), 2 * hold)
+        is_old = is_inactive & (~is_a_start | earlier_events_are_gone)
+        yield from self._batches(OldRows(t, "updated", is_old), self._delete_page)
 
     def _batches(self, old: OldRows, delete_page: Callable[[OldRows, Select[Any]], _Page]) -> Iterator[int]:
         size = self._settings.cleanup_batch

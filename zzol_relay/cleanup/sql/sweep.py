@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
 
@@ -33,6 +33,14 @@ class Span(NamedTuple):
     end: datetime
 
 
+class _Page(NamedTuple):
+    """The rows that one transaction has read, the old ones among them that are still needed, and how many went."""
+
+    rows: Sequence[Row[Any]]
+    needed: Collection[Row[Any]]
+    deleted: int
+
+
 def spans(done: Limits, wanted: Limits) -> list[Span]:
     """The times that a sweep has to read, in order, if the last one came as far as ``done``."""
     # Nothing stays before the earliest limit, so it costs nothing to begin at the oldest row.
@@ -51,7 +59,8 @@ def spans(done: Limits, wanted: Limits) -> list[Span]:
 class Sweep:
     """The rows are as old as their column ``at``. ``index`` has them in that order, for each of ``parts``.
 
-    ``name`` is the table's without the prefix. ``read_limits`` says which rows go now.
+    ``name`` is the table's without the prefix. ``read_limits`` says which rows go now. ``still_needed`` picks those of
+    them that stay all the same. The next sweep reads these again.
     """
 
     database: Database
@@ -61,11 +70,13 @@ class Sweep:
     parts: Sequence[ColumnElement[bool]]
     read_limits: Callable[[], Limits]
     batch: int
+    still_needed: Callable[[Connection, Sequence[Row[Any]]], Collection[Row[Any]]] = lambda connection, rows: ()
 
     def batches(self) -> Iterator[int]:
         """Yields how many rows each transaction has deleted. If you stop early, the next sweep reads the same times."""
         limits = self.read_limits()
         read_at = time.monotonic()
+        needed_since: dict[str, datetime] = {}
         for span in spans(self._done(), limits):
             for part in self.parts:
                 last = None
@@ -73,24 +84,27 @@ class Sweep:
                     if time.monotonic() - read_at > _FRESH:
                         limits = _earliest(limits, self.read_limits())
                         read_at = time.monotonic()
-                    rows, deleted = self._delete_page(part, span, last, limits)
+                    rows, needed, deleted = self._delete_page(part, span, last, limits)
+                    for row in needed:
+                        stream = _stream_of(row)
+                        needed_since[stream] = min(row.at, needed_since.get(stream, row.at))
                     yield deleted
                     if len(rows) < self.batch:
                         break
                     last = rows[-1]
-        self._save(limits)
+        self._save(_earliest(limits, {**limits, **needed_since}))
 
-    def _delete_page(
-        self, part: ColumnElement[bool], span: Span, last: Row[Any] | None, limits: Limits
-    ) -> tuple[Sequence[Row[Any]], int]:
-        """Returns the rows that it has read behind ``last``, and how many it has deleted."""
+    def _delete_page(self, part: ColumnElement[bool], span: Span, last: Row[Any] | None, limits: Limits) -> _Page:
         table = self.at.table
 
-        def work(connection: Connection) -> tuple[Sequence[Row[Any]], int]:
+        def work(connection: Connection) -> _Page:
             rows = connection.execute(self._page(part, span, last)).all()
-            old = [row[2:] for row in rows if row.at <= _limit(limits, row.channel.partition(":")[0])]
+            old = [row for row in rows if row.at <= _limit(limits, _stream_of(row))]
+            needed = set(self.still_needed(connection, old)) if old else set()
+            keys = [row[2:] for row in old if row not in needed]
             # A row that has changed meanwhile has a later time.
-            return rows, delete_by_key(connection, table, old, part, self.at <= span.end)
+            deleted = delete_by_key(connection, table, keys, part, self.at <= span.end)
+            return _Page(rows, needed, deleted)
 
         return self.database.run("cleanup", work)
 
@@ -127,6 +141,11 @@ class Sweep:
         c = self.database.tables.lease.c
         saved = connection.execute(select(c.progress).where(c.name == "cleanup")).scalar()
         return dict(orjson.loads(saved or b"{}"))
+
+
+def _stream_of(row: Row[Any]) -> str:
+    channel: str = row.channel
+    return channel.partition(":")[0]
 
 
 def _limit(limits: Limits, stream: str) -> datetime:
