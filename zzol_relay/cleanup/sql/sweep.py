@@ -84,14 +84,14 @@ class Sweep:
                     if time.monotonic() - read_at > _FRESH:
                         limits = _earliest(limits, self.read_limits())
                         read_at = time.monotonic()
-                    rows, needed, deleted = self._delete_page(part, span, last, limits)
-                    for row in needed:
+                    page = self._delete_page(part, span, last, limits)
+                    for row in page.needed:
                         stream = _stream_of(row)
                         needed_since[stream] = min(row.at, needed_since.get(stream, row.at))
-                    yield deleted
-                    if len(rows) < self.batch:
+                    yield page.deleted
+                    if len(page.rows) < self.batch:
                         break
-                    last = rows[-1]
+                    last = page.rows[-1]
         self._save(_earliest(limits, {**limits, **needed_since}))
 
     def _delete_page(self, part: ColumnElement[bool], span: Span, last: Row[Any] | None, limits: Limits) -> _Page:
