@@ -15,6 +15,7 @@ from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter, Stream
 from zzol_relay.consumers.sql.bookmarks import BookmarkStore
 from zzol_relay.core.telemetry import DataLossDetected
+from zzol_relay.recovery.failover.redis.shards import SetbackShards
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables")]
 
@@ -88,6 +89,29 @@ def test_an_event_that_was_sent_and_never_marked_is_no_setback(engine, worker, r
     redis_client.delete(*redis_client.keys(f"{KEY}:seen:*"))
     settle(worker, engine)
     assert (stream(redis_client), shard_epoch(redis_client)) == ([(1, "a"), (2, "b")], before)
+
+
+def test_redis_is_not_told_to_remember_an_entry_that_it_has_just_lost(engine, worker, redis_client, monkeypatch):
+    """The worker reads the entry of a row that is not marked. Then Redis is emptied."""
+    send(worker, engine, "a", "b")
+    settle(worker, engine)
+    execute(engine, "UPDATE zzol_outbox_event SET status = 'PENDING', stream_entry_id = '' WHERE sequence = 1")
+    redis_client.delete(*redis_client.keys(f"{KEY}:seen:*"))
+    remember = SetbackShards.remember
+    flushes = [redis_client.flushall]
+
+    def after_a_flush(*arguments):
+        if flushes:
+            flushes.pop()()
+        remember(*arguments)
+
+    monkeypatch.setattr(SetbackShards, "remember", after_a_flush)
+    settle(worker, engine)
+    worker.run_once()
+    settle(worker, engine)
+    assert not flushes
+    assert worker.republish.loss() is None
+    assert stream(redis_client) == [(1, "a"), (2, "b")]
 
 
 @pytest.mark.parametrize("stream_retention", [0, 1, 86400])

@@ -11,11 +11,11 @@
 --   close    origin, new epoch        holds the origin's events back, and tells the readers
 --   undo     entry id, sequence or 0, ...
 --                                     with the memory of each one's event and its channel's key "back"
---   remember milliseconds, entry ids  with the memory of each one's event
+--   remember milliseconds, entry ids  with the memory of each one's event. It skips entries that are gone.
 --   open     time of the setback or 0, origin or ''
 --                                     notes the setback, and lets the events of this origin in again
 
--- include entry_ids.lua
+-- include entry_states.lua
 -- include formats.lua
 -- include channel_state.lua
 
@@ -98,7 +98,11 @@ end
 
 function actions.remember()
   for i = 3, #ARGV do
-    redis.call('SET', KEYS[i], ARGV[i], 'PX', ARGV[2])
+    -- Redis may have lost the entry since it was read. With a memory, it would look deleted by hand, and get no repair.
+    local entry = redis.call('XRANGE', KEYS[1], ARGV[i], ARGV[i])[1]
+    if entry and mark_of(entry) == string.sub(KEYS[i], -12) then
+      redis.call('SET', KEYS[i], ARGV[i], 'PX', ARGV[2])
+    end
   end
   return 1
 end
