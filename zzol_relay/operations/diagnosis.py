@@ -86,6 +86,7 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
         *_consumers(sample, settings),
         *_unhandled(sample, settings),
         *_projections(sample, settings),
+        *_suspicions(sample, settings),
     ]
     return sorted(found, key=lambda finding: _LEVELS.index(finding.level))
 
@@ -708,6 +709,14 @@ def _projections(sample: Sample, settings: Settings) -> Iterator[Finding]:
                 "They changed nothing. Let apply check or convert their data. This notice ends an hour after the last"
                 " one.",
             )  # fmt: skip
+
+
+def _suspicions(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    """Processes with the same code suspect the same, so each name is one finding."""
+    running = [each for each in sample.instances if not is_silent(each, settings)]
+    by_name = {suspicion.name: suspicion for each in running for suspicion in each.heartbeat.suspicions}
+    for name, suspicion in sorted(by_name.items()):
+        yield Finding(name, "warning", suspicion.problem, suspicion.advice)
 
 
 def _consumer_blocks(sample: Sample, name: str) -> bool:

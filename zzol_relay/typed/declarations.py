@@ -9,7 +9,8 @@ from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.event import MAX_TYPE, Event, validate_name
 from zzol_relay.base.spellings.values import suggestion
 from zzol_relay.typed.data_type import DataType
-from zzol_relay.typed.model_rules import check_aliases, check_private_name
+from zzol_relay.typed.model_rules import check_aliases
+from zzol_relay.typed.private_names import check_private_field
 
 _OWN_TYPES = ("join", "leave")
 """Hubs record these for ``record_joins``. A consumer may name them, and its process need not have the hub."""
@@ -69,13 +70,12 @@ class EventTypes:
             if each not in self.events[stream] and each not in _OWN_TYPES:
                 raise ConfigurationError(f"consumer {name!r}: {self._undeclared(stream, each)}")
 
-    def check_per_user(self, stream: str, field: str) -> None:
-        """Raises ``ConfigurationError`` if a hub's rule names a field that has another name in JSON."""
+    def check_per_user(self, stream: str, field: str) -> str | None:
+        """See ``check_private_field``. A stream without declared types passes."""
         if stream not in self.events:
             self._first_readers.setdefault(stream, "its hub")
-            return
-        for name, data_type in self.events[stream].items():
-            check_private_name(data_type.fields, field, f"the type {name!r} of {stream!r}")
+            return None
+        return check_private_field(stream, self.events[stream], field)
 
     def input_reader(self, stream: str, model: Any, forward_type: str | None) -> Callable[[bytes], Any] | None:
         """What reads the inputs of a hub in this stream, or None if they are not checked.

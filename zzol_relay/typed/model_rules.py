@@ -60,19 +60,6 @@ def check_aliases(fields: Sequence[Field], where: str) -> None:
             )
 
 
-def check_private_name(fields: Sequence[Field], private: str, where: str) -> None:
-    """The rule ``per_user`` looks at the JSON. With any other name of the field, every client would get all of it."""
-    written = [field for field in fields if not field.excluded]
-    if any(field.alias == private for field in written):
-        return
-    for field in written:
-        if private == field.name or private in field.names_read:
-            raise ConfigurationError(
-                f"{where}: {field.owner}.{field.name} is written as {field.alias!r}, so per_user={private!r} would not"
-                f" hide it; set per_user={field.alias!r}"
-            )
-
-
 def _classes_in(core_schema: object) -> Iterator[Schema]:
     left: list[Any] = [core_schema]
     while left:

@@ -76,6 +76,14 @@ class ReportedMisfits(msgspec.Struct, frozen=True):
     error: str = ""
 
 
+class Suspicion(msgspec.Struct, frozen=True):
+    """A probable mistake that only this process can see. ``status`` shows it as a warning with this ``name``."""
+
+    name: str = ""
+    problem: str = ""
+    advice: str = ""
+
+
 class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     health: ReportedHealth = ReportedHealth()
     ages: Mapping[str, Sequence[int]] = {}
@@ -89,6 +97,7 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     """By consumer."""
     misfits: Mapping[str, ReportedMisfits] = {}
     """By projection."""
+    suspicions: Sequence[Suspicion] = ()
     overloaded: bool = False
     broken_shards: Mapping[str, str] = {}
     """The error of each shard that refuses writes."""
