@@ -9,8 +9,8 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column
 from tests.support.waiting import wait_until
 from tests.typed.models import Rolled
-from zzol_relay import ConfigurationError, InboundEvent, InvalidEventError, UnknownStreamError
-from zzol_relay.django import consumer, declare, get_relay, publish, record
+from zzol_relay import ConfigurationError, Event, InboundEvent, InvalidEventError, UnknownStreamError
+from zzol_relay.django import consumer, declare, get_relay, publish, record, record_all, record_at_commit
 from zzol_relay.django.consumers import declared
 from zzol_relay.django.management.commands.zzol_consumers import Command
 from zzol_relay.django.relays import event_types
@@ -42,6 +42,23 @@ def test_recording_and_publishing_are_checked(engine, has_relay_already):
     assert column(engine, "SELECT event_type FROM zzol_outbox_event") == ["rolled"]
     with pytest.raises(UnknownStreamError):
         declare("dise", rolled=Rolled)
+
+
+def test_a_subclass_loses_its_undeclared_fields(engine, redis_client, caplog):
+    class Cheated(Rolled):
+        seed: int = 42
+
+    declare("dice", rolled=Rolled)
+    rolled = Cheated(player="ann", points=4)
+    with transaction.atomic():
+        event = record("dice:A", "rolled", rolled)
+        record_all([Event("dice:A", "rolled", rolled)])
+        record_at_commit("dice:A", "rolled", rolled)
+    publish("dice:B", "rolled", rolled)
+    assert event.data == {"player": "ann", "points": 4}
+    assert column(engine, "SELECT payload FROM zzol_outbox_event") == [b'{"player":"ann","points":4}'] * 3
+    assert {fields["data"] for _, fields in redis_client.xrange("zzol:{dice:0}")} == {'{"player":"ann","points":4}'}
+    assert caplog.text.count("Rolled.seed") == 1
 
 
 def test_a_consumer_gets_the_model(engine):

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
+import sys
 import uuid
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -15,11 +17,12 @@ from zzol_relay.app.entrance import process_of
 from zzol_relay.base.background.own_threads import OwnThreads
 from zzol_relay.base.database.connections.interrupted import discarding_if_interrupted
 from zzol_relay.base.errors import BrokerUnavailableError, ConfigurationError, InvalidEventError
+from zzol_relay.base.events.data import decode_data, encode_data
 from zzol_relay.base.events.event import Event, event_of
 from zzol_relay.django.config import SETTING, alias_of, configs, in_tests
 from zzol_relay.django.data import plain
 from zzol_relay.django.databases import borrowed
-from zzol_relay.django.relays import running_relay
+from zzol_relay.django.relays import event_types, running_relay
 from zzol_relay.django.transactions import joined, statements
 from zzol_relay.hub.sql.positions import Position
 from zzol_relay.outbox.recorder import listed_events
@@ -160,7 +163,21 @@ def _publish(event: Event, once: bool, using: str | None) -> str:
 
 
 def _event(channel: str | Event, type: str, data: Any, latest: str | None = None) -> Event:
-    event = event_of(channel, type, plain(data), latest)
+    event = event_of(channel, type, data, latest)
     if not isinstance(event, Event) or not isinstance(event.channel, str):
         raise InvalidEventError("channel", "pass a channel such as 'room:ABCD', or an Event")
-    return dataclasses.replace(event, data=plain(event.data)) if event is channel else event
+    return dataclasses.replace(event, data=_plain_data_of(event))
+
+
+def _plain_data_of(event: Event) -> Any:
+    """A row or a subclass loses its undeclared keys here, because the relay will see only a dict."""
+    data = plain(event.data)
+    if event.stream not in event_types.events or data == event.data:
+        return data
+    # The relay refuses the event, after its other checks.
+    with suppress(InvalidEventError):
+        text = encode_data(data, sys.maxsize)
+        pruned = event_types.check(event, text)
+        if pruned != text:
+            return decode_data(pruned)
+    return data

@@ -85,7 +85,7 @@ def update_declarations() -> None:
 
 def _declare_types(relay: Relay) -> None:
     for stream in event_types.events.keys() & relay.streams.keys():
-        relay.declare(stream, **event_types.models_of(stream))
+        process_of(relay).event_types.adopt(stream, event_types)
 
 
 def _current(alias: str) -> _Made:

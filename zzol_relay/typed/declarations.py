@@ -11,6 +11,7 @@ from zzol_relay.base.spellings.values import suggestion
 from zzol_relay.typed.data_type import DataType
 from zzol_relay.typed.model_rules import check_aliases
 from zzol_relay.typed.private_names import check_private_field
+from zzol_relay.typed.writing import TypeWriter
 
 _OWN_TYPES = ("join", "leave")
 """Hubs record these for ``record_joins``. A consumer may name them, and its process need not have the hub."""
@@ -22,6 +23,7 @@ class EventTypes:
     def __init__(self) -> None:
         self.events: dict[str, dict[str, DataType]] = {}
         """By stream and type."""
+        self._writers: dict[str, dict[str, TypeWriter]] = {}
         self.inputs: dict[str, list[DataType]] = {}
         """By stream. Several hubs may serve a stream."""
         self.forwarded: dict[str, dict[str, list[DataType]]] = {}
@@ -40,22 +42,29 @@ class EventTypes:
             raise ConfigurationError(f"the types of {stream!r} are declared already; declare all of them in one call")
         if stream in self._first_readers:
             raise ConfigurationError(f"declare the types of {stream!r} before {self._first_readers[stream]}")
-        self.events[stream] = {name: _event_type(stream, name, model) for name, model in models.items()}
+        types = {name: _event_type(stream, name, model) for name, model in models.items()}
+        self._writers[stream] = {name: TypeWriter(stream, name, each) for name, each in types.items()}
+        self.events[stream] = types
+
+    def adopt(self, stream: str, other: EventTypes) -> None:
+        """Declare a stream as ``other`` has it. A warning that one of them has given is not repeated by the other."""
+        self.declare(stream, other.models_of(stream))
+        self._writers[stream] = other._writers[stream]
 
     def models_of(self, stream: str) -> dict[str, Any]:
         """As they were passed to ``declare``."""
         return {name: each.annotation for name, each in self.events[stream].items()}
 
-    def check(self, event: Event, data: bytes) -> None:
+    def check(self, event: Event, data: bytes) -> bytes:
         """The ``DataCheck`` of all that is recorded or published."""
         if not self.events:
-            return
-        declared = self.events.get(event.stream)
-        if declared is None:
-            return
-        if event.type not in declared:
+            return data
+        writers = self._writers.get(event.stream)
+        if writers is None:
+            return data
+        if event.type not in writers:
             raise InvalidEventError("type", self._undeclared(event.stream, event.type))
-        declared[event.type].read(data)
+        return writers[event.type].write(event.data, data)
 
     def check_consumer(self, name: str, stream: str, types: Collection[str] | None) -> None:
         """Raises ``ConfigurationError`` if a consumer or a webhook waits for a type that is not declared."""

@@ -26,7 +26,7 @@ class Field(NamedTuple):
 
 def fields_in(core_schema: object) -> list[Field]:
     """All fields in a schema of Pydantic, also those inside other fields."""
-    return [_field(part, name, each) for part in _classes_in(core_schema) for name, each in _fields_of(part).items()]
+    return [field_of(part, name, each) for part in _classes_in(core_schema) for name, each in _fields_of(part).items()]
 
 
 def check_validates(core_schema: object, where: str) -> None:
@@ -72,22 +72,27 @@ def _classes_in(core_schema: object) -> Iterator[Schema]:
             left += part
 
 
-def _fields_of(part: Schema) -> dict[str, Schema]:
+def fields_part_of(part: Schema) -> Schema | None:
+    """The part of a class's schema that has its fields. None if it has none."""
     if part.get("root_model"):
-        return {}
+        return None
     # Validators may stand between a class and its fields.
     while part["type"] not in ("model-fields", "dataclass-args", "typed-dict"):
         if "schema" not in part:
-            return {}
+            return None
         part = part["schema"]
-    fields = part["fields"]
+    return part
+
+
+def _fields_of(part: Schema) -> dict[str, Schema]:
+    fields = (fields_part_of(part) or {}).get("fields", {})
     return fields if isinstance(fields, dict) else {each["name"]: each for each in fields}
 
 
-def _field(owner: Schema, name: str, field: Schema) -> Field:
+def field_of(owner: Schema, name: str, field: Schema) -> Field:
     config = owner.get("config", {})
     return Field(
-        owner=owner["cls"].__name__,
+        owner=owner.get("cls", dict).__name__,
         name=name,
         alias=field.get("serialization_alias") or name,
         writes_alias=bool(config.get("serialize_by_alias")),

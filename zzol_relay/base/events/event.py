@@ -117,8 +117,8 @@ class Event:
         return Event(type=type, data=data, **(fields | changes))
 
 
-DataCheck = Callable[[Event, bytes], None]
-"""Gets an event with the JSON of its data, before it is written. Raises ``InvalidEventError`` to refuse it."""
+DataCheck = Callable[[Event, bytes], bytes]
+"""Gets an event with the JSON of its data, and returns the JSON to write. Raises ``InvalidEventError`` to refuse it."""
 
 
 def event_of(

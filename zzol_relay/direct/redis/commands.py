@@ -67,7 +67,7 @@ class DirectCommands:
     """Makes the command for each event.
 
     ``complete`` adds the event's id and time. ``admit`` raises if the stream with this name takes no events now.
-    ``check`` may refuse an event for its type or its data.
+    ``check`` may refuse an event for its type or its data, or remove keys from its data.
     """
 
     def __init__(
@@ -107,7 +107,7 @@ class DirectCommands:
             value = JsonText(text)
         data = encode_data(value, self._settings.max_payload_bytes)
         if not forwarded:
-            self._check(event, data)
+            data = self._check(event, data)
         if event.sender is not None:
             more += sender_fields(event.sender)
         if event.tags is not None:

@@ -42,7 +42,7 @@ class DirectPublisher:
         complete: Callable[[Event], Event],
         observe: Observer = lambda event: None,
         admit: Callable[[str], None] = lambda stream: None,
-        check: DataCheck = lambda event, data: None,
+        check: DataCheck = lambda event, data: data,
     ) -> None:
         self._settings = settings
         self._observe = observe
@@ -119,7 +119,7 @@ class SyncDirectPublisher:
         complete: Callable[[Event], Event],
         observe: Observer = lambda event: None,
         admit: Callable[[str], None] = lambda stream: None,
-        check: DataCheck = lambda event, data: None,
+        check: DataCheck = lambda event, data: data,
     ) -> None:
         self._timeout = settings.redis_timeout
         self._observe = observe

@@ -1,0 +1,293 @@
+"""Removes from JSON the keys that its declared type does not have. All else keeps its text, also long numbers.
+
+What the data was made of decides. With ``User(name)`` declared:
+
+    a row or a subclass with name and pin       {"name":"ann"}
+    the dict {"name": "ann", "pin": 1}          {"name":"ann","pin":1}, unless User has extra="forbid"
+    the dict {"friend": row}, for friend: User  {"friend":{"name":"ann"}}
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from types import NoneType
+from typing import Any, NamedTuple
+
+import msgspec
+import orjson
+from msgspec import Raw
+
+from zzol_relay.base.events.data import JsonText
+from zzol_relay.base.events.pydantic_models import is_model
+from zzol_relay.typed.shapes import Choice, Entries, Items, Record, Reference, Serialized, Shape, Shapes
+
+Key = tuple[str, str]
+"""The name of a declared class, and a key in its JSON."""
+
+_COLLECTIONS = (list, tuple, set, frozenset, deque)
+_WRITTEN_BY_HAND = (dict, *_COLLECTIONS, NoneType, Mapping, JsonText, orjson.Fragment, bytes, bytearray, memoryview)
+"""The caller has chosen the keys of such data. Those of all other data come from its class, as with a row."""
+_OBJECT = ord("{")
+_ARRAY = ord("[")
+
+_decode_value = msgspec.json.Decoder(Raw).decode
+_decode_object = msgspec.json.Decoder(dict[str, Raw]).decode
+_decode_array = msgspec.json.Decoder(list[Raw]).decode
+_encode = msgspec.json.Encoder().encode
+
+
+class _Mode(NamedTuple):
+    """What holds for a value, because of what it lies in."""
+
+    removes: bool = False
+    """It lies in an object, or in a model with ``extra="forbid"``."""
+    is_own: bool = False
+    """The declared class has written it, so its serializers have run."""
+    foreign: frozenset[str] | None = None
+    """A serializer has written it, and may have made keys of its own. Only these are fields of undeclared classes."""
+
+
+class Pruning:
+    """One pass over the data of one event. It leaves the keys ``spared`` in place."""
+
+    def __init__(self, shapes: Shapes, spared: Iterable[Key] = ()) -> None:
+        self._shapes = shapes
+        self._spared = frozenset(spared)
+        self.removed: dict[Key, None] = {}
+        self.sent: dict[Key, None] = {}
+        """The undeclared keys that stay."""
+
+    def of(self, data: object, text: bytes) -> bytes:
+        """``text`` is the JSON of ``data``."""
+        pruned = self._value(self._shapes.root, data, _decode_value(text), _Mode())
+        return text if pruned is None else bytes(pruned)
+
+    def _value(self, shape: Shape | None, original: Any, text: Raw, mode: _Mode) -> Raw | None:
+        """The pruned JSON, or None if it stays as it is. ``original`` is None where it is not known."""
+        opening = memoryview(text)[0]
+        if shape is None or opening not in (_OBJECT, _ARRAY):
+            return None
+        if not mode.removes and not isinstance(original, _WRITTEN_BY_HAND):
+            mode = mode._replace(removes=True)
+        if getattr(type(original), "__pydantic_root_model__", False):
+            return self._value(shape, original.root, text, mode._replace(is_own=True))
+        match shape:
+            case Record() if opening == _OBJECT:
+                return self._record(shape, original, text, mode)
+            case Reference():
+                return self._value(shape.target, original, text, mode)
+            case Items() if opening == _ARRAY:
+                return self._items(shape, original, text, mode)
+            case Entries() if opening == _OBJECT:
+                return self._entries(shape, original, text, mode)
+            case Choice():
+                return self._choice(shape, original, text, mode)
+            case Serialized() if mode.is_own:
+                # It may have sorted or filtered the values, so they are not compared with the original ones.
+                return self._value(shape.inner, None, text, self._in_serializer(original, mode))
+            case Serialized():
+                return self._value(shape.inner, original, text, mode)
+        return self._in_unknown_form(text, mode)
+
+    def _record(self, record: Record, original: Any, text: Raw, mode: _Mode) -> Raw | None:
+        values = _decode_object(text)
+        is_own = _is_written_as(original, record.cls) if is_object(original) else mode.is_own
+        mode = _Mode(mode.removes or record.extra == "forbid", is_own, mode.foreign)
+        if record.has_serializer and is_own:
+            mode = self._in_serializer(original, mode)
+        changes: dict[str, Raw | None] = {}
+        for key, value in values.items():
+            slot = record.slots.get(key)
+            if slot is not None and key not in record.excluded:
+                if slot.shape is None:
+                    continue
+                pruned = self._value(slot.shape, _part(original, slot.name, key), value, mode)
+            elif slot is None and record.extra == "allow":
+                pruned = self._value(record.extra_values, _part(original, key, key), value, mode)
+            elif mode.foreign is not None and key not in mode.foreign:
+                pruned = self._in_unknown_form(value, mode)
+            else:
+                pruned = None
+                if self._removes((record.cls.__name__, key), mode):
+                    changes[key] = None
+            if pruned is not None:
+                changes[key] = pruned
+        return _changed(values, changes)
+
+    def _removes(self, key: Key, mode: _Mode) -> bool:
+        removes = mode.removes and key not in self._spared
+        (self.removed if removes else self.sent)[key] = None
+        return removes
+
+    def _items(self, items: Items, original: Any, text: Raw, mode: _Mode) -> Raw | None:
+        values = _decode_array(text)
+        shapes = itertools.chain(items.shapes, itertools.repeat(items.shapes[-1]))
+        originals = _aligned(original if isinstance(original, _COLLECTIONS) else (), len(values))
+        pruned = [self._value(*each, mode) for each in zip(shapes, originals, values, strict=False)]
+        return _changed_items(values, pruned)
+
+    def _entries(self, entries: Entries, original: Any, text: Raw, mode: _Mode) -> Raw | None:
+        values = _decode_object(text)
+        originals = _aligned(values_like(original, values) if isinstance(original, Mapping) else (), len(values))
+        changes = {}
+        for (key, value), its_original in zip(values.items(), originals, strict=False):
+            if (pruned := self._value(entries.values, its_original, value, mode)) is not None:
+                changes[key] = pruned
+        return _changed(values, changes)
+
+    def _choice(self, choice: Choice, original: Any, text: Raw, mode: _Mode) -> Raw | None:
+        member = _member_of_class(choice, original)
+        if member is not None:
+            return self._value(member, original, text, mode)
+        number = choice.choose(bytes(text))
+        if number is not None:
+            return self._value(choice.members[number], original, text, mode)
+        return self._value(_closest_member(choice, text), original, text, mode)
+
+    def _in_serializer(self, original: Any, mode: _Mode) -> _Mode:
+        records = self._shapes.records
+        declared = {key for record in records for key in record.slots}
+        foreign = set(_keys_of_objects(original, {record.cls for record in records})) - declared
+        return mode._replace(foreign=frozenset(foreign) | (mode.foreign or frozenset()))
+
+    def _in_unknown_form(self, text: Raw, mode: _Mode) -> Raw | None:
+        """A serializer may have put a subclass anywhere in what it has made."""
+        opening = memoryview(text)[0]
+        if not mode.foreign or opening not in (_OBJECT, _ARRAY):
+            return None
+        if opening == _ARRAY:
+            items = _decode_array(text)
+            return _changed_items(items, [self._in_unknown_form(each, mode) for each in items])
+        values = _decode_object(text)
+        changes: dict[str, Raw | None] = {}
+        for key, value in values.items():
+            if key in mode.foreign and self._removes(("", key), mode):
+                changes[key] = None
+            elif (pruned := self._in_unknown_form(value, mode)) is not None:
+                changes[key] = pruned
+        return _changed(values, changes)
+
+
+class _ForReader(Pruning):
+    """Removes only the keys for which a class would refuse the data."""
+
+    def _record(self, record: Record, original: Any, text: Raw, mode: _Mode) -> Raw | None:
+        values = _decode_object(text)
+        changes: dict[str, Raw | None] = {}
+        for key, value in values.items():
+            slot = record.slots.get(key)
+            if record.extra == "forbid" and (slot is None or key in record.computed):
+                changes[key] = None
+            elif (pruned := self._value(slot.shape if slot else record.extra_values, None, value, mode)) is not None:
+                changes[key] = pruned
+        return _changed(values, changes)
+
+
+def without_forbidden_keys(shapes: Shapes, text: bytes) -> bytes:
+    """For a reader. A newer release may have added a field, and a class writes computed fields that it cannot read."""
+    return _ForReader(shapes).of(None, text)
+
+
+def is_object(value: object) -> bool:
+    """Whether it is a model or a dataclass. A row is one of them."""
+    return is_model(value) or hasattr(type(value), "__dataclass_fields__")
+
+
+def values_like(mapping: Mapping[Any, Any], other: Mapping[Any, Any]) -> Collection[Any]:
+    """Its values in the order of the other's keys. By position if the keys differ, as a number and its text do."""
+    return [mapping[key] for key in other] if mapping.keys() == other.keys() else mapping.values()
+
+
+def _is_written_as(original: Any, cls: type) -> bool:
+    """Whether it is of that class, or of a subclass without a model serializer of its own."""
+    if type(original) is cls:
+        return True
+    return cls in type(original).__mro__ and _model_serializers(type(original)) == _model_serializers(cls)
+
+
+def _model_serializers(cls: type) -> list[object]:
+    decorators = getattr(cls, "__pydantic_decorators__", None)
+    return [] if decorators is None else [each.func for each in decorators.model_serializers.values()]
+
+
+def _part(original: Any, name: str, key: str) -> Any:
+    """It runs no property, and loads nothing from a database."""
+    if isinstance(original, Mapping):
+        return original.get(key)
+    if hasattr(original, "__dict__"):
+        return vars(original).get(name)
+    return getattr(original, name, None) if name in getattr(original, "__dataclass_fields__", ()) else None
+
+
+def _aligned(originals: Any, count: int) -> Iterable[Any]:
+    return originals if len(originals) == count else itertools.repeat(None)
+
+
+def _changed(values: dict[str, Raw], changes: Mapping[str, Raw | None]) -> Raw | None:
+    """In ``changes``, None removes a key."""
+    if not changes:
+        return None
+    return Raw(_encode({key: value for key, value in {**values, **changes}.items() if value is not None}))
+
+
+def _changed_items(values: list[Raw], pruned: list[Raw | None]) -> Raw | None:
+    if all(each is None for each in pruned):
+        return None
+    return Raw(_encode([value if new is None else new for value, new in zip(values, pruned, strict=True)]))
+
+
+def _records_among(shape: Shape | None, seen: frozenset[int] = frozenset()) -> Iterator[Record]:
+    """The classes that a value of this shape itself may have."""
+    if isinstance(shape, Record):
+        yield shape
+    elif isinstance(shape, Reference) and id(shape) not in seen:
+        yield from _records_among(shape.target, seen | {id(shape)})
+    elif isinstance(shape, Choice):
+        for member in shape.members:
+            yield from _records_among(member, seen)
+
+
+def _member_of_class(choice: Choice, original: Any) -> Record | None:
+    """Only the very class counts. A subclass of one member may be read as another."""
+    if not is_object(original):
+        return None
+    return next((each for each in _records_among(choice) if each.cls is type(original)), None)
+
+
+def _closest_member(choice: Choice, text: Raw) -> Shape | None:
+    """For a union that cannot be validated without the rest of its model."""
+    if memoryview(text)[0] == _OBJECT and (records := list(_records_among(choice))):
+        keys = _decode_object(text).keys()
+        return max(records, key=lambda each: len(keys & each.slots.keys()))
+    kind = Items if memoryview(text)[0] == _ARRAY else Entries
+    return next((each for each in choice.members if isinstance(each, kind)), None)
+
+
+def _keys_of_objects(value: Any, declared: set[type]) -> Iterator[str]:
+    """The names and aliases of the fields of all objects in ``value`` whose class is not declared."""
+    left = [value]
+    seen = set()
+    while left:
+        value = left.pop()
+        if id(value) in seen:
+            continue
+        seen.add(id(value))
+        if isinstance(value, (Mapping, *_COLLECTIONS)):
+            left += value.values() if isinstance(value, Mapping) else value
+        elif is_object(value):
+            aliases = _aliases_by_name(value)
+            left += [_part(value, name, name) for name in aliases]
+            if type(value) not in declared:
+                yield from itertools.chain(aliases, filter(None, aliases.values()))
+
+
+def _aliases_by_name(value: Any) -> dict[str, str | None]:
+    if not is_model(value):
+        return {field.name: None for field in dataclasses.fields(value)}
+    cls = type(value)
+    fields = {name: each.serialization_alias for name, each in cls.model_fields.items()}
+    computed = {name: each.alias for name, each in cls.model_computed_fields.items()}
+    return fields | computed | dict.fromkeys(value.model_extra or ())

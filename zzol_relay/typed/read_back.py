@@ -1,0 +1,129 @@
+"""Finds the values that a reader would not get as they were recorded, such as a ``SecretStr``."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections import deque
+from collections.abc import Collection, Iterator, Mapping
+from enum import Enum
+from typing import Any, NamedTuple
+
+from zzol_relay.base.events.pydantic_models import is_model
+from zzol_relay.typed.pruning import is_object, values_like
+
+_SEQUENCES = (list, tuple, deque)
+_SCALARS = frozenset({str, int, float, bool, type(None)})
+_MISSING = object()
+
+_FOR_SECRETS = (
+    "It is a secret type, which Pydantic writes as asterisks. Leave it out with Field(exclude=True) and a default, or"
+    " use a plain type if every reader may see it"
+)
+_FOR_BYTES = "Give ser_json_bytes and val_json_bytes the same value in the model's config"
+_FOR_UNIONS = "It is read as another member of its union. Give each member a Literal field that tells them apart"
+_FOR_OTHERS = (
+    "Give the field an exact type, and assign it only values of that type. If it has a serializer or a validator, make"
+    " reading undo what writing does"
+)
+
+
+class Change(NamedTuple):
+    model: str
+    field: str
+    cure: str
+
+
+def changes_in(recorded: Any, read: Any, declared: Collection[type]) -> Iterator[Change]:
+    """``read`` is what a reader has made of the JSON of ``recorded``. ``declared`` are the classes of its type."""
+    if is_object(read) and (is_object(recorded) or isinstance(recorded, Mapping)):
+        yield from _in_fields(recorded, read, declared)
+        return
+    for pair in _pairs(recorded, read):
+        yield from changes_in(*pair, declared)
+
+
+def _in_fields(recorded: Any, read: Any, declared: Collection[type]) -> Iterator[Change]:
+    # The values of a row or a dict are meant to be converted, such as its text into an Enum.
+    is_converted = not isinstance(recorded, type(read)) and type(recorded) not in declared
+    for name in _written_fields(read if is_converted else recorded, type(read)):
+        before = _value_of(recorded, name)
+        after = _value_of(read, name)
+        if before is _MISSING or (type(before) in _SCALARS and before == after):
+            continue
+        yield from changes_in(before, after, declared)
+        if cure := _cure(before, after, declared, is_converted):
+            yield Change(type(read).__name__, name, cure)
+
+
+def _cure(before: Any, after: Any, declared: Collection[type], is_converted: bool) -> str | None:
+    """What to do if a value has changed. The fields of objects in it are judged by themselves."""
+    if is_object(before) and is_object(after):
+        is_other_member = type(before) in declared and not isinstance(before, type(after))
+        return _FOR_UNIONS if is_other_member else None
+    if pairs := list(_pairs(before, after)):
+        cures = (_cure(*pair, declared, is_converted) for pair in pairs)
+        if cure := next(filter(None, cures), None):
+            return cure
+        return None if is_converted or _has_same_form(before, after) else _FOR_OTHERS
+    if _is_equal(before, after):
+        return None
+    if hasattr(before, "get_secret_value"):
+        return _FOR_SECRETS
+    if isinstance(before, bytes) and isinstance(after, bytes):
+        return _FOR_BYTES
+    return None if is_converted else _FOR_OTHERS
+
+
+def _pairs(before: Any, after: Any) -> Iterator[tuple[Any, Any]]:
+    """The values at the same places of two collections of one length."""
+    if isinstance(before, Mapping) and isinstance(after, Mapping) and len(before) == len(after):
+        return zip(before.values(), values_like(after, before), strict=True)
+    if isinstance(before, _SEQUENCES) and isinstance(after, _SEQUENCES) and len(before) == len(after):
+        return zip(before, after, strict=True)
+    return iter(())
+
+
+def _has_same_form(before: Any, after: Any) -> bool:
+    if isinstance(before, Mapping):
+        return bool(before.keys() == after.keys())
+    return all(isinstance(before, kind) == isinstance(after, kind) for kind in _SEQUENCES)
+
+
+def _is_equal(before: Any, after: Any) -> bool:
+    """True also if nobody can tell."""
+    cls: Any = type(before)
+    has_no_comparison = cls.__eq__ is object.__eq__ and not issubclass(cls, Enum)
+    if has_no_comparison and type(after) is cls:
+        return True
+    try:
+        return bool(before == after)
+    except Exception:
+        # Such as an array of NumPy, which is neither true nor false.
+        return True
+
+
+def _written_fields(value: Any, declared: type) -> list[str]:
+    """Of a subclass, only those that the declared class has."""
+    cls: type = type(value)
+    if cls is not declared and isinstance(value, declared):
+        return [name for name in _fields(cls) if name in _fields(declared)]
+    return _fields(cls)
+
+
+@functools.lru_cache(1024)
+def _fields(cls: Any) -> list[str]:
+    """Without those that are meant to be left out."""
+    fields = getattr(cls, "__pydantic_fields__", None)
+    if fields is not None:
+        return [name for name, field in fields.items() if not field.exclude]
+    return [field.name for field in dataclasses.fields(cls) if not getattr(field.default, "exclude", False)]
+
+
+def _value_of(holder: Any, name: str) -> Any:
+    if isinstance(holder, Mapping):
+        return holder.get(name, _MISSING)
+    # Not by attribute: a deprecated field would warn, and a row could load it from its database.
+    if is_model(holder) or hasattr(holder, "__dict__"):
+        return vars(holder).get(name, _MISSING)
+    return getattr(holder, name, _MISSING)

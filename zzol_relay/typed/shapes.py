@@ -1,0 +1,215 @@
+"""Where the JSON of a declared type has objects with fields, and which keys those may have.
+
+It is read once from Pydantic's core schema. The shape None stands for JSON without such objects, such as a list of
+numbers, or a field of the type ``Any``.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from zzol_relay.typed.model_rules import Schema, field_of, fields_part_of
+
+_CLASSES = ("model", "dataclass", "typed-dict")
+_INNER = ("json_schema", "lax_schema", "arguments_schema", "schema")
+"""Where a validator, a default and the like have the schema of their value."""
+
+
+class Slot(NamedTuple):
+    """What stands under one key of a ``Record``. ``name`` is its attribute in Python."""
+
+    name: str
+    shape: Shape | None
+
+
+@dataclasses.dataclass(eq=False)
+class Record:
+    """A model, a dataclass or a ``TypedDict``."""
+
+    cls: type
+    extra: str
+    """``ignore``, ``forbid`` or ``allow``."""
+    slots: dict[str, Slot] = dataclasses.field(default_factory=dict)
+    """By each key that it reads or writes."""
+    computed: set[str] = dataclasses.field(default_factory=set)
+    """The keys of ``slots`` that it writes, and does not read."""
+    excluded: set[str] = dataclasses.field(default_factory=set)
+    """The keys that it reads, and does not write."""
+    extra_values: Shape | None = None
+    has_serializer: bool = False
+
+
+@dataclasses.dataclass(eq=False)
+class Items:
+    """An array. The last shape also holds for all further items."""
+
+    shapes: Sequence[Shape | None]
+
+
+@dataclasses.dataclass(eq=False)
+class Entries:
+    """An object whose keys are data."""
+
+    values: Shape
+
+
+@dataclasses.dataclass(eq=False)
+class Choice:
+    """A union. ``choose`` tells which of the ``members`` a reader takes for some JSON, or None if that is unknown."""
+
+    members: Sequence[Shape | None]
+    choose: Callable[[bytes], int | None]
+
+
+@dataclasses.dataclass(eq=False)
+class Serialized:
+    """A value that a serializer of the application writes, perhaps in another form."""
+
+    inner: Shape
+
+
+@dataclasses.dataclass(eq=False)
+class Reference:
+    """A shape that is used in several places, or inside itself."""
+
+    target: Shape | None = None
+
+
+Shape = Record | Items | Entries | Choice | Serialized | Reference
+
+
+class Shapes:
+    """``root`` is the shape of the whole data, and ``records`` are all that it has."""
+
+    def __init__(self, core_schema: Any) -> None:
+        self.records: list[Record] = []
+        self._definitions: dict[str, Schema] = {}
+        self._references: dict[str, Reference] = {}
+        self.root = self._shape(core_schema)
+
+    def _shape(self, part: Schema) -> Shape | None:
+        shape = self._read_shape(part)
+        if shape is not None and part["type"] not in _CLASSES and _has_serializer(part):
+            return Serialized(shape)
+        return shape
+
+    def _read_shape(self, part: Schema) -> Shape | None:
+        kind = part["type"]
+        if kind == "definitions":
+            self._definitions |= {each["ref"]: each for each in part["definitions"]}
+        if kind == "definition-ref":
+            return self._reference(part["schema_ref"])
+        if kind in _CLASSES and not part.get("root_model"):
+            return self._record(part)
+        if kind in ("union", "tagged-union"):
+            return self._choice(part)
+        if kind in ("named-tuple", "arguments"):
+            return self._items([each["schema"] for each in part.get("fields") or part.get("arguments_schema") or ()])
+        if "items_schema" in part:
+            items = part["items_schema"]
+            return self._items(items if isinstance(items, list) else [items])
+        if "values_schema" in part:
+            values = self._shape(part["values_schema"])
+            return None if values is None else Entries(values)
+        inner = [part[key] for key in _INNER if key in part] or part.get("steps", [])
+        if not inner and "schema" in part.get("serialization", {}):
+            # With SkipValidation or a PlainValidator, only the serializer knows the field's type.
+            inner = [part["serialization"]["schema"]]
+        shapes = (self._shape(each) for each in inner)
+        return next((each for each in shapes if each is not None), None)
+
+    def _reference(self, name: str) -> Reference:
+        if name not in self._references:
+            reference = self._references[name] = Reference()
+            reference.target = self._shape(self._definitions[name])
+        return self._references[name]
+
+    def _items(self, parts: Sequence[Schema]) -> Items | None:
+        shapes = [self._shape(each) for each in parts]
+        return Items(shapes) if any(shapes) else None
+
+    def _record(self, part: Schema) -> Record | None:
+        fields_part = fields_part_of(part)
+        if fields_part is None:
+            return None
+        extra = fields_part.get("extra_behavior") or part.get("config", {}).get("extra_fields_behavior") or "ignore"
+        record = Record(part.get("cls", dict), extra, has_serializer=_has_serializer(part))
+        self.records.append(record)
+        fields = fields_part["fields"]
+        by_name = fields if isinstance(fields, dict) else {each["name"]: each for each in fields}
+        for name, each in by_name.items():
+            field = field_of(part, name, each)
+            keys = {field.alias, *map(str, field.names_read)}
+            record.slots |= dict.fromkeys(keys, Slot(name, self._shape(each["schema"])))
+            if field.excluded:
+                record.excluded |= keys
+        for each in fields_part.get("computed_fields", ()):
+            name = each["property_name"]
+            keys = {name, each.get("alias") or name}
+            record.slots |= dict.fromkeys(keys, Slot(name, self._shape(each["return_schema"])))
+            record.computed |= keys
+        if "extras_schema" in fields_part:
+            record.extra_values = self._shape(fields_part["extras_schema"])
+        return record
+
+    def _choice(self, union: Schema) -> Choice | None:
+        choices = union["choices"]
+        if isinstance(choices, dict):
+            parts = list(choices.values())
+        else:
+            parts = [each[0] if isinstance(each, tuple) else each for each in choices]
+        members = [self._shape(each) for each in parts]
+        if not any(members):
+            return None
+        return Choice(members, _Chooser(union, parts, list(self._definitions.values())))
+
+
+class _Chooser:
+    """Validates with the same union, in which each member gives its number in place of its value."""
+
+    def __init__(self, union: Schema, members: list[Schema], definitions: list[Any]) -> None:
+        self._union = union
+        self._members = members
+        self._definitions = definitions
+
+    def __call__(self, text: bytes) -> int | None:
+        try:
+            chosen = self._validator.validate_json(text, extra="ignore")
+        except Exception:
+            # The application's validators may need the rest of their model, and may raise anything without it.
+            return None
+        return chosen if isinstance(chosen, int) else None
+
+    @functools.cached_property
+    def _validator(self) -> Any:
+        from pydantic_core import SchemaValidator, core_schema
+
+        numbered = [
+            core_schema.no_info_after_validator_function(functools.partial(_number, number), member)
+            for number, member in enumerate(self._members)
+        ]
+        choices = self._union["choices"]
+        union = {key: value for key, value in self._union.items() if key not in ("ref", "serialization")}
+        union["choices"] = dict(zip(choices, numbered, strict=True)) if isinstance(choices, dict) else numbered
+        return SchemaValidator(core_schema.definitions_schema(union, self._definitions))
+
+
+def _number(number: int, value: object) -> int:
+    return number
+
+
+def _has_serializer(part: Schema) -> bool:
+    """Pydantic's own serializers, such as that of a ``Sequence``, keep the form."""
+    while True:
+        function = part.get("serialization", {}).get("function")
+        module = getattr(getattr(function, "func", function), "__module__", None) or ""
+        if function is not None and not module.startswith("pydantic."):
+            return True
+        # The serializer of a class may stand on a validator inside it.
+        is_class_or_validator = part["type"] in ("model", "dataclass") or part["type"].startswith("function-")
+        if not is_class_or_validator or "schema" not in part:
+            return False
+        part = part["schema"]

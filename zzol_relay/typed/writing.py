@@ -1,0 +1,99 @@
+"""``TypeWriter``: checks the data of one declared type, and makes it what was declared."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Any
+
+from zzol_relay.base.errors import InvalidEventError
+from zzol_relay.base.events.data import encode_data
+from zzol_relay.base.log import get_logger
+from zzol_relay.typed.data_type import DataType
+from zzol_relay.typed.pruning import Key, Pruning
+from zzol_relay.typed.read_back import changes_in
+from zzol_relay.typed.shapes import Shapes
+
+_log = get_logger("zzol_relay.typed")
+
+_MAX_NAMES = 20
+_MAX_NAME_LENGTH = 80
+_UNREADABLE = object()
+
+_REMOVED = (
+    "keys that the declared model does not have were removed from an event. To send them, add them to the model, or"
+    ' give it extra="allow". To end this warning, pass the declared model as the data'
+)
+_SENT = (
+    "an event was sent with keys that its declared model does not write, and every reader gets them. If that is meant,"
+    ' add them to the model. Otherwise give the model extra="forbid", or pass the declared model as the data'
+)
+
+
+class TypeWriter:
+    """Any thread may use it. Each warning comes once."""
+
+    def __init__(self, stream: str, name: str, data_type: DataType) -> None:
+        self._where = {"stream": stream, "type": name}
+        self._data_type = data_type
+        self._shapes = Shapes(data_type.adapter.core_schema)
+        self._classes = frozenset(record.cls for record in self._shapes.records)
+        self._warned: dict[object, object] = {}
+
+    def write(self, data: object, text: bytes) -> bytes:
+        """The JSON to send for ``data``, whose own is ``text``. Raises ``InvalidEventError`` if that does not fit."""
+        read = self._data_type.read(text)
+        pruning = Pruning(self._shapes)
+        pruned = pruning.of(data, text)
+        if pruning.removed and self._read_or_not(pruned) is _UNREADABLE:
+            pruning, pruned = self._readable(data, text, read, pruning)
+        self._warn_of_keys(_REMOVED, pruning.removed)
+        self._warn_of_keys(_SENT, pruning.sent)
+        for change in changes_in(data, read, self._classes):
+            if self._is_first((change.model, change.field)):
+                _log.warning(
+                    "a model does not read back what it writes, so handlers get another value than was recorded",
+                    extra=self._where | {"field": f"{change.model}.{change.field}", "cure": change.cure},
+                )
+        return pruned
+
+    def _readable(self, data: object, text: bytes, read: Any, pruning: Pruning) -> tuple[Pruning, bytes]:
+        """A validator needs keys that are no fields: it makes ``name`` of ``first`` and ``last``, for example.
+
+        Without them, the event would be lost to its handlers. So the model's own JSON is sent. If the model cannot read
+        that either, the keys that it needs count as declared.
+        """
+        with suppress(InvalidEventError):
+            rewritten = Pruning(self._shapes).of(read, encode_data(read, sys.maxsize))
+            if self._read_or_not(rewritten) is not _UNREADABLE:
+                return pruning, rewritten
+        needed = set(pruning.removed)
+        groups = [list(pruning.removed)]
+        while groups:
+            group = groups.pop()
+            without_group = Pruning(self._shapes, needed.difference(group)).of(data, text)
+            if self._read_or_not(without_group) is not _UNREADABLE:
+                needed.difference_update(group)
+            elif half := len(group) // 2:
+                groups += [group[:half], group[half:]]
+        pruning = Pruning(self._shapes, needed)
+        return pruning, pruning.of(data, text)
+
+    def _read_or_not(self, text: bytes) -> Any:
+        try:
+            return self._data_type.read(text)
+        except Exception:
+            # A validator may raise KeyError for a key that it misses.
+            return _UNREADABLE
+
+    def _warn_of_keys(self, message: str, keys: Collection[Key]) -> None:
+        if keys and self._is_first(message):
+            names = [".".join(filter(None, key))[:_MAX_NAME_LENGTH] for key in keys]
+            more = [f"and {len(names) - _MAX_NAMES} more"] if len(names) > _MAX_NAMES else []
+            _log.warning(message, extra=self._where | {"keys": ", ".join(names[:_MAX_NAMES] + more)})
+
+    def _is_first(self, warning: object) -> bool:
+        """Without a lock, which a fork could leave locked."""
+        mine = object()
+        return self._warned.setdefault(warning, mine) is mine
