@@ -1,8 +1,24 @@
 """Models in a stream with ``per_user``. A model's aliases and defaults must neither deal a hand nor show one."""
 
+import dataclasses
+from collections import defaultdict, deque
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
 import pytest
-from pydantic import BaseModel, ConfigDict, Field, RootModel, model_validator
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    RootModel,
+    computed_field,
+    create_model,
+    field_serializer,
+    model_serializer,
+    model_validator,
+)
 from pydantic.alias_generators import to_camel
+from typing_extensions import TypedDict
 
 from tests.support.hub import serving
 from tests.support.site import Site
@@ -84,3 +100,152 @@ def test_the_types_are_declared_before_a_hub_with_the_rule(plain):
     plain.hub("room", tokens=None, rules={"room": Rules(per_user="hidden_hands")})
     with pytest.raises(ConfigurationError, match="before its hub"):
         plain.declare("room", dealt=Dealt)
+
+
+Hands = dict[str, list[int]]
+
+
+def model(**fields):
+    return create_model("Table", **fields)
+
+
+class WithPast(BaseModel):
+    hands: Hands
+    before: list["WithPast"] = []
+
+
+@dataclasses.dataclass
+class AsDataclass:
+    hands: Hands
+
+
+class AsTypedDict(TypedDict):
+    hands: Hands
+
+
+class AsTuple(NamedTuple):
+    game: Played
+
+
+class Computed(BaseModel):
+    @computed_field
+    def hands(self) -> Hands:
+        return HANDS
+
+
+class ComputedWithAlias(BaseModel, serialize_by_alias=True):
+    @computed_field(alias="cards")
+    def hands(self) -> Hands:
+        return HANDS
+
+
+class Flattened(BaseModel):
+    game: Played
+
+    @model_serializer
+    def flat(self):
+        return {"hands": self.game.hands}
+
+
+class Counted(BaseModel):
+    hands: Hands
+    game: Played
+
+    @field_serializer("game")
+    def count(self, game) -> int:
+        return len(game.hands)
+
+
+def hub_with(relay, name, **options):
+    return relay.hub("room", tokens=None, rules={"room": Rules(per_user=name)}, **options)
+
+
+def warnings(caplog):
+    return [each.getMessage() for each in caplog.records if "per_user" in each.getMessage()]
+
+
+@pytest.mark.parametrize(
+    ("declared", "place"),
+    [
+        (model(game=Played), "game.hands"),
+        (model(game=Played | None), "game.hands"),
+        (model(hands=Hands, before=list[Played]), "before.*.hands"),
+        (WithPast, "before.*.hands"),
+        (model(games=dict[str, Played]), "games.*.hands"),
+        (model(games=Sequence[Played]), "games.*.hands"),
+        (model(games=deque[Played]), "games.*.hands"),
+        (model(games=tuple[int, Played]), "games.*.hands"),
+        (model(pair=AsTuple), "pair.*.hands"),
+        (RootModel[list[Played]], "*.hands"),
+        (model(game=AsDataclass), "game.hands"),
+        (model(game=AsTypedDict), "game.hands"),
+        (model(game=Computed), "game.hands"),
+        (model(game=ByItsName), "game.hands"),
+        (model(game=model(hands=Mapping[str, int] | None)), "game.hands"),
+        (model(game=model(hands=defaultdict[str, int])), "game.hands"),
+        (model(game=model(hands=RootModel[Hands])), "game.hands"),
+    ],
+)
+def test_a_field_below_the_top_level_is_refused(plain, declared, place):
+    plain.declare("room", played=Played, dealt=declared)
+    with pytest.raises(ConfigurationError, match="below the top level") as raised:
+        hub_with(plain, "hands")
+    assert f"'dealt' of 'room' writes {place!r}" in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "name", ["secret", "Secrets", "secrets ", "data.secrets", "secrets, roles", "secerts", "secrats"]
+)
+@pytest.mark.parametrize("declared", [model(secrets=Hands), model(game=model(secrets=Hands))], ids=["top", "nested"])
+def test_a_near_name_is_refused(plain, declared, name):
+    plain.declare("room", dealt=declared, closed=None)
+    with pytest.raises(ConfigurationError, match=r"writes '(game\.)?secrets'.*per_user='secrets'"):
+        hub_with(plain, name)
+
+
+@pytest.mark.parametrize(
+    "types",
+    [
+        {"dealt": model(turn=int)},
+        {"dealt": model(hand=int)},
+        {"dealt": model(bands=Hands)},
+        {"dealt": model(hands=(Hands, Field(exclude=True)))},
+        {"dealt": model(game=model(hands=Any))},
+        {"dealt": ComputedWithAlias},
+        {"dealt": Flattened},
+        {"dealt": Played, "passed": model(hand=Hands)},
+    ],
+)
+def test_a_doubt_is_one_warning(plain, caplog, types):
+    plain.declare("room", **types)
+    hub = hub_with(plain, "hands")
+    assert len(warnings(caplog)) == 1
+    assert [each.name for each in hub._slips.suspicions()] == ["per-user:room"]
+
+
+@pytest.mark.parametrize(
+    ("declared", "name"),
+    [
+        (Played | None, "hands"),
+        (Computed, "hands"),
+        (ComputedWithAlias, "cards"),
+        (Counted, "hands"),
+        (RootModel[AsTypedDict], "hands"),
+        (model(Hands=Hands), "Hands"),
+        (model(hands=Any), "hands"),
+        (model(hands=dict[str, Played]), "hands"),
+        (model(hands=Hands, hand=Hands, score=model(hands=int)), "hands"),
+        (model(hands=Hands, game=(Played, Field(exclude=True))), "hands"),
+    ],
+)
+def test_a_sound_model_starts_without_a_warning(plain, caplog, declared, name):
+    plain.declare("room", dealt=declared, left=model(user=str), closed=None)
+    hub_with(plain, name)
+    assert not warnings(caplog)
+
+
+def test_a_hub_with_render_only_warns_because_render_may_move_the_field(plain, caplog):
+    plain.declare("room", dealt=model(game=Played))
+    hub_with(plain, "hands", render=lambda entry: None)
+    (warning,) = warnings(caplog)
+    assert "'game.hands'" in warning

@@ -33,6 +33,7 @@ from zzol_relay.subscriptions.redis.reader import LiveReaders
 from zzol_relay.subscriptions.shard import SubscriptionState
 from zzol_relay.subscriptions.subscription import Feed, Listener, Loss, Subscription
 from zzol_relay.typed.declarations import EventTypes
+from zzol_relay.typed.private_names import MissedFieldError, may_prove_right
 
 
 class RealTime(Part):
@@ -98,8 +99,10 @@ class RealTime(Part):
         return projection
 
     def report(self, heartbeat: Heartbeat) -> Heartbeat:
+        suspicions = [each for hub in tuple(self._hubs) for each in hubs.slips_of(hub).suspicions()]
         return replace(
             heartbeat,
+            suspicions=(*heartbeat.suspicions, *suspicions),
             misfits=self._misfits(),
             overloaded=any(hubs.is_overloaded(hub) for hub in tuple(self._hubs)),
             # A change of shards waits until subscriptions have read all of the old ones.
@@ -133,9 +136,8 @@ class RealTime(Part):
         feeds = [self._feed(stream) for stream in dict.fromkeys(authenticator.streams)]
         durable = [feed.stream for feed in feeds if self._streams[feed.stream].durable]
         options["rules"].check_record_joins(self._streams)
-        for stream, rules in options["rules"].by_stream.items():
-            if rules.per_user is not None:
-                self._event_types.check_per_user(stream, rules.per_user)
+        private = {stream: each.per_user for stream, each in options["rules"].by_stream.items() if each.per_user}
+        doubts = {stream: self._check_per_user(stream, field, callbacks) for stream, field in private.items()}
         callbacks = dataclasses.replace(callbacks, inputs=self._input_readers(inputs, callbacks, options["rules"]))
         hub = hubs.Hub(
             feeds, authenticator, callbacks, observe=self._observe,
@@ -145,8 +147,23 @@ class RealTime(Part):
             durable=durable, visits=hubs.Visits(VisitStore(self._database, self._key_of)),
             draining_hubs=self.draining_hubs, **options,
         )  # fmt: skip
+        for stream, doubt in doubts.items():
+            if doubt is not None:
+                until_seen = may_prove_right(self._event_types.events.get(stream, {}), private[stream])
+                hubs.slips_of(hub).doubt_name(stream, doubt, until_seen=until_seen)
         self._hubs.add(hub)
         return hub
+
+    def _check_per_user(self, stream: str, field: str, callbacks: hubs.Callbacks) -> str | None:
+        """Raises ``ConfigurationError`` if the rule misses its field. Returns a doubt, if it only may miss it."""
+        try:
+            doubt = self._event_types.check_per_user(stream, field)
+        except MissedFieldError as error:
+            if callbacks.render is None:
+                raise
+            return f"unless render moves or removes the field, {error}"
+        is_declared = stream in self._event_types.events
+        return doubt if is_declared else hubs.doubt_about_name(stream, field)
 
     def _input_readers(
         self, inputs: Mapping[str, Any], callbacks: hubs.Callbacks, rules: hubs.Rulebook

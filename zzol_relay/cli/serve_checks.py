@@ -17,11 +17,13 @@ from zzol_relay.cli.context import make_relay
 from zzol_relay.cli.failures import Exit, explain
 from zzol_relay.cli.output import print_table
 from zzol_relay.hub.auth.tokens import audience_warning
+from zzol_relay.hub.per_user_slips import doubt_about_name, empty_name
 from zzol_relay.operations.formatting import format_duration
 from zzol_relay.server import schema
 from zzol_relay.server.backend_checks import check_backends
 from zzol_relay.server.config import (
     Config,
+    LoadedConfig,
     api_keys,
     backend_of,
     client_tokens,
@@ -59,13 +61,18 @@ def validate(settings: Settings, config: Config, dev: bool) -> None:
         raise ConfigurationError(". Also, ".join(wrong))
 
 
-def report(settings: Settings, config: Config, *, dev: bool) -> None:
+def report(settings: Settings, config: LoadedConfig, *, dev: bool) -> None:
     checks = []
     for name, stream in config.streams.items():
         rules = f"subscribe: {stream.subscribe}, publish: {stream.publish}"
         if stream.durable:
             rules += f", durable for {format_duration(max(stream.keep or 0, settings.retention))}"
         checks.append(Check(f"stream {name}", "ok", rules))
+        doubt = None if stream.per_user is None else doubt_about_name(name, stream.per_user)
+        if name in config.with_empty_per_user:
+            doubt = empty_name(name)
+        if doubt is not None:
+            checks.append(Check(f"per_user of {name}", "warn", doubt, "name one field at the top level of the data"))
     checks += asyncio.run(check_backends(settings, config))
     if settings.token_jwks_url:
         warning = audience_warning(tokens_of(settings, dev=dev))

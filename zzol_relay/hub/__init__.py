@@ -14,7 +14,8 @@ A client's command, file by file:
 An entry's way from Redis to the clients:
 
 1. ``rooms/``: finds the room of the entry, and encodes it once for all members. The rooms of ``durable/`` streams also
-   read the database. ``per_user`` keeps apart what only one user may see.
+   read the database. ``per_user`` keeps apart what only one user may see, and ``per_user_slips`` warns if that
+   rule seems to miss its field.
 2. ``client``: writes all that it gets in one of the loop's ``turns`` at once, and closes a client that is too slow.
    The members of a big room get their messages over several turns, so that other rooms are served in between.
 

@@ -44,6 +44,7 @@ from zzol_relay.hub.keepalive import Maintenance
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
 from zzol_relay.hub.overload.watch import Overload
+from zzol_relay.hub.per_user_slips import Slips
 from zzol_relay.hub.presence.presence import Presence, PresenceListener
 from zzol_relay.hub.presence.visits import Visits
 from zzol_relay.hub.redis.registry import HubRegistry
@@ -125,12 +126,13 @@ class Hub:
         observe = statistics.observe
         self._observe = observe
         self._backend = backend
-        self._calls = BackendCalls(backend, rules, limits, observe)
+        renderer = Renderer(callbacks.render, observe, rules)
+        self._slips = renderer.slips
+        self._calls = BackendCalls(backend, rules, limits, observe, self._slips)
         self._authenticator = authenticator
         self._key_set = authenticator.key_set
         silent = {stream for stream, each in rules.by_stream.items() if each.joins == "off"}
         self._registry = HubRegistry(feeds[0].settings, announces=len(silent) < len(feeds), silent=silent)
-        renderer = Renderer(callbacks.render, observe, rules)
         self._rooms = Rooms(
             feeds=feeds,
             renderer=renderer,
@@ -154,6 +156,7 @@ class Hub:
             blocks=self._registry.blocks,
             backend=self._calls,
             unconfirmed=self._unconfirmed,
+            slips=self._slips,
         )
         self._by_server = ServerSubscriptions(self._rooms, membership, self._registry.subscriptions, limits, observe)
         self._directives = directives.Directives(
@@ -612,6 +615,11 @@ class Hub:
 def is_overloaded(hub: Hub) -> bool:
     """Whether it has refused work recently because of an overload."""
     return hub._overload.is_recent
+
+
+def slips_of(hub: Hub) -> Slips:
+    """What it suspects about its rules ``per_user``."""
+    return hub._slips
 
 
 def note_overload(hub: Hub) -> None:

@@ -19,6 +19,7 @@ from zzol_relay.hub.callbacks import Callbacks, result_of
 from zzol_relay.hub.client import Client, Member, pushes_for
 from zzol_relay.hub.control.unconfirmed import Unconfirmed
 from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.per_user_slips import Slips
 from zzol_relay.hub.presence.presence import Presence
 from zzol_relay.hub.presence.visits import Visits
 from zzol_relay.hub.redis.user_table import UserTable
@@ -45,6 +46,7 @@ class Membership:
         blocks: UserTable,
         backend: BackendCalls,
         unconfirmed: Unconfirmed,
+        slips: Slips,
     ) -> None:
         self.blocks = blocks
         self._rooms = rooms
@@ -53,6 +55,7 @@ class Membership:
         self._callbacks = callbacks
         self._backend = backend
         self._unconfirmed = unconfirmed
+        self._slips = slips
         self._limits = limits
         self._observe = observe
         self._entering: dict[str, set[Member]] = {}
@@ -192,7 +195,10 @@ class Membership:
 
     async def _snapshot(self, member: Member) -> Snapshot | None:
         assert self._callbacks.snapshot is not None
-        return await result_of(self._callbacks.snapshot, member)
+        snapshot: Snapshot | None = await result_of(self._callbacks.snapshot, member)
+        if isinstance(snapshot, Snapshot):
+            self._slips.look_at_snapshot(member.channel, snapshot.data)
+        return snapshot
 
     async def _wait_for_turn(self, member: Member, size: int = 0) -> None:
         if member.client.connected:

@@ -6,17 +6,20 @@ This module alone decides what a user sees. With ``per_user = "hands"``:
     ann           {"turn":3,"hands":{"ann":[7, 9]}}
     a spectator   {"turn":3,"hands":{}}
 
-It fails closed, in three ways:
+It fails closed, in four ways:
 
 - The data is split as soon as it enters the hub, and the ``data`` of a ``Publication`` is the spectator's view. So code
   that forgets to name a user sends too little, and never too much.
 - The top level is written anew from its decoded keys. So a key with escapes, or one that comes twice, cannot slip
   through. The values are not decoded, and keep all their digits.
 - Data that is not JSON raises ``ValueError``, because nobody can tell where its secrets are.
+- A string that holds an object with the field, as from ``model_dump_json()``, becomes ``null``.
 """
 
 from __future__ import annotations
 
+import functools
+import json
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -24,8 +27,13 @@ import msgspec
 from msgspec import Raw
 
 from zzol_relay.base.events.pydantic_models import names_set_in
+from zzol_relay.base.log import get_logger
 from zzol_relay.hub.wire.codes import ErrorCode, RefusedError
 from zzol_relay.hub.wire.protocol import as_json
+
+_log = get_logger("zzol_relay.hub")
+
+STRING_ADVICE = "Pass the model or the dict itself, and not its JSON as a string."
 
 Shares = dict[str, bytes]
 """The entry of each user as JSON, with its key: ``{"ann": b'"ann":[7, 9]'}``."""
@@ -67,7 +75,9 @@ def for_spectators(data: bytes, field: str, taken_out: Shares | None = None) -> 
     public, shares = split(data, field)
     if taken_out is not None:
         shares = taken_out
-    if shares is None or not _is_object(public):
+    if not _is_object(public):
+        return _unless_inside_string(public, field), None
+    if shares is None:
         return public, None
     values = _decode_object(as_json(public))
     values[field] = Raw(b"{}")
@@ -90,7 +100,30 @@ def view(data: bytes, field: str | None, user: str) -> bytes:
 
 def view_of_text(text: bytes, field: str | None, user: str) -> bytes:
     """Like ``view``, for a protocol that carries any text. What begins like an object must be JSON."""
-    return view(text, field, user) if field is not None and _is_object(text) else text
+    if field is None:
+        return text
+    return view(text, field, user) if _is_object(text) else _unless_inside_string(text, field)
+
+
+def is_inside_string(data: bytes, field: str) -> bool:
+    """Whether the data is a string with the JSON of an object that has the field. It may be encoded several times."""
+    if not data.lstrip().startswith(b'"'):
+        return False
+    value: object = data.decode(errors="replace")
+    try:
+        while isinstance(value, str):
+            value = decode_leniently(value)
+    except ValueError:
+        return False
+    except RecursionError:
+        # Nobody can tell what it has.
+        return True
+    return isinstance(value, dict) and field in value
+
+
+def decode_leniently(text: str) -> object:
+    """For looking at keys. It accepts NaN, and numbers of any size, which it does not keep."""
+    return json.loads(text.lstrip("\ufeff"), parse_int=len, parse_float=len, strict=False)
 
 
 def check_input(data: Raw, field: str) -> None:
@@ -114,12 +147,25 @@ def read_input(read: Callable[[bytes], Any], field: str, text: bytes) -> Any:
     return model
 
 
+def _unless_inside_string(data: bytes, field: str) -> bytes:
+    if not is_inside_string(data, field):
+        return data
+    _warn_of_withheld(field)
+    return b"null"
+
+
+@functools.cache
+def _warn_of_withheld(field: str) -> None:
+    """Once for each field, because each client that joins may ask for such a snapshot."""
+    _log.warning("per_user=%r cannot filter JSON inside a string, so clients get null. %s", field, STRING_ADVICE)
+
+
 def _set_by_client(field: str) -> RefusedError:
     return RefusedError(f"the data must not have the field {field!r}: only the server sets it", ErrorCode.BAD_REQUEST)
 
 
-def _is_object(json: bytes) -> bool:
-    return json.lstrip().startswith(b"{")
+def _is_object(data: bytes) -> bool:
+    return data.lstrip().startswith(b"{")
 
 
 def _shares_in(private: Raw) -> Shares | None:

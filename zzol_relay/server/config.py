@@ -86,14 +86,24 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         return {name: stream.rules for name, stream in self.streams.items()}
 
 
-def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> Config:
+class LoadedConfig(Config, frozen=True, kw_only=True):
+    """With what only the text of the file shows."""
+
+    with_empty_per_user: frozenset[str] = frozenset()
+    """These streams have ``per_user = ""``, which sets no rule. The server warns of that."""
+
+
+def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> LoadedConfig:
     """Check ``values``. ``more_streams`` are added, unless ``values`` has streams with these names."""
     streams = {}
+    with_empty_per_user = set()
     for name, table in {**more_streams, **_table("[streams.NAME]", values.get("streams", {}))}.items():
         where = f"[streams.{name}]"
         check_names(where, _table(where, table), set(ServedStream.__struct_fields__) - {"name"})
         stream = ServedStream(**_converted(f"{where}: ", {**table, "name": name}, ServedStream))
         streams[stream.name] = stream
+        if table.get("per_user") == "":
+            with_empty_per_user.add(stream.name)
     if not streams:
         raise ConfigurationError("there is no stream: add [streams.room] to the file of --config, or use --stream room")
     webhooks = {}
@@ -115,12 +125,13 @@ def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> C
     if backend.keys() & {"secret", "secret_file"}:
         raise ConfigurationError("[backend]: write the secret as backend_secret(_file), above the first [table]")
     check_names("[backend]", backend, {field.name for field in dataclasses.fields(Backend)} - {"secret"})
-    config = Config(
+    config = LoadedConfig(
         **_converted("", plain, Config),
         backend=backend,
         streams=streams,
         webhooks=webhooks,
         limits=ServerLimits(**limits),
+        with_empty_per_user=frozenset(with_empty_per_user),
     )
     checked_origins(config.origins)
     rules = Rulebook(streams, config.rules, config.default_stream, presence=config.presence, binary=config.binary)

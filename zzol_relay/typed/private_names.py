@@ -5,15 +5,70 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from zzol_relay.base.errors import ConfigurationError
+from zzol_relay.base.spellings.field_names import Likeness, likeness
 from zzol_relay.typed.data_type import DataType
 from zzol_relay.typed.model_rules import Field
+from zzol_relay.typed.written_keys import Key, written_keys
+
+
+class MissedFieldError(ConfigurationError):
+    """The declared types write private data where the rule does not look. Only a ``render`` could still move it."""
 
 
 def check_private_field(stream: str, types: Mapping[str, DataType], private: str) -> str | None:
     """Raises ``ConfigurationError`` if the rule would not hide the field. Returns a doubt to warn of, if it has one."""
     for name, data_type in types.items():
         _check_private_name(data_type.fields, private, f"the type {name!r} of {stream!r}")
-    return None
+    keys = {name: written_keys(each.adapter.core_schema, private) for name, each in types.items()}
+    is_at_top = any(key.path == (private,) for of_type in keys.values() for key in of_type)
+    # A serializer of the application may write the field, although no model shows it.
+    may_be_at_top = any(key.is_at_top and not key.is_certain for of_type in keys.values() for key in of_type)
+    doubts = []
+    for name, of_type in keys.items():
+        for key in _suspects(of_type, private):
+            missed = f"the type {name!r} of {stream!r} {_missed(key, private)}"
+            is_typo = likeness(private, key.name) >= Likeness.TYPO and not is_at_top and not may_be_at_top
+            if key.is_dict and key.is_certain and (key.name == private or is_typo):
+                raise MissedFieldError(f"{missed}; {_cure(key, private)}")
+            doubts.append(missed)
+    if doubts:
+        return doubts[0]
+    if is_at_top:
+        return None
+    return (
+        f"no declared type of {stream!r} shows the field of per_user={private!r} at its top level. That is right only"
+        " if other data has it, such as snapshots"
+    )
+
+
+def may_prove_right(types: Mapping[str, DataType], private: str) -> bool:
+    """Whether a doubt is only that no type has the field. It then ends when some data has the field."""
+    keys = [written_keys(each.adapter.core_schema, private) for each in types.values()]
+    return not any(key.path == (private,) for of_type in keys for key in of_type)
+
+
+def _suspects(keys: Sequence[Key], private: str) -> list[Key]:
+    """The keys of one type that may be by user and that the rule misses, the most likely first."""
+    has_field = any(key.path == (private,) for key in keys)
+    missed = [key for key in keys if (key.is_dict or key.is_any) and key.path != (private,)]
+    nested = [key for key in missed if key.name == private]
+    if has_field:
+        return nested
+    near = [key for key in missed if key.name != private and likeness(private, key.name)]
+    return nested + sorted(near, key=lambda key: -likeness(private, key.name))
+
+
+def _missed(key: Key, private: str) -> str:
+    place = "" if key.is_at_top else " below the top level"
+    return f"writes {'.'.join(key.path)!r}{place}, and per_user={private!r} does not hide that from any client"
+
+
+def _cure(key: Key, private: str) -> str:
+    move = "move the field to the top level, or leave it out. If all may see it, give it another name"
+    if key.name == private:
+        return move
+    rename = f"set per_user={key.name!r}"
+    return rename if key.is_at_top else f"{rename}, and {move}"
 
 
 def _check_private_name(fields: Sequence[Field], private: str, where: str) -> None:

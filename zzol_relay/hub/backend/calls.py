@@ -20,6 +20,7 @@ from zzol_relay.hub.backend.state import BackendState
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.client_data import data_of, stored_data_of
 from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.per_user_slips import Slips
 from zzol_relay.hub.refusals import check_not_expired
 from zzol_relay.hub.rooms.publication import publication_of
 from zzol_relay.hub.rooms.room import Room
@@ -100,7 +101,9 @@ def check_backend(backend: Backend | None, rules: Mapping[str, Rules], limits: L
 class BackendCalls:
     """``name in calls`` says whether the backend has this call."""
 
-    def __init__(self, backend: Backend | None, rules: Rulebook, limits: Limits, observe: Observer) -> None:
+    def __init__(
+        self, backend: Backend | None, rules: Rulebook, limits: Limits, observe: Observer, slips: Slips
+    ) -> None:
         check_backend(backend, rules.by_stream, limits)
         self._endpoints: dict[str, BackendEndpoint[Any]] = {
             name: BackendEndpoint(name, backend, _RESULTS[name], limits, observe)
@@ -108,6 +111,7 @@ class BackendCalls:
             if backend is not None and getattr(backend, name)
         }
         self._rules = rules
+        self._slips = slips
         self._limits = limits
 
     def __contains__(self, name: str) -> bool:
@@ -155,6 +159,8 @@ class BackendCalls:
             member.terms = Grant(member.user, member.channel, expires=self._expires(result), info=result.shown_info)
             member.take_grant(member.grant)
             start = result.for_member(member)
+            if start:
+                self._slips.look_at_snapshot(member.channel, result.b64data or bytes(result.data))
             if not start and result.offset is None:
                 return None
             return BackendState(start, result.offset, result.epoch or "", asked)

@@ -16,6 +16,7 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.entry import Entry, former_ids, has_tags_or_bytes, is_repeat, with_data
 from zzol_relay.base.reporting.tracebacks import hiding
 from zzol_relay.base.telemetry import HubRenderFailed, Observer
+from zzol_relay.hub.per_user_slips import Slips
 from zzol_relay.hub.presence.roster import info_as_reply
 from zzol_relay.hub.rooms.positions import offset_of
 from zzol_relay.hub.rules import Rulebook, Rules
@@ -153,16 +154,18 @@ class Renderer:
         self._private_fields = {
             stream: each.per_user for stream, each in self._rules.by_stream.items() if each.per_user is not None
         }
+        self.slips = Slips(self._rules)
         self._reported: dict[tuple[str, str], None] = {}
 
     def __call__(self, entry: Entry) -> Publication | None:
         if self._private_fields:
-            field = self._private_fields.get(entry.channel.partition(":")[0])
+            stream = entry.channel.partition(":")[0]
+            field = self._private_fields.get(stream)
             if field is not None:
-                return self._make_with_shares(entry, field)
+                return self._make_with_shares(entry, stream, field)
         return self._make(entry)
 
-    def _make_with_shares(self, entry: Entry, field: str) -> Publication | None:
+    def _make_with_shares(self, entry: Entry, stream: str, field: str) -> Publication | None:
         """``render`` does not see the field, so it cannot copy a secret to where everybody gets it."""
         try:
             if entry.data_bytes is not entry.data:
@@ -170,6 +173,8 @@ class Renderer:
             public, shares = per_user.split(entry.data, field)
             publication = self._make(with_data(entry, public))
             if publication is not None and publication.data:
+                had_field = public is not entry.data
+                self.slips.look_at_event(stream, publication.tags["type"], publication.data, had_field=had_field)
                 _keep_shares_apart(publication, field, shares)
         except ValueError as error:
             self._report(entry, error)

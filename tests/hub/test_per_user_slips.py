@@ -1,0 +1,188 @@
+"""A rule ``per_user`` that may miss its field, in a stream without models: what the hub withholds, and says."""
+
+import json
+from unittest.mock import Mock
+
+import pytest
+
+from tests.support.cli import run_cli
+from tests.support.hub import add
+from tests.support.site import Site
+from tests.support.waiting import until
+from zzol_relay import Entry, Stream
+from zzol_relay.hub import Backend, Rules, Snapshot, per_user
+from zzol_relay.server.config import load_config
+from zzol_relay.server.run import _make_hub
+
+RULES = {"room": Rules(per_user="hands")}
+HANDS = {"ann": ["ace"], "bob": ["king"]}
+AS_TEXT = json.dumps({"turn": 3, "hands": HANDS})
+
+
+@pytest.fixture
+def make_hub(sqlite_engine, make_relay):
+    relay = make_relay(sqlite_engine, [Stream(name="room"), Stream(name="chat")], start=False)
+    return lambda field="hands", **more: relay.hub(
+        *relay.streams, tokens=None, rules={"room": Rules(per_user=field)}, **more
+    )
+
+
+def warnings(caplog):
+    return [each.getMessage() for each in caplog.records if "per_user" in each.getMessage()]
+
+
+def pass_through(hub, data, type="dealt", channel="room:A"):
+    text = data if isinstance(data, bytes) else json.dumps(data).encode()
+    return hub._rooms._renderer(Entry("1-0", [b"type", type.encode(), b"subject", channel.encode(), b"data", text]))
+
+
+@pytest.mark.parametrize(
+    "name", ["Hands", "HANDS", "hands ", "data.hands", "hands, roles", "hands roles", "/hands", "hands[*]", "'hands'"]
+)
+def test_a_name_that_is_probably_a_slip(make_hub, caplog, name):
+    make_hub(name)
+    (warning,) = warnings(caplog)
+    assert repr(name) in warning
+
+
+@pytest.mark.parametrize(
+    "name", ["hands", "hiddenHands", "hidden_hands", "hidden-hands", "_private", "$own", "h\u00e4nde"]
+)
+def test_an_ordinary_name(make_hub, caplog, name):
+    make_hub(name)
+    assert not warnings(caplog)
+
+
+@pytest.mark.parametrize(
+    ("data", "said"),
+    [
+        ({"Hands": HANDS}, "'Hands'"),
+        ({"Hands": [HANDS]}, "'Hands'"),
+        ({"hand": HANDS}, "'hand'"),
+        ({"hnads": HANDS}, "similar name"),
+        ({"hans": HANDS}, "similar name"),
+        ({"ann": {"hands": HANDS}}, "below the top level"),
+        ({"game": {"Hands": HANDS}}, "below the top level"),
+        ([{"hands": HANDS}], "below the top level"),
+        ({"hands": HANDS, "before": [{"hands": HANDS}]}, "below the top level"),
+        ({"state": AS_TEXT}, "below the top level"),
+        (b'{"a":1e999,"b":%b,"game":{"hands":{"ann":"ace"}}}' % (b"9" * 5000), "below the top level"),
+    ],
+    ids=lambda value: str(value)[:30],
+)
+def test_the_first_events_show_a_slip_once(make_hub, caplog, data, said):
+    hub = make_hub()
+    assert all(pass_through(hub, data) for _ in range(3))
+    (warning,) = warnings(caplog)
+    assert said in warning
+    assert "'dealt' of 'room'" in warning
+    assert not any(secret in warning for secret in ("ann", "'ace", "king", "hans"))
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        {"turn": 3},
+        {"hands": {"ann": {"hands": {"left": 1}}}},
+        {"hands": None, "hand": {"number": 3}},
+        {"hand": 3, "hand_sizes": {"ann": 2}, "score": {"hands": 12}},
+        {"text": "{hands"},
+        "hands",
+        None,
+    ],
+)
+def test_sound_events_get_no_warning(make_hub, caplog, data):
+    hub = make_hub()
+    assert pass_through(hub, data)
+    assert pass_through(hub, {"Hands": HANDS}, channel="chat:A")
+    assert not warnings(caplog)
+
+
+def test_a_render_that_moves_the_field_to_the_top_gets_no_warning(make_hub, caplog):
+    hub = make_hub(render=lambda entry: json.dumps(entry.json()["game"]).encode())
+    assert pass_through(hub, {"game": {"hands": HANDS}}).data == b'{"hands":{}}'
+    assert not warnings(caplog)
+
+
+def test_only_the_first_events_of_the_first_types_are_searched(make_hub, monkeypatch):
+    hub = make_hub()
+    loads = Mock(wraps=json.loads)
+    monkeypatch.setattr(json, "loads", loads)
+    for number in range(3000):
+        pass_through(hub, {"turn": 1}, type=f"type{number % 150}")
+    assert loads.call_count == 100 * 10
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        AS_TEXT,
+        json.dumps(AS_TEXT),
+        "\ufeff\n" + AS_TEXT,
+        '{"a": NaN, "h\\u0061nds": {}}',
+        '{"hands": 1, "a": ' + "[" * 10**5,
+    ],
+    ids=["plain", "twice", "spaces", "lenient", "deep"],
+)
+def test_an_object_with_the_field_inside_a_string_is_withheld(text):
+    data = json.dumps(text).encode()
+    assert per_user.view(data, "hands", "ann") == per_user.view_of_text(data, "hands", "ann") == b"null"
+
+
+@pytest.mark.parametrize("text", ["hands", '{"turn": 3}', '{"hands": is a word', '"hands"', "", "{\ud800"])
+def test_other_strings_pass(text):
+    data = json.dumps(text).encode()
+    assert per_user.view_of_text(data, "hands", "ann") == data
+
+
+async def test_such_a_string_is_withheld_on_every_way_and_no_call_raises(serve, redis_client, caplog):
+    per_user._warn_of_withheld.cache_clear()
+    server = await serve(rules=RULES, snapshot=lambda member: Snapshot(AS_TEXT))
+    eve = await server.peer(user="eve")
+    assert (await eve.subscribe())["data"] is None
+    server.hub.send("room:A", AS_TEXT)
+    server.hub.members("room:A")[0].send(AS_TEXT)
+    add(redis_client, "A", AS_TEXT)
+    await eve.has(None, None, None)
+    await server.hub.subscribe("room:B", "eve", data=AS_TEXT)
+    assert (await eve.push())["subscribe"]["data"] is None
+    (warning,) = warnings(caplog)
+    assert "inside a string" in warning
+    assert "king" not in caplog.text
+
+
+async def test_the_state_from_a_backend_is_searched_too(serve, caplog):
+    async with Site().running() as site:
+        backend = Backend(secret="the-secret-of-the-tests", timeout=20, subscribe=site.url("subscribe"))
+        server = await serve(backend=backend, rules={"room": Rules(subscribe="backend", per_user="hands")})
+        site.answers["subscribe"] = {"result": {"data": {"game": {"hands": HANDS}}}}
+        await server.peer("A", user="eve")
+    (warning,) = warnings(caplog)
+    assert "a snapshot of 'room'" in warning
+
+
+async def test_status_shows_both_and_forgets_a_name_that_proves_right(serve, sqlite_engine, make_relay, redis_client):
+    def findings():
+        return {each.name: each.level for each in relay.diagnose() if each.name.startswith("per-user")}
+
+    relay = make_relay(sqlite_engine, heartbeat_interval=0.1)
+    server = await serve(
+        relay=relay, rules={"room": Rules(per_user="Hands")}, snapshot=lambda member: Snapshot({"hands": HANDS})
+    )
+    await server.peer("A", user="eve")
+    await until(lambda: findings() == {"per-user:room": "warning", "per-user-data:room": "warning"})
+    add(redis_client, "A", {"Hands": HANDS})
+    await until(lambda: findings() == {"per-user-data:room": "warning"})
+
+
+@pytest.mark.parametrize("name", ["", "data.hands"])
+def test_serve_warns_of_the_name_in_its_file(cli_env, tmp_path, sqlite_engine, make_relay, name):
+
+    (tmp_path / "relay.toml").write_text(f'[streams.room]\nper_user = "{name}"')
+    checked = run_cli("serve", "--check", "--config", str(tmp_path / "relay.toml"), ZZOL_TOKEN_KEY="k3" * 20, **cli_env)
+    assert any("per_user of room" in line and "warn" in line for line in checked.out.splitlines()), checked
+
+    config = load_config({"streams": {"room": {"per_user": name}}}, {})
+    relay = make_relay(sqlite_engine, start=False, token_key="k3" * 20)
+    hub = _make_hub(relay, config, dev=False)
+    assert [each.name for each in hub._slips.suspicions()] == ["per-user:room"]

@@ -1,0 +1,169 @@
+"""Warns if a rule ``per_user`` probably misses its field. It only looks, and changes nothing that clients get.
+
+There are two signs: the name in the rule, and the first events and snapshots of the stream. The keys of the data may be
+users, so a warning names a key only if that is the name of the rule in another spelling.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import deque
+from collections.abc import Iterator
+from typing import Any
+
+import zzol_relay.hub.per_user as per_user
+from zzol_relay.base.deployment.sql.heartbeat import Suspicion
+from zzol_relay.base.log import get_logger
+from zzol_relay.base.spellings.field_names import Likeness, likeness, slip_in
+from zzol_relay.hub.rules import Rulebook
+from zzol_relay.hub.wire.protocol import as_json
+
+_log = get_logger("zzol_relay.hub")
+
+_MAX_TYPES = 100
+_LOOKS_PER_TYPE = 10
+_MAX_BYTES = 1024 * 1024
+_MAX_VALUES = 1000
+_MAX_ITEMS = 20
+_MAX_DEPTH = 8
+_MAX_NAME = 100
+
+ADVICE = "Set per_user to the exact name of one field, and write that field only at the top level of the data."
+
+
+def empty_name(stream: str) -> str:
+    """Only the file of ``serve`` can have an empty name."""
+    return f"per_user of {stream!r} is empty, so the stream has no such rule, and every client gets all data"
+
+
+def doubt_about_name(stream: str, field: str) -> str | None:
+    """For a stream without declared types."""
+    slip = slip_in(field)
+    if slip is None:
+        return None
+    return (
+        f"per_user={field!r} of {stream!r} {slip}. Unless the data has exactly this key, every client gets all entries"
+    )
+
+
+class Slips:
+    """What one hub suspects. It looks at the first ``_LOOKS_PER_TYPE`` events of ``_MAX_TYPES`` types of a stream."""
+
+    def __init__(self, rules: Rulebook) -> None:
+        self._fields = {stream: each.per_user for stream, each in rules.by_stream.items() if each.per_user is not None}
+        self._looks_left: dict[str, dict[str | None, int]] = {
+            stream: {None: _LOOKS_PER_TYPE} for stream in self._fields
+        }
+        """By stream and type. The type None stands for snapshots."""
+        self._suspicions: dict[str, Suspicion] = {}
+        self._names_to_prove: set[str] = set()
+
+    def suspicions(self) -> tuple[Suspicion, ...]:
+        """At most two for a stream. Any thread may ask."""
+        return tuple(self._suspicions.copy().values())
+
+    def doubt_name(self, stream: str, doubt: str, *, until_seen: bool = True) -> None:
+        """With ``until_seen``, the doubt ends when one of the first events or snapshots has the field."""
+        if until_seen:
+            self._names_to_prove.add(stream)
+        _log.warning("%s. %s", doubt, ADVICE, extra={"stream": stream})
+        self._suspect(f"per-user:{stream}", doubt, ADVICE)
+
+    def look_at_event(self, stream: str, event_type: str, data: bytes, *, had_field: bool) -> None:
+        """``data`` is JSON, as ``render`` has made it. With ``had_field``, the field was taken out of it before."""
+        if self._take_look(stream, event_type):
+            self._look(stream, event_type, data, had_field)
+
+    def look_at_snapshot(self, channel: str, data: Any) -> None:
+        if not self._fields:
+            return
+        stream = channel.partition(":")[0]
+        if stream not in self._fields or not self._take_look(stream, None):
+            return
+        try:
+            json = as_json(data)
+        except Exception:
+            # The code that sends the snapshot reports this.
+            return
+        self._look(stream, None, json, had_field=False)
+
+    def _take_look(self, stream: str, event_type: str | None) -> bool:
+        looks_left = self._looks_left[stream]
+        left = looks_left.get(event_type)
+        if left is None and len(looks_left) <= _MAX_TYPES:
+            left = _LOOKS_PER_TYPE
+        if not left:
+            return False
+        looks_left[event_type] = left - 1
+        return True
+
+    def _look(self, stream: str, event_type: str | None, json: bytes, had_field: bool) -> None:
+        if len(json) > _MAX_BYTES:
+            return
+        field = self._fields[stream]
+        what = "a snapshot" if event_type is None else f"an event {event_type[:_MAX_NAME]!r}"
+        if per_user.is_inside_string(json, field):
+            # ``per_user`` logs this itself, also after the first events.
+            problem = f"{what} of {stream!r} is JSON inside a string, so clients get null"
+            self._suspect(f"per-user-data:{stream}", problem, per_user.STRING_ADVICE)
+            return
+        data = _decoded(json.decode())
+        has_field = had_field or (isinstance(data, dict) and field in data)
+        if has_field and stream in self._names_to_prove:
+            self._suspicions.pop(f"per-user:{stream}", None)
+        found = _slip_in_data(data, field, has_field)
+        if found is None:
+            return
+        self._looks_left[stream][event_type] = 0
+        problem = f"{what} of {stream!r} has {found}. per_user={field!r} does not hide that, so every client gets it"
+        _log.warning("%s. %s", problem, ADVICE, extra={"stream": stream})
+        self._suspect(f"per-user-data:{stream}", problem, ADVICE)
+
+    def _suspect(self, name: str, problem: str, advice: str) -> None:
+        self._suspicions.setdefault(name, Suspicion(name, problem, advice))
+
+
+def _slip_in_data(data: object, field: str, has_field: bool) -> str | None:
+    """Describes the first key that looks like private data which the rule does not hide."""
+    for depth, key, value in itertools.islice(_values_in(data, field), _MAX_VALUES):
+        if key is None or len(key) > _MAX_NAME or not isinstance(value, dict | list):
+            continue
+        if has_field and key != field:
+            continue
+        near = Likeness.SAME_WORD if key == field else likeness(field, key)
+        # A list cannot be by user. It is a sign only if it has the very name that the top level lacks.
+        is_sign = near > Likeness.NONE if isinstance(value, dict) else near is Likeness.SAME_WORD and not has_field
+        if is_sign:
+            name = f"the field {key!r}" if near >= Likeness.OTHER_NUMBER else "a field with a similar name"
+            return f"{name} below the top level" if depth > 1 else name
+    return None
+
+
+def _values_in(data: object, field: str) -> Iterator[tuple[int, str | None, object]]:
+    """Each value with its depth and its key, the upper ones first. It leaves out the field at the top level."""
+    left = deque([(1, data)])
+    while left:
+        depth, parent = left.popleft()
+        for key, value in _children_of(parent):
+            if depth == 1 and key == field:
+                continue
+            yield depth, key, value
+            if depth < _MAX_DEPTH:
+                left.append((depth + 1, value))
+
+
+def _children_of(value: object) -> Iterator[tuple[str | None, object]]:
+    if isinstance(value, dict):
+        yield from value.items()
+    elif isinstance(value, list):
+        # The items of a list are alike, so the first few stand for all.
+        yield from ((None, each) for each in value[:_MAX_ITEMS])
+    elif isinstance(value, str) and value.lstrip().startswith(("{", "[")):
+        yield None, _decoded(value)
+
+
+def _decoded(text: str) -> object:
+    try:
+        return per_user.decode_leniently(text)
+    except (ValueError, RecursionError):
+        return None

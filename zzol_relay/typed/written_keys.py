@@ -1,0 +1,153 @@
+"""The keys of the JSON that a model writes, each with its place. They are read from Pydantic's core schema."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+Schema = dict[str, Any]
+
+_WITH_FIELDS = ("model-fields", "dataclass-args", "typed-dict")
+_FUNCTIONS = ("function-plain", "function-wrap")
+_ITEM = "*"
+
+
+class Key(NamedTuple):
+    path: tuple[str, ...]
+    """``("before", "*", "hands")``. The star stands for an item of a list, or a value of a dict."""
+    is_dict: bool
+    is_any: bool
+    is_certain: bool
+    """False if a serializer of the application may write something else."""
+
+    @property
+    def name(self) -> str:
+        return self.path[-1]
+
+    @property
+    def is_at_top(self) -> bool:
+        return len(self.path) == 1
+
+
+class _Value(NamedTuple):
+    schema: Schema
+    is_certain: bool = True
+    writes_aliases: bool = False
+
+
+def written_keys(core_schema: Any, private: str) -> list[Key]:
+    """The upper keys come first. It leaves out what is inside the field ``private`` of the top level."""
+    walk = _Walk()
+    keys = []
+    seen: set[tuple[int, bool]] = set()
+    left: deque[tuple[tuple[str, ...], _Value]] = deque([((), _Value(core_schema))])
+    while left:
+        path, value = left.popleft()
+        for form in walk.forms(value):
+            # The top level does not count as seen: a model that contains itself has its keys at both levels.
+            identity = (id(form.schema), form.is_certain)
+            if identity in seen:
+                continue
+            if path:
+                seen.add(identity)
+            left += [((*path, _ITEM), form._replace(schema=item)) for item in _items_of(form.schema)]
+            for name, field in _fields_of(form):
+                key = walk.key((*path, name), field)
+                keys.append(key)
+                if key.path != (private,):
+                    left.append((key.path, field))
+    return keys
+
+
+class _Walk:
+    def __init__(self) -> None:
+        self._definitions: dict[str, Schema] = {}
+
+    def key(self, path: tuple[str, ...], field: _Value) -> Key:
+        forms = list(self.forms(field))
+        dicts = [each for each in forms if each.schema["type"] == "dict"]
+        return Key(
+            path=path,
+            is_dict=bool(dicts),
+            is_any=any(each.schema["type"] == "any" for each in forms),
+            is_certain=any(each.is_certain for each in dicts or forms),
+        )
+
+    def forms(self, value: _Value) -> Iterator[_Value]:
+        """What a value may be in JSON: the members of a union, without the validators and defaults around them."""
+        left = [value]
+        seen: set[int] = set()
+        while left:
+            value = left.pop()
+            schema = value.schema
+            if id(schema) in seen:
+                continue
+            seen.add(id(schema))
+            if _has_own_serializer(schema):
+                returned = schema["serialization"].get("return_schema", {"type": "any"})
+                left.append(value._replace(schema=returned))
+                # A serializer that returns a plain dict often returns the fields, but it need not.
+                if returned["type"] not in ("any", "dict"):
+                    continue
+                value = value._replace(is_certain=False)
+            if "config" in schema:
+                value = value._replace(writes_aliases=bool(schema["config"].get("serialize_by_alias")))
+            inner = self._inside(schema)
+            left += [value._replace(schema=each) for each in inner]
+            if not inner:
+                yield value
+
+    def _inside(self, schema: Schema) -> list[Schema]:
+        match schema["type"]:
+            case "definitions":
+                self._definitions |= {each["ref"]: each for each in schema["definitions"]}
+            case "definition-ref":
+                return [self._definitions.get(schema["schema_ref"], {"type": "any"})]
+            case "union":
+                return [each[0] if isinstance(each, tuple) else each for each in schema["choices"]]
+            case "tagged-union":
+                return [each for each in schema["choices"].values() if isinstance(each, dict)]
+            case "lax-or-strict":
+                return [schema["lax_schema"]]
+            case "json-or-python":
+                return [schema["json_schema"]]
+            case "chain":
+                return [schema["steps"][-1]]
+            case "call":
+                return [schema["arguments_schema"]]
+        return [schema["schema"]] if "schema" in schema else []
+
+
+def _has_own_serializer(schema: Schema) -> bool:
+    """Pydantic's own serializers, such as that of a ``deque``, write what the schema says."""
+    serializer = schema.get("serialization", {})
+    if serializer.get("type") not in _FUNCTIONS:
+        return False
+    module = getattr(serializer["function"], "__module__", None) or ""
+    return not module.startswith("pydantic.")
+
+
+def _items_of(schema: Schema) -> list[Schema]:
+    # A NamedTuple is written as a list. Its schema depends on the version of Pydantic.
+    if schema["type"] == "named-tuple":
+        return [each["schema"] for each in schema["fields"]]
+    if schema["type"] == "arguments":
+        return [each["schema"] for each in schema["arguments_schema"]]
+    items = schema.get("items_schema") or schema.get("values_schema") or schema.get("extras_schema") or []
+    return items if isinstance(items, list) else [items]
+
+
+def _fields_of(owner: _Value) -> Iterator[tuple[str, _Value]]:
+    if owner.schema["type"] not in _WITH_FIELDS:
+        return
+    fields = owner.schema["fields"]
+    by_name = fields if isinstance(fields, dict) else {each["name"]: each for each in fields}
+    for name, field in by_name.items():
+        if field.get("serialization_exclude") or field.get("init_only"):
+            continue
+        alias = field.get("serialization_alias") if owner.writes_aliases else None
+        yield alias or name, owner._replace(schema=field["schema"])
+    for field in owner.schema.get("computed_fields", ()):
+        alias = field.get("alias") if owner.writes_aliases else None
+        yield alias or field["property_name"], owner._replace(schema=field["return_schema"])
