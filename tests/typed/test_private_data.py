@@ -3,14 +3,16 @@
 import dataclasses
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import pytest
 from pydantic import (
     BaseModel,
     ConfigDict,
     Field,
+    PlainValidator,
     RootModel,
+    SkipValidation,
     computed_field,
     create_model,
     field_serializer,
@@ -177,6 +179,8 @@ def warnings(caplog):
         (model(games=tuple[int, Played]), "games.*.hands"),
         (model(pair=AsTuple), "pair.*.hands"),
         (RootModel[list[Played]], "*.hands"),
+        (model(game=SkipValidation[Played]), "game.hands"),
+        (model(game=Annotated[Played, PlainValidator(lambda value: value)]), "game.hands"),
         (model(game=AsDataclass), "game.hands"),
         (model(game=AsTypedDict), "game.hands"),
         (model(game=Computed), "game.hands"),

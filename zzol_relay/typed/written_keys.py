@@ -114,6 +114,9 @@ class _Walk:
                 return [schema["json_schema"]]
             case "chain":
                 return [schema["steps"][-1]]
+            case "any" | "function-plain" if "schema" in schema.get("serialization", {}):
+                # With SkipValidation or a PlainValidator, only the serializer knows the type.
+                return [schema["serialization"]["schema"]]
             case "call":
                 return [schema["arguments_schema"]]
         return [schema["schema"]] if "schema" in schema else []
