@@ -36,7 +36,7 @@ async def test_the_snippets(page, relay_tables, capsys):
         relay.stop()
         page.names["engine"].dispose()
     assert f"# {error}\n" in page.text
-    assert sorted(capsys.readouterr().out.splitlines()) == ["5", "ann 4"]
+    assert sorted(capsys.readouterr().out.splitlines()) == ["ann 4"]
 
 
 def test_django_declares_in_ready_and_prints_the_schema(page, tmp_path):

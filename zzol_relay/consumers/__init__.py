@@ -14,7 +14,7 @@ An entry's way from Redis to the commit of your handler, file by file:
 7. ``sequence_check``: decides whether an event is applied, ignored, or waits for an earlier one.
 8. ``savepoint``: undoes a handler that fails, and notices if the transaction has ended under it. ``sessions`` has
    the session that a handler gets, and ``sharing`` decides whether the next handler may have it too. ``mistakes``
-   recognizes a handler whose work never runs. ``watch`` keeps its span.
+   recognizes a handler whose work never runs, and warns of skipped versions. ``watch`` keeps its span.
 
 A webhook is a consumer without a handler. ``webhook_execution`` takes the place of steps 5 and 8 for it.
 ``webhook`` makes its requests. ``webhook_sender`` finds out whether the events or the backend are to blame for a

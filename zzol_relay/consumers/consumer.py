@@ -102,9 +102,13 @@ class Consumer:
         function = getattr(self.handler, "func", self.handler)
         return str(getattr(function, "__module__", "")).partition(".")[0]
 
+    def handles(self, type_: str) -> bool:
+        """Whether the consumer wants this type, in any version."""
+        return self.types is None or type_ in self.types
+
     def knows(self, event: InboundEvent) -> bool:
         """Whether the consumer declared the event's type and schema version."""
-        if self.types is not None and event.type not in self.types:
+        if not self.handles(event.type):
             return False
         newest = self.versions.get(event.type)
         return newest is None or event.schema_version <= newest

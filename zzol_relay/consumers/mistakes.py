@@ -15,6 +15,7 @@ from zzol_relay.base.errors import InvalidEventError, RelayError
 from zzol_relay.base.events.event import MAX_TYPE, validate_name
 from zzol_relay.base.log import get_logger
 from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.redis.group import NewerVersion
 
 _log = get_logger("zzol_relay.consumer")
 
@@ -84,6 +85,31 @@ class ResultCheck:
         is_first = kind not in self._warned_of
         self._warned_of.add(kind)
         return is_first
+
+
+class SkippedVersions:
+    """Warns of the first event that a consumer skips for its version, and again for each still newer version."""
+
+    def __init__(self, consumer: Consumer) -> None:
+        self._consumer = consumer
+        self._newest: dict[str, int] = {}
+        """By type. Only types in the consumer's ``versions`` get here."""
+
+    def warn(self, skipped: NewerVersion, event_id: str) -> None:
+        if skipped.version <= self._newest.get(skipped.type, 0):
+            return
+        self._newest[skipped.type] = skipped.version
+        _log.warning(
+            "a consumer skips events of a newer version than it knows; roll out consumers before you record a new"
+            " version. 'zzol-relay status' says how many were skipped, and how to send them again",
+            extra={
+                "consumer": self._consumer.name,
+                "type": skipped.type,
+                "schema_version": skipped.version,
+                "known_version": self._consumer.versions.get(skipped.type),
+                "event_id": event_id,
+            },
+        )
 
 
 def warn_of_impossible_types(consumer: Consumer) -> None:

@@ -28,6 +28,7 @@ from zzol_relay.consumers.bookmark import Bookmark
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.execution import Execution
 from zzol_relay.consumers.lanes import Batch, BatchResult, Lanes
+from zzol_relay.consumers.mistakes import SkippedVersions
 from zzol_relay.consumers.redis.group import Group, GroupGone, Received
 from zzol_relay.consumers.shard_reader import ShardReader
 from zzol_relay.consumers.sql.groups import GroupStore
@@ -101,6 +102,7 @@ class ConsumerRunner:
         self._busy = 0
         self._held = HeldLanes(lanes.holds)
         self._progress = Progress()
+        self._skipped = SkippedVersions(consumer)
         # Shared by the workers, because an outage stops them all.
         self._outages = self._health(f"consumer {self.name}")
         self._stopping = False
@@ -268,6 +270,8 @@ class ConsumerRunner:
             self._to_ack[received.key].set()
             self._failing.pop((received.key, received.id), None)
             self._waiting.pop((received.key, received.id), None)
+            if received.skipped is not None:
+                self._skipped.warn(received.skipped, _name_of(received))
         first = result.batch.entries[0]
         if result.waits_for:
             self._note_wait(result.batch, result.waits_for)

@@ -24,7 +24,7 @@ from zzol_relay.consumers.bookkeeping import Bookkeeping
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.lanes import Batch, BatchResult, channel_of, lane_of
 from zzol_relay.consumers.mistakes import ResultCheck
-from zzol_relay.consumers.redis.group import Received
+from zzol_relay.consumers.redis.group import NewerVersion, Received
 from zzol_relay.consumers.sequence_check import (
     Decision,
     checkpoint_after_ignored,
@@ -322,7 +322,15 @@ class Transaction:
             result.waiting.append(received)
         else:
             progress.last = checkpoint_after_ignored(progress.last, event.sequence, waited=waited)
-            result.finish(received, "unknown")
+            self._finish_unknown(result, received, event)
+
+    def _finish_unknown(self, result: BatchResult, received: Received, event: InboundEvent) -> None:
+        """Other types are left out on purpose. But a newer version of one of its own is work that is lost."""
+        # With "leave", an event comes here only if it was handled or discarded.
+        is_lost = self._consumer.unknown != "leave" and self._consumer.handles(event.type)
+        if is_lost:
+            received = dataclasses.replace(received, skipped=NewerVersion(event.type, event.schema_version))
+        result.finish(received, "unknown")
 
     def _events(
         self, result: BatchResult
@@ -362,7 +370,7 @@ class Transaction:
                 result.counts["unknown"] += 1
                 return events, (received, _wait_for_release(event))
             elif event.sequence is None:
-                result.finish(received, "unknown")
+                self._finish_unknown(result, received, event)
             else:
                 events.append((received, event))
         return events, None

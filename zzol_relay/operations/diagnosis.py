@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from datetime import UTC
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Literal
 
 from zzol_relay.base.database.failures.failed_attempts import Wait, WaitingEvent
@@ -38,6 +38,8 @@ _LONGEST_MOVE = 15 * 60.0
 """A rolling deploy is over by then. Processes that still disagree about their Redis are a mistake."""
 _WORKER_LEFT_BEHIND = 60.0
 """A Redis that was left has no worker. If it has one again, the move was probably a mistake."""
+_CLOCKS_DIFFER = 60.0
+"""``republish`` goes by the clock of the database, and the id of an entry by that of Redis."""
 _FAILURES_IN_A_ROW = 3
 """Fewer failures of a consumer are not reported, because they often go away on their own."""
 
@@ -84,6 +86,7 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
         *_interruptions(sample),
         *_stopped_consumers(sample),
         *_consumers(sample, settings),
+        *_skipped_versions(sample),
         *_unhandled(sample, settings),
         *_projections(sample, settings),
         *_suspicions(sample, settings),
@@ -670,6 +673,26 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
                 " has become a dead letter, replay it.",
                 link=f"retries?consumer={name}",
             )  # fmt: skip
+
+
+def _skipped_versions(sample: Sample) -> Iterator[Finding]:
+    skipped = sample.redis.skipped if sample.redis is not None else ()
+    for name in sorted({each.consumer for each in skipped}):
+        shards = [each for each in skipped if each.consumer == name]
+        count = sum(each.count for each in shards)
+        oldest = min(shards, key=lambda each: each.since)
+        # A program may give its entries ids that are no times.
+        since = datetime.fromtimestamp(min(oldest.since, sample.at) - _CLOCKS_DIFFER, UTC)
+        yield Finding(
+            f"skipped:{name}", "warning",
+            f"Events of a newer version that the consumer {name} has skipped: {format_count(count)}."
+            f" One is {oldest.type} in version {oldest.version}.",
+            "Roll out a consumer that knows the version. Wait until the stream's retention and dedup_window have"
+            " passed, then send recorded events again:"
+            f" 'zzol-relay republish --since {since:%Y-%m-%dT%H:%M:%S} --include-trimmed'. Direct events cannot be"
+            " sent again. This warning ends a day after the last skipped event. See docs/change-an-event.md.",
+            link="#streams",
+        )  # fmt: skip
 
 
 def _held_channels(sample: Sample, settings: Settings) -> Iterator[Finding]:

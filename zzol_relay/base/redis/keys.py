@@ -104,6 +104,10 @@ class ShardKeys:
         """Remembers the last sequence of a channel."""
         return f"{self.stream}:last:" + channel
 
+    def skipped(self, group: str) -> str:
+        """A hash about the events of newer versions that a consumer has skipped. See ``shard_lease.lua``."""
+        return f"{self.stream}:group:{group}:skipped"
+
     def back(self, channel: str) -> str:
         """What is known of a channel when the database has gone back. See ``channel_state.lua``."""
         return f"{self.stream}:back:" + channel

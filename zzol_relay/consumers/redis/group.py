@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from redis.exceptions import ResponseError
 
@@ -26,6 +26,8 @@ from zzol_relay.recovery.losses.shard_state import ShardState
 _BLOCK = 1.0
 _ACKS_AT_ONCE = 1000
 _AGAIN_AT_ONCE = 200
+_KEEP_SKIPPED_MS = 24 * 3600 * 1000
+"""``status`` shows skipped events for so long after the last one. Their process is usually gone much sooner."""
 _MEMBER_LEASE = read_script(__package__, "member_lease.lua")
 _SHARD_LEASE = read_script(__package__, "shard_lease.lua")
 _TRIM = read_script(__package__, "trim.lua")
@@ -39,6 +41,7 @@ class _ShardAction(enum.Enum):
     KEEP = "keep"
     READ = "read"
     ACK = "ack"
+    SKIP = "skip"
     OLDEST = "oldest"
     AGAIN = "again"
     LIFE = "life"
@@ -59,6 +62,13 @@ class GroupGone(Exception):  # noqa: N818 - a state, not a mistake
     """The group is not the one that this member has read: somebody deleted it, or Redis may have lost data."""
 
 
+class NewerVersion(NamedTuple):
+    """A version that a consumer does not know, of a type that it handles."""
+
+    type: str
+    version: int
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class Received:
     """An entry that this member holds. ``entry`` is None if it was trimmed. ``deliveries`` includes this one.
@@ -73,6 +83,8 @@ class Received:
     deliveries: int = 1
     life: str = ""
     is_counted: bool = True
+    skipped: NewerVersion | None = dataclasses.field(default=None, compare=False)
+    """Set if the entry is finished, and no handler has got it because of its version. ``Group.ack`` counts these."""
 
     @property
     def needs_counting(self) -> bool:
@@ -218,9 +230,15 @@ class Group:
     async def ack(self, received: Sequence[Received], proof: KeptProof | None = None) -> None:
         """Acknowledge entries. Those that are not pending, or are of another life, are ignored."""
         for some in batched(received, _ACKS_AT_ONCE):
-            ids = [one.id for one in some if one.life == self.life]
-            if ids:
-                await self._ack(ids, proof or KeptProof())
+            life = self.life
+            ids_by_skipped: dict[NewerVersion | None, list[str]] = {}
+            for one in some:
+                if one.life == life:
+                    ids_by_skipped.setdefault(one.skipped, []).append(one.id)
+            for skipped, ids in ids_by_skipped.items():
+                # The life may change while Redis answers.
+                if life == self.life:
+                    await self._ack(ids, proof or KeptProof(), skipped)
 
     async def keep_proof(self, proof: KeptProof) -> None:
         await self._ack((), proof)
@@ -354,9 +372,13 @@ class Group:
     def _proof_key(self) -> str:
         return f"{self.key}:group:{self.name}:proof"
 
-    async def _ack(self, ids: Sequence[str], proof: KeptProof) -> None:
+    async def _ack(self, ids: Sequence[str], proof: KeptProof, skipped: NewerVersion | None = None) -> None:
         kept_ms = max(1, round(proof.seconds * 1000))
-        await self._lease_script(_ShardAction.ACK, self.name, self._shard_life, proof.value, kept_ms, *ids)
+        common = (self.name, self._shard_life, proof.value, kept_ms)
+        if skipped is None:
+            await self._lease_script(_ShardAction.ACK, *common, *ids)
+        else:
+            await self._lease_script(_ShardAction.SKIP, *common, _KEEP_SKIPPED_MS, skipped.type, skipped.version, *ids)
 
     def _received(self, id_: bytes | str, fields: Any, counted: int = 1, more: int = 0) -> Received:
         text = id_ if isinstance(id_, str) else id_.decode()
@@ -386,7 +408,9 @@ class Group:
         self, action: _ShardAction, *arguments: str | bytes | int, token: str = "", lease: int = 0
     ) -> Command:
         group = f"{self.key}:group:{self.name}"
-        keys = (self.key, f"{group}:turn", f"{group}:members", ShardKeys(self.key).shard, self._proof_key)
+        keys = [self.key, f"{group}:turn", f"{group}:members", ShardKeys(self.key).shard, self._proof_key]
+        if action is _ShardAction.SKIP:
+            keys.append(ShardKeys(self.key).skipped(self.name))
         return ("EVAL", _SHARD_LEASE, len(keys), *keys, action.value, token, lease, *arguments)
 
     async def _names(self, name: str, action: _NameAction, *arguments: str | int) -> Any:

@@ -9,12 +9,15 @@
 --       3 all living members (sorted set: token, end of its lease in milliseconds)
 --       4 hash of the shard (birth, format)
 --       5 the proof of the group's last commits (see consumers/bookmark.py)
+--       6 only for skip: hash of the skipped events (count, since: time of the oldest entry, type and version of the last)
 -- ARGV  1 action  2 token of the member  3 number of this lease, counted by the member  4 and more: arguments
 --         create group, id of the entry to begin after        create the group; replies that id, or nil if it exists
 --         take   lease in milliseconds, number of the shard   start a new lease; replies {ours, due, life}
 --         keep   the same, and the life                       extend this lease; replies {ours, due, life}
 --         read   group, member name, count, life              replies {1, entries}, or {0} if the lease has ended
 --         ack    group, life, proof, its milliseconds, ids    acknowledge entries of this life, and store the proof
+--         skip   as ack, and before the ids: milliseconds     the same for events of a newer version, and count them
+--                to keep the count, type, version
 --         oldest group                                        replies {the oldest entry that it needs, the time}
 --         again  group, member name, id, count                make entries that it has read pending again, from that
 --                                                             id on; replies their ids
@@ -63,14 +66,34 @@ if action == 'life' then
   return life
 end
 
-if action == 'ack' then
+local function count_skipped(acknowledged)
+  local known = redis.call('HMGET', KEYS[6], 'count', 'since')
+  local since = tonumber(known[2]) or math.huge
+  for i = 11, #ARGV do
+    since = math.min(since, tonumber(string.match(ARGV[i], '^%d+')))
+  end
+  local count = (tonumber(known[1]) or 0) + acknowledged
+  redis.call('HSET', KEYS[6], 'count', count, 'since', string.format('%.0f', since), 'type', ARGV[9], 'version', ARGV[10])
+  redis.call('PEXPIRE', KEYS[6], ARGV[8])
+end
+
+if action == 'ack' or action == 'skip' then
   if ARGV[5] ~= life then
     return false
   end
   if ARGV[6] ~= '' then
     redis.call('SET', KEYS[5], ARGV[6], 'PX', ARGV[7])
   end
-  return #ARGV > 7 and redis.call('XACK', KEYS[1], ARGV[4], unpack(ARGV, 8))
+  if action == 'ack' then
+    return #ARGV > 7 and redis.call('XACK', KEYS[1], ARGV[4], unpack(ARGV, 8))
+  end
+  -- XACK counts only entries that were still pending, so a repeat adds nothing.
+  local acknowledged = redis.call('XACK', KEYS[1], ARGV[4], unpack(ARGV, 11))
+  if acknowledged > 0 then
+    -- A count that cannot be written must not stop the consumer.
+    pcall(count_skipped, acknowledged)
+  end
+  return acknowledged
 end
 
 local function last_read(name)

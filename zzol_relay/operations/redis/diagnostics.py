@@ -48,6 +48,20 @@ class StreamLength:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class Skipped:
+    """The events of one shard that a consumer has skipped because their version was too new.
+
+    ``since`` is the Unix time of the oldest one's entry. ``type`` and ``version`` are those of the last one.
+    """
+
+    consumer: str
+    count: int
+    since: float
+    type: str
+    version: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class RedisState:
     """Redis and its shards. ``memory`` and ``limit`` are in bytes (0: no limit). ``policy`` says what Redis does at the
     limit. On a cluster, these are of the fullest node."""
@@ -57,6 +71,7 @@ class RedisState:
     limit: int
     policy: str
     streams: tuple[StreamLength, ...]
+    skipped: tuple[Skipped, ...] = ()
 
     def shards_of(self, group: str) -> dict[str, GroupLag]:
         """The group on each shard that has it, by the shard's key."""
@@ -77,6 +92,7 @@ class Inspector:
         try:
             infos = [_info(client) for client in self.servers.all()]
             streams: dict[str, StreamLength] = {}
+            skipped: list[Skipped] = []
             for client, indexes in self.servers.split(keys):
                 pipeline = client.pipeline(transaction=False)
                 for index in indexes:
@@ -93,6 +109,7 @@ class Inspector:
                         unknown = str(reply).removeprefix(f"{REFUSED} ")
                     stream = _stream(key, next(replies) if groups else ())
                     streams[key] = dataclasses.replace(stream, fault=fault, unknown_format=unknown)
+                skipped += _skipped(client, [streams[key] for key in own])
         except RedisError as error:
             self.servers.refresh()
             raise BrokerUnavailableError(describe(error)) from error
@@ -105,6 +122,7 @@ class Inspector:
             # If one node of a cluster has a wrong policy, show that one.
             policy=min(policies, key=lambda policy: policy == "noeviction"),
             streams=tuple(streams[key] for key in keys),
+            skipped=tuple(skipped),
         )
 
     def since_last_read(self, group: str, keys: Sequence[str]) -> float:
@@ -247,6 +265,18 @@ def _stream(key: str, reply: Any) -> StreamLength:
         return StreamLength(key, None, "", ())
     length, last_id, groups = reply
     return StreamLength(key, int(length), last_id, tuple(group_lag(*group) for group in groups))
+
+
+def _skipped(client: redis.Redis, shards: Sequence[StreamLength]) -> Iterator[Skipped]:
+    """``shard_lease.lua`` writes these hashes."""
+    groups = [(shard.key, group.name) for shard in shards for group in shard.groups]
+    pipeline = client.pipeline(transaction=False)
+    for key, name in groups:
+        pipeline.hmget(ShardKeys(key).skipped(name), ["count", "since", "type", "version"])
+    for (_, name), reply in zip(groups, pipeline.execute(raise_on_error=False), strict=True):
+        if isinstance(reply, list) and all(reply):
+            count, since_ms, type_, version = reply
+            yield Skipped(name, count=int(count), since=int(since_ms) / 1000, type=type_, version=version)
 
 
 def _facts(
