@@ -7,12 +7,14 @@ import dataclasses
 import enum
 import functools
 import pickle
-from typing import TYPE_CHECKING, Any
+import types
+from typing import TYPE_CHECKING, Annotated, Any, NewType, Optional, TypeVar
 
 import pytest
 from pydantic import BaseModel, ConfigDict
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
+from typing_extensions import TypeAliasType
 
 from tests.support.consumers import FAST
 from tests.support.databases import ON_ONE_DATABASE
@@ -262,3 +264,52 @@ def test_a_test_can_make_and_pickle_a_typed_event():
     event = InboundEvent[Rolled]("room:A", "rolled", Rolled(**ANN), entry_id="1-0")
     assert type(event) is InboundEvent
     assert pickle.loads(pickle.dumps(event)) == event
+
+
+def annotated_with(annotation, got):
+    def handle(session, event):
+        got.append(event.data)
+
+    handle.__annotations__["event"] = annotation
+    return handle
+
+
+T = TypeVar("T")
+MaybeEvent = TypeAliasType("MaybeEvent", InboundEvent[T] | None, type_params=(T,))
+SPELLINGS = [
+    "InboundEvent[Rolled] | None",
+    "None | RolledEvent",
+    Optional["InboundEvent[Rolled]"],
+    Annotated[RolledEvent | None, "note"],
+    Annotated[RolledEvent, "note"] | None,
+    TypeAliasType("Maybe", RolledEvent | None),
+    TypeAliasType("Quoted", "InboundEvent[Rolled]"),
+    MaybeEvent[Rolled],
+    NewType("New", RolledEvent),
+    TypeVar("Bound", bound=RolledEvent),
+    types.new_class("Subclass", (RolledEvent,)),
+]
+
+
+async def test_each_spelling_gets_the_model_and_only_its_types(relay, send):
+    got = [[] for _ in SPELLINGS]
+    for number, annotation in enumerate(SPELLINGS):
+        relay.consumer(f"c{number}", stream="room")(annotated_with(annotation, got[number]))
+    send("joined", {"player": "ann"})
+    send("rolled", ANN)
+    await run_consumers(relay, timeout=60)
+    assert got == [[Rolled(**ANN)]] * len(SPELLINGS)
+
+
+async def test_a_spelling_that_cannot_get_its_model_starts_with_a_warning(relay, send, caplog):
+    got = []
+    relay.consumer("undeclared", stream="chat")(annotated_with(RolledEvent | None, got))
+    relay.consumer("misfit", stream="room", types=["joined"])(annotated_with(RolledEvent | None, got))
+    relay.consumer("mixed", stream="room")(annotated_with(RolledEvent | dict, got))
+    relay.consumer("plain", stream="room")(annotated_with(InboundEvent[dict] | None, got))
+    relay.consumer("bare", stream="room")(annotated_with(InboundEvent | None, got))
+    send("joined", {"player": "ann"})
+    await run_consumers(relay, timeout=60)
+    assert got == [{"player": "ann"}] * 4
+    warned = [each.consumer for each in caplog.records if "plain JSON" in each.getMessage()]
+    assert warned == ["undeclared", "misfit", "mixed"]

@@ -11,15 +11,18 @@ import inspect
 import operator
 import sys
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from types import NoneType, SimpleNamespace
 from typing import Any, NamedTuple
 
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.data import encode_data
 from zzol_relay.base.events.inbound_event import InboundEvent
+from zzol_relay.base.log import get_logger
 from zzol_relay.typed.data_type import DataType, members_of
 from zzol_relay.typed.declarations import EventTypes
+
+_log = get_logger("zzol_relay.consumer")
 
 Handler = Callable[..., Any]
 
@@ -44,7 +47,31 @@ def handling_of(
     """Check a consumer against the declarations. The event is the handler's argument at ``position``."""
     event_types.check_consumer(name, stream, types)
     where = f"consumer {name!r}"
-    asked = _asked_for(handler, position, where)
+    annotation = _annotation(handler, position, where)
+    try:
+        asked = _asked_for(_events_in(annotation, handler, where), where)
+        return _handling(event_types, handler, asked, where=where, stream=stream, types=types, upcasts=upcasts)
+    except ConfigurationError as error:
+        if all(map(_is_typed_event, members_of(annotation))):
+            raise
+        # With another spelling, such as InboundEvent[Rolled] | None, a program may work well with plain data.
+        _log.warning(
+            "a handler names a model that it cannot get, so it gets plain JSON values",
+            extra={"consumer": name, "reason": str(error)},
+        )
+        return Handling(handler, types)
+
+
+def _handling(
+    event_types: EventTypes,
+    handler: Handler,
+    asked: DataType | None,
+    *,
+    where: str,
+    stream: str,
+    types: frozenset[str] | None,
+    upcasts: bool,
+) -> Handling:
     if asked is None:
         return Handling(handler, types)
     declared = event_types.events.get(stream)
@@ -103,15 +130,62 @@ def _members_among(declared: DataType, asked: DataType) -> tuple[Any, ...]:
     return tuple(each for each in declared.members if issubclass(each, asked.members))
 
 
-def _asked_for(handler: Handler, position: int, where: str) -> DataType | None:
+def _is_typed_event(annotation: Any) -> bool:
+    return typing.get_origin(annotation) is InboundEvent
+
+
+def _events_in(annotation: Any, handler: Handler, where: str) -> list[Any]:
+    """What the annotation allows, without None: a handler always gets an event."""
+    try:
+        return [each for each in _spelled_out(annotation, handler) if each is not NoneType]
+    except Exception as error:
+        # An alias may name something that only type checkers import, or itself.
+        raise ConfigurationError(
+            f"{where}: cannot read the annotation {annotation}: {error}. Write InboundEvent[Model] instead"
+        ) from None
+
+
+def _spelled_out(annotation: Any, handler: Handler) -> Iterator[Any]:
+    for member in members_of(_evaluated(annotation, handler)):
+        meaning = _meaning_of(member)
+        if meaning is None:
+            yield member
+        else:
+            yield from _spelled_out(meaning, handler)
+
+
+def _meaning_of(annotation: Any) -> Any:
+    """What a name stands for, such as ``InboundEvent[Rolled]`` for ``MyEvent[Rolled]``. None if it is no such name."""
+    if isinstance(annotation, str | typing.ForwardRef):
+        return annotation
+    if isinstance(annotation, typing.NewType):
+        return annotation.__supertype__
+    if isinstance(annotation, typing.TypeVar):
+        return annotation.__bound__
+    if isinstance(annotation, type) and issubclass(annotation, InboundEvent):
+        return next(filter(_is_typed_event, getattr(annotation, "__orig_bases__", ())), None)
+    alias: Any = typing.get_origin(annotation)
+    if type(alias).__name__ != "TypeAliasType":
+        return None
+    given = dict(zip(alias.__type_params__, typing.get_args(annotation), strict=False))
+    value = alias.__value__
+    if value in alias.__type_params__:
+        return given[value]
+    arguments = tuple(given[each] for each in getattr(value, "__parameters__", ()))
+    return value[arguments] if arguments else value
+
+
+def _asked_for(allowed: list[Any], where: str) -> DataType | None:
     """The models in the annotation of the handler's event. None if it wants plain data."""
-    events = members_of(_annotation(handler, position, where))
-    if not all(typing.get_origin(each) is InboundEvent for each in events):
+    events = list(filter(_is_typed_event, allowed))
+    if not events:
         return None
     members = [member for each in events for member in members_of(typing.get_args(each)[0])]
     with_data = [each for each in members if each is not NoneType]
     if with_data and all(map(_is_plain, with_data)):
         return None
+    if len(events) < len(allowed):
+        raise ConfigurationError(f"{where}: its event may also be something else; write only InboundEvent[Model]")
     if len(events) == 1:
         return DataType(typing.get_args(events[0])[0], where)
     return DataType(functools.reduce(operator.or_, members), where)
@@ -130,10 +204,8 @@ def _annotation(handler: Handler, position: int, where: str) -> Any:
     except (TypeError, ValueError, IndexError):
         # The consumer itself refuses a handler that it cannot call.
         return Any
-    holder = SimpleNamespace(__annotations__={"event": written})
-    names = {"InboundEvent": InboundEvent} | _globals_of(handler)
     try:
-        return typing.get_type_hints(holder, names, include_extras=True)["event"]
+        return _evaluated(written, handler)
     except Exception as error:
         if "InboundEvent[" not in str(written):
             return Any
@@ -141,6 +213,12 @@ def _annotation(handler: Handler, position: int, where: str) -> Any:
             f"{where}: cannot read the annotation {written}: {error}."
             " Import the model at the top of the handler's module, and not under TYPE_CHECKING"
         ) from None
+
+
+def _evaluated(annotation: Any, handler: Handler) -> Any:
+    holder = SimpleNamespace(__annotations__={"event": annotation})
+    names = {"InboundEvent": InboundEvent} | _globals_of(handler)
+    return typing.get_type_hints(holder, names, include_extras=True)["event"]
 
 
 def _globals_of(handler: Handler) -> dict[str, Any]:
