@@ -11,6 +11,7 @@ from django.db import connections
 
 from zzol_relay.base.events.event import Event
 from zzol_relay.django.config import alias_of, configs
+from zzol_relay.django.data import plain
 from zzol_relay.django.events import publish_listeners
 from zzol_relay.django.relays import get_relay
 from zzol_relay.django.transactions import commit_in_test
@@ -35,7 +36,7 @@ def recorded_events(using: str | None = None) -> Iterator[ProjectEvents]:
 
     def published(alias: str, event: Event) -> None:
         if alias in aliases:
-            events.published._add([event])
+            events.published._add([event], get_relay(alias), plain)
             events.published._commit([event], outer=False)
 
     with ExitStack() as stack:
@@ -58,7 +59,7 @@ class ProjectEvents(RecordedEvents):
         self._connections: set[Any] = set()
 
     def _add_from(self, alias: str, events: Sequence[Event]) -> None:
-        self._add(events)
+        self._add(events, get_relay(alias), plain)
         # Keep the connection itself: an async test asks on another thread, which has other connections.
         wrapper: Any = connections[alias]
         if wrapper.in_atomic_block and wrapper.atomic_blocks[0]._from_testcase:

@@ -7,12 +7,14 @@ import dataclasses
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from zzol_relay.app import Relay
 from zzol_relay.app.entrance import process_of
 from zzol_relay.base.events.event import Event
 from zzol_relay.outbox.recorder import RecordingListener
+from zzol_relay.testing.stored_data import Spelling, StoredData
 
 _FIELDS = tuple(field.name for field in dataclasses.fields(Event))
 _MAX_SHOWN = 20
@@ -21,13 +23,15 @@ _MAX_SHOWN = 20
 class RecordedEvents(list[Event]):
     """Recorded events in order, whether they were committed or not; ``committed`` has only those that were.
 
-    ``matching``, ``one`` and ``none`` filter by fields of ``Event``, such as ``type="created"``. If ``data`` is a
-    mapping, only the given keys are compared. You can also pass a function that takes an event.
+    ``matching``, ``one`` and ``none`` filter by fields of ``Event``, such as ``type="created"``. ``data`` is
+    compared with the JSON that was stored, so a model matches a dict. If it is a mapping, only the given keys are
+    compared. You can also pass a function that takes an event.
     """
 
     def __init__(self, events: Iterable[Event] = (), committed: Iterable[uuid.UUID | None] = ()) -> None:
         super().__init__(events)
         self._committed = set(committed)
+        self._stored: dict[tuple[str, str, int], StoredData] = {}
 
     @property
     def committed(self) -> RecordedEvents:
@@ -48,7 +52,7 @@ class RecordedEvents(list[Event]):
         for name in fields:
             if name not in _FIELDS:
                 raise TypeError(f"{name!r} is not a field of Event; there are {', '.join(_FIELDS)}")
-        return self._filtered(lambda event: (where is None or where(event)) and _matches(event, fields))
+        return self._filtered(lambda event: (where is None or where(event)) and self._matches(event, fields))
 
     def one(self, where: Callable[[Event], object] | None = None, /, **fields: Any) -> Event:
         """The only event that matches. Raises ``AssertionError`` if there is none, or more than one."""
@@ -69,9 +73,25 @@ class RecordedEvents(list[Event]):
             lines.append(f"  … and {len(self) - _MAX_SHOWN} more")
         return "\n".join([f"{len(self)} recorded:", *lines]) if lines else "nothing recorded"
 
-    def _add(self, events: Sequence[Event]) -> None:
+    def _add(self, events: Sequence[Event], relay: Relay | None = None, spelling: Spelling | None = None) -> None:
+        """``relay`` has the declarations, which decide what is stored."""
         # Copy the data, because the outbox does not see later changes either.
-        self += [dataclasses.replace(event, data=copy.deepcopy(event.data)) for event in events]
+        copies = [dataclasses.replace(event, data=copy.deepcopy(event.data)) for event in events]
+        if relay is not None:
+            event_types = process_of(relay).event_types
+            for event, its_copy in zip(events, copies, strict=True):
+                self._stored[_key(its_copy)] = StoredData(event, its_copy.data, event_types, spelling)
+        self += copies
+
+    def _data_of(self, event: Event) -> StoredData:
+        # A test may have added an event to the list itself.
+        return self._stored.get(_key(event)) or StoredData(event, event.data)
+
+    def _matches(self, event: Event, fields: Mapping[str, Any]) -> bool:
+        return all(
+            self._data_of(event).matches(wanted) if name == "data" else getattr(event, name) == wanted
+            for name, wanted in fields.items()
+        )
 
     def _commit(self, events: Sequence[Event], outer: bool) -> None:
         self._committed.update(event.event_id for event in events)
@@ -85,12 +105,14 @@ class RecordedEvents(list[Event]):
                 self[index] = dataclasses.replace(event, sequence=sequences.pop(event.event_id))
 
     def _filtered(self, wanted: Callable[[Event], object]) -> RecordedEvents:
-        return RecordedEvents([event for event in self if wanted(event)], self._committed)
+        found = RecordedEvents([event for event in self if wanted(event)], self._committed)
+        found._stored = self._stored
+        return found
 
     def _line(self, event: Event) -> str:
         where = f"{event.channel} #{event.sequence}" if event.sequence is not None else event.channel
         note = "" if event.event_id in self._committed else " (not committed)"
-        data = repr(event.data)
+        data = repr(self._data_of(event).shown)
         return f"  {event.type} [{where}] {data if len(data) <= 120 else data[:119] + '…'}{note}"
 
     def _explain(self, wanted: str, found: int, where: object, fields: Mapping[str, Any]) -> str:
@@ -112,7 +134,7 @@ def recorded_events(relay: Relay) -> Iterator[RecordedEvents]:
     You need neither Redis nor a started relay.
     """
     events = RecordedEvents()
-    with listening(relay, RecordingListener(events._add, events._commit)):
+    with listening(relay, RecordingListener(partial(events._add, relay=relay), events._commit)):
         yield events
 
 
@@ -127,12 +149,6 @@ def listening(relay: Relay, listener: RecordingListener) -> Iterator[None]:
         listeners.remove(listener)
 
 
-def _matches(event: Event, fields: Mapping[str, Any]) -> bool:
-    for name, wanted in fields.items():
-        value = getattr(event, name)
-        if name == "data" and isinstance(wanted, Mapping) and isinstance(value, Mapping):
-            if any(key not in value or value[key] != part for key, part in wanted.items()):
-                return False
-        elif value != wanted:
-            return False
-    return True
+def _key(event: Event) -> tuple[str, str, int]:
+    """Not its id: a direct event may have none, and an id may be recorded again with other data after a rollback."""
+    return event.stream, event.type, id(event.data)

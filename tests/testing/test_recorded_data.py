@@ -1,0 +1,96 @@
+"""``one`` and ``none`` compare ``data`` with what was stored."""
+
+import dataclasses
+import uuid
+from datetime import UTC, datetime
+from decimal import Decimal
+
+import pytest
+from pydantic import BaseModel, ConfigDict, Field
+from sqlalchemy.orm import Session
+
+from tests.typed.models import Joined, Left, Rolled
+from zzol_relay import Stream
+from zzol_relay.testing import recorded_events
+
+ID = uuid.UUID(int=7)
+NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
+
+
+class Account(Joined):
+    password: str
+
+
+class Paid(BaseModel):
+    model_config = ConfigDict(serialize_by_alias=True)
+    amount: Decimal
+    paid_at: datetime = Field(alias="paidAt")
+    note: str = "none"
+
+
+class Seated(BaseModel):
+    model_config = ConfigDict(extra="forbid")
+    who: Joined
+
+
+@dataclasses.dataclass
+class Moved:
+    cell: tuple[int, int]
+
+
+@pytest.fixture
+def record(sqlite_engine, make_relay):
+    relay = make_relay(sqlite_engine, [Stream(name="room"), Stream(name="chat")], start=False)
+    relay.declare("room", joined=Joined, left=Left, rolled=Rolled, paid=Paid, seated=Seated)
+
+    def record(channel, **data_by_type):
+        with recorded_events(relay) as events, Session(sqlite_engine) as session:
+            for type_, data in data_by_type.items():
+                relay.record(session, channel, type_, data)
+        return events.uncommitted
+
+    return record
+
+
+def test_models_and_dicts_match_each_other(record):
+    for channel in ("room:A", "chat:A"):
+        rolled = Rolled(player="ann", points=4)
+        for data in (rolled, rolled.model_dump()):
+            events = record(channel, rolled=data)
+            assert events.one(data={"points": 4}).data == data
+            events.one(data=rolled)
+            events.none(data={"points": 5})
+            events.none(data=Rolled(player="ann", points=5))
+            with pytest.raises(AssertionError, match="found 1"):
+                events.none(data={"player": "ann"})
+
+        events = record(channel, joined=Joined(player="ann"), left=Left(player="ann"))
+        assert events.one(data=Left(player="ann")).type == "left"
+
+
+def test_a_value_may_be_given_as_in_python_or_as_in_json(record):
+    paid = Paid(amount=Decimal("1.50"), paidAt=NOON)
+    events = record("room:A", paid=paid)
+    events.one(data={"amount": Decimal("1.5"), "paidAt": NOON})
+    events.one(data={"amount": "1.50", "paidAt": "2026-01-01T12:00:00Z"})
+    record("room:A", paid={"amount": "1.50", "paidAt": NOON}).one(data=paid)
+
+    events = record("chat:A", said={"id": ID, "cell": (1, 2)}, moved=Moved((3, 4)))
+    events.one(data={"id": ID, "cell": (1, 2)})
+    events.one(data={"id": str(ID), "cell": [1, 2]})
+    events.one(data={"cell": (3, 4)})
+    events.one(data=Moved((3, 4)))
+    events.none(data={"id": object()})
+    events.none(data=object())
+
+
+def test_keys_that_were_removed_do_not_match(record):
+    account = Account(player="ann", password="hunter2")
+    events = record("room:A", joined=account, seated={"who": account.model_dump(), "pin": 1})
+    events.none(data={"password": "hunter2"})
+    events.none(data={"pin": 1})
+    events.none(data={"who": account.model_dump()})
+    events.one(data={"who": {"player": "ann"}})
+    events.one(data=Joined(player="ann"))
+    assert events.one(data=account).data == account
+    assert "hunter2" not in repr(events)

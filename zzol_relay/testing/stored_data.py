@@ -1,0 +1,106 @@
+"""Compares what a test expects with the JSON that an event has stored, and not only with the caller's object."""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from zzol_relay.base.errors import InvalidEventError
+from zzol_relay.base.events.data import decode_data, encode_data
+from zzol_relay.base.events.event import Event
+from zzol_relay.base.events.pydantic_models import is_model
+from zzol_relay.typed.declarations import EventTypes
+
+Spelling = Callable[[Any], Any]
+"""Turns a value into plain JSON values before the relay gets it, as Django's ``record`` does."""
+
+_NO_JSON: Any = object()
+
+
+class StoredData:
+    """The data of one event. ``given`` is a copy of the object that was recorded."""
+
+    def __init__(
+        self, event: Event, given: object, event_types: EventTypes | None = None, spelling: Spelling | None = None
+    ) -> None:
+        self.given = given
+        self._spelling = spelling
+        self._written = _json_of(event.data)
+        self.stored = self._written
+        """The decoded JSON, without the keys that the declaration has removed."""
+        self._declared: tuple[Any, ...] = ()
+        self._as_read: object = _NO_JSON
+        """The model that a handler gets."""
+        if event_types is not None and event.type in event_types.events.get(event.stream, ()):
+            # Such as bytes, or a validator that accepts the data only once.
+            with suppress(Exception):
+                self._follow_declaration(event, event_types)
+
+    def _follow_declaration(self, event: Event, event_types: EventTypes) -> None:
+        data_type = event_types.events[event.stream][event.type]
+        written = encode_data(event.data, sys.maxsize)
+        text = event_types.check(event, written)
+        self.stored = decode_data(text)
+        self._declared = data_type.members
+        self._as_read = data_type.read(text)
+
+    @property
+    def shown(self) -> object:
+        """For the message of a failed test."""
+        return self.given if self.stored == self._written else self.stored
+
+    def matches(self, wanted: object) -> bool:
+        if isinstance(wanted, Mapping) and isinstance(self.stored, dict):
+            return all(self._has(key, part) for key, part in wanted.items())
+        if isinstance(wanted, Mapping) and isinstance(self.given, Mapping):
+            return all(key in self.given and self.given[key] == part for key, part in wanted.items())
+        if self.given == wanted or self._as_read == wanted:
+            return True
+        return self.stored is not _NO_JSON and self._may_be(wanted) and self.stored == _json_of(wanted, self._spelling)
+
+    def _has(self, key: str, part: object) -> bool:
+        if key not in self.stored:
+            return False
+        value = self.stored[key]
+        if value == part or value == _json_of(part, self._spelling):
+            return True
+        # The test may also give the value as Python has it, such as Decimal("1.5") for "1.50".
+        is_stored_whole = value == self._written.get(key)
+        forms = (self._as_read, self.given) if is_stored_whole else (self._as_read,)
+        return any(key in fields and fields[key] == part for fields in map(_fields_of, forms))
+
+    def _may_be(self, wanted: object) -> bool:
+        """``Left(player="ann")`` is not ``Joined(player="ann")``, although their JSON is the same."""
+        if not _has_fields(wanted):
+            return True
+        if self._declared:
+            return isinstance(wanted, self._declared)
+        return not _has_fields(self.given) or isinstance(self.given, type(wanted))
+
+
+def _json_of(value: object, spelling: Spelling | None = None) -> Any:
+    try:
+        spelled = value if spelling is None else spelling(value)
+        return decode_data(encode_data(spelled, sys.maxsize))
+    except InvalidEventError:
+        return _NO_JSON
+
+
+def _has_fields(value: object) -> bool:
+    return is_model(value) or dataclasses.is_dataclass(value)
+
+
+def _fields_of(value: Any) -> Mapping[str, Any]:
+    """By their names in JSON."""
+    if isinstance(value, Mapping):
+        return value
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    if is_model(value):
+        # A set of models has only the JSON form, and a RootModel may have no fields.
+        with suppress(ValueError, TypeError):
+            return dict(value.model_dump(warnings=False))
+    return {}
