@@ -36,11 +36,20 @@ class Change(NamedTuple):
 
 def changes_in(recorded: Any, read: Any, declared: Collection[type]) -> Iterator[Change]:
     """``read`` is what a reader has made of the JSON of ``recorded``. ``declared`` are the classes of its type."""
+    if is_model(read) and type(recorded) is type(read) and _has_same_values(recorded, read):
+        return
     if is_object(read) and (is_object(recorded) or isinstance(recorded, Mapping)):
         yield from _in_fields(recorded, read, declared)
         return
     for pair in _pairs(recorded, read):
         yield from changes_in(*pair, declared)
+
+
+def _has_same_values(recorded: Any, read: Any) -> bool:
+    try:
+        return vars(recorded) == vars(read)
+    except Exception:
+        return False
 
 
 def _in_fields(recorded: Any, read: Any, declared: Collection[type]) -> Iterator[Change]:

@@ -44,19 +44,28 @@ class TypeWriter:
     def write(self, data: object, text: bytes) -> bytes:
         """The JSON to send for ``data``, whose own is ``text``. Raises ``InvalidEventError`` if that does not fit."""
         read = self._data_type.read(text)
-        pruning = Pruning(self._shapes)
-        pruned = pruning.of(data, text)
-        if pruning.removed and self._read_or_not(pruned) is _UNREADABLE:
-            pruning, pruned = self._readable(data, text, read, pruning)
-        self._warn_of_keys(_REMOVED, pruning.removed)
-        self._warn_of_keys(_SENT, pruning.sent)
         for change in changes_in(data, read, self._classes):
             if self._is_first((change.model, change.field)):
                 _log.warning(
                     "a model does not read back what it writes, so handlers get another value than was recorded",
                     extra=self._where | {"field": f"{change.model}.{change.field}", "cure": change.cure},
                 )
+        if self._is_json_of(read, text):
+            return text
+        pruning = Pruning(self._shapes)
+        pruned = pruning.of(data, text)
+        if pruning.removed and self._read_or_not(pruned) is _UNREADABLE:
+            pruning, pruned = self._readable(data, text, read, pruning)
+        self._warn_of_keys(_REMOVED, pruning.removed)
+        self._warn_of_keys(_SENT, pruning.sent)
         return pruned
+
+    def _is_json_of(self, read: Any, text: bytes) -> bool:
+        """The quick way for most events: what the declared model itself writes has no undeclared keys."""
+        try:
+            return self._data_type.adapter.serializer.to_json(read, warnings="error") == text
+        except Exception:
+            return False
 
     def _readable(self, data: object, text: bytes, read: Any, pruning: Pruning) -> tuple[Pruning, bytes]:
         """A validator needs keys that are no fields: it makes ``name`` of ``first`` and ``last``, for example.
