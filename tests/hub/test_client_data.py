@@ -13,6 +13,7 @@ BOTH = pytest.mark.parametrize("binary", [False, True], ids=["json", "protobuf"]
 UNREADABLE = [
     b'"hi \\ud83d"', b'{"\\udc00": 1}', b'"\xff"', b"[NaN]", b"1e999", b"9" * 400, b"9" * 5000,
     b'{"a":' * 255 + b"1" + b"}" * 255, b"[" * 256 + b"]" * 256, b"[" * 5000 + b"]" * 5000,
+    b'{"a":' + b"[" * 300 + b"]" * 300 + b',"a":1}', b'{"a":' + b"[" * 970 + b"]" * 970 + b',"a":1}',
 ]  # fmt: skip
 
 

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from zzol_relay import Entry, InvalidEventError
-from zzol_relay.base.events.data import encode_data
+from zzol_relay.base.events.data import JsonText, check_json, encode_data, is_deeper_than, read_data
 from zzol_relay.base.events.inbound_event import decode_event
 from zzol_relay.operations.formatting import format_payload
 
@@ -100,3 +100,40 @@ def test_operators_see_numbers_and_keys_as_they_are_and_text_without_escapes():
     assert format_payload(text) == '{\n  "n": 100000000000000000001,\n  "n": 1.10,\n  "s": "방/\\n\\\\u0041"\n}'
     assert format_payload(b'"\xff') == '"\ufffd'
     assert format_payload(b"[" * 300 + b"]" * 300).count("[") == 300
+
+
+def hidden(levels):
+    """So many levels, of which the decoded value has one."""
+    return b'{"a":' + b"[" * (levels - 1) + b"]" * (levels - 1) + b',"\\u0061":1}'
+
+
+@pytest.mark.parametrize(
+    ("check", "limit"),
+    [
+        (check_json, 254),
+        (read_data, 254),
+        (JsonText, 512),
+        (lambda text: encode_data(orjson.Fragment(text), 10_000), 512),
+    ],
+)
+def test_a_key_that_comes_twice_hides_no_levels(check, limit):
+    check(hidden(limit))
+    for levels in (limit + 1, 700):
+        with pytest.raises(InvalidEventError, match=f"more than {limit} levels"):
+            check(hidden(levels))
+
+
+TRICKY = st.text('[]{}"\\\x01a', max_size=4)
+
+
+@settings(max_examples=60)
+@given(st.recursive(TRICKY, lambda inner: st.lists(inner, max_size=3) | st.dictionaries(TRICKY, inner, max_size=3)))
+def test_brackets_in_strings_are_no_levels(value):
+    def depth(part):
+        if isinstance(part, str):
+            return 0
+        return 1 + max(map(depth, part.values() if isinstance(part, dict) else part), default=0)
+
+    for data in (value, [[[[[value]]]]]):
+        assert is_deeper_than(orjson.dumps(data), depth(data)) is False
+        assert is_deeper_than(orjson.dumps([data]), depth(data)) is True

@@ -35,6 +35,11 @@ _SHORT = 308
 """Text of this length is too short for an integer that is too large, and for too many levels."""
 _OPTIONS = orjson.OPT_PASSTHROUGH_DATETIME
 _STRING = re.compile(rb'"(?:[^"\\]++|\\.)*+"')
+_DOWN, _UP = b"\x01", b"\xff"
+"""1 and -1 as signed bytes."""
+_AS_STEPS = bytes.maketrans(b"[{]}", 2 * _DOWN + 2 * _UP)
+_NOT_STRUCTURE = bytes(each for each in range(256) if each not in b'[]{}"')
+_QUICK_ROUNDS = 4
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -74,6 +79,7 @@ def read_data(text: bytes) -> Any:
         check_json(text)
         raise InvalidEventError("data", f"not JSON: {error}") from None
     if len(text) > _SHORT:
+        _check_depth(text)
         try:
             orjson.dumps(value)
         except orjson.JSONEncodeError:
@@ -96,14 +102,32 @@ def format_data(text: bytes, indent: int = -1) -> str:
 def check_json(text: bytes) -> None:
     """Raises ``InvalidEventError`` unless Python could decode the text, and send it again as data."""
     try:
-        value = orjson.loads(text)
-        if len(text) > _SHORT:
-            orjson.dumps(value)
+        orjson.loads(text)
     except orjson.JSONDecodeError as error:
         reason = "a number is over 1.8e308" if "infinity" in error.msg else f"not JSON: {error.msg}"
         raise InvalidEventError("data", reason) from None
-    except (orjson.JSONEncodeError, RecursionError):
-        raise InvalidEventError("data", f"nested more than {_MAX_DEPTH} levels deep") from None
+    if len(text) > _SHORT:
+        _check_depth(text)
+
+
+def is_deeper_than(text: bytes, levels: int) -> bool:
+    """For valid JSON. The text is measured, and not its value, which lacks all but the last of a repeated key."""
+    marks = text.translate(_AS_STEPS, _NOT_STRUCTURE)
+    if marks.count(_DOWN) <= levels:
+        return False
+    if b"\\" in text:
+        # An escaped quote does not end its string.
+        unescaped = text.replace(b"\\\\", b"").replace(b'\\"', b"")
+        marks = unescaped.translate(_AS_STEPS, _NOT_STRUCTURE)
+    # Most strings have no brackets. Without them, far fewer pieces are left.
+    outside_strings = marks.replace(b'""', b"").split(b'"')[::2]
+    steps = b"".join(outside_strings)
+    # Each round removes the innermost level. A few of them leave nothing of ordinary data.
+    rounds = min(levels, _QUICK_ROUNDS)
+    for _ in range(rounds):
+        steps = steps.replace(_DOWN + _UP, b"")
+    depths = itertools.accumulate(memoryview(steps).cast("b"))
+    return max(depths, default=0) > levels - rounds
 
 
 def encode_data(data: object, limit: int) -> bytes:
@@ -139,14 +163,13 @@ def _check_readable(text: bytes) -> None:
         decode_data(text)
     except ValueError as error:
         raise InvalidEventError("data", f"not JSON: {error}") from None
-    if _depth(text) > _MAX_DEPTH_OF_TEXT:
+    if is_deeper_than(text, _MAX_DEPTH_OF_TEXT):
         raise InvalidEventError("data", f"nested more than {_MAX_DEPTH_OF_TEXT} levels deep")
 
 
-def _depth(text: bytes) -> int:
-    brackets = re.findall(rb"[][{}]", _STRING.sub(b"", text))
-    depths = itertools.accumulate(1 if bracket in b"[{" else -1 for bracket in brackets)
-    return max(depths, default=0)
+def _check_depth(text: bytes) -> None:
+    if is_deeper_than(text, _MAX_DEPTH):
+        raise InvalidEventError("data", f"nested more than {_MAX_DEPTH} levels deep")
 
 
 def _encode_other(value: object) -> object:
