@@ -2,11 +2,17 @@
 
 import json
 import subprocess
+from typing import Annotated, Literal
 
 import pytest
+from jsonschema import Draft7Validator
+from pydantic import BaseModel, Field
 
 from tests.support.cli import run_cli_process
 from tests.support.node import installed
+from zzol_relay import InvalidEventError
+from zzol_relay.typed.declarations import EventTypes
+from zzol_relay.typed.schema import json_schema
 
 APPLICATION = """
 from __future__ import annotations
@@ -38,7 +44,7 @@ class Play(BaseModel):
     card: int = Field(alias="Card")
 
 class Fold(BaseModel):
-    move: Literal["fold"]
+    move: Literal["fold"] = "fold"
 
 class Tap(BaseModel):
     x: int
@@ -70,6 +76,8 @@ export function read({ type, data }: CardTableEvent, tap: TapsEvent) {
 export const inputs: CardTableInput[] = [{ move: "play", Card: 7 }, { move: "fold" }];
 // @ts-expect-error The card is missing.
 export const wrong: CardTableInput = { move: "play" };
+// @ts-expect-error The hub needs the tag, although it has a default.
+export const untagged: CardTableInput = {};
 """
 
 
@@ -118,3 +126,37 @@ def test_typescript_gets_the_types_of_the_wire(schema_of, tmp_path):
         command = [installed(f"node_modules/.bin/{program}"), *arguments]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
+
+
+class Stay(BaseModel, serialize_by_alias=True):
+    move: Literal["stay"] = Field("stay", alias="Move")
+
+
+class Go(BaseModel, serialize_by_alias=True):
+    move: Literal["go"] = Field("go", alias="Move")
+    then: list[Annotated["Stay | Go", Field(discriminator="move")]] = []
+    otherwise: Stay | None = None
+
+
+@pytest.mark.parametrize(
+    ("data", "fits"),
+    [
+        ({"Move": "stay"}, True),
+        ({"then": 1}, False),
+        ({"Move": "go", "then": [{"Move": "go"}]}, True),
+        ({"Move": "go", "then": [{"then": 1}]}, False),
+        ({"Move": "go", "otherwise": {}}, True),
+    ],
+)
+def test_the_schema_requires_a_tag_where_the_hub_does(data, fits):
+    moves = Annotated[Stay | Go, Field(discriminator="move")]
+    types = EventTypes()
+    types.declare("room", {"moved": moves})
+    read = types.input_reader("room", moves, None)
+    schema = Draft7Validator(json_schema(types))
+    right = {"input": {"Move": "go"}, "event": {"type": "moved", "data": {"Move": "go"}}}
+    assert schema.is_valid({"room": right | {"input": data}}) is fits
+    assert schema.is_valid({"room": right | {"event": {"type": "moved", "data": data}}}) is fits
+    if not fits:
+        with pytest.raises(InvalidEventError, match="discriminator"):
+            read(json.dumps(data).encode())

@@ -43,7 +43,9 @@ def json_schema(event_types: EventTypes) -> Schema:
         **_object({stream: stream_schema(stream) for stream in streams}),
         **definitions,
     }
-    _write_tuples_as_draft_7(schema)
+    for part in _objects_in(schema):
+        _write_tuple_as_draft_7(part)
+        _require_tag(part, schema.get("$defs", {}))
     return schema
 
 
@@ -57,30 +59,58 @@ def _describe(uses: list[_Use]) -> tuple[dict[_Use, Schema], Schema]:
     from pydantic import PydanticUserError, TypeAdapter
     from pydantic.json_schema import GenerateJsonSchema
 
-    class WithoutFieldTitles(GenerateJsonSchema):
-        """Generators make a named type of all that has a title: ``type Points = number``."""
+    class Generator(GenerateJsonSchema):
+        ignored_warning_kinds = GenerateJsonSchema.ignored_warning_kinds | {"skipped-discriminator"}
 
         def field_title_should_be_set(self, schema: object) -> bool:
+            """Other tools make a named type of all that has a title: ``type Points = number``."""
             return False
+
+        def tagged_union_schema(self, schema: Any) -> Schema:
+            union = super().tagged_union_schema(schema)
+            paths = schema["discriminator"]
+            if isinstance(paths, list):
+                # In a recursive union, Pydantic does not name a tag that has an alias. The alias is the last path.
+                union.setdefault("discriminator", {"propertyName": paths[-1][0]})
+            return union
 
     inputs = [(data_type, mode, data_type.adapter) for data_type, mode in uses]
     try:
-        return TypeAdapter.json_schemas(inputs, schema_generator=WithoutFieldTitles)
+        return TypeAdapter.json_schemas(inputs, schema_generator=Generator)
     except PydanticUserError as error:
         raise ConfigurationError(f"a model has no JSON Schema: {error.message}") from None
 
 
-def _write_tuples_as_draft_7(part: object) -> None:
-    """Pydantic writes the ``prefixItems`` of draft 2020-12. Many generators make ``[unknown, unknown]`` of those."""
+def _objects_in(part: object) -> list[Schema]:
     if isinstance(part, dict):
-        if part.get("type") == "array" and "prefixItems" in part:
-            if "items" in part:
-                part["additionalItems"] = part["items"]
-            part["items"] = part.pop("prefixItems")
-        part = list(part.values())
+        return [part, *_objects_in(list(part.values()))]
     if isinstance(part, list):
-        for each in part:
-            _write_tuples_as_draft_7(each)
+        return [found for each in part for found in _objects_in(each)]
+    return []
+
+
+def _require_tag(part: Schema, definitions: Schema) -> None:
+    """A discriminated union reads the tag before it knows the model, so the tag's default does not help.
+
+    The union requires it, and not the model: elsewhere, the same model may do without its tag.
+    """
+    if not isinstance(part.get("oneOf"), list) or "discriminator" not in part:
+        return
+    tag = part["discriminator"]["propertyName"]
+    for place, member in enumerate(part["oneOf"]):
+        model = definitions.get(member.get("$ref", "").removeprefix("#/$defs/"), member)
+        if tag not in model.get("required", ()):
+            # Draft 7 ignores what stands beside a $ref. Generators require only a property that they know.
+            any_tag = {"type": ["string", "number", "boolean", "null"]}
+            part["oneOf"][place] = {"allOf": [member, _object({tag: any_tag})]}
+
+
+def _write_tuple_as_draft_7(part: Schema) -> None:
+    """Pydantic writes the ``prefixItems`` of draft 2020-12. Many generators make ``[unknown, unknown]`` of those."""
+    if part.get("type") == "array" and "prefixItems" in part:
+        if "items" in part:
+            part["additionalItems"] = part["items"]
+        part["items"] = part.pop("prefixItems")
 
 
 def _object(properties: Schema) -> Schema:
