@@ -65,6 +65,15 @@ async def test_forward_publishes_what_the_model_writes(plain, declared):
         await peer.has({"x": 4})
 
 
+async def test_a_number_that_is_not_finite_does_not_reach_the_callback(plain):
+    got = []
+    async with serving(plain, publish=lambda member, data: got.append(data), inputs={"room": Tap}) as served:
+        peer = await served.peer("A")
+        assert (await peer.ask("publish", channel="room:A", data={"x": "NaN"}))["code"] == 107
+        assert await peer.ask("publish", channel="room:A", data={"x": "4"}) == {}
+    assert got == [Tap(x=4)]
+
+
 async def test_a_short_name_of_the_channel_is_checked_too_and_the_error_is_short(plain):
     class Many(BaseModel, extra="forbid"):
         pass

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import functools
 import typing
+from collections.abc import Callable
 from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Union
 
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.pydantic_models import is_model_class
+from zzol_relay.typed.inputs import InputReader, Misfit
 from zzol_relay.typed.model_rules import check_validates, fields_in
 
 if TYPE_CHECKING:
@@ -65,13 +68,19 @@ class DataType:
         # Outside of the except block, so that the error does not carry Pydantic's, which has the values.
         raise self._misfit(problems)
 
-    def read_input(self, text: bytes) -> Any:
-        """Read what a client has sent. The error is for that client, so it has the words of the model's validators."""
-        try:
-            return self.adapter.validate_json(text)
-        except self._invalid as error:
-            problems = [_problem(each["loc"], each["msg"]) for each in error.errors(include_input=False)]
-        raise self._misfit(problems)
+    @functools.cached_property
+    def read_input(self) -> Callable[[bytes], Any]:
+        """Reads what a client has sent. The error is for that client, so it has the words of the model's validators.
+
+        It is built when a hub asks for it, so that neither the first input nor a program without inputs pays for that.
+        """
+        return functools.partial(self._read_input, InputReader(self.adapter.core_schema))
+
+    def _read_input(self, reader: InputReader, text: bytes) -> Any:
+        result = reader.read(text)
+        if type(result) is Misfit:
+            raise self._misfit([_problem(each.path, each.message) for each in result.problems])
+        return result
 
     def _validate(self, text: bytes) -> Any:
         try:

@@ -1,0 +1,270 @@
+"""An input gives the model that Pydantic gives, but only with finite numbers, and a wrong one costs little."""
+
+import dataclasses
+import json
+import math
+import random
+from collections import deque
+from collections.abc import Sequence
+from datetime import date
+from decimal import Decimal
+from typing import Annotated, Any, Literal, NamedTuple
+
+import pydantic
+import pytest
+from pydantic import (
+    AfterValidator,
+    AliasChoices,
+    AliasPath,
+    BaseModel,
+    BeforeValidator,
+    Field,
+    Json,
+    OnErrorOmit,
+    PlainValidator,
+    RootModel,
+    Secret,
+    ValidationError,
+    WrapValidator,
+    create_model,
+)
+from typing_extensions import TypeAliasType, TypedDict
+
+from zzol_relay import InvalidEventError
+from zzol_relay.typed.data_type import DataType
+
+calls = []
+Counted = Annotated[int, BeforeValidator(lambda value: calls.append(value) or value)]
+PADDING = {"padding": "." * 600}
+"""Large inputs have a check of their own."""
+
+
+@pytest.fixture(autouse=True)
+def _no_calls_yet():
+    calls.clear()
+
+
+def read(annotation, data):
+    return DataType(annotation, "inputs").read_input(json.dumps(data).encode())
+
+
+def holding(annotation, default=...):
+    return create_model("Holder", x=(annotation, default))
+
+
+def nested(levels, leaf, **fields):
+    for _ in range(levels):
+        leaf = {**fields, "inner": leaf}
+    return leaf
+
+
+class Bid(BaseModel):
+    x: float
+
+
+class WithInit(Bid):
+    def __init__(self, **fields):
+        super().__init__(**fields)
+
+
+class Extras(BaseModel, extra="allow"):
+    __pydantic_extra__: dict[str, float]
+
+
+@dataclasses.dataclass
+class Plain:
+    x: float
+
+
+@pydantic.dataclasses.dataclass
+class Checked:
+    x: float
+
+
+class Keys(TypedDict):
+    x: float
+
+
+class Pair(NamedTuple):
+    x: float
+
+
+@pytest.mark.parametrize(
+    ("annotation", "shape"),
+    [
+        *[(each, '"?"') for each in (float, complex, float | None, int | float, Secret[float], RootModel[float])],
+        *[(Annotated[each, Field(allow_inf_nan=True)], '"?"') for each in (float, Decimal)],
+        *[(each[float], '["?"]') for each in (list, set, frozenset, tuple, deque, Sequence)],
+        *[(each, '{"x":"?"}') for each in (Bid, WithInit, Extras, Plain, Checked, Keys, dict[str, float])],
+        *[(each, '"[?]"') for each in (Json, Json[Any], Json[list], Json[list[float]])],
+        (Pair, '["?"]'),
+        (dict[float, int], '{"?":1}'),
+        (Annotated[float, PlainValidator(float)], '"?"'),
+        (Annotated[str, AfterValidator(lambda text: [float(text)])], '"?"'),
+        (Annotated[float, BeforeValidator(lambda text: float(text.replace(",", "")))], '",?"'),
+    ],
+)
+def test_numbers_that_are_not_finite_are_refused(annotation, shape):
+    data_type = DataType(holding(annotation), "inputs")
+    data_type.read_input(b'{"x":%b}' % shape.replace("?", "1.5").encode())
+    for number in ("NaN", "\\u004eaN", "Infinity", "-Infinity", "1e999"):
+        with pytest.raises(InvalidEventError, match="NaN and infinities are not allowed"):
+            data_type.read_input(b'{"x":%b}' % shape.replace("?", number).encode())
+
+
+@pytest.mark.parametrize(("annotation", "value"), [(float, "nan"), (complex, "1+infj"), (Json, "[NaN]")])
+def test_no_validator_gets_such_a_number(annotation, value):
+    with pytest.raises(InvalidEventError):
+        read(holding(Annotated[annotation, AfterValidator(calls.append)]), {"x": value})
+    assert calls == []
+
+
+@pytest.mark.parametrize("amounts", [b'{"a":"NaN","a":1}', b'{"a":1e308}'])
+def test_neither_a_repeated_key_nor_an_overflow_brings_such_a_number_to_a_validator(amounts):
+    cents = Annotated[float, BeforeValidator(lambda value: float(value) * 100), AfterValidator(calls.append)]
+    with pytest.raises(InvalidEventError, match="NaN and infinities"):
+        DataType(holding(dict[str, cents]), "inputs").read_input(b'{"x":%b}' % amounts)
+    assert calls == []
+
+
+def test_the_application_keeps_its_own_infinities_and_its_model():
+    unlimited = Annotated[float, BeforeValidator(lambda value: math.inf if value is None else value)]
+    assert read(holding(unlimited), {"x": None, "info": 1}).x == math.inf
+    assert read(holding(float, math.inf), {"name": "NaN"}).x == math.inf
+    assert read(holding(float, Field(math.inf, validate_default=True)), {}).x == math.inf
+    assert read(holding(float | str), {"x": "NaN"}).x == "NaN"
+    assert read(Bid, {"x": 1}) == Bid(x=1)
+    assert Bid.__pydantic_complete__
+    assert Bid(x="inf").x == math.inf
+
+
+@pytest.mark.parametrize(
+    "annotation",
+    [list[Counted], set[Counted], tuple[Counted, ...], deque[Counted], Sequence[Counted], dict[str, Counted]],
+)
+def test_the_first_wrong_item_ends_a_collection(annotation):
+    items = dict.fromkeys(map(str, range(50)), "no") if annotation == dict[str, Counted] else ["no"] * 50
+    with pytest.raises(InvalidEventError, match=r"x\.0: Input should be a valid integer"):
+        read(holding(annotation), {"x": items})
+    assert calls == ["no"]
+
+
+class Add(BaseModel):
+    op: Literal["add"] = "add"
+    n: Counted = 0
+    inner: "Add | Negate | int" = 0
+
+
+class Negate(BaseModel):
+    op: Literal["negate"] = "negate"
+    n: Counted = 0
+    inner: "Add | Negate | int" = 0
+
+
+@pytest.mark.parametrize(("tag", "most"), [({"op": "negate"}, 10), ({"op": "other"}, 0), ({"op": 1}, 0), ({}, 40)])
+def test_the_levels_of_a_recursive_union_do_not_double_the_work(tag, most):
+    """Without tags, the union of each of the two models tries both models, once on each level."""
+    with pytest.raises(InvalidEventError):
+        read(Add | Negate, nested(10, "no", n=1, **tag))
+    assert len(calls) <= most
+
+
+def test_levels_that_fit_several_members_are_limited_unless_they_have_tags():
+    assert read(Add | Negate, nested(100, 1, n=1, op="negate")).op == "negate"
+    assert len(calls) == 100
+    calls.clear()
+    with pytest.raises(InvalidEventError, match="send tags"):
+        read(Add | Negate, nested(11, {"padding": "." * 15_000}, n=1))
+    assert len(calls) < 2**10
+
+
+class Tree(BaseModel, extra="forbid"):
+    name: str
+    n: Counted = 0
+    inner: "list[Tree] | Tree | None" = None
+
+
+@pytest.mark.parametrize(
+    ("data", "message"),
+    [
+        (nested(190, {"name": ""}, n=1), "name: Field required"),
+        ({"name": "", "n": 1} | dict.fromkeys(map(str, range(500))), "0: Extra inputs are not permitted"),
+    ],
+)
+def test_a_large_input_with_a_wrong_outline_is_refused_before_pydantic_makes_errors(data, message):
+    with pytest.raises(InvalidEventError, match=message):
+        read(Tree, data)
+    assert calls == []
+
+
+def test_very_many_errors_are_not_described():
+    with pytest.raises(InvalidEventError, match="more than 200 fields"):
+        read(Extras, dict.fromkeys(map(str, range(201))))
+
+
+def without_wrong_items(items, handler):
+    try:
+        return handler(items)
+    except ValidationError as error:
+        wrong = {each["loc"][0] for each in error.errors()}
+        return handler([item for place, item in enumerate(items) if place not in wrong])
+
+
+def test_a_wrap_validator_sees_all_errors_and_validators_run_once():
+    tolerant = Annotated[list[int], WrapValidator(without_wrong_items)]
+    assert read(holding(tolerant), {"x": ["a", 1, "b", 2]}).x == [1, 2]
+    read(holding(list[Counted]), {"x": [1, 2], **PADDING})
+    assert calls == [1, 2]
+
+
+Words = TypeAliasType("Words", list[str])
+
+
+class Strict(BaseModel, strict=True, str_to_upper=True, extra="forbid"):
+    op: Literal["strict"]
+    day: date | None = None
+    first: Words = []
+    second: Words = []
+    padding: str = ""
+
+
+class Renamed(BaseModel, validate_by_name=True):
+    op: Literal["renamed", "other"] = "renamed"
+    n: int = Field(validation_alias=AliasChoices("N", AliasPath("first", 0)))
+    second: Words = []
+    inner: list[OnErrorOmit["Renamed | Strict"]] | Keys | Plain | None = None
+
+
+def random_data(chance, levels):
+    options = {
+        "op": ["strict", "renamed", "other", "add", "negate", 1],
+        "n": [1, "2", "no"],
+        "N": [1],
+        "x": [1, "no"],
+        "day": ["2026-01-01", 1],
+        "first": [["1"], ["a"] * 30],
+        "second": [["b"], [1]],
+        "padding": [PADDING["padding"]],
+    }
+    data = {key: chance.choice(values) for key, values in options.items() if chance.random() < 0.55}
+    if levels and chance.random() < 0.6:
+        inner = random_data(chance, levels - 1)
+        data["inner"] = chance.choice([inner, [inner], 1])
+    return data
+
+
+@pytest.mark.parametrize("annotation", [Strict | Renamed, Add | Negate, Strict | Renamed | Add | Bid | None])
+def test_random_inputs_give_what_pydantic_gives(annotation):
+    data_type = DataType(annotation, "inputs")
+    chance = random.Random(1)
+    texts = [json.dumps(random_data(chance, 5)).encode() for _ in range(300)]
+    texts.append(json.dumps({"op": "strict", "day": "2026-01-01", "first": ["a"], **PADDING}).encode())
+    for text in texts:
+        try:
+            expected = data_type.adapter.validate_json(text)
+        except ValidationError:
+            with pytest.raises(InvalidEventError):
+                data_type.read_input(text)
+        else:
+            model = data_type.read_input(text)
+            assert (model, model.model_fields_set) == (expected, expected.model_fields_set)

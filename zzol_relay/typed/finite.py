@@ -1,0 +1,95 @@
+"""Finds numbers that are not finite. JSON has none, but Pydantic makes them of strings such as ``"NaN"``."""
+
+from __future__ import annotations
+
+import cmath
+import dataclasses
+import json
+import re
+import string
+from collections import deque
+from collections.abc import Iterator, Mapping
+from decimal import Decimal
+from typing import Any
+
+from zzol_relay.base.events.pydantic_models import is_model
+
+_NON_ASCII = bytes(range(128, 256))
+_FOLD = bytes.maketrans(
+    f"{string.ascii_uppercase}{string.digits}".encode() + _NON_ASCII,
+    string.ascii_lowercase.encode() + b"0" * (len(string.digits) + len(_NON_ASCII)),
+)
+"""Python reads the digits of every script."""
+_SEPARATORS = f"{string.punctuation} ".encode().replace(b"\\", b"")
+_HINTS = (b"nan", b"inf", b"e000", b"0" * 200, b"\\")
+_NAME = re.compile(r"(nan|inf|infinity)j?(?![a-z])|\de\d{3}|\d{200}|\\u", re.IGNORECASE)
+_HUGE = 1e200
+"""A validator that multiplies such a number may get infinity."""
+_SEPARATOR = re.compile(r"[\W_]+")
+
+
+def require_finite(value: Any) -> Any:
+    """A validator for Pydantic."""
+    if has_non_finite(value):
+        from pydantic_core import PydanticKnownError
+
+        raise PydanticKnownError("finite_number")
+    return value
+
+
+def has_non_finite(value: object) -> bool:
+    """A ``Decimal`` counts if it is infinite as a float. The defaults of a model do not count."""
+    if isinstance(value, Decimal):
+        return _is_non_finite(value)
+    return any(map(_is_non_finite, _values_in(value)))
+
+
+def may_name_non_finite(text: bytes) -> bool:
+    """A quick look at JSON. If it says no, ``names_non_finite`` says no too."""
+    folded = text.translate(_FOLD, _SEPARATORS)
+    return any(hint in folded for hint in _HINTS)
+
+
+def names_non_finite(text: bytes) -> bool:
+    """Whether a value in the JSON may stand for such a number. If not, the application has made the number itself."""
+    # As pairs, so that a key that comes twice hides nothing.
+    values = set(_values_in(json.loads(text, object_pairs_hook=list)))
+    if any(isinstance(each, int | float) and abs(each) >= _HUGE for each in values):
+        return True
+    strings = [each for each in values if isinstance(each, str)]
+    # A validator may remove separators, as from "1,000".
+    return any(_NAME.search(each) or _NAME.search(_SEPARATOR.sub("", each)) for each in strings)
+
+
+def _is_non_finite(value: object) -> bool:
+    if isinstance(value, Decimal):
+        return not value.is_finite() or not cmath.isfinite(value)
+    return isinstance(value, float | complex) and not cmath.isfinite(value)
+
+
+def _values_in(root: object) -> Iterator[object]:
+    left: list[Any] = [root]
+    # A validator may have linked a child to its parent.
+    seen: set[int] = set()
+    while left:
+        value = left.pop()
+        if isinstance(value, str | int | float | complex | Decimal):
+            yield value
+        elif id(value) not in seen:
+            seen.add(id(value))
+            left += _parts_of(value)
+
+
+def _parts_of(value: Any) -> list[object]:
+    if isinstance(value, list | tuple | set | frozenset | deque):
+        return list(value)
+    if isinstance(value, Mapping):
+        return [*value, *value.values()]
+    if is_model(value):
+        return [each for name, each in value.__dict__.items() if name in value.model_fields_set] + [value.model_extra]
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        pairs = [(getattr(value, field.name, None), field.default) for field in dataclasses.fields(value)]
+        return [each for each, default in pairs if each is not default]
+    if hasattr(type(value), "get_secret_value"):
+        return [value.get_secret_value()]
+    return []

@@ -1,0 +1,227 @@
+"""Refuses a large input whose outline is wrong, before Pydantic sees it.
+
+Pydantic copies an object into the error for each field that the object lacks, and makes an error for each unknown key.
+An input with 150 levels that all lack a field would be copied 150 times. This check copies nothing, and runs no code of
+the application. It refuses only what Pydantic is sure to refuse, and passes all that it cannot judge.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Generator
+from typing import Any, NamedTuple
+
+from zzol_relay.base.events.data import decode_data, is_deeper_than
+from zzol_relay.typed.input_schema import InputSchema
+from zzol_relay.typed.input_unions import Schema
+
+_SMALL = 512
+"""Bytes. Copies of such an input cost little."""
+_FEW = 24
+"""Values. Pydantic is quicker with such a part than this check is."""
+_SHALLOW = 16
+"""Levels. Up to here, a look at each item of a collection costs right inputs more than it saves on wrong ones."""
+_ENOUGH = 3
+"""Problems. The client is told no more."""
+_SCALARS = ("none", "bool", "int", "float", "str")
+
+
+class Problem(NamedTuple):
+    path: tuple[int | str, ...]
+    message: str
+
+
+class _Question(NamedTuple):
+    schema: Schema
+    value: Any
+    config: Schema
+
+
+_Check = Generator[_Question, list[Problem], list[Problem]]
+"""It yields a question about a part, and is sent the part's problems. Calls would exceed Python's recursion limit."""
+
+
+def outline_problems(schema: InputSchema, text: bytes) -> list[Problem]:
+    if len(text) <= _SMALL:
+        return []
+    try:
+        value = decode_data(text)
+    except ValueError:
+        return []
+    outline = _Outline(schema, opens_collections=schema.is_recursive and is_deeper_than(text, _SHALLOW))
+    return outline.answer(_Question(schema.root, value, {}))
+
+
+class _Outline:
+    def __init__(self, schema: InputSchema, *, opens_collections: bool) -> None:
+        self._schema = schema
+        self._opens_collections = opens_collections
+
+    def answer(self, first: _Question) -> list[Problem]:
+        """Each question is answered once, although each member of a union may ask it."""
+        answers: dict[tuple[int, int], list[Problem]] = {}
+        open_checks = [((0, 0), self._check(*first))]
+        answer: Any = None
+        while open_checks:
+            key, check = open_checks[-1]
+            try:
+                question = check.send(answer)
+            except StopIteration as end:
+                answer = answers[key] = end.value[:_ENOUGH]
+                open_checks.pop()
+                continue
+            schema = self._schema.resolve(question.schema)
+            key = (id(schema), id(question.value))
+            answer = answers.get(key)
+            if answer is None:
+                # A type alias may have itself as a member.
+                answers[key] = []
+                open_checks.append((key, self._check(schema, question.value, question.config)))
+        return list(answer)
+
+    def _check(self, schema: Schema, value: Any, config: Schema) -> _Check:
+        schema = self._schema.resolve(schema)
+        while _only_passes_on(schema, value):
+            config = schema.get("config", config)
+            schema = self._schema.resolve(schema["schema"])
+        kind = schema["type"]
+        if kind in ("model-fields", "typed-dict", "dataclass-args"):
+            return (yield from self._check_fields(schema, value, schema.get("config", config)))
+        if kind == "union" and "custom_error_type" not in schema:
+            return (yield from self._check_union(schema, value, config))
+        if kind == "tagged-union":
+            return (yield from _check_tagged(schema, value, config))
+        if kind in ("list", "set", "frozenset", "tuple", "dict"):
+            return (yield from self._check_collection(schema, value, config))
+        return _scalar_problems(schema, value)
+
+    def _check_fields(self, schema: Schema, value: Any, config: Schema) -> _Check:
+        if not isinstance(value, dict):
+            return [Problem((), "Input should be an object")]
+        fields = schema["fields"]
+        by_name = fields if isinstance(fields, dict) else {each["name"]: each for each in fields}
+        problems: list[Problem] = []
+        known: set[object] = set()
+        for name, field in by_name.items():
+            paths = _paths_of(name, field, config)
+            known.update(path[0] for path in paths)
+            found = [path for path in paths if path[0] in value]
+            if not found and self._is_required(field, schema):
+                problems.append(Problem(tuple(paths[0]), "Field required"))
+            elif len(found) == 1 and len(found[0]) == 1 and field.get("init", True):
+                key = found[0][0]
+                if not _is_small_collection(value[key]):
+                    problems += _inside(key, (yield _Question(field["schema"], value[key], config)))
+        if (schema.get("extra_behavior") or config.get("extra_fields_behavior")) == "forbid":
+            unknown = itertools.islice((key for key in value if key not in known), _ENOUGH)
+            problems += [Problem((key,), "Extra inputs are not permitted") for key in unknown]
+        return problems
+
+    def _is_required(self, field: Schema, owner: Schema) -> bool:
+        has_default = self._schema.resolve(field["schema"])["type"] == "default"
+        return not has_default and bool(
+            field.get("required", owner["type"] != "typed-dict") and field.get("init", True)
+        )
+
+    def _check_union(self, schema: Schema, value: Any, config: Schema) -> _Check:
+        of_members: list[list[Problem]] = []
+        for choice in schema["choices"]:
+            member = self._schema.resolve(choice[0] if isinstance(choice, tuple) else choice)
+            problems = yield _Question(member, value, config)
+            if not problems:
+                return []
+            name = member["cls"].__name__ if "cls" in member else member["type"]
+            of_members.append(_inside(name, problems))
+        # The member whose tag fits is the one that the client has meant.
+        of_members.sort(key=_has_wrong_tag)
+        return list(itertools.chain.from_iterable(of_members))
+
+    def _check_collection(self, schema: Schema, value: Any, config: Schema) -> _Check:
+        is_dict = schema["type"] == "dict"
+        if not isinstance(value, dict if is_dict else list):
+            return [Problem((), "Input should be an object" if is_dict else "Input should be a valid array")]
+        if not self._opens_collections:
+            return []
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            if not isinstance(item, (dict, list)) or _is_small_collection(item):
+                continue
+            item_schema = _item_schema(schema, key)
+            if item_schema is not None and (problems := (yield _Question(item_schema, item, config))):
+                return _inside(key, problems)
+        return []
+
+
+def _is_small_collection(value: object) -> bool:
+    if not isinstance(value, (dict, list)):
+        return False
+    values: list[object] = [value]
+    # The list grows during the loop.
+    for each in values:
+        if isinstance(each, (dict, list)):
+            if len(values) + len(each) > _FEW:
+                return False
+            values += each.values() if isinstance(each, dict) else each
+    return True
+
+
+def _only_passes_on(schema: Schema, value: object) -> bool:
+    """Whether its inner schema gets the same value, and its errors count."""
+    if schema["type"] == "nullable":
+        return value is not None
+    if schema["type"] == "default":
+        return schema.get("on_error") in (None, "raise")
+    return schema["type"] in ("model", "dataclass", "function-after") and not schema.get("custom_init")
+
+
+def _check_tagged(schema: Schema, value: Any, config: Schema) -> _Check:
+    discriminator = schema["discriminator"]
+    if callable(discriminator) or not isinstance(value, dict):
+        return []
+    paths = _as_paths(discriminator)
+    tags = [value[path[0]] for path in paths if path[0] in value]
+    is_plain = all(len(path) == 1 for path in paths) and len(tags) == 1 and isinstance(tags[0], str | int)
+    if not is_plain or isinstance(tags[0], bool) or tags[0] not in schema["choices"]:
+        return []
+    return _inside(tags[0], (yield _Question(schema["choices"][tags[0]], value, config)))
+
+
+def _scalar_problems(schema: Schema, value: object) -> list[Problem]:
+    kind = schema["type"]
+    if kind in _SCALARS and isinstance(value, dict | list):
+        return [Problem((), f"Input should be a valid {kind}")]
+    is_tag = kind == "literal" and all(type(each) is str for each in schema["expected"])
+    if is_tag and value not in schema["expected"]:
+        return [Problem((), f"Input should be {' or '.join(map(repr, schema['expected']))}")]
+    return []
+
+
+def _has_wrong_tag(problems: list[Problem]) -> bool:
+    return any(len(each.path) == 2 and each.message.startswith("Input should be '") for each in problems)
+
+
+def _item_schema(collection: Schema, place: Any) -> Schema | None:
+    if collection["type"] != "tuple":
+        return collection.get("items_schema") or collection.get("values_schema")
+    items: list[Schema] = collection["items_schema"]
+    if "variadic_item_index" in collection:
+        return items[0] if len(items) == 1 else None
+    return items[place] if place < len(items) else None
+
+
+def _paths_of(name: str, field: Schema, config: Schema) -> list[list[Any]]:
+    alias = field.get("validation_alias")
+    if alias is None or config.get("validate_by_alias") is False:
+        return [[name]]
+    paths = _as_paths(alias)
+    return [*paths, [name]] if config.get("validate_by_name") and [name] not in paths else paths
+
+
+def _as_paths(alias: str | list[Any]) -> list[list[Any]]:
+    """``alias`` is a name, a path such as ``["scores", 0]``, or a list of paths."""
+    if isinstance(alias, str):
+        return [[alias]]
+    return alias if isinstance(alias[0], list) else [alias]
+
+
+def _inside(key: int | str, problems: list[Problem]) -> list[Problem]:
+    return [Problem((key, *each.path), each.message) for each in problems]

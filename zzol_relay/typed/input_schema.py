@@ -1,0 +1,209 @@
+"""Copies the core schema of a model, so that it is safe for what strangers send. The model itself stays as it is.
+
+The copy accepts only finite numbers, stops at the first wrong item of a collection, and has the unions of
+``input_unions``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from zzol_relay.typed.finite import require_finite
+from zzol_relay.typed.input_unions import Schema, chosen_by_tag, refusing_once, tags_of
+
+if TYPE_CHECKING:
+    from pydantic_core import SchemaValidator
+
+_PARTS = (
+    "schema",
+    "items_schema",
+    "keys_schema",
+    "values_schema",
+    "extras_schema",
+    "extras_keys_schema",
+    "lax_schema",
+    "strict_schema",
+    "json_schema",
+    "python_schema",
+    "arguments_schema",
+    "var_args_schema",
+    "var_kwargs_schema",
+    "return_schema",
+    "steps",
+    "fields",
+    "choices",
+)
+"""The keys that hold other schemas. Other keys may hold data that looks like one, such as a default."""
+_COLLECTIONS = ("list", "tuple", "set", "frozenset", "deque", "dict", "frozendict", "ordered-dict", "counter")
+_ARRAYS = ("list", "tuple", "set", "frozenset", "deque")
+
+
+class _Place(NamedTuple):
+    """What surrounds a part of a schema."""
+
+    config: int = 0
+    """The ``id`` of the config that applies here."""
+    keeps_all_errors: bool = False
+    """A wrap validator of the application sees the errors, and may use them to drop all wrong items."""
+
+
+class InputSchema:
+    def __init__(self, core_schema: Any) -> None:
+        has_definitions = core_schema["type"] == "definitions"
+        self.root: Schema = core_schema["schema"] if has_definitions else core_schema
+        self._definitions: dict[str, Schema] = {each["ref"]: each for each in core_schema.get("definitions", ())}
+        self._parts = list(self._reachable(self.root))
+        self._recursive = {ref for ref, each in self._definitions.items() if ref in self._refs_in(each)}
+        self._finite = True
+        self._copied: dict[tuple[str, _Place], str] = {}
+
+    @property
+    def is_recursive(self) -> bool:
+        return bool(self._recursive)
+
+    @property
+    def runs_code(self) -> bool:
+        """Whether numbers can come from elsewhere than from Pydantic's reading of the input."""
+        return any(_runs_code(each) or _validates_defaults(each) for each in self._parts)
+
+    def resolve(self, part: Schema) -> Schema:
+        return self._definitions[part["schema_ref"]] if part["type"] == "definition-ref" else part
+
+    def validator(self, *, finite: bool) -> SchemaValidator:
+        from pydantic_core import SchemaValidator
+
+        self._finite = finite
+        self._copied = {}
+        # The original definitions serve references in a kind of schema that is newer than this module.
+        originals = list(self._definitions.values())
+        schema = {"type": "definitions", "schema": self._copy(self.root, _Place()), "definitions": originals}
+        # For a complete class, Pydantic would take the class's own validator and ignore the copy.
+        # Version 2.12 has no argument against that.
+        classes = {each["cls"] for each in self._parts if isinstance(each.get("cls"), type)}
+        complete = [each for each in classes if vars(each).get("__pydantic_complete__")]
+        try:
+            for each in complete:
+                type.__setattr__(each, "__pydantic_complete__", False)
+            return SchemaValidator(schema, self._outer_config())
+        finally:
+            for each in complete:
+                type.__setattr__(each, "__pydantic_complete__", True)
+
+    def _outer_config(self) -> Any:
+        """Some settings, such as ``cache_strings``, are read only from the outermost config."""
+        return self.resolve(self.root).get("config")
+
+    def _copy(self, part: Schema, place: _Place) -> Schema:
+        kind = part["type"]
+        if kind == "definition-ref":
+            return self._copy_definition(part["schema_ref"], place)
+        if "config" in part:
+            place = place._replace(config=id(part["config"]))
+        if kind == "function-wrap" and _runs_code(part):
+            place = place._replace(keeps_all_errors=True)
+        copy = {key: self._copy_all(value, place) if key in _PARTS else value for key, value in part.items()}
+        copy.pop("ref", None)
+        if kind in _COLLECTIONS and not place.keeps_all_errors:
+            copy["fail_fast"] = True
+        if kind == "union":
+            return self._cheap_union(part, copy, place)
+        return self._only_finite(part, copy) if self._finite else copy
+
+    def _copy_all(self, value: Any, place: _Place) -> Any:
+        if _is_schema(value):
+            return self._copy(value, place)
+        if isinstance(value, dict):
+            return {key: self._copy_all(each, place) for key, each in value.items()}
+        if isinstance(value, list | tuple):
+            return type(value)(self._copy_all(each, place) for each in value)
+        return value
+
+    def _copy_definition(self, ref: str, place: _Place) -> Schema:
+        """It is defined where it is first used, because a type alias takes the config of the model around it."""
+        definition = self._definitions[ref]
+        if "config" in definition:
+            place = place._replace(config=0)
+        is_first_use = (ref, place) not in self._copied
+        name = self._copied.setdefault((ref, place), f"{ref}:{len(self._copied)}")
+        reference = {"type": "definition-ref", "schema_ref": name}
+        if not is_first_use:
+            return reference
+        copy = {**self._copy(definition, place), "ref": name}
+        return {"type": "definitions", "schema": reference, "definitions": [copy]}
+
+    def _only_finite(self, part: Schema, copy: Schema) -> Schema:
+        kind = part["type"]
+        if kind in ("float", "decimal"):
+            copy["allow_inf_nan"] = False
+        # Inside a Json[] field, Pydantic reads NaN without quotes, and 1e999 as infinity.
+        is_open_json = kind == "json" and ("schema" not in part or any(map(_is_open, self._reachable(part))))
+        if is_open_json or kind in ("complex", "decimal"):
+            function = {"type": "no-info", "function": require_finite}
+            return {"type": "function-after", "function": function, "schema": copy}
+        return copy
+
+    def _cheap_union(self, part: Schema, copy: Schema, place: _Place) -> Schema:
+        members = [each[0] if isinstance(each, tuple) else each for each in part["choices"]]
+        doubles = self._doubles_with_each_level(members)
+        # The application's validators run for all members, as they do without the hub, unless that is too expensive.
+        is_observed = place.keeps_all_errors or "custom_error_type" in part or self._has_validators(part)
+        tags = tags_of(members, self.resolve) if doubles or not is_observed else None
+        if doubles:
+            copy = refusing_once(copy, identity=(id(part), place))
+        if tags is None:
+            return copy
+        return chosen_by_tag(tags, {each: self._copy(members[each], place) for each in tags.names}, copy)
+
+    def _doubles_with_each_level(self, members: list[Schema]) -> bool:
+        """Whether two members may follow the same value into a recursion."""
+        kinds = [self.resolve(each)["type"] for each in members if self._refs_in(each) & self._recursive]
+        arrays = sum(each in _ARRAYS for each in kinds)
+        objects = sum(each in ("model", "dataclass", "typed-dict", "dict") for each in kinds)
+        is_one_of_each = arrays == objects == 1 and len(kinds) == 2
+        return len(kinds) > 1 and not is_one_of_each
+
+    def _has_validators(self, part: Schema) -> bool:
+        return any(map(_runs_code, self._reachable(part)))
+
+    def _refs_in(self, part: Schema) -> set[str]:
+        return {each["schema_ref"] for each in self._reachable(part) if each["type"] == "definition-ref"}
+
+    def _reachable(self, start: Schema) -> Iterator[Schema]:
+        left: list[Any] = [start]
+        seen: set[int] = set()
+        while left:
+            part = left.pop()
+            if id(part) in seen:
+                continue
+            seen.add(id(part))
+            if _is_schema(part):
+                yield part
+                left += [part[key] for key in _PARTS if key in part]
+                left.append(self.resolve(part))
+            elif isinstance(part, dict):
+                left += part.values()
+            elif isinstance(part, list | tuple):
+                left += part
+
+
+def _is_schema(value: object) -> bool:
+    return isinstance(value, dict) and isinstance(value.get("type"), str)
+
+
+def _is_open(part: Schema) -> bool:
+    """Whether it lets values through that no schema describes."""
+    allows_extras = part.get("config", {}).get("extra_fields_behavior") == "allow"
+    return part["type"] == "any" or allows_extras or _runs_code(part)
+
+
+def _runs_code(part: Schema) -> bool:
+    """Whether it calls the application. Pydantic has functions of its own, as for a ``deque``."""
+    if part["type"].startswith("function-"):
+        module = getattr(part["function"]["function"], "__module__", None) or ""
+        return module.partition(".")[0] != "pydantic"
+    return bool(part.get("custom_init") or part.get("post_init"))
+
+
+def _validates_defaults(part: Schema) -> bool:
+    return bool(part.get("validate_default") or part.get("config", {}).get("validate_default"))

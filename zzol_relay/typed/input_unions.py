@@ -1,0 +1,184 @@
+"""Keeps the unions of an input cheap.
+
+Pydantic tries each member of a union to its end. If two members contain the union again, each level of an input doubles
+the work: 300 bytes can then stop a hub for minutes. So a member is chosen by its tag where that gives the same result,
+and a recursive union remembers what it has refused. What still doubles after that is stopped.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import marshal
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from types import NoneType
+from typing import Any, NamedTuple
+
+Schema = dict[str, Any]
+"""A part of a core schema of Pydantic."""
+
+HIDDEN = "\0"
+"""Begins the labels that this module adds to the path of an error. Also the type of the errors that it adds."""
+
+_NEVER_OBJECTS = ("none", "bool", "int", "float", "str", "list")
+_NO_STRINGS = (NoneType, bool, int, float, list, dict)
+_ALL = f"{HIDDEN}all"
+_NONE = f"{HIDDEN}none"
+
+_WORK_OF_A_TRY = 200
+"""Work is counted in the bytes of the values that recursive unions try. A try also costs this much by itself."""
+_MAX_WORK = 4_000_000
+_MAX_WORK_PER_BYTE = 256
+"""More than an input needs of which each value is tried once."""
+
+
+class TooAmbiguousError(Exception):
+    """It is no ``ValueError``, so Pydantic stops at once and tries no other member."""
+
+
+@dataclasses.dataclass(slots=True)
+class _Reading:
+    work_left: int
+    refused: set[tuple[object, bytes | None]] = dataclasses.field(default_factory=set)
+
+
+_reading: ContextVar[_Reading | None] = ContextVar("reading", default=None)
+"""None after the input is read. A field that is an ``Iterable`` is validated only then."""
+
+
+class Tags(NamedTuple):
+    """The ``Literal`` field that tells the models of a union apart."""
+
+    key: str
+    members: dict[str, int]
+    """By each value of the field, the place of its model in the union."""
+    names: dict[int, str]
+    has_default: bool
+
+
+class _TagField(NamedTuple):
+    values: list[str]
+    has_default: bool
+
+
+def tags_of(members: list[Schema], resolve: Callable[[Schema], Schema]) -> Tags | None:
+    """None unless the tag of an object rules out all members but one."""
+    models: dict[int, Schema] = {}
+    for place, member in enumerate(map(resolve, members)):
+        while member["type"] == "function-after":
+            member = resolve(member["schema"])
+        if member["type"] not in _NEVER_OBJECTS:
+            models[place] = member
+    if len(models) < 2:
+        return None
+    fields = {place: _tag_fields(model) for place, model in models.items()}
+    for key in next(iter(fields.values())):
+        if any(key not in each for each in fields.values()):
+            continue
+        pairs = [(value, place) for place, each in fields.items() for value in each[key].values]
+        is_unique = len(dict(pairs)) == len(pairs)
+        if is_unique:
+            names = {place: model["cls"].__name__ for place, model in models.items()}
+            return Tags(key, dict(pairs), names, any(each[key].has_default for each in fields.values()))
+    return None
+
+
+def chosen_by_tag(tags: Tags, members: dict[int, Schema], union: Schema) -> Schema:
+    """``union`` gets all that the tag does not decide, such as an object that relies on a default."""
+    labels = {place: f"{HIDDEN}{place}{HIDDEN}{name}" for place, name in tags.names.items()}
+    by_tag = {value: labels[place] for value, place in tags.members.items()}
+    without_tag = _ALL if tags.has_default else _NONE
+
+    def choose(value: object) -> str:
+        if type(value) is not dict:
+            return _ALL
+        if tags.key not in value:
+            return without_tag
+        tag = value[tags.key]
+        if type(tag) is str:
+            return by_tag.get(tag, _NONE)
+        return _NONE if type(tag) in _NO_STRINGS else _ALL
+
+    tag_field = {"type": "typed-dict-field", "schema": {"type": "literal", "expected": list(tags.members)}}
+    refusal = {"type": "typed-dict", "fields": {tags.key: tag_field}}
+    choices = {labels[place]: member for place, member in members.items()}
+    return {"type": "tagged-union", "discriminator": choose, "choices": {**choices, _ALL: union, _NONE: refusal}}
+
+
+def refusing_once(union: Schema, identity: object) -> Schema:
+    """A value that the union has refused is refused again without a look. It needs ``one_input``."""
+    from pydantic_core import PydanticCustomError
+
+    def choose(value: object) -> str:
+        reading = _reading.get()
+        if reading is None:
+            return _ALL
+        fingerprint = _fingerprint(value)
+        reading.work_left -= _WORK_OF_A_TRY + len(fingerprint or b"")
+        if reading.work_left < 0:
+            raise TooAmbiguousError
+        return _NONE if (identity, fingerprint) in reading.refused else _ALL
+
+    def remember(value: object) -> None:
+        reading = _reading.get()
+        fingerprint = _fingerprint(value)
+        if reading is not None and fingerprint is not None:
+            reading.refused.add((identity, fingerprint))
+        raise PydanticCustomError(HIDDEN, "is invalid")
+
+    def refuse(value: object) -> None:
+        raise PydanticCustomError(HIDDEN, "is invalid")
+
+    attempts = [(union, _ALL), (_function(remember), _NONE)]
+    choices = {_ALL: {"type": "union", "mode": "left_to_right", "choices": attempts}, _NONE: _function(refuse)}
+    return {"type": "tagged-union", "discriminator": choose, "choices": choices}
+
+
+@contextmanager
+def one_input(size: int) -> Iterator[None]:
+    """The unions remember their refusals until the block ends. They may raise ``TooAmbiguousError``."""
+    token = _reading.set(_Reading(work_left=_MAX_WORK + _MAX_WORK_PER_BYTE * size))
+    try:
+        yield
+    finally:
+        _reading.reset(token)
+
+
+def shown_path(path: tuple[int | str, ...]) -> tuple[int | str, ...]:
+    """The path of an error without this module's labels. The name of a chosen model stays."""
+    parts = [each for each in path if each not in (_ALL, _NONE)]
+    return tuple(each.rpartition(HIDDEN)[2] if isinstance(each, str) else each for each in parts)
+
+
+def _tag_fields(model: Schema) -> dict[str, _TagField]:
+    """By their key in JSON. Empty if code of the application could change the object before its fields are read."""
+    is_plain = model["type"] == "model" and not model.get("custom_init") and model["schema"]["type"] == "model-fields"
+    if not is_plain:
+        return {}
+    config = model.get("config", {})
+    reads_names = config.get("validate_by_name") or config.get("validate_by_alias") is False
+    found = {}
+    for name, field in model["schema"]["fields"].items():
+        key = field.get("validation_alias", name)
+        has_one_key = key == name or (isinstance(key, str) and not reads_names)
+        schema = field["schema"]
+        has_default = schema["type"] == "default" and "on_error" not in schema
+        if has_default:
+            schema = schema["schema"]
+        if has_one_key and schema["type"] == "literal" and all(isinstance(each, str) for each in schema["expected"]):
+            found[key] = _TagField(schema["expected"], has_default)
+    return found
+
+
+def _fingerprint(value: Any) -> bytes | None:
+    """Unlike ``==``, it tells 1 from 1.0 and True. None for an object that a validator has made."""
+    try:
+        # Later versions of the format depend on which values are the same object.
+        return marshal.dumps(value, 2)
+    except ValueError:
+        return None
+
+
+def _function(function: Callable[[object], None]) -> Schema:
+    return {"type": "function-plain", "function": {"type": "no-info", "function": function}}
