@@ -14,10 +14,10 @@ from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
 import msgspec
-import orjson
 
 from zzol_relay.base.background.tasks import end_tasks
 from zzol_relay.base.errors import BrokerUnavailableError, PausedError, PublishUncertainError
+from zzol_relay.base.events.data import EncodedData
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.events.event import Event
 from zzol_relay.base.events.pydantic_models import encode_model
@@ -134,7 +134,8 @@ class Timers:
         data = msgspec.json.encode(timer.data, enc_hook=encode_model, order="deterministic")
         event_id = uuid.uuid5(_NAMESPACE, repr((self._name, channel, timer.at, timer.type, data)))
         while True:
-            entry = await self._publish(Event(channel, timer.type, orjson.Fragment(data), event_id=event_id), once=True)
+            event = Event(channel, timer.type, EncodedData(data, timer.data), event_id=event_id)
+            entry = await self._publish(event, once=True)
             early = timer.at - entry_order(entry)[0]
             if early <= 0 or timer.stream not in (None, self._stream):
                 return

@@ -2,8 +2,12 @@
 
 1. ``declarations``: ``EventTypes`` knows the types of each stream, and the inputs of the hubs.
 2. ``data_type`` reads JSON as a model, and words the errors. ``model_rules`` refuses models that would lose data.
-3. ``handlers`` gives the model to a consumer that asks for it.
-4. ``schema`` describes all of it as JSON Schema.
+3. ``writing`` checks an event's data. ``pruning`` removes the keys that are not in the type's ``shapes``, and
+   ``read_back`` finds values that change on the way.
+4. ``handlers`` gives the model to a consumer that asks for it.
+5. ``inputs`` reads what clients send, with ``input_outline``, ``input_schema``, ``input_unions`` and ``finite``.
+6. ``private_names`` compares the rule ``per_user`` with the ``written_keys`` of the models.
+7. ``schema`` describes all of it as JSON Schema.
 
 No other feature imports this one. The outbox and the direct publishers call a ``DataCheck``, a hub gets a function for
 each stream that reads its inputs, and a consumer gets a wrapped handler.
@@ -12,6 +16,7 @@ Design decisions:
 
 - **The JSON is checked, and not the object.** A model may have been changed after it was made, and it may leave fields
   out. So the check reads the bytes that will be stored, as a consumer would.
+- **Keys are only removed.** Sending the model's own JSON would add defaults, and convert values.
 - **Writers are strict, and readers are tolerant.** Declarations are not stored, so each process knows only its own. In
   a rolling deploy, an old process must live with the fields and types of a new one.
 - **Pydantic is imported inside functions,** which run only after the application has passed a model.

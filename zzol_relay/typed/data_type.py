@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import typing
 from collections.abc import Callable
+from contextlib import suppress
 from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Union
 
@@ -12,12 +13,16 @@ from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.pydantic_models import is_model_class
 from zzol_relay.typed.inputs import InputReader, Misfit
 from zzol_relay.typed.model_rules import check_validates, fields_in
+from zzol_relay.typed.pruning import without_forbidden_keys
+from zzol_relay.typed.shapes import Shapes
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
 
 _OLDEST_PYDANTIC = (2, 12)
 """The first that can ignore extra fields in a single call."""
+_UNKNOWN_KEY = ("extra_forbidden", "unexpected_keyword_argument")
+"""The errors of a model and of a dataclass with ``extra="forbid"``."""
 _MAX_PROBLEMS = 3
 _MAX_PROBLEM_LENGTH = 150
 
@@ -56,6 +61,7 @@ class DataType:
             raise ConfigurationError(f"{where}: define {error.name} first, because {self.name} uses it") from None
         check_validates(self.adapter.core_schema, where)
         self.fields = fields_in(self.adapter.core_schema)
+        self.shapes = Shapes(self.adapter.core_schema)
         self._names = {each.__name__ for each in self.members}
         self._names |= {name for field in self.fields for name in (field.owner, field.name, field.alias)}
 
@@ -86,9 +92,12 @@ class DataType:
         try:
             return self.adapter.validate_json(text)
         except self._invalid as error:
-            if all(each["type"] != "extra_forbidden" for each in error.errors(include_input=False)):
+            if all(each["type"] not in _UNKNOWN_KEY for each in error.errors(include_input=False)):
                 raise
-        # A newer release may have added a field. Not at the first try, or a model that allows extras would lose them.
+        # A newer release may have added a field.
+        with suppress(self._invalid):
+            return self.adapter.validate_json(without_forbidden_keys(self.shapes, text))
+        # This also reaches a model that a validator chooses. But one that allows extras loses them.
         return self.adapter.validate_json(text, extra="ignore")
 
     def _without_values(self, problem: ErrorDetails) -> str:

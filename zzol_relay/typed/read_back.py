@@ -47,7 +47,7 @@ def changes_in(recorded: Any, read: Any, declared: Collection[type]) -> Iterator
 
 def _has_same_values(recorded: Any, read: Any) -> bool:
     try:
-        return vars(recorded) == vars(read)
+        return bool(vars(recorded) == vars(read))
     except Exception:
         return False
 

@@ -8,12 +8,11 @@ from contextlib import suppress
 from typing import Any
 
 from zzol_relay.base.errors import InvalidEventError
-from zzol_relay.base.events.data import encode_data
+from zzol_relay.base.events.data import EncodedData, encode_data
 from zzol_relay.base.log import get_logger
 from zzol_relay.typed.data_type import DataType
 from zzol_relay.typed.pruning import Key, Pruning
 from zzol_relay.typed.read_back import changes_in
-from zzol_relay.typed.shapes import Shapes
 
 _log = get_logger("zzol_relay.typed")
 
@@ -37,12 +36,14 @@ class TypeWriter:
     def __init__(self, stream: str, name: str, data_type: DataType) -> None:
         self._where = {"stream": stream, "type": name}
         self._data_type = data_type
-        self._shapes = Shapes(data_type.adapter.core_schema)
+        self._shapes = data_type.shapes
         self._classes = frozenset(record.cls for record in self._shapes.records)
         self._warned: dict[object, object] = {}
 
     def write(self, data: object, text: bytes) -> bytes:
         """The JSON to send for ``data``, whose own is ``text``. Raises ``InvalidEventError`` if that does not fit."""
+        if type(data) is EncodedData:
+            data = data.made_of
         read = self._data_type.read(text)
         for change in changes_in(data, read, self._classes):
             if self._is_first((change.model, change.field)):

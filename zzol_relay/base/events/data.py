@@ -52,6 +52,14 @@ class JsonText:
         _check_readable(self.text)
 
 
+class EncodedData:
+    """JSON that the relay has made of the application's data. A declared type needs to know what that data was."""
+
+    def __init__(self, text: bytes, made_of: object) -> None:
+        self.text = text
+        self.made_of = made_of
+
+
 _decode = msgspec.json.Decoder().decode
 _decode_huge = msgspec.json.Decoder(float_hook=float).decode
 
@@ -138,6 +146,9 @@ def encode_data(data: object, limit: int) -> bytes:
     """
     if type(data) is JsonText:
         encoded = data.text
+    elif type(data) is EncodedData:
+        encoded = data.text
+        _check_readable(encoded)
     else:
         try:
             encoded = orjson.dumps(data, _encode_other, _OPTIONS)

@@ -1,0 +1,346 @@
+"""What is declared is what is sent: a row or a subclass gives no reader a field that the declared model lacks."""
+
+import dataclasses
+import json
+import logging
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Annotated, Any, Literal, NamedTuple
+
+import orjson
+import pydantic
+import pytest
+import sqlmodel
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    RootModel,
+    SecretStr,
+    SerializeAsAny,
+    SkipValidation,
+    computed_field,
+    create_model,
+    field_serializer,
+    model_serializer,
+    model_validator,
+)
+from sqlalchemy.orm import Session, registry
+from typing_extensions import TypedDict
+
+from tests.support.outbox import column
+from tests.typed.test_sending import RECORDERS
+from zzol_relay import Event
+from zzol_relay.base.events.data import encode_data
+from zzol_relay.projections.timers import Timer, Timers
+from zzol_relay.typed.declarations import EventTypes
+
+SECRET = "hunter2"
+
+
+class User(BaseModel):
+    name: str
+
+
+class Account(User):
+    password_hash: str = SECRET
+
+
+class Strict(User, extra="forbid"):
+    pass
+
+
+class Table(sqlmodel.SQLModel, registry=registry()):
+    pass
+
+
+class UserRow(Table, table=True):
+    name: str = sqlmodel.Field(primary_key=True)
+    password_hash: str = SECRET
+
+
+@dataclasses.dataclass
+class MappedRow:
+    name: str
+    password_hash: str = SECRET
+
+
+ANN = Account(name="ann")
+AS_DICT = {"name": "ann", "password_hash": SECRET}
+
+
+def sender(model):
+    """A function that returns the JSON which a relay would send for some data."""
+    types = EventTypes()
+    types.declare("room", {"joined": model})
+    return lambda data: types.check(Event("room:A", "joined", data), encode_data(data, 2**30)).decode()
+
+
+def warnings(caplog):
+    return [str(each.msg) for each in caplog.records if each.levelno == logging.WARNING]
+
+
+@pytest.mark.parametrize("way", RECORDERS)
+def test_recording(plain, sqlite_engine, way):
+    plain.declare("room", joined=User)
+    with Session(sqlite_engine) as session, session.begin():
+        RECORDERS[way](plain, session, Event("room:A", "joined", UserRow(name="ann")))
+    query = "SELECT payload FROM zzol_outbox_event WHERE event_type = 'joined' UNION ALL SELECT payload FROM "
+    assert column(sqlite_engine, query + "zzol_outbox_scheduled") == [b'{"name":"ann"}']
+
+
+async def test_publishing_and_replying(plain, redis_client):
+    plain.declare("room", joined=User)
+    first = plain.publish_soon("room:A", "joined", ANN)
+    await plain.publish(first.reply("joined", ANN), once=True)
+    plain.publish_sync("room:A", "joined", UserRow(name="ann"))
+    assert first.data is ANN
+    assert [fields["data"] for _, fields in redis_client.xrange("zzol:{room:0}")] == ['{"name":"ann"}'] * 3
+
+
+async def test_the_timer_of_a_projection(plain, redis_client):
+    plain.declare("room", joined=User)
+    timers = Timers("rooms", "room", plain.publish, failed=lambda what, error: None)
+    await timers._fire("A", Timer(at=0, type="joined", data=ANN))
+    assert redis_client.xrange("zzol:{room:0}")[0][1]["data"] == '{"name":"ann"}'
+
+
+@pytest.mark.parametrize(
+    ("model", "data"),
+    [
+        (User, ANN),
+        (User, UserRow(name="ann")),
+        (User, MappedRow("ann")),
+        (Strict, AS_DICT),
+        (Strict, orjson.Fragment(b' { "name" : "ann", "password\\u005fhash": 1e400 } ')),
+        (RootModel[User], ANN),
+        (User | None, ANN),
+        (create_model("Hidden", __base__=User, password_hash=(str, Field("", exclude=True))), ANN),
+    ],
+)
+def test_undeclared_keys_are_removed_with_one_warning(model, data, caplog):
+    send = sender(model)
+    assert [send(data), send(data)] == ['{"name":"ann"}'] * 2
+    (warning,) = warnings(caplog)
+    assert "were removed" in warning
+    assert "type=joined" in warning
+    assert ".password_hash" in warning
+    assert SECRET not in warning
+
+
+def test_a_dict_stays_whole_with_one_warning(caplog):
+    send = sender(User)
+    assert [json.loads(send(AS_DICT)) for _ in range(2)] == [AS_DICT] * 2
+    (warning,) = warnings(caplog)
+    assert 'extra="forbid"' in warning
+    assert "User.password_hash" in warning
+    assert SECRET not in warning
+
+
+def test_a_model_that_allows_extras_keeps_them(caplog):
+    class Open(User, extra="allow"):
+        pass
+
+    assert json.loads(sender(Open)(ANN)) == AS_DICT
+    assert not warnings(caplog)
+
+
+class Pair(NamedTuple):
+    number: int
+    user: User
+
+
+class Named(TypedDict):
+    name: str
+
+
+@dataclasses.dataclass
+class Plain:
+    name: str
+
+
+class Other(BaseModel):
+    password_hash: int
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "expected"),
+    [
+        (User, ANN, {"name": "ann"}),
+        (list[User | None], [None, ANN], [None, {"name": "ann"}]),
+        (Sequence[list[User]], [[ANN]], [[{"name": "ann"}]]),
+        (dict[str, User], {"password_hash": ANN}, {"password_hash": {"name": "ann"}}),
+        (tuple[Any, User], (AS_DICT, ANN), [AS_DICT, {"name": "ann"}]),
+        (Pair, (1, ANN), [1, {"name": "ann"}]),
+        (Named, ANN, {"name": "ann"}),
+        (Plain, ANN, {"name": "ann"}),
+        (Other | User, ANN, {"name": "ann"}),
+        (list[Other] | list[User], [ANN], [{"name": "ann"}]),
+        (SerializeAsAny[User], ANN, {"name": "ann"}),
+        (SkipValidation[User], ANN, {"name": "ann"}),
+        (RootModel[list[User]], [ANN], [{"name": "ann"}]),
+        (Strict, AS_DICT, {"name": "ann"}),
+        (User, AS_DICT, AS_DICT),
+    ],
+)
+def test_inside_a_dict(annotation, value, expected):
+    send = sender(create_model("Outer", inner=annotation))
+    assert json.loads(send({"inner": value, "more": 1})) == {"inner": expected, "more": 1}
+
+
+def test_a_dict_inside_a_row_or_a_strict_model_loses_them_too():
+    column_of_row = dataclasses.make_dataclass("Row", ["inner"])(AS_DICT)
+    assert sender(create_model("Outer", inner=User))(column_of_row) == '{"inner":{"name":"ann"}}'
+    strict = create_model("Outer", inner=User, __config__=ConfigDict(extra="forbid"))
+    assert sender(strict)({"inner": AS_DICT}) == '{"inner":{"name":"ann"}}'
+
+
+def test_a_tree_and_a_tagged_union():
+    class Leaf(BaseModel):
+        kind: Literal["leaf"] = "leaf"
+
+    class Branch(BaseModel):
+        kind: Literal["branch"] = "branch"
+        pin: int = 0
+        below: list[Annotated["Branch | Leaf", Field(discriminator="kind")]]
+
+    class Marked(Leaf):
+        pin: int = 7
+
+    data = {"kind": "branch", "below": [{"kind": "branch", "pin": 1, "below": [Marked()]}]}
+    assert json.loads(sender(Branch)(data))["below"] == [{"kind": "branch", "pin": 1, "below": [{"kind": "leaf"}]}]
+
+
+def test_keys_are_only_removed():
+    class Scored(BaseModel, extra="forbid"):
+        big: int
+        exact: Decimal
+        count: int
+        note: str = "none"
+
+        @computed_field
+        def double(self) -> int:
+            return 2 * self.count
+
+    text = b'{"big":123456789012345678901234567890,"junk":0,"exact":1.10,"count":"4","double":8}'
+    assert sender(Scored)(orjson.Fragment(text)).encode() == text.replace(b'"junk":0,', b"")
+
+
+def test_keys_that_a_serializer_of_the_model_makes_are_declared(caplog):
+    class Team(BaseModel):
+        users: list[User]
+
+        @field_serializer("users")
+        def by_name(self, users):
+            return sorted(users, key=lambda user: user.name)
+
+        @model_serializer(mode="wrap")
+        def with_captain(self, handler):
+            return handler(self) | {"captain": self.users[0]}
+
+    send = sender(Team)
+    expected = {"users": [{"name": "ann"}], "captain": {"name": "ann"}}
+    assert json.loads(send(Team(users=[User(name="ann")]))) == expected
+    assert not warnings(caplog)
+    assert json.loads(send(Team(users=[ANN]))) == expected
+
+    class Leaky(Team):
+        @model_serializer(mode="wrap")
+        def with_captain(self, handler):
+            return handler(self) | {"pin": 1}
+
+    assert json.loads(send(Leaky(users=[]))) == {"users": []}
+
+
+def test_a_validator_that_reads_undeclared_keys_loses_no_event():
+    class Protected(User):
+        has_password: bool
+
+        @model_validator(mode="before")
+        @classmethod
+        def from_row(cls, data):
+            return {"has_password": bool(data["password_hash"])} | data if "password_hash" in data else data
+
+    assert sender(Protected)(ANN) == '{"name":"ann","has_password":true}'
+
+    class Initial(BaseModel):
+        letter: str
+
+        @model_validator(mode="before")
+        @classmethod
+        def from_row(cls, data):
+            return {"letter": data["name"][0]}
+
+    assert sender(Initial)(ANN) == '{"name":"ann"}'
+
+
+class Colour(Enum):
+    RED = "red"
+
+
+class Cat(BaseModel):
+    name: str
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "config", "cure"),
+    [
+        (SecretStr | None, SecretStr(SECRET), {}, "asterisks"),
+        (dict[str, list[SecretStr]], {"a": [SecretStr(SECRET)]}, {}, "asterisks"),
+        (bytes, SECRET.encode(), {"ser_json_bytes": "base64"}, "val_json_bytes"),
+        (Any, datetime(2026, 1, 1, tzinfo=UTC), {}, "exact type"),
+        (dict[int | str, int], {1: 1}, {}, "exact type"),
+        (User | Cat, Cat(name="tom"), {}, "Literal"),
+    ],
+)
+def test_a_value_that_changes_on_the_way_gets_one_warning(annotation, value, config, cure, caplog):
+    inner = create_model("Login", token=annotation, __config__=ConfigDict(**config))
+    send = sender(create_model("Outer", logins=list[inner]))
+    for _ in range(2):
+        send({"logins": [inner(token=value)]})
+    (warning,) = warnings(caplog)
+    assert "field=Login.token" in warning
+    assert cure in warning
+    assert SECRET not in warning
+
+
+def test_ordinary_data_gets_no_warning(caplog):
+    class Ordinary(BaseModel, ser_json_bytes="base64", val_json_bytes="base64"):
+        colour: Colour
+        wait: timedelta
+        raw: bytes = b"\xff"
+        seen: set[int] = {1, 2}
+        pin: SecretStr = Field(SecretStr(""), exclude=True)
+        _cache: int = 0
+
+    model = Ordinary(colour="red", wait=3, pin=SECRET)
+    model._cache = 1
+    row = dataclasses.make_dataclass("Row", ["colour", "wait"])("red", 3)
+    for data in (model, row, {"colour": "red", "wait": 3}):
+        sender(Ordinary)(data)
+    assert not warnings(caplog)
+
+
+@pydantic.dataclasses.dataclass(config=ConfigDict(extra="forbid"))
+class StrictDataclass:
+    name: str
+
+
+@pydantic.with_config(extra="forbid")
+class StrictTypedDict(TypedDict):
+    name: str
+
+
+class OwnInit(Strict):
+    def __init__(self, **values):
+        super().__init__(**values)
+
+
+@pytest.mark.parametrize("kind", [Strict, StrictDataclass, StrictTypedDict, OwnInit])
+def test_readers_ignore_extra_fields(kind):
+    types = EventTypes()
+    types.declare("room", {"joined": create_model("Outer", inner=kind, __config__=ConfigDict(extra="allow"))})
+    read = types.events["room"]["joined"].read(b'{"inner":{"name":"ann","new":1},"more":2}')
+    assert read.model_dump() == {"inner": {"name": "ann"}, "more": 2}
