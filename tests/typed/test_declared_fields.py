@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from typing import Annotated, Any, Literal, NamedTuple
+from zoneinfo import ZoneInfo
 
 import orjson
 import pydantic
@@ -28,7 +29,7 @@ from pydantic import (
     model_validator,
 )
 from sqlalchemy.orm import Session, registry
-from typing_extensions import TypedDict
+from typing_extensions import TypeAliasType, TypedDict
 
 from tests.support.outbox import column
 from tests.typed.test_sending import RECORDERS
@@ -344,3 +345,69 @@ def test_readers_ignore_extra_fields(kind):
     types.declare("room", {"joined": create_model("Outer", inner=kind, __config__=ConfigDict(extra="allow"))})
     read = types.events["room"]["joined"].read(b'{"inner":{"name":"ann","new":1},"more":2}')
     assert read.model_dump() == {"inner": {"name": "ann"}, "more": 2}
+
+
+Tree = TypeAliasType("Tree", "int | list[Tree] | dict[str, Tree] | User")
+
+
+def test_data_as_deep_as_pydantic_reads():
+    data = ANN
+    for _ in range(195):
+        data = [data]
+    sent = sender(create_model("Deep", tree=Tree))({"tree": data})
+    assert sent == '{"tree":' + "[" * 195 + '{"name":"ann"}' + "]" * 195 + "}"
+
+
+def test_a_union_with_one_model_is_not_validated_again_at_each_level():
+    calls = []
+
+    class Link(BaseModel):
+        next: "Link | int"
+        weight: int = 0
+
+        @model_validator(mode="after")
+        def count(self):
+            calls.append(self)
+            return self
+
+    data = 0
+    for _ in range(50):
+        data = {"next": data}
+    sender(Link)(data)
+    assert len(calls) == 50
+
+
+def test_children_that_know_their_parent():
+    class Node(BaseModel):
+        children: list["Node"] = []
+        parent: Annotated[Any, pydantic.PlainSerializer(lambda parent: None)] = None
+
+        @model_validator(mode="after")
+        def link(self):
+            for child in self.children:
+                child.parent = self
+            return self
+
+    types = EventTypes()
+    types.declare("room", {"joined": Node})
+    data = Node(children=[Node()])
+    text = data.model_dump_json().encode()
+    assert types.check(Event("room:A", "joined", data), text) == text
+
+
+def test_a_field_that_is_neither_validated_nor_written_by_its_type():
+    field = SkipValidation[SerializeAsAny[User]]
+    assert sender(create_model("Lax", user=field))({"user": ANN}) == '{"user":{"name":"ann"}}'
+
+
+def test_a_named_tuple_that_is_given_as_a_dict():
+    class Seat(NamedTuple):
+        user: User
+
+    assert sender(create_model("Game", seat=Seat))({"seat": {"user": ANN}}) == '{"seat":{"user":{"name":"ann"}}}'
+
+
+def test_a_time_in_the_hour_that_comes_twice_gets_no_warning(caplog):
+    model = create_model("Moved", at=datetime)
+    sender(model)(model(at=datetime(2020, 10, 25, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"))))
+    assert warnings(caplog) == []

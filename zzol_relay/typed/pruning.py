@@ -74,17 +74,16 @@ class Pruning:
             mode = mode._replace(removes=True)
         if getattr(type(original), "__pydantic_root_model__", False):
             return self._value(shape, original.root, text, mode._replace(is_own=True))
+        shape = _resolved(shape, original, text)
         match shape:
+            case None:
+                return None
             case Record() if opening == _OBJECT:
                 return self._record(shape, original, text, mode)
-            case Reference():
-                return self._value(shape.target, original, text, mode)
             case Items() if opening == _ARRAY:
                 return self._items(shape, original, text, mode)
             case Entries() if opening == _OBJECT:
                 return self._entries(shape, original, text, mode)
-            case Choice():
-                return self._choice(shape, original, text, mode)
             case Serialized() if mode.is_own:
                 # It may have sorted or filtered the values, so they are not compared with the original ones.
                 return self._value(shape.inner, None, text, self._in_serializer(original, mode))
@@ -126,7 +125,10 @@ class Pruning:
         values = _decode_array(text)
         shapes = itertools.chain(items.shapes, itertools.repeat(items.shapes[-1]))
         originals = _aligned(original if isinstance(original, _COLLECTIONS) else (), len(values))
-        pruned = [self._value(*each, mode) for each in zip(shapes, originals, values, strict=False)]
+        pruned = []
+        # A comprehension would take one more frame for each level of the data.
+        for shape, its_original, value in zip(shapes, originals, values, strict=False):
+            pruned.append(self._value(shape, its_original, value, mode))
         return _changed_items(values, pruned)
 
     def _entries(self, entries: Entries, original: Any, text: Raw, mode: _Mode) -> Raw | None:
@@ -137,15 +139,6 @@ class Pruning:
             if (pruned := self._value(entries.values, its_original, value, mode)) is not None:
                 changes[key] = pruned
         return _changed(values, changes)
-
-    def _choice(self, choice: Choice, original: Any, text: Raw, mode: _Mode) -> Raw | None:
-        member = _member_of_class(choice, original)
-        if member is not None:
-            return self._value(member, original, text, mode)
-        number = choice.choose(bytes(text))
-        if number is not None:
-            return self._value(choice.members[number], original, text, mode)
-        return self._value(_closest_member(choice, text), original, text, mode)
 
     def _in_serializer(self, original: Any, mode: _Mode) -> _Mode:
         records = self._shapes.records
@@ -248,6 +241,21 @@ def _records_among(shape: Shape | None, seen: frozenset[int] = frozenset()) -> I
     elif isinstance(shape, Choice):
         for member in shape.members:
             yield from _records_among(member, seen)
+
+
+def _resolved(shape: Shape | None, original: Any, text: Raw) -> Shape | None:
+    """Follows references and unions in a loop, because 200 levels of data must fit into Python's stack."""
+    while isinstance(shape, Reference | Choice):
+        if isinstance(shape, Reference):
+            shape = shape.target
+        else:
+            shape = _member_of_class(shape, original) or _member_for_reader(shape, text)
+    return shape
+
+
+def _member_for_reader(choice: Choice, text: Raw) -> Shape | None:
+    number = choice.choose(bytes(text))
+    return _closest_member(choice, text) if number is None else choice.members[number]
 
 
 def _member_of_class(choice: Choice, original: Any) -> Record | None:

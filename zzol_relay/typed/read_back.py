@@ -6,6 +6,7 @@ import dataclasses
 import functools
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping
+from datetime import datetime
 from enum import Enum
 from typing import Any, NamedTuple
 
@@ -36,13 +37,22 @@ class Change(NamedTuple):
 
 def changes_in(recorded: Any, read: Any, declared: Collection[type]) -> Iterator[Change]:
     """``read`` is what a reader has made of the JSON of ``recorded``. ``declared`` are the classes of its type."""
+    return _changes(recorded, read, declared, open_values=set())
+
+
+def _changes(recorded: Any, read: Any, declared: Collection[type], open_values: set[int]) -> Iterator[Change]:
+    """``open_values`` has the ids of what ``recorded`` lies in. A validator may have linked a child to its parent."""
+    if id(recorded) in open_values:
+        return
     if is_model(read) and type(recorded) is type(read) and _has_same_values(recorded, read):
         return
+    open_values.add(id(recorded))
     if is_object(read) and (is_object(recorded) or isinstance(recorded, Mapping)):
-        yield from _in_fields(recorded, read, declared)
-        return
-    for pair in _pairs(recorded, read):
-        yield from changes_in(*pair, declared)
+        yield from _in_fields(recorded, read, declared, open_values)
+    else:
+        for pair in _pairs(recorded, read):
+            yield from _changes(*pair, declared, open_values)
+    open_values.remove(id(recorded))
 
 
 def _has_same_values(recorded: Any, read: Any) -> bool:
@@ -52,7 +62,7 @@ def _has_same_values(recorded: Any, read: Any) -> bool:
         return False
 
 
-def _in_fields(recorded: Any, read: Any, declared: Collection[type]) -> Iterator[Change]:
+def _in_fields(recorded: Any, read: Any, declared: Collection[type], open_values: set[int]) -> Iterator[Change]:
     # The values of a row or a dict are meant to be converted, such as its text into an Enum.
     is_converted = not isinstance(recorded, type(read)) and type(recorded) not in declared
     for name in _written_fields(read if is_converted else recorded, type(read)):
@@ -60,7 +70,7 @@ def _in_fields(recorded: Any, read: Any, declared: Collection[type]) -> Iterator
         after = _value_of(read, name)
         if before is _MISSING or (type(before) in _SCALARS and before == after):
             continue
-        yield from changes_in(before, after, declared)
+        yield from _changes(before, after, declared, open_values)
         if cure := _cure(before, after, declared, is_converted):
             yield Change(type(read).__name__, name, cure)
 
@@ -106,6 +116,9 @@ def _is_equal(before: Any, after: Any) -> bool:
     if has_no_comparison and type(after) is cls:
         return True
     try:
+        if isinstance(before, datetime) and isinstance(after, datetime):
+            # In the hour that comes twice in autumn, Python calls the times of two zones unequal.
+            return not before - after
         return bool(before == after)
     except Exception:
         # Such as an array of NumPy, which is neither true nor false.

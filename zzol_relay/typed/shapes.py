@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from zzol_relay.typed.model_rules import Schema, field_of, fields_part_of
 
 _CLASSES = ("model", "dataclass", "typed-dict")
+_SCALARS = ("none", "bool", "int", "float", "str")
 _INNER = ("json_schema", "lax_schema", "arguments_schema", "schema")
 """Where a validator, a default and the like have the schema of their value."""
 
@@ -86,6 +87,8 @@ class Shapes:
 
     def __init__(self, core_schema: Any) -> None:
         self.records: list[Record] = []
+        self.validates_all = True
+        """False if a reader may get a record as it came, with all its keys."""
         self._definitions: dict[str, Schema] = {}
         self._references: dict[str, Reference] = {}
         self.root = self._shape(core_schema)
@@ -107,7 +110,7 @@ class Shapes:
         if kind in ("union", "tagged-union"):
             return self._choice(part)
         if kind in ("named-tuple", "arguments"):
-            return self._items([each["schema"] for each in part.get("fields") or part.get("arguments_schema") or ()])
+            return self._named_tuple(part)
         if "items_schema" in part:
             items = part["items_schema"]
             return self._items(items if isinstance(items, list) else [items])
@@ -117,7 +120,9 @@ class Shapes:
         inner = [part[key] for key in _INNER if key in part] or part.get("steps", [])
         if not inner and "schema" in part.get("serialization", {}):
             # With SkipValidation or a PlainValidator, only the serializer knows the field's type.
-            inner = [part["serialization"]["schema"]]
+            shape = self._shape(part["serialization"]["schema"])
+            self.validates_all &= shape is None
+            return shape
         shapes = (self._shape(each) for each in inner)
         return next((each for each in shapes if each is not None), None)
 
@@ -130,6 +135,15 @@ class Shapes:
     def _items(self, parts: Sequence[Schema]) -> Items | None:
         shapes = [self._shape(each) for each in parts]
         return Items(shapes) if any(shapes) else None
+
+    def _named_tuple(self, part: Schema) -> Choice | None:
+        """It is read from an array, and also from an object."""
+        fields = part.get("fields") or part.get("arguments_schema") or ()
+        items = self._items([each["schema"] for each in fields])
+        if items is None:
+            return None
+        slots = {each["name"]: Slot(each["name"], shape) for each, shape in zip(fields, items.shapes, strict=True)}
+        return Choice([items, Record(tuple, "allow", slots)], choose=lambda text: int(text.startswith(b"{")))
 
     def _record(self, part: Schema) -> Record | None:
         fields_part = fields_part_of(part)
@@ -164,6 +178,10 @@ class Shapes:
         members = [self._shape(each) for each in parts]
         if not any(members):
             return None
+        containers = [member for member, part in zip(members, parts, strict=True) if part["type"] not in _SCALARS]
+        if len(containers) == 1:
+            # No validation is needed to tell which member an object or an array is.
+            return Choice(containers, choose=lambda text: 0)
         return Choice(members, _Chooser(union, parts, list(self._definitions.values())))
 
 

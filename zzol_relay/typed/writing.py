@@ -51,7 +51,7 @@ class TypeWriter:
                     "a model does not read back what it writes, so handlers get another value than was recorded",
                     extra=self._where | {"field": f"{change.model}.{change.field}", "cure": change.cure},
                 )
-        if self._is_json_of(read, text):
+        if self._shapes.validates_all and self._is_json_of(read, text):
             return text
         pruning = Pruning(self._shapes)
         pruned = pruning.of(data, text)
