@@ -28,7 +28,8 @@ def make_hub(sqlite_engine, make_relay):
 
 
 def warnings(caplog):
-    return [each.getMessage() for each in caplog.records if "per_user" in each.getMessage()]
+    found = [each.msg for each in caplog.records if "per_user" in each.getMessage()]
+    return [" ".join([each.text, *map(str, each.fields.values())]) for each in found]
 
 
 def pass_through(hub, data, type="dealt", channel="room:A"):

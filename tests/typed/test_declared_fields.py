@@ -140,6 +140,32 @@ def test_a_dict_stays_whole_with_one_warning(caplog):
     assert SECRET not in warning
 
 
+def test_each_new_key_of_a_dict_is_named_but_not_without_end(caplog):
+    send = sender(User)
+    for number in range(200):
+        send({"name": "ann", f"key{number}": 1})
+    assert "User.key1" in warnings(caplog)[1]
+    assert len(warnings(caplog)) == 50
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "cure"), [(dict, UserRow(name="ann"), "every column"), (SecretStr, SECRET, "in clear")]
+)
+def test_a_declared_field_that_probably_has_a_secret_gets_a_warning(annotation, value, cure, caplog):
+    sender(create_model("Outer", inner=annotation))({"inner": value})
+    (warning,) = warnings(caplog)
+    assert "Outer.inner" in warning
+    assert cure in warning
+
+
+def test_a_subclass_of_one_member_does_not_become_another():
+    class Admin(BaseModel):
+        name: str
+        password_hash: str
+
+    assert sender(User | Admin)(ANN) == '{"name":"ann"}'
+
+
 def test_a_model_that_allows_extras_keeps_them(caplog):
     class Open(User, extra="allow"):
         pass

@@ -3,7 +3,7 @@
 import dataclasses
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 import pytest
 from pydantic import (
@@ -246,6 +246,13 @@ def test_a_sound_model_starts_without_a_warning(plain, caplog, declared, name):
     plain.declare("room", dealt=declared, left=model(user=str), closed=None)
     hub_with(plain, name)
     assert not warnings(caplog)
+
+
+def test_a_nested_dict_whose_keys_are_no_users_only_warns(plain, caplog):
+    odds = create_model("Odds", hands=dict[Literal["pair", "flush"], float])
+    plain.declare("room", dealt=create_model("Dealt", hands=dict[str, int], odds=odds))
+    plain.hub("room", tokens=None, rules={"room": Rules(per_user="hands")})
+    assert len(warnings(caplog)) == 1
 
 
 def test_a_hub_with_render_only_warns_because_render_may_move_the_field(plain, caplog):

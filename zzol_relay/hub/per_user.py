@@ -157,7 +157,9 @@ def _unless_inside_string(data: bytes, field: str) -> bytes:
 @functools.cache
 def _warn_of_withheld(field: str) -> None:
     """Once for each field, because each client that joins may ask for such a snapshot."""
-    _log.warning("per_user=%r cannot filter JSON inside a string, so clients get null. %s", field, STRING_ADVICE)
+    _log.warning(
+        "per_user cannot filter JSON inside a string, so clients get null", extra={"field": field, "fix": STRING_ADVICE}
+    )
 
 
 def _set_by_client(field: str) -> RefusedError:

@@ -66,7 +66,7 @@ class Slips:
         """With ``until_seen``, the doubt ends when one of the first events or snapshots has the field."""
         if until_seen:
             self._names_to_prove.add(stream)
-        _log.warning("%s. %s", doubt, ADVICE, extra={"stream": stream})
+        _warn(stream, doubt)
         self._suspect(f"per-user:{stream}", doubt, ADVICE)
 
     def look_at_event(self, stream: str, event_type: str, data: bytes, *, had_field: bool) -> None:
@@ -116,11 +116,15 @@ class Slips:
             return
         self._looks_left[stream][event_type] = 0
         problem = f"{what} of {stream!r} has {found}. per_user={field!r} does not hide that, so every client gets it"
-        _log.warning("%s. %s", problem, ADVICE, extra={"stream": stream})
+        _warn(stream, problem)
         self._suspect(f"per-user-data:{stream}", problem, ADVICE)
 
     def _suspect(self, name: str, problem: str, advice: str) -> None:
         self._suspicions.setdefault(name, Suspicion(name, problem, advice))
+
+
+def _warn(stream: str, problem: str) -> None:
+    _log.warning("the rule per_user may miss its field", extra={"stream": stream, "problem": problem, "fix": ADVICE})
 
 
 def _slip_in_data(data: object, field: str, has_field: bool) -> str | None:

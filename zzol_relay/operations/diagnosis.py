@@ -690,7 +690,8 @@ def _skipped_versions(sample: Sample) -> Iterator[Finding]:
             "Roll out a consumer that knows the version. Wait until the stream's retention and dedup_window have"
             " passed, then send recorded events again:"
             f" 'zzol-relay republish --since {since:%Y-%m-%dT%H:%M:%S} --include-trimmed'. Direct events cannot be"
-            " sent again. This warning ends a day after the last skipped event. See docs/change-an-event.md.",
+            " sent again. This warning ends a day after the last skipped event, also if you have sent them again."
+            " See docs/change-an-event.md.",
             link="#streams",
         )  # fmt: skip
 

@@ -259,10 +259,11 @@ def _member_for_reader(choice: Choice, text: Raw) -> Shape | None:
 
 
 def _member_of_class(choice: Choice, original: Any) -> Record | None:
-    """Only the very class counts. A subclass of one member may be read as another."""
+    """The member that is its class, or its nearest base. Its further fields may make it look like another member."""
     if not is_object(original):
         return None
-    return next((each for each in _records_among(choice) if each.cls is type(original)), None)
+    by_class = {each.cls: each for each in _records_among(choice)}
+    return next((by_class[cls] for cls in type(original).__mro__ if cls in by_class), None)
 
 
 def _closest_member(choice: Choice, text: Raw) -> Shape | None:

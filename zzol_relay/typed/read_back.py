@@ -21,6 +21,8 @@ _FOR_SECRETS = (
     "It is a secret type, which Pydantic writes as asterisks. Leave it out with Field(exclude=True) and a default, or"
     " use a plain type if every reader may see it"
 )
+_FOR_CLEAR_SECRETS = "It is a secret type, but a dict or a row sends it in clear. Pass the model, or leave the key out"
+_FOR_ROWS = "It has a row of a table, which is sent with every column. Give the field a model, which names the columns"
 _FOR_BYTES = "Give ser_json_bytes and val_json_bytes the same value in the model's config"
 _FOR_UNIONS = "It is read as another member of its union. Give each member a Literal field that tells them apart"
 _FOR_OTHERS = (
@@ -44,7 +46,7 @@ def _changes(recorded: Any, read: Any, declared: Collection[type], open_values: 
     """``open_values`` has the ids of what ``recorded`` lies in. A validator may have linked a child to its parent."""
     if id(recorded) in open_values:
         return
-    if is_model(read) and type(recorded) is type(read) and _has_same_values(recorded, read):
+    if is_same_model(recorded, read):
         return
     open_values.add(id(recorded))
     if is_object(read) and (is_object(recorded) or isinstance(recorded, Mapping)):
@@ -55,7 +57,9 @@ def _changes(recorded: Any, read: Any, declared: Collection[type], open_values: 
     open_values.remove(id(recorded))
 
 
-def _has_same_values(recorded: Any, read: Any) -> bool:
+def is_same_model(recorded: Any, read: Any) -> bool:
+    if not is_model(read) or type(recorded) is not type(read):
+        return False
     try:
         return bool(vars(recorded) == vars(read))
     except Exception:
@@ -80,6 +84,8 @@ def _cure(before: Any, after: Any, declared: Collection[type], is_converted: boo
     if is_object(before) and is_object(after):
         is_other_member = type(before) in declared and not isinstance(before, type(after))
         return _FOR_UNIONS if is_other_member else None
+    if _is_whole_row(before, after):
+        return _FOR_ROWS
     if pairs := list(_pairs(before, after)):
         cures = (_cure(*pair, declared, is_converted) for pair in pairs)
         if cure := next(filter(None, cures), None):
@@ -89,9 +95,17 @@ def _cure(before: Any, after: Any, declared: Collection[type], is_converted: boo
         return None
     if hasattr(before, "get_secret_value"):
         return _FOR_SECRETS
+    if hasattr(after, "get_secret_value"):
+        return _FOR_CLEAR_SECRETS
     if isinstance(before, bytes) and isinstance(after, bytes):
         return _FOR_BYTES
     return None if is_converted else _FOR_OTHERS
+
+
+def _is_whole_row(before: Any, after: Any) -> bool:
+    """As in a field of the type ``dict`` or ``Any``. SQLAlchemy gives each row this attribute."""
+    is_row = isinstance(after, Mapping) and is_object(before) and hasattr(before, "_sa_instance_state")
+    return is_row and len(after) >= len(_fields(before.__class__))
 
 
 def _pairs(before: Any, after: Any) -> Iterator[tuple[Any, Any]]:

@@ -87,6 +87,7 @@ class Shapes:
 
     def __init__(self, core_schema: Any) -> None:
         self.records: list[Record] = []
+        self.has_choices = False
         self.validates_all = True
         """False if a reader may get a record as it came, with all its keys."""
         self._definitions: dict[str, Schema] = {}
@@ -182,6 +183,7 @@ class Shapes:
         if len(containers) == 1:
             # No validation is needed to tell which member an object or an array is.
             return Choice(containers, choose=lambda text: 0)
+        self.has_choices = True
         return Choice(members, _Chooser(union, parts, list(self._definitions.values())))
 
 

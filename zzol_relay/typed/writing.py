@@ -12,22 +12,14 @@ from zzol_relay.base.events.data import EncodedData, encode_data
 from zzol_relay.base.log import get_logger
 from zzol_relay.typed.data_type import DataType
 from zzol_relay.typed.pruning import Key, Pruning
-from zzol_relay.typed.read_back import changes_in
+from zzol_relay.typed.read_back import changes_in, is_same_model
 
 _log = get_logger("zzol_relay.typed")
 
 _MAX_NAMES = 20
+_MAX_WARNED_KEYS = 50
 _MAX_NAME_LENGTH = 80
 _UNREADABLE = object()
-
-_REMOVED = (
-    "keys that the declared model does not have were removed from an event. To send them, add them to the model, or"
-    ' give it extra="allow". To end this warning, pass the declared model as the data'
-)
-_SENT = (
-    "an event was sent with keys that its declared model does not write, and every reader gets them. If that is meant,"
-    ' add them to the model. Otherwise give the model extra="forbid", or pass the declared model as the data'
-)
 
 
 class TypeWriter:
@@ -48,17 +40,18 @@ class TypeWriter:
         for change in changes_in(data, read, self._classes):
             if self._is_first((change.model, change.field)):
                 _log.warning(
-                    "a model does not read back what it writes, so handlers get another value than was recorded",
+                    "a model does not read back what it writes, or readers get more of a field than it may seem",
                     extra=self._where | {"field": f"{change.model}.{change.field}", "cure": change.cure},
                 )
-        if self._shapes.validates_all and self._is_json_of(read, text):
+        # With User | Admin, a subclass of User may have been read as an Admin.
+        is_read_as_meant = not self._shapes.has_choices or is_same_model(data, read)
+        if is_read_as_meant and self._shapes.validates_all and self._is_json_of(read, text):
             return text
         pruning = Pruning(self._shapes)
         pruned = pruning.of(data, text)
         if pruning.removed and self._read_or_not(pruned) is _UNREADABLE:
             pruning, pruned = self._readable(data, text, read, pruning)
-        self._warn_of_keys(_REMOVED, pruning.removed)
-        self._warn_of_keys(_SENT, pruning.sent)
+        self._warn_of_keys(pruning)
         return pruned
 
     def _is_json_of(self, read: Any, text: bytes) -> bool:
@@ -97,13 +90,29 @@ class TypeWriter:
             # A validator may raise KeyError for a key that it misses.
             return _UNREADABLE
 
-    def _warn_of_keys(self, message: str, keys: Collection[Key]) -> None:
-        if keys and self._is_first(message):
-            names = [".".join(filter(None, key))[:_MAX_NAME_LENGTH] for key in keys]
-            more = [f"and {len(names) - _MAX_NAMES} more"] if len(names) > _MAX_NAMES else []
-            _log.warning(message, extra=self._where | {"keys": ", ".join(names[:_MAX_NAMES] + more)})
+    def _warn_of_keys(self, pruning: Pruning) -> None:
+        if pruning.removed and self._is_first("removed"):
+            _log.warning(
+                "keys that the declared model does not have were removed from an event. To send them, add them to the"
+                ' model, or give it extra="allow". To end this warning, pass the declared model as the data',
+                extra=self._where | {"keys": _listed(pruning.removed)},
+            )
+        # Each new key may be a secret that has left. But the keys of a dict may also be data, and have no end.
+        new = [key for key in pruning.sent if len(self._warned) < _MAX_WARNED_KEYS and self._is_first(("sent", key))]
+        if new:
+            _log.warning(
+                "an event was sent with keys that its declared model does not write, and every reader gets them. If"
+                ' that is meant, add them to the model. Otherwise give it extra="forbid", or pass it as the data',
+                extra=self._where | {"keys": _listed(new)},
+            )
 
     def _is_first(self, warning: object) -> bool:
         """Without a lock, which a fork could leave locked."""
         mine = object()
         return self._warned.setdefault(warning, mine) is mine
+
+
+def _listed(keys: Collection[Key]) -> str:
+    names = [".".join(filter(None, key))[:_MAX_NAME_LENGTH] for key in keys]
+    more = [f"and {len(names) - _MAX_NAMES} more"] if len(names) > _MAX_NAMES else []
+    return ", ".join(names[:_MAX_NAMES] + more)

@@ -19,7 +19,7 @@ class Key(NamedTuple):
     is_dict: bool
     is_any: bool
     is_certain: bool
-    """False if a serializer of the application may write something else."""
+    """False if a serializer of the application may write something else, or if its keys are probably no users."""
 
     @property
     def name(self) -> str:
@@ -71,7 +71,7 @@ class _Walk:
             path=path,
             is_dict=bool(dicts),
             is_any=any(each.schema["type"] == "any" for each in forms),
-            is_certain=any(each.is_certain for each in dicts or forms),
+            is_certain=any(each.is_certain and not _has_fixed_keys(each.schema) for each in dicts or forms),
         )
 
     def forms(self, value: _Value) -> Iterator[_Value]:
@@ -154,3 +154,8 @@ def _fields_of(owner: _Value) -> Iterator[tuple[str, _Value]]:
     for field in owner.schema.get("computed_fields", ()):
         alias = field.get("alias") if owner.writes_aliases else None
         yield alias or field["property_name"], owner._replace(schema=field["return_schema"])
+
+
+def _has_fixed_keys(schema: Schema) -> bool:
+    """Such as ``dict[Literal["pair", "flush"], float]``."""
+    return schema.get("keys_schema", {}).get("type") in ("literal", "enum")
