@@ -14,6 +14,7 @@ from tests.support.outbox import KEY, column, execute, record
 from tests.support.pages import Page
 from tests.support.rows import add_published, rows_read
 from zzol_relay import Stream
+from zzol_relay.cleanup.sql.store import CleanupStore
 from zzol_relay.cleanup.sql.sweep import spans
 from zzol_relay.recovery.losses.shard_state import BEGINNING
 
@@ -89,7 +90,8 @@ def test_each_stream_has_its_own_keep_in_each_table(engine, database, make_worke
 def test_a_keep_that_is_declared_during_a_cleanup_counts(engine, database, make_worker, monkeypatch):
     monkeypatch.setattr("zzol_relay.cleanup.sql.sweep._FRESH", -1.0)
     add_published(engine, "chat", 6, hours=48)
-    batches = make_worker(cleanup_batch=2)._process.cleanup._store.sweep_outbox(lambda stream, shards: [])
+    worker = make_worker(cleanup_batch=2)
+    batches = CleanupStore(worker._process.database, worker.settings).sweep_outbox(lambda stream, shards: [])
     assert next(batches) == 2
     declare(database, "chat", keep="7d")
     assert sum(batches) == 0

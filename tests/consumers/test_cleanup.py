@@ -21,6 +21,7 @@ from tests.support.patience import patient_settings
 from tests.support.redis_kinds import ON_EACH
 from tests.support.waiting import PATIENCE, wait_until
 from zzol_relay import Event, InboundEvent, Relay, Republished, Stream
+from zzol_relay.app.entrance import process_of
 from zzol_relay.consumers.redis.group import Group, Trimmed
 from zzol_relay.core.telemetry import CleanedUp, ConsumerBehind, ConsumerHandled, LoopSucceeded
 from zzol_relay.embedded import RedisServer
@@ -178,9 +179,13 @@ def test_a_stream_that_is_trimmed_by_time_causes_a_warning(
 
     assert told() == "ok: keeps the events that consumers still have to read"
     with caplog.at_level(logging.WARNING, "zzol_relay.consumer"):
-        make_relay(engine, [Stream(name="orders", retention=60)], worker=False)
-        wait_until(lambda: "without groups=True" in caplog.text)
-    assert told() == f"warn: trimmed by time, but consumers read them: {KEY}"
+        make_relay(engine, [Stream(name="orders", retention=60)], worker=False).stop()
+        assert told() == "ok: keeps the events that consumers still have to read"
+        # A process of release 1.2 writes its own retention, and this one takes some time to set it back.
+        with process_of(relay).deployment.agreements._lock, redis.Redis.from_url(redis_server.url) as client:
+            client.hset(f"{KEY}:shard", "retention_ms", 60_000)
+            wait_until(lambda: "without groups=True" in caplog.text)
+            assert told() == f"warn: trimmed by time, but consumers read them: {KEY}"
 
 
 DAY = 86400.0

@@ -17,6 +17,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 from sqlalchemy.exc import SQLAlchemyError
 
+from zzol_relay.app.agreements import Agreements
 from zzol_relay.app.declarations import Declarations
 from zzol_relay.app.shard_counts import ShardCounts
 from zzol_relay.base.database.connections.connection import Database
@@ -46,7 +47,7 @@ _log = get_logger("zzol_relay")
 
 
 class DeploymentView(Part):
-    """Refreshes its five parts in the right order, and tells ``publisher`` which epochs it may use.
+    """Refreshes its parts in the right order, and tells ``publisher`` which epochs it may use.
 
     ``on_change`` is called when a stream's number of shards or the database is new, and after each reading while a
     number changes.
@@ -63,6 +64,7 @@ class DeploymentView(Part):
         observe: Observer,
         *,
         process_id: bytes,
+        process_name: str,
         is_worker: bool,
         beat: Callable[[], None],
         on_resume: Callable[[], None],
@@ -83,7 +85,12 @@ class DeploymentView(Part):
         self.current_redis = CurrentRedis(
             database, redis, settings, is_worker=is_worker, beat=beat, on_change=on_standing
         )
-        self.publisher = OutboxPublisher(settings, layouts.values(), observe, self._catch_up)
+        self.agreements = Agreements(
+            database, redis, settings, layouts, process_id=process_id, process_name=process_name
+        )
+        self.publisher = OutboxPublisher(
+            settings, layouts.values(), observe, self._catch_up, agreement=lambda: database.agreement
+        )
 
     def report(self, heartbeat: Heartbeat) -> Heartbeat:
         streams = {stream.name: stream.shards for stream in self._layouts.declared.values()}
@@ -100,6 +107,8 @@ class DeploymentView(Part):
         """Read all of it again. Raises the database's errors."""
         epochs = self.publisher.latest_epochs()
         with self._reading:
+            # First, because the poller takes the pauses as a sign that it knows its deployment.
+            self.agreements.read_if_old()
             started = time.monotonic()
             pauses = self._pause_store.all()
             was_declared = self.declarations.are_stored

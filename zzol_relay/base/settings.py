@@ -34,6 +34,17 @@ ENV_PREFIX = "ZZOL_"
 DEFAULT_WAKE_INTERVAL = 0.025
 """Settings have this very object unless ``wake_interval`` was set, even if it was set to the same value."""
 
+LEFT_OUT: Mapping[str, Any] = {
+    "retention": float(24 * 3600),
+    "audit_retention": float(90 * 24 * 3600),
+    "inbox_retention": float(7 * 24 * 3600),
+    "checkpoint_retention": float(90 * 24 * 3600),
+    "on_dead_letter": "SKIP".lower(),
+}
+"""The same for the settings that the deployment remembers. Each is computed, so that no literal is the same object."""
+DEFAULT_STREAM_RETENTION = float(10 * 60)
+"""The same for the ``retention`` of a stream."""
+
 _OF_THE_SERVER = frozenset({"host", "port", "probe_port", "origins", "presence"})
 """Variables with these names are for ``zzol-relay serve``. Other processes may share its environment."""
 
@@ -81,13 +92,14 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
 
     ``keep``: the outbox keeps the events for this many seconds, if that is longer than the setting ``retention``.
 
-    The database remembers ``durable`` and ``keep``, and a process that leaves them out does not change them. To switch
-    them off, say ``durable=False`` and ``keep=0``.
+    The database remembers ``durable``, ``keep`` and ``retention``, and a process that leaves them out does not change
+    them. To go back to the defaults, say ``durable=False``, ``keep=0`` and ``retention=600``. ``groups`` holds while a
+    running process says so, or the stream has a consumer group.
     """
 
     name: StreamName
     shards: Annotated[int, Meta(ge=1, le=1024)] = 1
-    retention: SecondsOrZero = 600.0
+    retention: SecondsOrZero = DEFAULT_STREAM_RETENTION
     groups: bool = False
     durable: bool | None = None
     keep: Annotated[float, Meta(ge=0, le=100 * 365 * 24 * 3600, extra={"unit": "s"})] | None = None
@@ -110,6 +122,13 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
             value = read(f"stream {self.name!r}: {name}", getattr(self, name), kind)
             if value != getattr(self, name):
                 msgspec.structs.force_setattr(self, name, value)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # A pickled default would come back as another object, and so count as set.
+        given = msgspec.structs.asdict(self)
+        if self.retention is DEFAULT_STREAM_RETENTION:
+            del given["retention"]
+        return functools.partial(type(self), **given), ()
 
     @property
     def trim_ms(self) -> int:
@@ -161,7 +180,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     mode: Literal["hybrid", "polling"] = "hybrid"
     """``hybrid`` publishes events right after the commit, and polls for those that are left. ``polling`` only polls."""
-    on_dead_letter: Literal["skip", "block"] = "skip"
+    on_dead_letter: Literal["skip", "block"] = LEFT_OUT["on_dead_letter"]
     """What happens to a channel with a dead letter: ``skip`` publishes its later events, ``block`` lets them wait until
     an operator has replayed or discarded it."""
     max_payload_bytes: Annotated[int, Meta(gt=0, lt=1 << 24, extra={"unit": "bytes"})] = 256 * 1024
@@ -205,10 +224,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """How long to wait before looking again, if an earlier event of the same channel is not published yet. New
     events wait less."""
 
-    retention: Seconds = 24 * 3600.0
+    retention: Seconds = LEFT_OUT["retention"]
     """The outbox keeps published and discarded events for this long. Then the next daily cleanup deletes them,
     unless a consumer group still needs them."""
-    audit_retention: Seconds = 90 * 24 * 3600.0
+    audit_retention: Seconds = LEFT_OUT["audit_retention"]
     """Entries of the audit log (what operators did) are deleted after this time."""
     cleanup_at: TimeOfDay = "04:00"
     """When the daily cleanup runs."""
@@ -316,11 +335,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Signs the requests of webhooks: at least 24 bytes in Base64, with or without ``whsec_`` before them."""
     second_webhook_secret: Secret = ""
     """It signs them too, while you change ``webhook_secret``."""
-    inbox_retention: Seconds = 7 * 24 * 3600.0
+    inbox_retention: Seconds = LEFT_OUT["inbox_retention"]
     """Consumers remember for this long which events they have handled. Keep it longer than events stay in a stream,
     much longer than ``heartbeat_interval``, and longer than any outage. If the cleanup deletes a consumer's last events
     from the inbox, the consumer can conclude that the database has lost them, and handle them again."""
-    checkpoint_retention: Seconds = 90 * 24 * 3600.0
+    checkpoint_retention: Seconds = LEFT_OUT["checkpoint_retention"]
     """Consumers remember the last sequence of an inactive channel for this long."""
 
     def __post_init__(self) -> None:
@@ -328,7 +347,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             value = getattr(self, name)
             if name in ("database_url", "redis_url", "cleanup_timezone", "token_audience", "token_issuer"):
                 msgspec.structs.force_setattr(self, name, unwrapped(value) if isinstance(value, str) else value)
-            elif isinstance(value, str | timedelta) and name not in _texts():
+            elif isinstance(value, str | timedelta) and name not in _texts() and value is not LEFT_OUT.get(name):
                 msgspec.structs.force_setattr(self, name, read(name, value, kind))
         if self.dedup_window <= self.poller_delay + self.claim_lease:
             raise ConfigurationError(
@@ -346,7 +365,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def __reduce__(self) -> tuple[Any, ...]:
         # A pickled default would come back as another object, and so count as set.
         values = msgspec.structs.asdict(self)
-        given = {name: value for name, value in values.items() if value is not DEFAULT_WAKE_INTERVAL}
+        defaults = {**LEFT_OUT, "wake_interval": DEFAULT_WAKE_INTERVAL}
+        given = {name: value for name, value in values.items() if name not in defaults or value is not defaults[name]}
         return functools.partial(type(self), **given), ()
 
     def __repr__(self) -> str:

@@ -7,6 +7,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 
+import msgspec
+
+from zzol_relay.base.agreement import RETENTIONS, Agreement, is_left_out
 from zzol_relay.base.background.jobs import DailyJob, Job
 from zzol_relay.base.background.liveness import LivenessTracker
 from zzol_relay.base.database.connections.connection import Database
@@ -29,7 +32,7 @@ class Cleanup(Part):
     """Deletes old rows of all tables in small transactions. Only one process does this at a time.
 
     ``check_for_losses`` runs before each nightly cleanup. After a long time without a worker, rows may be old and not
-    yet looked up in Redis.
+    yet looked up in Redis. ``read_agreement`` reads the deployment's retentions.
     """
 
     def __init__(
@@ -41,8 +44,10 @@ class Cleanup(Part):
         observe: Observer,
         liveness: LivenessTracker,
         check_for_losses: Callable[[], None],
+        read_agreement: Callable[[], Agreement],
     ) -> None:
-        self._store = CleanupStore(database, settings)
+        self._database = database
+        self._read_agreement = read_agreement
         self._leases = LeaseStore(database)
         self._liveness = liveness
         self._check_for_losses = check_for_losses
@@ -69,24 +74,26 @@ class Cleanup(Part):
             self._check_for_losses()
             self.run_once(not_within=not_within)
 
-    def run_once(self, *, not_within: float) -> int | None:
+    def run_once(self, *, not_within: float, on_purpose: bool = False) -> int | None:
         """Delete all old rows and return how many there were.
 
         Returns None if another process is cleaning up, or if a cleanup ended less than ``not_within`` seconds ago.
+        ``on_purpose``: an operator has asked for it, so the retentions that this process names hold.
         """
         if self._leases.take("cleanup", self._holder, _CLEANUP_LEASE, not_within) is None:
             return None
         total = 0
         self._renewed = time.monotonic()
+        store = CleanupStore(self._database, self._holding(on_purpose))
         for table, batches in (
-            ("outbox_event", self._store.sweep_outbox(functools.partial(stream_keys, self._settings.key_prefix))),
-            ("outbox_scheduled", self._store.delete_scheduled()),
-            ("outbox_undone", self._store.delete_undone()),
-            ("inbox_event", self._store.sweep_inbox()),
-            ("inbox_checkpoint", self._store.delete_checkpoints()),
-            ("inbox_dead_letter", self._store.delete_dead_letters()),
-            ("relay_failure", self._store.delete_failures()),
-            ("relay_audit", self._store.delete_audited()),
+            ("outbox_event", store.sweep_outbox(functools.partial(stream_keys, self._settings.key_prefix))),
+            ("outbox_scheduled", store.delete_scheduled()),
+            ("outbox_undone", store.delete_undone()),
+            ("inbox_event", store.sweep_inbox()),
+            ("inbox_checkpoint", store.delete_checkpoints()),
+            ("inbox_dead_letter", store.delete_dead_letters()),
+            ("relay_failure", store.delete_failures()),
+            ("relay_audit", store.delete_audited()),
         ):
             deleted, complete = self._delete_all(table, batches)
             total += deleted
@@ -96,6 +103,22 @@ class Cleanup(Part):
             self._leases.release("cleanup", self._holder)
         _log.info("cleanup done", extra={"rows": total})
         return total
+
+    def _holding(self, on_purpose: bool) -> Settings:
+        """The settings, with the retentions by which this cleanup deletes."""
+        # A script may name less, and its worker's jobs run at once. So less holds only when it has been stored.
+        holding = self._read_agreement().applied(self._settings, cautious=True)
+        if not on_purpose:
+            return holding
+        own = {name: getattr(self._settings, name) for name in RETENTIONS}
+        given = {name: seconds for name, seconds in own.items() if not is_left_out(name, seconds)}
+        for name, seconds in given.items():
+            if seconds < getattr(holding, name):
+                _log.warning(
+                    "this cleanup deletes rows that the deployment wants to keep, because it has a shorter retention",
+                    extra={"setting": name, "seconds": seconds, "deployment": getattr(holding, name)},
+                )
+        return msgspec.structs.replace(holding, **given)
 
     def _delete_all(self, table: str, batches: Iterator[int]) -> tuple[int, bool]:
         """Delete batch by batch. Returns how many rows were deleted, and whether that were all."""

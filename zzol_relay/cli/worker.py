@@ -111,7 +111,7 @@ def cleanup(context: typer.Context) -> None:
     """Delete old events now. Workers do this every day.
 
     It deletes published and discarded events, what consumers have noted about them, and other old rows, and prints
-    how many rows that were. It uses its own retentions, so give it the same ones as your workers.
+    how many rows that were. It uses the deployment's retentions, unless you give it others.
     """
     with open_relay(options_of(context)) as relay:
         deleted = relay.cleanup()

@@ -24,6 +24,7 @@ transaction, so the backend may get an event twice.
 ``bookkeeping`` has what steps 5 and 6 keep in the database. ``repaired`` handles entries that were sent again after a
 loss in Redis. ``bookmark`` and ``undone`` are for a database that goes back. ``stalls`` notices lanes that another
 transaction holds, and a consumer without progress. ``state_machine`` is a help for your handlers.
+``undeclared_groups`` trims streams that have groups, and no consumer of the relay.
 ``datetimes`` lets them run in tests with freezegun.
 ``sql`` has the inbox and the dead letters, and ``redis`` has the groups and their leases.
 

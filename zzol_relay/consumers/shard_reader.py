@@ -242,8 +242,8 @@ class ShardReader:
             if self._has_lease:
                 with contextlib.suppress(GroupGone):
                     await self.group.forget_names(10 * self._settings.consumer_idle)
-                if self._consumer.stream.retention:
-                    self._trimmed_after = await self._trim(self._consumer.stream.retention)
+                if retention := self._store.retention_of(self._consumer.stream):
+                    self._trimmed_after = await self._trim(retention)
                 await asyncio.sleep(_TRIM_INTERVAL)
 
     async def keep_bookmark(self) -> None:

@@ -301,7 +301,7 @@ class AfterCommit:
             if row.event_id not in predecessors:
                 # The database has lost its commit.
                 blocked.append(waiting)
-            elif before is None or predecessor_done(before.status, self._settings.on_dead_letter):
+            elif before is None or predecessor_done(before.status, self._claims.on_dead_letter):
                 # Redis has forgotten the channel's last sequence, but the database proves the order.
                 row.mode = Mode.HEAD
                 row.epoch = epochs.get(row.stream_key, "")

@@ -101,7 +101,7 @@ class Holds:
     def park(self, may_continue: Callable[[], bool]) -> None:
         """Park the rows that are held, while ``may_continue()``."""
         # Fewer rows than a batch are simply postponed.
-        blocks = may_continue() and self._settings.on_dead_letter == "block"
+        blocks = may_continue() and self._claims.on_dead_letter == "block"
         before = self._blocked
         self._blocked = self._parking.blocked_channels(self._settings.batch_rows) if blocks else frozenset()
         unblocked = before - self._blocked

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
+from zzol_relay.app.entrance import process_of
 from zzol_relay.app.relay import Relay
 from zzol_relay.base.background.loops import LoopHealth
 from zzol_relay.base.background.own_threads import OwnThreads
@@ -63,7 +64,8 @@ async def _keep_trimmed(relay: Relay, stream: Stream, database: Database, observ
                     # Direct events go on without the database, and must not fill Redis meanwhile.
                     if key not in known:
                         raise
-                await group.trim(stream.retention, known[key], bookmarks.get(key))
+                if retention := process_of(relay).database.agreement.retention_of(stream):
+                    await group.trim(retention, known[key], bookmarks.get(key))
             except Exception as error:
                 loops[key].failed(error, retry_in=interval, stream_key=key)
             else:

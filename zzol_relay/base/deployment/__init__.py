@@ -6,5 +6,7 @@
 3. ``sql``: the heartbeats, the streams and the pauses in the database.
 4. ``redis``: what processes note in Redis.
 
+``base/agreement.py`` says which retention holds when processes have different ones.
+
 The database decides, because Redis may be an old copy. ``app/deployment_view.py`` keeps a process up to date.
 """

@@ -6,7 +6,7 @@
 -- ARGV  1 name for a new epoch
 --       2 an entry that Redis is known to have had, or ''
 --       3 epoch in which that entry was seen, or ''
---       4 retention in milliseconds, or '' to leave it as it is
+--       4 the least retention in milliseconds, or '' to leave it as it is. 0 is for ever.
 --       5 retention for a shard that has none, or ''
 --
 -- Replies {epoch, last entry id of the stream, cause}. The cause says why this epoch began:
@@ -97,6 +97,10 @@ if server and server ~= shard[3] then
   redis.call('HSET', KEYS[2], 'server', server)
 end
 local retention = ARGV[4] ~= '' and ARGV[4] or shard[5] or ARGV[5]
+local present = tonumber(shard[5] or '')
+if present and retention ~= '0' and (present == 0 or present > tonumber(retention)) then
+  retention = shard[5]
+end
 if retention ~= '' and retention ~= shard[5] then
   redis.call('HSET', KEYS[2], 'retention_ms', retention)
 end

@@ -50,8 +50,9 @@ def epoch_command(
 ) -> tuple[str | int, ...]:
     """The command that reads a shard's epoch, and begins a new one if Redis lost entries or may have.
 
-    ``known`` is an entry that Redis has had, and ``seen_in`` the epoch it was seen in. The command sets the shard's
-    ``retention_ms``, or ``usual_retention_ms`` if it has none. ``epochs.lua`` describes the reply.
+    ``known`` is an entry that Redis has had, and ``seen_in`` the epoch it was seen in. The command raises the
+    shard's retention to ``retention_ms``, or sets ``usual_retention_ms`` if it has none. ``epochs.lua`` describes the
+    reply.
     """
     keys = (stream_key, ShardKeys(stream_key).shard)
     retentions = ("" if each is None else each for each in (retention_ms, usual_retention_ms))

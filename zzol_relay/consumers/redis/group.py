@@ -21,6 +21,7 @@ from zzol_relay.base.redis.info import STREAM_STATE, GroupLag, group_infos, grou
 from zzol_relay.base.redis.keys import ShardKeys
 from zzol_relay.base.redis.scripts import read_script
 from zzol_relay.base.settings import Settings
+from zzol_relay.consumers.redis.trimming import trim_command
 from zzol_relay.recovery.losses.shard_state import ShardState
 
 _BLOCK = 1.0
@@ -30,7 +31,6 @@ _KEEP_SKIPPED_MS = 24 * 3600 * 1000
 """``status`` shows skipped events for so long after the last one. Their process is usually gone much sooner."""
 _MEMBER_LEASE = read_script(__package__, "member_lease.lua")
 _SHARD_LEASE = read_script(__package__, "shard_lease.lua")
-_TRIM = read_script(__package__, "trim.lua")
 
 
 class _ShardAction(enum.Enum):
@@ -335,12 +335,9 @@ class Group:
         """
         if known is not None and await self.lost_groups(known):
             return Trimmed(0, 0.0)
-        pairs = [word for pair in (bookmarks or {}).items() for word in pair]
         dropped = 0
         while True:
-            count, by_time = await self._execute(
-                "EVAL", _TRIM, 2, self.key, ShardKeys(self.key).shard, round(retention * 1000), *pairs
-            )
+            count, by_time = await self._execute(*trim_command(self.key, retention, bookmarks or {}))
             dropped += count
             if not count:
                 return Trimmed(dropped, by_time / 1000)

@@ -9,6 +9,7 @@ from sqlalchemy import Connection, delete, func, select
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.events.entry_ids import entry_order
+from zzol_relay.base.settings import Stream
 from zzol_relay.consumers.sql.bookmarks import read_bookmarks
 from zzol_relay.recovery.losses.shard_state import ShardState
 from zzol_relay.recovery.losses.sql.verification import read_progress
@@ -28,6 +29,10 @@ class GroupStore:
         """The shard as the loss check has last seen it, with the names of its groups."""
         progress = self._db.run("groups", lambda connection: read_progress(connection, self._db, [key]))
         return progress.shards.get(key, ShardState())
+
+    def retention_of(self, stream: Stream) -> float:
+        """The stream's retention, or the deployment's if that protects more. It does not ask the database."""
+        return self._db.agreement.retention_of(stream)
 
     def bookmarks(self, key: str) -> dict[str, str]:
         """By consumer, the entry from which on it may need the shard."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import math
+import time
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
@@ -20,9 +22,14 @@ from zzol_relay.base.events.event import DataCheck, Event, attribute_fields, ent
 from zzol_relay.base.events.event_defaults import id_and_time
 from zzol_relay.base.redis.connections.errors import describe, error_code, is_outage
 from zzol_relay.base.redis.keys import ShardKeys, key_among
+from zzol_relay.base.redis.scripts import read_script
 from zzol_relay.base.settings import Settings, Stream
 from zzol_relay.outbox.ordering import Mode
 from zzol_relay.outbox.redis.publish_script import PUBLISH, PUBLISH_SHA
+
+_ADD_AND_TRIM = read_script(__package__, "add_and_trim.lua")
+_TRIM_EVERY = 100
+"""Entries of a shard after which it is trimmed at the latest. Redis drops whole blocks of as many."""
 
 
 class Answer(Protocol):
@@ -63,6 +70,12 @@ class Prepared:
         return self.answer is not None and self.answer.done()
 
 
+@dataclasses.dataclass(slots=True)
+class _Trimmed:
+    at: float
+    entries_since: int = 0
+
+
 class DirectCommands:
     """Makes the command for each event.
 
@@ -86,8 +99,7 @@ class DirectCommands:
         self._admit = admit
         self._check = check
         self._dedup_ms = str(round(settings.dedup_window * 1000))
-        # Redis's time, taken from its entry ids. If this machine's clock is ahead, it must not trim fresh entries.
-        self._redis_time: dict[str, int] = {}
+        self._trimmed: dict[str, _Trimmed] = {}
 
     def prepare(self, event: Event, once: bool = False, *, forwarded: bool = False) -> tuple[Event, Prepared]:
         """Check the event and complete it. Raises ``EventError`` if it is invalid.
@@ -135,8 +147,8 @@ class DirectCommands:
         if len(data) > settings.max_payload_bytes:
             raise PayloadTooLargeError(len(data), settings.max_payload_bytes)
         self._admit(stream.name)
-        id_, time = id_and_time()
-        fields = attribute_fields(id_, time, channel, type, settings.source)
+        id_, occurred_at = id_and_time()
+        fields = attribute_fields(id_, occurred_at, channel, type, settings.source)
         fields += more
         fields += ("data", data)
         size = len(data)
@@ -156,14 +168,31 @@ class DirectCommands:
             raise UnknownStreamError(name, tuple(self._streams))
         return stream
 
-    def add(self, prepared: Prepared, *, trim: bool = True) -> tuple[Any, ...]:
-        """The command that adds the entry. ``trim`` also drops entries that are older than the retention."""
+    def add(self, prepared: Prepared) -> tuple[Any, ...]:
+        """The command that adds the entry. Now and then, it also drops entries that are older than the retention.
+
+        That takes a script, because only Redis knows for sure whether the deployment wants to keep them.
+        """
         key = prepared.key
-        now = self._redis_time.get(key, 0)
         retention = prepared.stream.trim_ms
-        if trim and now and retention:
-            return ("XADD", key, "MINID", "~", str(max(0, now - retention)), "*", *prepared.fields)
+        if retention and self._is_time_to_trim(key, retention):
+            return ("EVAL", _ADD_AND_TRIM, "2", key, ShardKeys(key).shard, str(retention), *prepared.fields)
         return ("XADD", key, "*", *prepared.fields)
+
+    def _is_time_to_trim(self, key: str, retention_ms: int) -> bool:
+        now = time.monotonic()
+        last = self._trimmed.get(key)
+        if last is None:
+            # A script that sends one event need not trim.
+            self._trimmed[key] = _Trimmed(at=-math.inf)
+            return False
+        last.entries_since += 1
+        # A tenth of the retention, and a second at most.
+        pause = 1.0 if retention_ms > 10_000 else retention_ms / 10_000
+        if last.entries_since < _TRIM_EVERY and now - last.at < pause:
+            return False
+        self._trimmed[key] = _Trimmed(now)
+        return True
 
     def add_once(self, prepared: Prepared, *, with_script: bool) -> tuple[Any, ...]:
         """The command that adds the entry unless Redis remembers its event id.
@@ -188,10 +217,6 @@ class DirectCommands:
             return reply, True
         word, _, entry = reply.partition(" ")
         return entry, word == "PUBLISHED"
-
-    def note_time(self, key: str, entry: str) -> None:
-        """Learn Redis's time from the id of an entry that it has just added."""
-        self._redis_time[key] = int(entry.partition("-")[0])
 
 
 def refusal(error: BaseException) -> BrokerError:

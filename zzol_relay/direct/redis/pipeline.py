@@ -247,7 +247,6 @@ class DirectPipeline:
 
     def _pack(self, events: Sequence[Prepared]) -> bytes:
         parts: list[bytes] = []
-        trimmed: set[str] = set()
         # The first script of a pipeline brings its source along, so Redis knows it for the others.
         with_script = True
         for prepared in events:
@@ -255,9 +254,7 @@ class DirectPipeline:
                 parts.append(pack_command(self._commands.add_once(prepared, with_script=with_script)))
                 with_script = False
             else:
-                # Trimming costs Redis more than adding, so it happens once in a pipeline.
-                parts.append(pack_command(self._commands.add(prepared, trim=prepared.key not in trimmed)))
-                trimmed.add(prepared.key)
+                parts.append(pack_command(self._commands.add(prepared)))
         return b"".join(parts)
 
     def _on_replies(self, replies: list[Any]) -> None:
@@ -424,7 +421,6 @@ class DirectPipeline:
         published = 0
         duplicates = 0
         outage: tuple[str, str] | None = None
-        newest: dict[str, str] = {}
         for prepared, reply in zip(events, replies, strict=False):
             if isinstance(reply, Exception):
                 error = refusal(reply)
@@ -439,11 +435,8 @@ class DirectPipeline:
                 published += 1
             else:
                 duplicates += 1
-            newest[prepared.key] = entry
             if prepared.answer is not None and not prepared.answer.done():
                 prepared.answer.set_result(entry)
-        for key, entry in newest.items():
-            self._commands.note_time(key, entry)
         if published or duplicates:
             self._observe(DirectPublished(published, duplicates))
         if outage is not None:

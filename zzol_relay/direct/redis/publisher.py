@@ -156,7 +156,6 @@ class SyncDirectPublisher:
             self._observe(DirectFailed("uncertain", 1))
             raise PublishUncertainError(f"the reply was lost: {describe(reply)}") from reply
         entry, new = DirectCommands.entry_of(prepared, reply)
-        self._commands.note_time(prepared.key, entry)
         self._observe(DirectPublished(int(new), int(not new)))
         return entry
 

@@ -117,7 +117,7 @@ class ChannelLog:
         if not last:
             return [End(0, 0)] * len(asked)
         pauses = self._pauses(connection)
-        blocks = self._settings.on_dead_letter == "block"
+        blocks = self._db.agreement.on_dead_letter(self._settings) == "block"
         held = [
             (channel, known)
             for channel, known in asked

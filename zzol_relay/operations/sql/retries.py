@@ -16,6 +16,7 @@ from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.failures.failed_attempts import RETRYING, is_retrying, outcome_columns
 from zzol_relay.base.database.failures.failure_list import Action, FailureList
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
+from zzol_relay.base.deployment.sql.agreement import on_dead_letter_in
 from zzol_relay.base.settings import Settings
 from zzol_relay.outbox.ordering import predecessor_done
 from zzol_relay.outbox.sql.poller.predecessor_query import read_predecessors, release_followers
@@ -61,7 +62,7 @@ class RetryStore(FailureList[Retry, int]):
             database, settings, table=t, id=t.c.id, sorted_by=t.c.consumer, failed_at=t.c.first_at, index="status",
             audit_prefix="retries-", listed=is_retrying(database.tables), failed_last_at=t.c.last_at,
         )  # fmt: skip
-        self._policy = settings.on_dead_letter
+        self._settings = settings
 
     def of_event(self, event_id: uuid.UUID) -> list[Retry]:
         """The failures of the outbox and of each consumer on one event, also those that have ended."""
@@ -106,7 +107,9 @@ class RetryStore(FailureList[Retry, int]):
             # Each event looks only at the one before it. If that were discarded, it would overtake all earlier ones.
             ids = connection.execute(select(t.c.id).where(t.c.event_id == retry.event_id.bytes)).scalars().all()
             before = read_predecessors(connection, t, ids).values()
-            if not all(predecessor_done(each.status, self._policy) for each in before):
+            has_dead_letter = any(each.status == Status.DEAD_LETTER for each in before)
+            policy = on_dead_letter_in(connection, self._db, self._settings) if has_dead_letter else "skip"
+            if not all(predecessor_done(each.status, policy) for each in before):
                 return False
         waiting = (t.c.event_id == retry.event_id.bytes, t.c.status == Status.PENDING.value, t.c.retry_count > 0)
         status = Status.DISCARDED if action == "discard" else Status.PENDING

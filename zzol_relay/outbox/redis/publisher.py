@@ -15,6 +15,7 @@ import msgspec
 import redis
 from redis.exceptions import RedisError, ResponseError
 
+from zzol_relay.base.agreement import Agreement
 from zzol_relay.base.batches import batched
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.events.event import ORIGIN, Event, entry_fields
@@ -49,8 +50,8 @@ class OutboxPublisher:
 
     On a cluster it sends one pipeline to each node, and Redis counts as unavailable while one of them is away.
 
-    It writes the retention of ``streams`` to Redis. The retention of other streams stays as it is. ``streams`` may be
-    a view that changes.
+    It raises the retention of ``streams`` in Redis to that of the ``agreement``, or else to their own. ``streams`` may
+    be a view that changes.
 
     With ``catch_up``, it calls that function when it has read new epochs, and uses them only after a call of ``use``.
     """
@@ -61,6 +62,7 @@ class OutboxPublisher:
         streams: Collection[Stream] = (),
         observe: Observer = lambda event: None,
         catch_up: Callable[[], object] | None = None,
+        agreement: Callable[[], Agreement] = Agreement,
     ) -> None:
         self.servers = Servers(settings.redis_url, timeout=settings.redis_timeout, on_connect=self._check_epochs)
         """Its connections, also for the searches of operators."""
@@ -68,11 +70,11 @@ class OutboxPublisher:
         self._dedup_ms = str(round(settings.dedup_window * 1000))
         self._sequence_ms = str(round(settings.sequence_ttl * 1000))
         self._streams = streams
+        self._agreement = agreement
         self._catch_up = catch_up or (lambda: self.use(self.latest_epochs()))
         self._settings = settings
         self._observe = observe
         self._lock = threading.Lock()
-        self._retentions: dict[str, int] = {}
         self._epochs: dict[str, str | None] = {}
         self._usable: Mapping[str, str] = {}
         self._reported: dict[str, str] = {}
@@ -123,11 +125,19 @@ class OutboxPublisher:
             self._observe(DataLossDetected(stream_key, loss_reason(cause)))
 
     def _known_keys(self, more: Iterable[str] = ()) -> list[str]:
-        prefix = self._settings.key_prefix
-        self._retentions = {key: s.trim_ms for s in self._streams for key in stream_keys(prefix, s.name, s.shards)}
-        for key in (*self._retentions, *more):
+        for key in (*self._retentions(), *more):
             self._epochs.setdefault(key, None)
         return list(self._epochs)
+
+    def _retentions(self) -> dict[str, int]:
+        """By shard, in milliseconds."""
+        agreement = self._agreement()
+        retentions: dict[str, int] = {}
+        for stream in self._streams:
+            trimming = agreement.trimming_of(stream.name) or stream
+            keys = stream_keys(self._settings.key_prefix, stream.name, stream.shards)
+            retentions |= dict.fromkeys(keys, trimming.trim_ms)
+        return retentions
 
     def test_write(self, on_full: Callable[[], None] = lambda: None) -> None:
         """Check whether Redis accepts events. Raises ``BrokerUnavailableError`` if it does not.
@@ -281,7 +291,7 @@ class OutboxPublisher:
             marks += ("restored", "true")
         elif row.former_entry_ids:
             marks += ("formerids", row.former_entry_ids)
-        if row.replays and self._settings.on_dead_letter == "skip":
+        if row.replays and self._agreement().on_dead_letter(self._settings) == "skip":
             marks += ("replay", str(row.replays))
         if self.origin:
             marks += (ORIGIN, self.origin)
@@ -328,8 +338,9 @@ class OutboxPublisher:
         self._read_epochs(connection, [key for key in self.latest_epochs() if self.servers.holds(connection, key)])
 
     def _read_epochs(self, connection: Any, keys: Sequence[str]) -> None:
+        retentions = self._retentions()
         for key in keys:
-            connection.send_command(*epoch_command(key, "", retention_ms=self._retentions.get(key)))
+            connection.send_command(*epoch_command(key, "", retention_ms=retentions.get(key)))
             try:
                 epoch, _, cause = connection.read_response()
             except ResponseError as error:

@@ -14,6 +14,7 @@ from sqlalchemy import Connection, Row, select
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.failures.failure_list import Action, FailureList
 from zzol_relay.base.database.tables import UNCLAIMED
+from zzol_relay.base.deployment.sql.agreement import on_dead_letter_in
 from zzol_relay.base.settings import Settings
 from zzol_relay.outbox.sql.poller.predecessor_query import release_followers
 from zzol_relay.outbox.sql.writer import OutboxRecord, to_record
@@ -27,7 +28,7 @@ class OutboxDeadLetterStore(FailureList[OutboxRecord, uuid.UUID]):
         super().__init__(
             database, settings, table=t, id=t.c.event_id, sorted_by=t.c.due_at, failed_at=t.c.due_at, index="due"
         )
-        self._blocks = settings.on_dead_letter == "block"
+        self._settings = settings
 
     def dead_among(self, numbers: Sequence[int], *, limit: int) -> list[int]:
         """Those of these row numbers that are dead letters."""
@@ -44,6 +45,6 @@ class OutboxDeadLetterStore(FailureList[OutboxRecord, uuid.UUID]):
 
     def _change(self, connection: Connection, action: Action, letters: Sequence[Any], failed_by: Any) -> Sequence[Any]:
         moved = super()._change(connection, action, letters, failed_by)
-        if moved and self._blocks:
+        if moved and on_dead_letter_in(connection, self._db, self._settings) == "block":
             release_followers(connection, self._t, [(letter.channel, letter.sequence) for letter in moved])
         return moved

@@ -49,7 +49,7 @@ class TrimmedRows:
                 fields += ("prevsequence", str(row.prev_sequence))
             if row.former_entry_ids:
                 fields += ("formerids", row.former_entry_ids)
-            if row.replays and self._settings.on_dead_letter == "skip":
+            if row.replays and self._db.agreement.on_dead_letter(self._settings) == "skip":
                 fields += ("replay", str(row.replays))
             found[entry_id] = [each.encode() if isinstance(each, str) else each for each in fields]
         return found

@@ -43,7 +43,8 @@ class Gaps:
     def harmless(self, gaps: Sequence[SequenceGap]) -> list[SequenceGap]:
         """Those of the gaps that their events may jump. None of them if the database fails."""
         try:
-            progress = read_gaps(self._database, gaps, replays_keep_order=self._settings.on_dead_letter == "block")
+            blocks = self._database.agreement.on_dead_letter(self._settings) == "block"
+            progress = read_gaps(self._database, gaps, replays_keep_order=blocks)
             # Usually the events before a gap are gone or not yet sent, and Redis need not be asked.
             shards = LayoutStore(self._database).shards() if any(gap.published for gap in gaps) else {}
         except (SQLAlchemyError, SchemaError) as error:

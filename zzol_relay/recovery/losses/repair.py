@@ -140,7 +140,7 @@ class Repair:
 
     def rows_are_kept(self, key: str) -> timedelta:
         """How long the outbox keeps the published rows of a shard at least."""
-        return timedelta(seconds=max(self._settings.retention, self._store.keep(logical_stream(key))))
+        return timedelta(seconds=self._store.kept_for(logical_stream(key), self._settings.retention))
 
     def _has_expired(self, event: MissingEvent, state: ShardState, holdings: Holdings) -> bool:
         """Whether it is past the stream's retention, and so old that Redis would not remember it in any case.

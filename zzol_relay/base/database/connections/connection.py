@@ -25,6 +25,7 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.pool import ConnectionPoolEntry, NullPool, PoolResetState
 
+from zzol_relay.base.agreement import Agreement
 from zzol_relay.base.database.connections.autocommit import TwoModePool, follow_modes, preferring
 from zzol_relay.base.database.connections.errors import (
     StaysLockedError,
@@ -85,6 +86,8 @@ class Database:
         self._observe = observe
         self._timeout = settings.database_timeout
         self.silence = Silence()
+        self.agreement = Agreement()
+        """What the deployment has agreed on, as this process has last read it here."""
         self._dedicated: set[Any] = set()
         url = read_url(self.source) if isinstance(self.source, str) else self.source.url
         self.is_sqlite = url.get_backend_name() == "sqlite"

@@ -91,6 +91,10 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     direct_totals: Sequence[tuple[int, int]] = ()
     """See ``Counters.direct_totals``."""
     declared: Declared = Declared()
+    named: Mapping[str, float | bool | str] | None = None
+    """See ``base/agreement.py``. None for a release that does not follow the deployment's values."""
+    interval: float = 0.0
+    """Its ``heartbeat_interval``."""
     failing: Mapping[str, Failing] = {}
     """By consumer, the event that has failed most often."""
     held: Mapping[str, HeldChannels] = {}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import time
 from collections.abc import Iterable
 from datetime import datetime
 from typing import Any
@@ -18,6 +19,7 @@ from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.deployment.sql.heartbeat import Failing, Heartbeat
 
 _FORGET_AFTER = 24 * 3600.0
+_FORGET_EVERY = 600.0
 
 
 def longest_silence(heartbeat_interval: float) -> float:
@@ -38,8 +40,12 @@ class Instance:
     beat_age: float
 
     def is_silent(self, heartbeat_interval: float) -> bool:
-        """Whether it has sent no heartbeat for so long that it has probably died."""
-        return self.beat_age > longest_silence(heartbeat_interval)
+        """Whether it has sent no heartbeat for so long that it has probably died.
+
+        ``heartbeat_interval`` counts only for a process that does not report its own.
+        """
+        own = self.counters.get("interval")
+        return self.beat_age > longest_silence(own if isinstance(own, int | float) and own else heartbeat_interval)
 
     @property
     def heartbeat(self) -> Heartbeat:
@@ -74,26 +80,32 @@ class InstanceStore:
     def __init__(self, database: Database) -> None:
         self._db = database
         self._t = database.tables.instance
+        self._forget_at = 0.0
 
     def beat(self, instance: bytes, name: str, version: str, role: str, circuit: str, counters: dict[str, Any]) -> None:
-        """Write this process's heartbeat, and delete those of processes that have been silent for a day."""
+        """Write this process's heartbeat. Now and then, delete those of processes that have been silent for a day."""
         t = self._t
         values = {
             "instance_id": instance, "name": name[:64], "version": version, "role": role, "circuit": circuit,
             "counters": orjson.dumps(counters), "beat_at": utc_now(),
         }  # fmt: skip
         silent = t.c.beat_at <= from_now(-_FORGET_AFTER)
+        forgets = time.monotonic() >= self._forget_at
 
         def work(connection: Connection) -> None:
             if not connection.execute(update(t).where(t.c.instance_id == instance).values(values)).rowcount:
                 # If another thread of this process has inserted the row meanwhile, it is as fresh as ours.
                 with contextlib.suppress(IntegrityError):
                     connection.execute(t.insert().values(started_at=utc_now(), **values))
+            if not forgets:
+                return
             # By primary key: a search by age would lock the rows of all processes.
             for gone in connection.execute(select(t.c.instance_id).where(silent)).scalars().all():
                 connection.execute(delete(t).where(t.c.instance_id == gone, silent))
 
         self._db.run_singly("beat", work)
+        if forgets:
+            self._forget_at = time.monotonic() + _FORGET_EVERY
 
     def leave(self, instance: bytes) -> None:
         """Delete this process's heartbeat when it stops."""

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from sqlalchemy import Connection, select, update
+from sqlalchemy import Connection, and_, select, update
 from sqlalchemy.exc import IntegrityError
 
 from zzol_relay.base.database.connections.connection import Database
@@ -44,26 +44,27 @@ class LayoutStore:
         return self._db.run_singly("layouts", self._read)
 
     def declare(self, streams: Iterable[Stream], in_use: Mapping[str, int] | None = None) -> None:
-        """Store these streams. A known stream keeps its shards; a new one gets those ``in_use``, or else its own.
-
-        If processes disagree about the rest, the one that has started last decides.
-        """
+        """Store those of these streams that are new. They get the shards ``in_use``, or else their own."""
         t = self._t
         wanted = {each.name: StreamLayout(each.shards, round(each.retention * 1000), each.groups) for each in streams}
 
         def work(connection: Connection) -> None:
-            known = self._read(connection)
-            for name, layout in sorted(wanted.items()):
-                rest = {"retention_ms": layout.retention_ms, "has_groups": layout.has_groups}
-                if name not in known:
-                    shards = (in_use or {}).get(name, layout.shards)
-                    with suppress(IntegrityError), connection.begin_nested():
-                        connection.execute(t.insert().values(name=name, shards=shards, **rest))
-                elif layout != known[name]._replace(shards=layout.shards):
-                    connection.execute(update(t).where(t.c.name == name).values(rest))
+            for name in sorted(wanted.keys() - self._read(connection).keys()):
+                layout = wanted[name]._replace(shards=(in_use or {}).get(name, wanted[name].shards))
+                with suppress(IntegrityError), connection.begin_nested():
+                    connection.execute(t.insert().values(name=name, **layout._asdict()))
 
         if wanted:
             self._db.run("layouts", work)
+
+    def set_trimming(self, name: str, old: StreamLayout, new: StreamLayout) -> bool:
+        """Store the retention and the groups of ``new``. False if the stream has neither those nor the ``old`` ones."""
+        c = self._t.c
+        is_unchanged = and_(c.retention_ms == old.retention_ms, c.has_groups == int(old.has_groups))
+        has_them = and_(c.retention_ms == new.retention_ms, c.has_groups == int(new.has_groups))
+        change = update(self._t).where(c.name == name, is_unchanged | has_them)
+        change = change.values(retention_ms=new.retention_ms, has_groups=int(new.has_groups))
+        return self._db.run_singly("layouts", lambda connection: bool(connection.execute(change).rowcount))
 
     def shards(self) -> dict[str, int]:
         """The number of shards of each stream."""

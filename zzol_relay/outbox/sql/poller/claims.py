@@ -14,7 +14,7 @@ import dataclasses
 import os
 import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Literal
 
 from sqlalchemy import Connection, bindparam, case, func, select, update
 
@@ -129,6 +129,11 @@ class ClaimStore:
         token = self._process[:_PREFIX] + os.urandom(_PREFIX)
         return self._db.run("claim", lambda connection: self._claim(connection, token, in_delivery, holds))
 
+    @property
+    def on_dead_letter(self) -> Literal["skip", "block"]:
+        """As it holds in this process now."""
+        return self._db.agreement.on_dead_letter(self._settings)
+
     def _claim(
         self, connection: Connection, token: bytes, in_delivery: Collection[Place], holds: Collection[Hold] = ()
     ) -> Claim:
@@ -140,7 +145,7 @@ class ClaimStore:
         plan = plan_batch(
             rows,
             {id_: each.status for id_, each in before.items()},
-            self._settings.on_dead_letter,
+            self.on_dead_letter,
             max_bytes=self._settings.batch_bytes,
             limit=lambda attempts: batch_limit(attempts, self._settings.batch_rows, self._settings.max_attempts),
             in_delivery=in_delivery,

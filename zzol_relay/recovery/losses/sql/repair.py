@@ -90,9 +90,10 @@ class RepairStore:
             limit = 2 * limit if last == since else _SIZES_BY_TIME
             since = last
 
-    def keep(self, stream: str) -> float:
-        """The stream's ``keep`` in seconds; 0 if it has none."""
-        return DurableStore(self._db).keeps().get(stream, 0.0)
+    def kept_for(self, stream: str, own_retention: float) -> float:
+        """The stream's ``keep`` in seconds, or the ``retention`` that holds if that is longer."""
+        retention: float = self._db.agreement.value("retention", own_retention)
+        return max(retention, DurableStore(self._db).keeps().get(stream, 0.0))
 
     def send_again(self, stream_key: str, entries: Mapping[int, str]) -> int:
         """Put rows of a shard at the front of the queue, unless they have got another entry. Returns how many.

@@ -1,0 +1,134 @@
+"""Keeps a process in step with the values that its deployment has agreed on. ``base/agreement.py`` has the rules.
+
+The values get to their users in three ways:
+
+- ``database.agreement`` is for the poller, the cleanup and the consumers of this process.
+- ``relay_stream`` has each stream's retention for the loss check, and for earlier releases.
+- A shard's hash in Redis has it for all who add entries. A new connection only raises that value, because its process
+  may know little of the deployment. Only ``Agreements`` lowers it, and only right after it has read the database.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from zzol_relay.base.agreement import Claim, Trimming, Value, named_by
+from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.deployment.layouts import KnownLayouts
+from zzol_relay.base.deployment.redis.trimming import set_trimming
+from zzol_relay.base.deployment.sql.agreement import AgreementStore, Reading
+from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
+from zzol_relay.base.deployment.sql.layouts import LayoutStore, StreamLayout
+from zzol_relay.base.log import get_logger
+from zzol_relay.base.part import Part
+from zzol_relay.base.redis.connections.cluster import Servers
+from zzol_relay.base.redis.keys import logical_stream, stream_keys
+from zzol_relay.base.settings import Settings
+
+_log = get_logger("zzol_relay.settings")
+
+_HEARTBEATS_TO_REDIS = 6
+"""Redis is told after so many heartbeats even if nothing has changed: it may be an old copy, or have a new group."""
+
+
+class Agreements(Part):
+    """Any thread may use it."""
+
+    def __init__(
+        self,
+        database: Database,
+        redis: Servers,
+        settings: Settings,
+        layouts: KnownLayouts,
+        *,
+        process_id: bytes,
+        process_name: str,
+    ) -> None:
+        self._database = database
+        self._redis = redis
+        self._settings = settings
+        self._declared = layouts.declared
+        self._store = AgreementStore(database, settings)
+        self._layouts = LayoutStore(database)
+        self._named: dict[str, Value] = named_by(settings, layouts.declared.values())
+        self._own = (process_id, Claim(process_name, self._named))
+        self._lock = threading.RLock()
+        self._read_at = -math.inf
+        self._differing: set[str] = set()
+        self._told: object = None
+        self._tell_at = 0.0
+        self.undeclared_groups: Mapping[str, float] = {}
+        """The retention of each shard that has a consumer group, although no running process says ``groups``."""
+
+    def report(self, heartbeat: Heartbeat) -> Heartbeat:
+        return replace(heartbeat, named=self._named, interval=self._settings.heartbeat_interval)
+
+    def read(self) -> Reading:
+        """Bring ``database.agreement`` up to date. Raises the database's errors, and the last values hold then."""
+        with self._lock:
+            started = time.monotonic()
+            reading = self._store.read(self._own)
+            self._database.agreement = reading.agreement
+            self._read_at = started
+            return reading
+
+    def read_if_old(self) -> None:
+        """For a process whose heartbeat does not run, or has not reached the database yet."""
+        if time.monotonic() - self._read_at > 2 * self._settings.heartbeat_interval:
+            self.read()
+
+    def keep(self, *, with_redis: bool) -> None:
+        """Read, store what is due, and let the streams follow. Raises the errors of both servers."""
+        with self._lock:
+            reading = self.read()
+            due = reading.agreement.to_store()
+            if due and self._store.store(reading, due):
+                _log.info("the deployment has stored settings", extra={"settings": ", ".join(sorted(due))})
+            trimmings = self._write_layouts(reading)
+        if with_redis:
+            self._tell_redis(reading, trimmings)
+
+    def _write_layouts(self, reading: Reading) -> dict[str, Trimming]:
+        """Returns the streams whose rows have the values that hold."""
+        settled = {}
+        differing = set()
+        for name, layout in reading.layouts.items():
+            trimming = reading.agreement.trimming_of(name)
+            if trimming is None:
+                continue
+            wanted = StreamLayout(layout.shards, trimming.retention_ms, trimming.groups)
+            if wanted != layout:
+                differing.add(name)
+                # A process that starts writes the row just before its first heartbeat. So look twice before lowering.
+                may_write = name in self._declared or name in self._differing or _trims_later(wanted, layout)
+                if not (may_write and self._layouts.set_trimming(name, layout, wanted)):
+                    continue
+                self._told = None
+            settled[name] = trimming
+        self._differing = differing - settled.keys()
+        return settled
+
+    def _tell_redis(self, reading: Reading, trimmings: Mapping[str, Trimming]) -> None:
+        prefix = self._settings.key_prefix
+        trim_ms = {
+            key: trimming.trim_ms
+            for name, trimming in trimmings.items()
+            for key in stream_keys(prefix, name, reading.layouts[name].shards)
+        }
+        # A process that has come or gone may have set its own value.
+        state = (trim_ms, reading.processes)
+        if state == self._told and time.monotonic() < self._tell_at:
+            return
+        with_groups = {key: trimmings[logical_stream(key)] for key in set_trimming(self._redis, trim_ms)}
+        self.undeclared_groups = {key: each.retention for key, each in with_groups.items() if each.trim_ms}
+        self._told = state
+        self._tell_at = time.monotonic() + _HEARTBEATS_TO_REDIS * self._settings.heartbeat_interval
+
+
+def _trims_later(new: StreamLayout, old: StreamLayout) -> bool:
+    return (new.trim_ms or math.inf) > (old.trim_ms or math.inf)

@@ -1,0 +1,168 @@
+"""Which value holds for the settings that protect events, when the processes of a deployment have different ones.
+
+A process *names* such a setting, or leaves it out. Its heartbeat has what it names. The database stores a value once
+its process has run for ten minutes. With ``retention``, whose default is a day:
+
+    this process    others that run    stored     holds in this process
+    left out        30 days            -          30 days
+    left out        -                  30 days    30 days
+    left out        1 hour             1 hour     1 day
+    1 hour          30 days            -          30 days
+    1 hour          -                  30 days    1 hour
+
+Nothing here does I/O. ``app/agreements.py`` keeps a process up to date.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Literal, NamedTuple
+
+import msgspec
+
+from zzol_relay.base.settings import DEFAULT_STREAM_RETENTION, LEFT_OUT, Settings, Stream
+
+Value = float | bool | str
+Values = Mapping[str, Value]
+"""By key: the name of a setting, or ``streams.room.retention`` for that of a stream."""
+
+RETENTIONS = ("retention", "inbox_retention", "checkpoint_retention", "audit_retention")
+SETTINGS = (*RETENTIONS, "on_dead_letter")
+STORED_AFTER = 600.0
+"""Seconds that a process must have run before its values are stored. A script ends sooner."""
+
+_LONGEST = 1000 * 365 * 24 * 3600.0
+"""JSON has no infinity."""
+
+
+class Claim(NamedTuple):
+    """What one process names. It has run for ``seconds``."""
+
+    process: str
+    values: Values
+    seconds: float = 0.0
+
+
+class Trimming(NamedTuple):
+    """How long Redis keeps the entries of a stream, in seconds. 0 is for ever."""
+
+    retention: float
+    groups: bool
+
+    @property
+    def retention_ms(self) -> int:
+        return round(self.retention * 1000)
+
+    @property
+    def trim_ms(self) -> int:
+        """See ``Stream.trim_ms``."""
+        return 0 if self.groups else self.retention_ms
+
+
+def key_of(stream: str, setting: str) -> str:
+    return f"streams.{stream}.{setting}"
+
+
+def is_left_out(key: str, value: object) -> bool:
+    return value is LEFT_OUT.get(key, DEFAULT_STREAM_RETENTION)
+
+
+def named_by(settings: Settings, streams: Iterable[Stream]) -> dict[str, Value]:
+    """A stream always names ``groups``, so the others can tell who declares it."""
+    named = {name: getattr(settings, name) for name in SETTINGS}
+    for stream in streams:
+        named[key_of(stream.name, "retention")] = stream.retention
+        named[key_of(stream.name, "groups")] = stream.groups
+    given = {key: value for key, value in named.items() if not is_left_out(key, value)}
+    return {key: _LONGEST if value == math.inf else value for key, value in given.items()}
+
+
+def protection(key: str, value: object) -> float | None:
+    """Higher for a value that loses less. None if this release does not know the key, or such a value of it."""
+    of_stream = key.rpartition(".")[2] if key.startswith("streams.") else ""
+    if key == "on_dead_letter":
+        return {"skip": 0.0, "block": 1.0}.get(str(value))
+    if of_stream == "groups":
+        return float(value) if isinstance(value, bool) else None
+    is_retention = key in RETENTIONS or of_stream == "retention"
+    if is_retention and isinstance(value, int | float) and not isinstance(value, bool):
+        return value or math.inf
+    return None
+
+
+def safest(key: str, values: Iterable[Any]) -> Any:
+    """The value that loses least, or None. Of equal ones, the first."""
+    known = [value for value in values if protection(key, value) is not None]
+    return max(known, key=lambda value: protection(key, value) or 0.0, default=None)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Agreement:
+    """What the deployment says at one moment. An empty one leaves each process to its own settings."""
+
+    running: Sequence[Claim] = ()
+    missed: Sequence[Claim] = ()
+    """Processes that were there a moment ago, and may be back in another. Their values can only protect more."""
+    stored: Values = dataclasses.field(default_factory=dict)
+
+    def value(self, key: str, own: Any, *, cautious: bool = False) -> Any:
+        """What holds in a process that has ``own``. If it names less than is stored, ``cautious`` takes the stored."""
+        stored = self.stored.get(key) if cautious or is_left_out(key, own) else None
+        return safest(key, (own, stored, *_asked(key, self.running), *_asked(key, self.missed)))
+
+    def on_dead_letter(self, settings: Settings) -> Literal["skip", "block"]:
+        return "block" if self.value("on_dead_letter", settings.on_dead_letter) == "block" else "skip"
+
+    def applied(self, settings: Settings, *, cautious: bool = False) -> Settings:
+        """The settings with the values that hold."""
+        holding = {name: self.value(name, getattr(settings, name), cautious=cautious) for name in SETTINGS}
+        changed = {name: value for name, value in holding.items() if value != getattr(settings, name)}
+        return msgspec.structs.replace(settings, **changed) if changed else settings
+
+    def retention_of(self, stream: Stream) -> float:
+        """For what this process trims by itself."""
+        retention: float = self.value(key_of(stream.name, "retention"), stream.retention)
+        return retention
+
+    def trimming_of(self, stream: str) -> Trimming | None:
+        """For what all processes trim alike. None if the deployment knows nothing of the stream."""
+        retention_key = key_of(stream, "retention")
+        groups_key = key_of(stream, "groups")
+        groups = safest(groups_key, _asked(groups_key, self.running))
+        is_declared = groups is not None
+        if not is_declared:
+            groups = safest(groups_key, [self.stored.get(groups_key)])
+        if groups is None:
+            return None
+        retention = safest(retention_key, _asked(retention_key, self.running))
+        if retention is None:
+            retention = safest(retention_key, [self.stored.get(retention_key)])
+            if is_declared or retention is None:
+                retention = safest(retention_key, [DEFAULT_STREAM_RETENTION, retention])
+        return Trimming(
+            retention=safest(retention_key, [retention, *_asked(retention_key, self.missed)]),
+            groups=safest(groups_key, [groups, *_asked(groups_key, self.missed)]),
+        )
+
+    def to_store(self) -> dict[str, Value]:
+        """The values that are due to be stored, and are not yet."""
+        due: dict[str, Value] = {}
+        for claim in self.running:
+            if claim.seconds >= STORED_AFTER:
+                due |= {key: value for key, value in claim.values.items() if self._is_due(key, value)}
+        return due
+
+    def _is_due(self, key: str, value: Value) -> bool:
+        if value == self.stored.get(key):
+            return False
+        asked = [*_asked(key, self.running), *_asked(key, self.missed)]
+        if protection(key, value) is None:
+            # Its values have no order, so all processes must have the same.
+            return all(each == value for each in asked)
+        return bool(safest(key, asked) == value)
+
+
+def _asked(key: str, claims: Iterable[Claim]) -> list[Value]:
+    return [claim.values[key] for claim in claims if key in claim.values]

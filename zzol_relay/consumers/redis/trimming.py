@@ -1,0 +1,34 @@
+"""Trims a shard behind its consumer groups, for a process that runs none of them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from typing import Any
+
+from redis.exceptions import RedisError
+
+from zzol_relay.base.redis.connections.cluster import Servers
+from zzol_relay.base.redis.keys import ShardKeys
+from zzol_relay.base.redis.scripts import read_script
+
+_TRIM = read_script(__package__, "trim.lua")
+
+
+def trim_command(key: str, retention: float, bookmarks: Mapping[str, str]) -> tuple[Any, ...]:
+    """``trim.lua`` describes the reply."""
+    pairs = [word for pair in bookmarks.items() for word in pair]
+    return ("EVAL", _TRIM, "2", key, ShardKeys(key).shard, str(round(retention * 1000)), *pairs)
+
+
+def trim_behind_groups(
+    servers: Servers, key: str, retention: float, known_groups: Collection[str], bookmarks: Mapping[str, str]
+) -> None:
+    """As ``Group.trim``. After an error of Redis it ends quietly, because the circuit breaker reports outages."""
+    with suppress(RedisError):
+        groups: Any = servers.of(key).xinfo_groups(key)
+        has_lost_a_group = not {group["name"] for group in groups}.issuperset(known_groups)
+        has_more = not has_lost_a_group
+        while has_more:
+            (reply,) = servers.ask([(key, trim_command(key, retention, bookmarks))])
+            has_more = not isinstance(reply, Exception) and reply[0] > 0
