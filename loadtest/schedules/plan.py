@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Mapping
-from typing import TypeVar
+from typing import TypeVar, get_args
 
 from loadtest.schedules.steps import (
     Backup,
@@ -25,6 +25,7 @@ from loadtest.schedules.steps import (
     Round,
     Run,
     Schedule,
+    Script,
     Start,
     Step,
     Stop,
@@ -32,6 +33,7 @@ from loadtest.schedules.steps import (
     Thaw,
     Wait,
     Way,
+    Wish,
 )
 
 T = TypeVar("T")
@@ -80,12 +82,17 @@ class _Planner:
             self._deploy: 1.5 * self._has_moves,
         }
         steps = [step for _ in range(_SCENES) for step in self._one_of(scenes)()]
+        shards = self._one_of({1: 2, 2: 1})
+        ends_on = self._redis()
+        for _ in range(self._one_of({0: 3, 1: 1, 2: 1})):
+            script = Script(self._chance.choice(get_args(Wish)), self._redis())
+            steps.insert(self._chance.randint(0, len(steps)), script)
         return Schedule(
             steps=tuple(steps),
-            shards=self._one_of({1: 2, 2: 1}),
+            shards=shards,
             retention=300 if self._is_short_lived else 43_200,
             readers=self._has_readers,
-            ends_on=self._redis(),
+            ends_on=ends_on,
         )
 
     def _lagging_copy(self) -> list[Step]:

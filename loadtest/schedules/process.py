@@ -28,7 +28,7 @@ from zzol_relay.base.telemetry import EntriesMissed, LoopSucceeded
 from zzol_relay.outbox import after_commit, poller
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 
-OWN_JOBS = ("circuit", "send", "mark", "read", "cleanup")
+OWN_JOBS = ("circuit", "send", "mark", "read", "cleanup", "script's cleanup")
 """What the threads beside the scheduler do: test Redis after an outage, send the events of commits, mark their rows,
 and run the consumer and the subscription. The cleanup runs whenever it is called."""
 _ROUND = (
@@ -71,6 +71,7 @@ class SteppedProcess:
             "mark": self._mark,
             "read": self._read,
             "cleanup": self._clean_up,
+            "script's cleanup": lambda: self._process.cleanup.run_once(not_within=0.0),
         }
         self._marking: list[Any] = []
         # All of Relay.start() but the threads, and the check of the tables, which would take a tenth of the time.

@@ -13,6 +13,7 @@ from typing import Literal
 Role = Literal["worker", "app", "reader"]
 """All record events. A worker also polls. A reader has a consumer and a subscription."""
 Way = Literal["plainly", "in a savepoint", "in a savepoint that it rolls back", "for 5 s later", "with poison"]
+Wish = Literal["the defaults", "short retentions", "endless retentions"]
 Ending = Literal["commits", "rolls back", "commits after the server has rolled back", "leaves the transaction open"]
 
 
@@ -108,6 +109,17 @@ class Start:
 
 
 @dataclass(frozen=True)
+class Script:
+    """Another process sends its heartbeat first. Without one, the deployment has no values that could hold."""
+
+    asks_for: Wish
+    redis: int = 0
+
+    def __str__(self) -> str:
+        return f"a script with Redis {self.redis} asks for {self.asks_for}, sends an event, cleans up, and ends"
+
+
+@dataclass(frozen=True)
 class Kill:
     process: str
 
@@ -162,7 +174,7 @@ class Restore:
 
 Step = (
     Record | Commit | Run | Freeze | Thaw | LoseReply | Round | Wait | Start | Kill | Stop | StopAll | RedisFault
-    | Backup | Failover | Restore
+    | Backup | Failover | Restore | Script
 )  # fmt: skip
 
 

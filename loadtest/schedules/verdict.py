@@ -93,7 +93,7 @@ class Verdict:
 
     def findings(self) -> list[Finding]:
         """The excused ones too."""
-        found = [*self._of_rows(), *self._of_stream(), *self._of_undone_events()]
+        found = [*self._of_rows(), *self._of_stream(), *self._of_undone_events(), *self._of_trimming()]
         if self._world.schedule.readers:
             found += self._of_consumer()
         for subscriber in self._world.subscribers:
@@ -145,6 +145,15 @@ class Verdict:
             yield Finding("twice in the stream", event.number, excuse)
         for event in self._overtaken(numbers):
             yield Finding("out of order in the stream", event.number, self._why_overtaken(event))
+
+    def _of_trimming(self) -> Iterator[Finding]:
+        """A script must leave nothing behind."""
+        schedule = self._world.schedule
+        expected = "0" if schedule.readers else str(schedule.retention * 1000)
+        for shard in self._redis.client.keys("*:shard"):
+            found = self._redis.client.hget(shard, "retention_ms")
+            if found not in (None, expected):
+                yield Finding("another retention in Redis", detail=f"{found} ms")
 
     def _of_undone_events(self) -> Iterator[Finding]:
         for entry in self._valid:

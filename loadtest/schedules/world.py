@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 import msgspec
 from sqlalchemy.exc import DBAPIError
@@ -29,12 +30,14 @@ from loadtest.schedules.steps import (
     Round,
     Run,
     Schedule,
+    Script,
     Start,
     Step,
     Stop,
     StopAll,
     Thaw,
     Wait,
+    Wish,
 )
 from zzol_relay import Event, Settings, Stream
 from zzol_relay.base.database.connections.errors import error_code
@@ -43,6 +46,13 @@ from zzol_relay.base.redis.keys import ShardKeys, stream_keys
 MAX_ATTEMPTS = 4
 _NEVER = 1e6
 """Seconds. A request that waits while the clock jumps must not time out."""
+_SCRIPT = "script"
+_WISHES: dict[Wish, tuple[dict[str, Any], dict[str, Any]]] = {
+    "the defaults": ({}, {}),
+    "short retentions": ({"retention": 1}, {"retention": 600}),
+    "endless retentions": ({"retention": 0, "groups": True}, {"retention": 1e9, "on_dead_letter": "block"}),
+}
+"""What a script says about its stream, and its settings."""
 
 
 @dataclasses.dataclass
@@ -121,6 +131,8 @@ class World:
             case Start(name, role, redis):
                 self._stop(name)
                 self._start(name, role, redis)
+            case Script():
+                self._run_script(step)
             case Kill(name):
                 self._kill(name)
             case Stop(name):
@@ -159,7 +171,31 @@ class World:
     # Processes
 
     def _start(self, name: str, role: Role, redis: int) -> None:
-        settings = Settings(
+        retention = max(600, 2 * self.schedule.retention)
+        settings = msgspec.structs.replace(self._settings(redis), **{"retention": retention, **self.schedule.settings})
+        process = SteppedProcess(name, role, redis, self.servers, self._stream, settings)
+        self.processes[name] = process
+        if role == "reader":
+            self.subscribers.append(Subscriber(began_behind=len(self.ledger.events) - 1))
+            process.start_reading(self.subscribers[-1])
+
+    def _run_script(self, step: Script) -> None:
+        awake = [process for process in self.processes.values() if not process.is_frozen]
+        if not awake:
+            return
+        awake[0].run("heartbeat")
+        of_stream, of_settings = _WISHES[step.asks_for]
+        stream = Stream(name="room", shards=self.schedule.shards, **of_stream)
+        settings = msgspec.structs.replace(self._settings(step.redis), **of_settings)
+        script = self.processes[_SCRIPT] = SteppedProcess(_SCRIPT, "app", step.redis, self.servers, stream, settings)
+        # So that the others see it while it runs.
+        awake[-1].run("heartbeat")
+        self.play([Record(_SCRIPT, "room:A"), Run(_SCRIPT, "send")])
+        script.run("script's cleanup")
+        self._stop(_SCRIPT)
+
+    def _settings(self, redis: int) -> Settings:
+        return Settings(
             redis_url=self.servers.redises[redis].url,
             redis_timeout=_NEVER,
             # The step "send" sends the events of a commit, and the commit does not wait for that.
@@ -167,15 +203,8 @@ class World:
             # So that a few events fill several batches, and a few failures make a dead letter.
             batch_rows=4,
             max_attempts=MAX_ATTEMPTS,
-            retention=max(600, 2 * self.schedule.retention),
             cleanup_share=1,
         )
-        settings = msgspec.structs.replace(settings, **self.schedule.settings)
-        process = SteppedProcess(name, role, redis, self.servers, self._stream, settings)
-        self.processes[name] = process
-        if role == "reader":
-            self.subscribers.append(Subscriber(began_behind=len(self.ledger.events) - 1))
-            process.start_reading(self.subscribers[-1])
 
     def _stop(self, name: str) -> None:
         self._end_transaction(name, "rolls back")

@@ -19,6 +19,7 @@ from loadtest.schedules.steps import (
     Round,
     Run,
     Schedule,
+    Script,
     Start,
     Stop,
     StopAll,
@@ -28,6 +29,7 @@ from loadtest.schedules.steps import (
 from loadtest.schedules.verdict import Excuse
 from loadtest.schedules.world import World
 from tests.support.processes import ROOT
+from zzol_relay.app.agreements import Agreements
 from zzol_relay.outbox.sql.poller.claims import ClaimStore
 
 SEEDS = (4, 6, 7, 9, 18, 22, 39, 56, 90, 97, 103, 231, 253, 309, 2788)
@@ -251,6 +253,23 @@ def test_a_stray_worker_does_not_win_when_the_real_one_restarts_in_an_outage_of_
     outcome = play(servers, Schedule((Start("X", "worker", redis=1), *outage, *restart, *(Wait(8), Round()) * 2)))
     assert outcome.findings == []
     assert servers.redises[1].ever == []
+
+
+@pytest.mark.parametrize(
+    ("wish", "has_readers", "kind"),
+    [("short retentions", True, "not consumed"), ("endless retentions", False, "another retention in Redis")],
+)
+def test_a_script_does_no_harm_and_would_be_noticed(servers, monkeypatch, wish, has_readers, kind):
+    schedule = Schedule((Stop("R"), *SENT, Wait(9), Script(wish)), readers=has_readers)
+    assert not play(servers, schedule).findings
+
+    def set_for_scripts(agreements, reading, trimmings):
+        if agreements._own[1].process == "script":
+            (stream,) = agreements._declared.values()
+            servers.redises[0].client.hset("zzol:{room:0}:shard", "retention_ms", stream.trim_ms)
+
+    monkeypatch.setattr(Agreements, "_tell_redis", set_for_scripts)
+    assert kind in {each.kind for each in play(servers, schedule).findings}
 
 
 def test_a_fault_is_found_and_its_schedule_is_shrunk(servers, monkeypatch):
