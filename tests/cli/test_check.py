@@ -193,7 +193,7 @@ def test_a_search_that_is_not_allowed_is_not_called_ok(sqlite, redis_server, red
 @pytest.mark.parametrize(
     ("reader", "method", "lines"),
     [
-        (Inspector, "look", {"formats", "old shards", "stream keys", "shared streams", "waiting events"}),
+        (Inspector, "look", {"formats", "old shards", "stream keys", "shared streams", "settings", "waiting events"}),
         (Neighbours, "find", {"shared streams"}),
     ],
 )

@@ -141,7 +141,7 @@ def test_it_needs_no_more_privileges_in_redis(role, stopped, engine, make_relay,
 
 
 @ON_ONE_DATABASE
-def test_the_group_of_another_program_is_only_behind(stopped, worker, redis_client):
+def test_the_group_of_another_program_is_no_stopped_consumer(stopped, worker, redis_client):
     """It sends no heartbeats, and may read only once an hour."""
     add_old_entry(redis_client, "search")
-    assert levels(worker) == {"lag:search": "warning"}
+    assert levels(worker) == {"lag:search": "warning", "group:search": "warning"}

@@ -13,11 +13,12 @@ from __future__ import annotations
 import math
 import threading
 import time
+from collections import deque
 from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from zzol_relay.base.agreement import Claim, Trimming, Value, named_by
+from zzol_relay.base.agreement import Agreement, Claim, Trimming, Value, key_of, named_by
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.deployment.layouts import KnownLayouts
 from zzol_relay.base.deployment.redis.trimming import set_trimming
@@ -57,6 +58,9 @@ class Agreements(Part):
         self._layouts = LayoutStore(database)
         self._named: dict[str, Value] = named_by(settings, layouts.declared.values())
         self._own = (process_id, Claim(process_name, self._named))
+        self._hubs: dict[object, Mapping[str, str]] = {}
+        self._unchecked: deque[Mapping[str, str]] = deque(maxlen=100)
+        """The rules of new hubs. If the relay never starts, the oldest ones are dropped."""
         self._lock = threading.RLock()
         self._read_at = -math.inf
         self._differing: set[str] = set()
@@ -66,7 +70,28 @@ class Agreements(Part):
         """The retention of each shard that has a consumer group, although no running process says ``groups``."""
 
     def report(self, heartbeat: Heartbeat) -> Heartbeat:
-        return replace(heartbeat, named=self._named, interval=self._settings.heartbeat_interval)
+        per_user: dict[str, list[str]] = {}
+        for fields in self._hubs.copy().values():
+            for stream, field in fields.items():
+                per_user[stream] = sorted({field, *per_user.get(stream, ())})
+        return replace(heartbeat, named=self._named, per_user=per_user, interval=self._settings.heartbeat_interval)
+
+    def add_hub(self, hub: object, per_user: Mapping[str, str]) -> bool:
+        """A hub has started, with this rule for each stream, or ''. It never waits: the next ``keep`` checks the rules.
+
+        Returns whether that is urgent, because this hub or the deployment has such a rule.
+        """
+        # A hub without the rule names nothing, so it cannot erase the stored name.
+        named = {key_of(stream, "per_user"): field for stream, field in per_user.items() if field}
+        process_id, claim = self._own
+        self._named = {**self._named, **named}
+        self._own = (process_id, claim._replace(values=self._named))
+        self._hubs[hub] = per_user
+        self._unchecked.append(per_user)
+        return bool(named) or any(_per_user_in(self._database.agreement, stream) for stream in per_user)
+
+    def remove_hub(self, hub: object) -> None:
+        self._hubs.pop(hub, None)
 
     def read(self) -> Reading:
         """Bring ``database.agreement`` up to date. Raises the database's errors, and the last values hold then."""
@@ -85,13 +110,26 @@ class Agreements(Part):
     def keep(self, *, with_redis: bool) -> None:
         """Read, store what is due, and let the streams follow. Raises the errors of both servers."""
         with self._lock:
-            reading = self.read()
+            reading = self._read_with_hubs()
             due = reading.agreement.to_store()
             if due and self._store.store(reading, due):
                 _log.info("the deployment has stored settings", extra={"settings": ", ".join(sorted(due))})
             trimmings = self._write_layouts(reading)
         if with_redis:
             self._tell_redis(reading, trimmings)
+
+    def _read_with_hubs(self) -> Reading:
+        """Another process may have started a hub since its heartbeat was read. So read it again where that matters."""
+        new_hubs = len(self._unchecked)
+        if new_hubs:
+            self._store.forget()
+        reading = self.read()
+        if any(key.endswith(".per_user") for key in reading.agreement.to_store()):
+            self._store.forget()
+            reading = self.read()
+        for _ in range(new_hubs):
+            _check_per_user(self._unchecked.popleft(), reading.agreement)
+        return reading
 
     def _write_layouts(self, reading: Reading) -> dict[str, Trimming]:
         """Returns the streams whose rows have the values that hold."""
@@ -128,6 +166,25 @@ class Agreements(Part):
         self.undeclared_groups = {key: each.retention for key, each in with_groups.items() if each.trim_ms}
         self._told = state
         self._tell_at = time.monotonic() + _HEARTBEATS_TO_REDIS * self._settings.heartbeat_interval
+
+
+def _per_user_in(agreement: Agreement, stream: str) -> set[str]:
+    """The stored name. Until there is one, the names of the running processes."""
+    key = key_of(stream, "per_user")
+    if key in agreement.stored:
+        return {str(agreement.stored[key])}
+    return {str(claim.values[key]) for claim in agreement.running if key in claim.values}
+
+
+def _check_per_user(per_user: Mapping[str, str], agreement: Agreement) -> None:
+    for stream, field in per_user.items():
+        others = _per_user_in(agreement, stream) - {field}
+        if others:
+            _log.error(
+                "this hub lacks the deployment's rule per_user, and may send private data to all members; give it the"
+                " rule, or see docs/private-data.md to rename the field",
+                extra={"stream": stream, "per_user": field, "deployment": ", ".join(sorted(others))},
+            )
 
 
 def _trims_later(new: StreamLayout, old: StreamLayout) -> bool:

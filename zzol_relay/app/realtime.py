@@ -49,6 +49,7 @@ class RealTime(Part):
         database: Database,
         declare: Callable[[], None],
         event_types: EventTypes,
+        follow_hub: Callable[[object, Mapping[str, str], bool], None],
     ) -> None:
         def admit(stream: str) -> None:
             # A direct event has no place to wait in.
@@ -62,6 +63,7 @@ class RealTime(Part):
         self._database = database
         self._declare = declare
         self._event_types = event_types
+        self._follow_hub = follow_hub
         self._projections: list[Projection[Any]] = []
         self.direct = DirectPublisher(settings, streams, complete, observe, admit, event_types.check)
         self.direct_sync = SyncDirectPublisher(settings, streams, complete, observe, admit, event_types.check)
@@ -139,13 +141,15 @@ class RealTime(Part):
         private = {stream: each.per_user for stream, each in options["rules"].by_stream.items() if each.per_user}
         doubts = {stream: self._check_per_user(stream, field, callbacks) for stream, field in private.items()}
         callbacks = dataclasses.replace(callbacks, inputs=self._input_readers(inputs, callbacks, options["rules"]))
+        per_user = {feed.stream: private.get(feed.stream, "") for feed in feeds}
         hub = hubs.Hub(
             feeds, authenticator, callbacks, observe=self._observe,
             noted_epoch=functools.partial(noted_epoch, self._database),
             # A hub may start before its relay.
             log=ChannelLog(self._database, self._settings, self._declare if durable else lambda: None),
             durable=durable, visits=hubs.Visits(VisitStore(self._database, self._key_of)),
-            draining_hubs=self.draining_hubs, **options,
+            draining_hubs=self.draining_hubs, on_running=functools.partial(self._follow_hub, object(), per_user),
+            **options,
         )  # fmt: skip
         for stream, doubt in doubts.items():
             if doubt is not None:

@@ -11,8 +11,10 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from zzol_relay.base.errors import BrokerUnavailableError
+from zzol_relay.base.settings import Settings
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.pages import Site, root
+from zzol_relay.operations.disagreements import settings_among
 from zzol_relay.operations.find import Found
 from zzol_relay.operations.formatting import format_payload, parse_event_id, parse_number
 from zzol_relay.outbox.sql.writer import OutboxRecord
@@ -46,11 +48,16 @@ class EventPages:
         record = history.record
         before = await self._site.ask(parts.finder.predecessor, record) if isinstance(record, OutboxRecord) else None
         shown = self._site.shows_payload(record.event_type or None)
+        settings = await self._site.ask(self._deployment_settings)
         return self._site.render(
             request, "event.html", viewer, history=history, record=record, before=before,
             payload=format_payload(record.payload) if shown else None, cause=parse_event_id(record.causation_id or ""),
-            max_attempts=self._site.settings.max_attempts, policy=self._site.settings.on_dead_letter,
+            max_attempts=settings.max_attempts, policy=settings.on_dead_letter,
         )  # fmt: skip
+
+    def _deployment_settings(self) -> Settings:
+        parts = self._site.parts
+        return settings_among(parts.instances(), parts.stored_settings(), self._site.settings)
 
     async def find(self, request: Request, viewer: Viewer) -> Response:
         """Search both kinds of events. ``only`` and ``after`` go on with one of them."""

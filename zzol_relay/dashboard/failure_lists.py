@@ -32,6 +32,7 @@ from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.jobs import Busy, first_entry
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.operations.diagnosis import is_silent
+from zzol_relay.operations.disagreements import deployment_settings
 from zzol_relay.operations.formatting import format_payload, parse_duration, parse_number, parse_time
 from zzol_relay.operations.sql.retries import Retry
 
@@ -185,7 +186,7 @@ class ListPages:
             example = page.letters[0].last_error if page.letters else None
         await self._site.read_header(request)
         sample = await self._site.live.latest()
-        settings = self._site.settings
+        settings = deployment_settings(sample, self._site.settings)
         running = [each for each in sample.instances if not is_silent(each, settings)]
         has_worker = any("worker" in each.role and each.redis_standing != "retired" for each in running)
         fields = [

@@ -22,6 +22,7 @@ from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.hub.wire.asgi_server import ServerSide
 from zzol_relay.operations.deployment_state import Sample
 from zzol_relay.operations.diagnosis import diagnose, group_alike, is_well, process_state
+from zzol_relay.operations.disagreements import deployment_settings
 from zzol_relay.operations.sql.statistics import MAX_RETRIES
 
 NO_STREAMING = "zzol_relay.no_streaming"
@@ -74,7 +75,8 @@ class OverviewPages:
 
     async def loss(self, request: Request, viewer: Viewer) -> Response:
         loss = await self._site.ask(self._site.parts.republish.loss)
-        return self._site.render(request, "loss.html", viewer, loss=loss, retention=self._site.settings.retention)
+        settings = deployment_settings(await self._site.live.latest(), self._site.settings)
+        return self._site.render(request, "loss.html", viewer, loss=loss, retention=settings.retention)
 
     async def dismiss_loss(self, request: Request, viewer: Viewer, form: Form) -> Response:
         """Stop reporting the loss. A loss that was found after the page was loaded stays."""

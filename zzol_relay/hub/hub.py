@@ -99,6 +99,7 @@ class Hub:
         durable: Collection[str],
         visits: Visits,
         draining_hubs: set[Hub],
+        on_running: Callable[[bool], None],
     ) -> None:
         if not feeds:
             raise ConfigurationError("a hub needs at least one stream: relay.hub('room', tokens=...)")
@@ -112,6 +113,7 @@ class Hub:
         self.streams = tuple(feed.stream for feed in feeds)
         self.draining = False
         self._draining_hubs = draining_hubs
+        self._on_running = on_running
         self._origins = checked_origins(origins)
         self._clients: dict[str, Client] = {}
         statistics = Statistics(
@@ -222,6 +224,7 @@ class Hub:
         self._registry.begin()
         self._running = True
         self.draining = False
+        self._on_running(True)
         self._calls.start()
         await self._rooms.start()
         await _try_to("register the hub", self._register)
@@ -261,6 +264,7 @@ class Hub:
             await self._stop()
         finally:
             self._draining_hubs.discard(self)
+            self._on_running(False)
 
     async def _stop(self) -> None:
         while self._signals:

@@ -16,7 +16,7 @@ from zzol_relay.operations.operator import DashboardTools, Operator
 from zzol_relay.operations.redis.diagnostics import RedisState, early_shards, unknown_formats
 from zzol_relay.outbox.redis.publisher import OutboxPublisher
 
-DELIVERY_LINES = ("formats", "old shards", "stream keys", "shared streams", "waiting events")
+DELIVERY_LINES = ("formats", "old shards", "stream keys", "shared streams", "settings", "waiting events")
 
 _LET_IT_SEARCH = "check again with a user who may run SCAN, and if Redis has many keys, with a longer redis_timeout"
 _CAUSES = (
@@ -60,6 +60,7 @@ def check_delivery(settings: Settings, engine: Engine | None = None) -> list[Che
         *check_old_shards(settings, say_if_unsure=True),
         line("stream keys", ("shard",), "no other program uses them", fails=True),
         shared,
+        line("settings", ("setting", "contradiction", "settings-ignored"), "the running processes agree"),
         line("waiting events", causes, _intended_waits(sample) or "nothing holds them up"),
     ]
 

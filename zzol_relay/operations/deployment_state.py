@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
+from zzol_relay.base.agreement import Values
 from zzol_relay.base.database.connections.errors import format_error
 from zzol_relay.base.database.row_status import UNPUBLISHED
 from zzol_relay.base.deployment.pauses import Pause
@@ -17,6 +18,7 @@ from zzol_relay.base.deployment.redis.deployments import Deployment
 from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.base.errors import BrokerUnavailableError, SchemaError
 from zzol_relay.base.log import get_logger
+from zzol_relay.operations.disagreements import settings_among
 from zzol_relay.operations.foreign_shards import ForeignShards
 from zzol_relay.operations.last_hour import LastHour, last_hour
 from zzol_relay.operations.operator import Operator, patience
@@ -81,6 +83,8 @@ class Sample:
     """Whether ``redis`` describes a server that no process uses."""
     unattended: Mapping[str, float] = dataclasses.field(default_factory=dict)
     """For each consumer that no process runs, the seconds for which its events have waited since it last read."""
+    stored: Values = dataclasses.field(default_factory=dict)
+    """The settings that the deployment has stored."""
 
     @property
     def by_status(self) -> dict[str, int]:
@@ -122,6 +126,7 @@ class Sampler:
         self._foreign: ForeignShards | tuple[()] = ()
         self._absent_consumers: set[str] = set()
         self._keeps: Mapping[str, float] = {}
+        self._stored: Values = {}
         self._database = SingleFlight(self._ask_database, "zzol-relay-dashboard-db")
         self._redis = SingleFlight(self._ask_redis, "zzol-relay-dashboard-redis")
 
@@ -167,6 +172,7 @@ class Sampler:
                 neighbours_error=self._text(neighbours_error),
                 is_another_redis=is_another_redis,
                 unattended=unattended,
+                stored=self._stored,
             )
 
     def _point(self, overview: Overview | None) -> Point:
@@ -188,7 +194,8 @@ class Sampler:
         """Read it in the background. Wait for it only if what we have is of no use."""
         age = overview.cleanup_age
         now = time.monotonic()
-        kept = None if age is None else age + self._operator.settings.retention
+        retention = settings_among(instances, self._stored, self._operator.settings).retention
+        kept = None if age is None else age + retention
         self._hour_needs = instances, kept
         self._hour_due = now + _HOUR_REFRESH
         is_of_no_use = self._hour is None or now - self._hour[1] > 60.0
@@ -206,6 +213,7 @@ class Sampler:
         parts = self._operator.parts
         overview = parts.overview.overview()
         instances = parts.instances()
+        self._stored = parts.stored_settings()
         self._pauses = tuple(parts.pauses.list())
         running = [each for each in instances if not each.is_silent(self._operator.settings.heartbeat_interval)]
         declared = {name for each in running for name in each.declares("consumers")}

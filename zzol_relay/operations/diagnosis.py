@@ -17,6 +17,7 @@ from zzol_relay.base.deployment.sql.heartbeat import Failing
 from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.base.redis.keys import logical_stream
 from zzol_relay.base.settings import Settings
+from zzol_relay.operations.disagreements import deployment_settings, disagreements
 from zzol_relay.operations.formatting import format_count, format_duration
 from zzol_relay.operations.sql.statistics import MAX_RETRIES
 
@@ -69,6 +70,7 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
                 "Run 'zzol-relay migrate'. Until then, no event can be recorded or published.",
             )
         ]  # fmt: skip
+    settings = deployment_settings(sample, settings)
     found = [
         *_servers(sample),
         *_streams(sample),
@@ -79,7 +81,7 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
         *_processes(sample, settings),
         *_overload(sample, settings),
         *_layouts(sample, settings),
-        *_events(sample),
+        *_events(sample, settings),
         *_losses(sample, settings),
         *_retries(sample),
         *_asked_waits(sample),
@@ -90,6 +92,7 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
         *_unhandled(sample, settings),
         *_projections(sample, settings),
         *_suspicions(sample, settings),
+        *_disagreements(sample, settings),
     ]
     return sorted(found, key=lambda finding: _LEVELS.index(finding.level))
 
@@ -204,7 +207,8 @@ def _other_redis(sample: Sample, settings: Settings) -> Iterator[Finding]:
         yield Finding(
             "other-redis", "warning",
             f"No process uses the Redis that is checked here. They use {_by_redis(running)}.",
-            "Correct redis_url where you run this. Until then, it cannot see what is wrong in the deployment's Redis.",
+            "Correct redis_url where you run this. If that is right, correct key_prefix. Until then, it cannot see what"
+            " is wrong in the deployment's Redis.",
             link="#instances",
         )  # fmt: skip
 
@@ -539,7 +543,7 @@ def _earlier_workers(running: Iterable[Instance]) -> list[str]:
     return [each.name for each in running if "worker" in each.role and not each.heartbeat.repairs_losses]
 
 
-def _events(sample: Sample) -> Iterator[Finding]:
+def _events(sample: Sample, settings: Settings) -> Iterator[Finding]:
     overview = sample.overview
     if overview is None:
         return
@@ -570,7 +574,8 @@ def _events(sample: Sample) -> Iterator[Finding]:
             "Open them, read the error and fix its cause. Then replay them. Nothing sends them automatically.",
             link="dead-letters",
         )  # fmt: skip
-    if overview.blocked and any(each.heartbeat.declared.on_dead_letter == "block" for each in sample.instances):
+    policies = {settings.on_dead_letter, *(each.heartbeat.declared.on_dead_letter for each in sample.instances)}
+    if overview.blocked and "block" in policies:
         yield Finding(
             "blocked", "critical", f"Channels blocked by a dead letter: {overview.blocked}.",
             "Replay or discard the dead letters of these channels. Their later events wait because on_dead_letter is"
@@ -741,6 +746,11 @@ def _suspicions(sample: Sample, settings: Settings) -> Iterator[Finding]:
     by_name = {suspicion.name: suspicion for each in running for suspicion in each.heartbeat.suspicions}
     for name, suspicion in sorted(by_name.items()):
         yield Finding(name, "warning", suspicion.problem, suspicion.advice)
+
+
+def _disagreements(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    for each in disagreements(sample, settings):
+        yield Finding(each.name, "warning", each.problem, each.advice, link=each.link)
 
 
 def _consumer_blocks(sample: Sample, name: str) -> bool:

@@ -338,6 +338,9 @@ def _trimming(facts: RedisFacts) -> Check:
     if facts.by_time is None:
         return not_checked(["trimming"], "the streams that have consumers cannot be read")[0]
     if facts.by_time:
-        fix = "declare these streams with groups=True in every process, or consumers may miss events"
+        fix = (
+            "declare these streams with groups=True in your application, and upgrade processes of release 1.2 or"
+            " earlier; otherwise consumers may miss events"
+        )
         return Check("trimming", "warn", f"trimmed by time, but consumers read them: {', '.join(facts.by_time)}", fix)
     return Check("trimming", "ok", "keeps the events that consumers still have to read")

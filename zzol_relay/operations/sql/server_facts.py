@@ -175,7 +175,10 @@ def _consumed_streams(database: Database) -> tuple[str, ...]:
 
 
 def _declared_streams(database: Database, settings: Settings) -> tuple[tuple[str, int], ...]:
-    running = (each for each in InstanceStore(database).all() if each.beat_age < 3 * settings.heartbeat_interval)
+    instances = InstanceStore(database).all()
+    running = (
+        each for each in instances if each.beat_age < 3 * (each.heartbeat.interval or settings.heartbeat_interval)
+    )
     return tuple(sorted({stream for each in running for stream in each.heartbeat.declared.streams.items()}))
 
 

@@ -37,7 +37,7 @@ class Reading(NamedTuple):
 
 
 class _Known(NamedTuple):
-    """What never changes in a process, so its heartbeat is read only once."""
+    """Its heartbeat is read only once. Only a hub that starts later adds to it: see ``forget``."""
 
     name: str
     values: Values
@@ -84,6 +84,10 @@ class AgreementStore:
         )
         return Reading(agreement, version, layouts, frozenset(running))
 
+    def forget(self) -> None:
+        """Let the next reading look at all heartbeats again."""
+        self._known = {}
+
     def store(self, reading: Reading, values: Values) -> bool:
         """Add these values to the stored ones. False if another process has stored some since ``reading``."""
         t = self._db.tables.lease
@@ -126,6 +130,13 @@ class AgreementStore:
 def read_agreement(database: Database, settings: Settings) -> Agreement:
     """For tools that run once. A started relay keeps ``database.agreement`` up to date."""
     return AgreementStore(database, settings).read().agreement
+
+
+def read_stored(database: Database) -> Values:
+    """Only the stored values, for a tool that has read the heartbeats itself."""
+    duty = database.tables.lease.c
+    row = select(duty.progress).where(duty.name == _ROW)
+    return _decoded(database.run("settings", lambda connection: connection.execute(row).scalar()))
 
 
 def on_dead_letter_in(connection: Connection, database: Database, settings: Settings) -> Literal["skip", "block"]:

@@ -93,6 +93,10 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     declared: Declared = Declared()
     named: Mapping[str, float | bool | str] | None = None
     """See ``base/agreement.py``. None for a release that does not follow the deployment's values."""
+    settings: Mapping[str, float | bool | str] = {}
+    """See ``operations/compared_settings.py``."""
+    per_user: Mapping[str, Sequence[str]] = {}
+    """By stream, that rule of each running hub. '' for a hub without it."""
     interval: float = 0.0
     """Its ``heartbeat_interval``."""
     failing: Mapping[str, Failing] = {}

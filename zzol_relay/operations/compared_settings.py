@@ -1,0 +1,84 @@
+"""Which settings the processes of a deployment must agree on, and what a heartbeat says about them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Any
+
+from zzol_relay.base.agreement import SETTINGS, Value, key_of
+from zzol_relay.base.reporting.masking import mask_value
+from zzol_relay.base.settings import Settings, Stream
+
+if TYPE_CHECKING:
+    from zzol_relay.consumers.consumer import Consumer
+
+
+class Among(Enum):
+    """The processes in which a setting acts. Only those are compared."""
+
+    ALL = auto()
+    POLLERS = auto()
+    SAME_STREAM = auto()
+    """Those that declare the stream, and name the setting."""
+    SAME_CONSUMER = auto()
+    REMEMBERED = auto()
+    """Those that name it. The others follow the deployment: see ``base/agreement.py``."""
+
+
+MUST_AGREE: Mapping[Among, tuple[str, ...]] = {
+    Among.ALL: ("source", "dedup_window", "sequence_ttl"),
+    Among.POLLERS: (
+        "max_attempts", "retry_delay", "retry_delay_max", "restore", "restore_bytes", "cleanup_at", "cleanup_timezone",
+    ),
+    Among.SAME_STREAM: ("durable", "keep"),
+    Among.SAME_CONSUMER: (
+        "stream", "types", "unknown", "on_gap", "on_dead_letter", "on_replay", "max_attempts", "retry_delay",
+        "retry_delay_max",
+    ),
+    Among.REMEMBERED: (*SETTINGS, "per_user"),
+}  # fmt: skip
+"""Everything else may differ:
+
+- Timeouts, leases, pools, batches, limits, ``mode`` and ``wake`` only change how one process works.
+- Secrets are never stored, and neither is the URL of a webhook.
+- A hub's other rules and its limits: services may show one stream to different clients.
+- ``groups=False`` cannot be told from a process that leaves it out, and ``start`` acts only once.
+- ``redis_url``, ``key_prefix``, ``shards`` and a consumer's ``versions`` have findings of their own.
+"""
+
+MAY_DIFFER = ("poller_delay", "claim_lease")
+"""Reported only because their sum must be shorter than the ``dedup_window`` of every process."""
+
+
+def reported_settings(
+    settings: Settings, streams: Iterable[Stream], consumers: Iterable[Consumer], *, polls: bool
+) -> dict[str, Value]:
+    """For ``Heartbeat.settings``. The remembered ones are in ``Heartbeat.named``."""
+    names = [*MUST_AGREE[Among.ALL], "poller_delay"]
+    if polls:
+        names += [*MUST_AGREE[Among.POLLERS], "claim_lease"]
+    values: dict[str, Any] = {name: getattr(settings, name) for name in names}
+    values["source"] = mask_value(settings.source)
+    for stream in streams:
+        values |= {key_of(stream.name, name): getattr(stream, name) for name in MUST_AGREE[Among.SAME_STREAM]}
+    for consumer in consumers:
+        for name in MUST_AGREE[Among.SAME_CONSUMER]:
+            values[f"consumers.{consumer.name}.{name}"] = _option(consumer, name, settings)
+    return {key: _for_json(value) for key, value in values.items() if value is not None}
+
+
+def _option(consumer: Consumer, name: str, settings: Settings) -> Any:
+    if name == "stream":
+        return consumer.stream.name
+    if name == "types":
+        # With "leave", another process handles what this one does not know.
+        return None if consumer.unknown == "leave" else ", ".join(sorted(consumer.types or ["all types"]))
+    return getattr(consumer, name, None) or getattr(settings, name)
+
+
+def _for_json(value: Any) -> Value:
+    """JSON has no infinity, and orjson no integers beyond 64 bits."""
+    if isinstance(value, bool):
+        return value
+    return float(min(value, 1e18)) if isinstance(value, int | float) else str(value)

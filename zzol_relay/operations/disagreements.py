@@ -1,0 +1,246 @@
+"""Finds where the processes of a deployment have different settings, and which values hold. Nothing here does I/O.
+
+``compared_settings.py`` says which settings must agree. ``diagnose`` reports all of this as warnings.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+
+from zzol_relay.base.agreement import RETENTIONS, SETTINGS, Agreement, Claim, Value, Values, key_of, protection, safest
+from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
+from zzol_relay.base.deployment.sql.instances import Instance
+from zzol_relay.base.redis.keys import logical_stream
+from zzol_relay.base.settings import DEFAULT_STREAM_RETENTION, LEFT_OUT, Settings
+from zzol_relay.operations.compared_settings import MAY_DIFFER
+from zzol_relay.operations.formatting import format_duration, format_size
+
+if TYPE_CHECKING:
+    from zzol_relay.operations.deployment_state import Sample
+
+_GROUP_BEHIND = 300.0
+"""A group that nobody declares is named after so many seconds, or after its stream's retention if that is shorter."""
+_RESTART = 30.0
+"""It is never named sooner, because its program may only be restarting."""
+_DURATIONS = ("retention", "_delay", "_delay_max", "_window", "_ttl", "keep", "_lease", "_interval")
+
+
+class Problem(NamedTuple):
+    """The fields of a ``Finding``."""
+
+    name: str
+    problem: str
+    advice: str
+    link: str = "#instances"
+
+
+class _Process(NamedTuple):
+    name: str
+    polls: bool
+    heartbeat: Heartbeat
+
+
+def disagreements(sample: Sample, settings: Settings) -> Iterator[Problem]:
+    running = _running(sample.instances, settings)
+    agreement = _agreement(running, sample.stored)
+    yield from _different_values(running)
+    yield from _different_per_user(running, agreement)
+    yield from _contradictions(running, agreement)
+    yield from _earlier_releases(running, agreement)
+    yield from _undeclared_groups(sample, running, agreement)
+
+
+def deployment_settings(sample: Sample, settings: Settings) -> Settings:
+    """``settings`` with the retentions and the ``on_dead_letter`` that the workers use. It is only for reports."""
+    return settings_among(sample.instances, sample.stored, settings)
+
+
+def settings_among(instances: Iterable[Instance], stored: Values, settings: Settings) -> Settings:
+    """As ``deployment_settings``, without a sample."""
+    running = _running(instances, settings)
+    agreement = _agreement(running, stored)
+    holding = copy.copy(settings)
+    for name in SETTINGS:
+        value = _of_workers(name, running, agreement) or agreement.value(name, getattr(settings, name))
+        # Without the checks of Settings: the value need not fit the other settings of this process.
+        msgspec.structs.force_setattr(holding, name, value)
+    return holding
+
+
+def _running(instances: Iterable[Instance], settings: Settings) -> list[_Process]:
+    running = [each for each in instances if not each.is_silent(settings.heartbeat_interval)]
+    running.sort(key=lambda each: each.name)
+    return [_Process(each.name, "worker" in each.role, each.heartbeat) for each in running]
+
+
+def _agreement(running: Iterable[_Process], stored: Values) -> Agreement:
+    claims = [Claim(each.name, each.heartbeat.named or {}) for each in running]
+    return Agreement(running=claims, stored=stored)
+
+
+def _of_workers(name: str, running: Iterable[_Process], agreement: Agreement) -> Any:
+    """Any worker may be the one that acts, so this is the value that protects least. None if no worker tells."""
+    named = [each.heartbeat.named for each in running if each.polls and each.heartbeat.named is not None]
+    # The daily cleanup follows a shorter retention only when that is stored.
+    values = [agreement.value(name, each.get(name, LEFT_OUT[name]), cautious=name in RETENTIONS) for each in named]
+    return min(values, key=lambda value: protection(name, value) or 0.0, default=None)
+
+
+def _different_values(running: Sequence[_Process]) -> Iterator[Problem]:
+    by_key: dict[str, dict[Value, list[str]]] = {}
+    for each in running:
+        for key, value in {**each.heartbeat.settings, **(each.heartbeat.named or {})}.items():
+            by_key.setdefault(key, {}).setdefault(value, []).append(each.name)
+    for key, by_value in sorted(by_key.items()):
+        is_compared = key not in MAY_DIFFER and not key.endswith((".groups", ".per_user"))
+        if len(by_value) < 2 or not is_compared:
+            continue
+        problem = f"Processes disagree about {key}: {_by_value(key, by_value)}."
+        holding = safest(key, by_value)
+        if holding is None:
+            advice = "Each process uses its own value. Finish the rollout, or give these processes the same value."
+        else:
+            problem += f" The value that loses nothing holds: {_shown(key, holding)}."
+            advice = "Finish the rollout, or name this setting only in your application. The other processes follow it."
+        yield Problem(f"setting:{key}", problem, advice)
+
+
+def _different_per_user(running: Sequence[_Process], agreement: Agreement) -> Iterator[Problem]:
+    by_stream: dict[str, dict[Value, list[str]]] = {}
+    for each in running:
+        for stream, fields in each.heartbeat.per_user.items():
+            for field in fields:
+                by_stream.setdefault(stream, {}).setdefault(field, []).append(each.name)
+    for stream, by_field in sorted(by_stream.items()):
+        key = key_of(stream, "per_user")
+        stored = agreement.stored.get(key)
+        if stored:
+            by_field.setdefault(str(stored), []).insert(0, "the database")
+        if len(by_field) > 1:
+            yield Problem(
+                f"setting:{key}",
+                f"Hubs disagree about per_user of the stream {stream}: {_by_value(key, by_field)}.",
+                "A hub with another name or none may send private data to all members. Give it the rule, and restart"
+                " it. To rename the field, see docs/private-data.md.",
+            )
+
+
+def _contradictions(running: Sequence[_Process], agreement: Agreement) -> Iterator[Problem]:
+    """Each process has checked its own settings. These pairs come from different ones."""
+
+    def numbers(key: str) -> list[tuple[float, str]]:
+        found = ((each.heartbeat.settings.get(key), each.name) for each in running)
+        return sorted((value, name) for value, name in found if isinstance(value, float))
+
+    windows = numbers("dedup_window")
+    intervals = sorted((each.heartbeat.interval, each.name) for each in running)
+    for name, other, values, harm in (
+        ("inbox_retention", "heartbeat_interval", intervals, "a consumer may handle events again"),
+        ("retention", "dedup_window", windows, "the cleanup may delete events too early"),
+    ):
+        holding = _of_workers(name, running, agreement)
+        if holding is not None and values and holding < values[-1][0]:
+            seconds, process = values[-1]
+            sources = [each.process for each in agreement.running if each.values.get(name) == holding]
+            yield Problem(
+                f"contradiction:{name}",
+                f"{name} is {_shown(name, holding)} in {_some(sources) or 'the deployment'}, which is shorter than"
+                f" {other} of {process}, {_shown(other, seconds)}.",
+                f"Make {name} much longer than {other}. Otherwise {harm}.",
+            )
+    delays = numbers("poller_delay")
+    leases = numbers("claim_lease")
+    if windows and delays and leases:
+        window, publisher = windows[0]
+        delay, recorder = delays[-1]
+        lease, poller = leases[-1]
+        if window <= delay + lease:
+            yield Problem(
+                "contradiction:dedup_window",
+                f"dedup_window is {window:g} s in {publisher}, which is not longer than poller_delay of {recorder},"
+                f" {delay:g} s, plus claim_lease of {poller}, {lease:g} s.",
+                "Make dedup_window longer than that sum. Otherwise events may be published twice after a crash.",
+            )
+
+
+def _earlier_releases(running: Sequence[_Process], agreement: Agreement) -> Iterator[Problem]:
+    ignored = {each.name: _ignored_by(each, agreement) for each in running if each.heartbeat.named is None}
+    names = [name for name, keys in ignored.items() if keys]
+    if names:
+        keys = sorted({key for keys in ignored.values() for key in keys})
+        yield Problem(
+            "settings-ignored",
+            f"Some processes do not follow the deployment's stored values of {_some(keys)}: {_some(names)}.",
+            "They run release 1.2 or earlier, and use only their own settings. Upgrade them. Until then, give them"
+            " these settings too, or they may delete or pass events that the others keep.",
+        )
+
+
+def _ignored_by(process: _Process, agreement: Agreement) -> list[str]:
+    """The settings that protect more than their defaults, and that this earlier release may lack."""
+    declared = process.heartbeat.declared
+    consumed = {each.stream for each in declared.consumers.values()}
+    defaults: dict[str, Value] = {name: LEFT_OUT[name] for name in RETENTIONS if process.polls}
+    if declared.on_dead_letter != "block":
+        defaults["on_dead_letter"] = LEFT_OUT["on_dead_letter"]
+    for stream in declared.streams:
+        defaults[key_of(stream, "retention")] = DEFAULT_STREAM_RETENTION
+        if stream not in consumed:
+            defaults[key_of(stream, "groups")] = False
+    return [key for key, default in defaults.items() if agreement.value(key, default) != default]
+
+
+def _undeclared_groups(sample: Sample, running: Sequence[_Process], agreement: Agreement) -> Iterator[Problem]:
+    if sample.overview is None or sample.redis is None or sample.is_another_redis:
+        return
+    declared = {name for each in running for name in each.heartbeat.declared.consumers}
+    holding_up: dict[str, float] = {}
+    for shard in sample.redis.streams:
+        trimming = agreement.trimming_of(logical_stream(shard.key))
+        if trimming is None or not trimming.retention:
+            continue
+        patience = max(_RESTART, min(trimming.retention, _GROUP_BEHIND))
+        for group in shard.groups:
+            if group.behind > patience:
+                holding_up[group.name] = max(group.behind, holding_up.get(group.name, 0.0))
+    for name, behind in sorted(holding_up.items()):
+        is_paused = any(pause.covers("consumer", name) for pause in sample.pauses)
+        has_own_finding = name in sample.unattended or is_paused
+        if name not in declared and not has_own_finding:
+            yield Problem(
+                f"group:{name}",
+                f"No process declares the consumer group {name}, and it is {format_duration(behind)} behind. Redis"
+                " keeps every event that it has not handled, so the stream grows.",
+                "If another program reads with this group, let it catch up. Otherwise run"
+                f" 'XGROUP DESTROY KEY {name}' in Redis for each key: {_some(list(sample.redis.shards_of(name)))}.",
+                link="#streams",
+            )
+
+
+def _by_value(key: str, by_value: Mapping[Value, Sequence[str]]) -> str:
+    """For example "3 in app:1, app:2; 10 in worker:1"."""
+    return "; ".join(f"{_shown(key, value)} in {_some(names)}" for value, names in by_value.items())
+
+
+def _shown(key: str, value: Value) -> str:
+    """Rounded only if nothing is lost, so that two values never look the same."""
+    if isinstance(value, bool):
+        return str(value)
+    if isinstance(value, str):
+        return f'"{value}"' if value else "none"
+    if key.endswith(_DURATIONS):
+        units = ((86400, "d"), (3600, "h"), (60, "min"))
+        size, unit = next(((size, unit) for size, unit in units if value and value % size == 0), (1, "s"))
+        return f"{value / size:.12g} {unit}"
+    if key.endswith("_bytes") and value % (1 << 20) == 0 and value < 1 << 30:
+        return format_size(int(value))
+    return f"{value:.15g}"
+
+
+def _some(names: Sequence[str]) -> str:
+    more = f", and {len(names) - 5} more" if len(names) > 5 else ""
+    return ", ".join(names[:5]) + more
