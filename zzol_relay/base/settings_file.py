@@ -11,6 +11,7 @@ from typing import Any
 
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.settings import SECRETS, Settings, origins
+from zzol_relay.base.spellings.doubts import toml_float
 from zzol_relay.base.spellings.foreign_files import describe_foreign_file
 from zzol_relay.base.spellings.placeholders import fill
 from zzol_relay.base.spellings.values import suggestion, text_of
@@ -115,13 +116,28 @@ def misplaced(file: Mapping[str, Any]) -> Iterator[str]:
             yield from _misplaced_in((name,), value)
 
 
-def _misplaced_in(path: tuple[str, ...], table: Mapping[str, Any]) -> Iterator[str]:
+def without_misplaced(table: Mapping[str, Any], path: tuple[str, ...] = ()) -> dict[str, Any]:
+    """The values of the file, without those that ``misplaced`` warns of."""
+    kept: dict[str, Any] = {}
+    for name, value in table.items():
+        if isinstance(value, dict):
+            kept[name] = without_misplaced(value, (*path, name))
+        elif not path or not _is_misplaced(path, name):
+            kept[name] = value
+    return kept
+
+
+def _is_misplaced(path: tuple[str, ...], name: str) -> bool:
     is_stream_or_webhook = len(path) == 2
     own_names = _ALSO_IN_TABLES.get(path[0], ()) if is_stream_or_webhook else ()
+    return name in _OF_THE_TOP and name not in own_names
+
+
+def _misplaced_in(path: tuple[str, ...], table: Mapping[str, Any]) -> Iterator[str]:
     for name, value in table.items():
         if isinstance(value, dict):
             yield from _misplaced_in((*path, name), value)
-        elif name in _OF_THE_TOP and name not in own_names:
+        elif _is_misplaced(path, name):
             yield f"a setting in [{'.'.join(path)}] is ignored: {_move_up(name)}"
 
 
@@ -131,7 +147,7 @@ def _move_up(name: str) -> str:
 
 def _parse(path: Path, text: str) -> dict[str, Any]:
     try:
-        values = tomllib.loads(text)
+        values = tomllib.loads(text, parse_float=toml_float)
     except tomllib.TOMLDecodeError as error:
         raise ConfigurationError(f"{path} is not TOML: {error}{_toml_hint(str(error), text)}") from None
     check_names(str(path), values, _OF_THE_TOP)

@@ -21,6 +21,7 @@ from msgspec import Meta
 
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.reporting.masking import mask_value
+from zzol_relay.base.spellings.doubts import warn_if_doubtful
 from zzol_relay.base.spellings.key_forms import unwrapped
 
 _LONGEST = 100
@@ -49,7 +50,7 @@ _BOOLEANS |= dict.fromkeys(("false", "no", "off", "0", "n", "f"), False)
 def read(name: str, value: object, kind: Any) -> Any:
     """``value`` as the type ``kind``. ``Meta`` gives its bounds, and as ``extra`` its ``unit`` or an ``example``."""
     try:
-        return _read(value, kind)
+        return _read(name, value, kind)
     except ConfigurationError as error:
         raise ConfigurationError(f"{name}: {error}") from None
 
@@ -126,7 +127,9 @@ def moment(text: str, now: datetime.datetime) -> datetime.datetime:
             return datetime.datetime.fromtimestamp(float(word), datetime.UTC)
         if not re.fullmatch(r"20\d\d[01]\d[0-3]\d", word):
             with suppress(ConfigurationError):
-                return now - datetime.timedelta(seconds=duration(word.removesuffix(" ago")))
+                seconds = duration(word.removesuffix(" ago"))
+                warn_if_doubtful("a time before now", unwrapped(text).removesuffix(" ago"), seconds, "s")
+                return now - datetime.timedelta(seconds=seconds)
         iso = re.sub(r" *(utc|gmt|z)$", "", word)
         found = datetime.datetime.fromisoformat(re.sub(r" +(?=[+-]\d[\d:]*$)", "", iso).upper())
         # In a date alone, Python takes any character for the T, also the sign of an offset.
@@ -152,7 +155,7 @@ def suggestion(name: str, known: Collection[str]) -> str:
     return f"; did you mean {close[0]!r}?" if close else ""
 
 
-def _read(value: object, kind: Any) -> Any:
+def _read(name: str, value: object, kind: Any) -> Any:
     if get_origin(kind) in (Union, UnionType):
         (kind,) = (each for each in get_args(kind) if each is not NoneType)
         if value is None or value == "" or (value == "null" and _parts(kind)[0] is not str):
@@ -178,11 +181,15 @@ def _read(value: object, kind: Any) -> Any:
     if number is None:
         raise ConfigurationError(f"{_shown(value)} is not a number; write it like 20 or 0.25")
     try:
-        return msgspec.convert(number, Annotated[kind, meta])
+        checked = msgspec.convert(number, Annotated[kind, meta])
     except msgspec.ValidationError:
         bounds = (("above", meta.gt), ("at least", meta.ge), ("below", meta.lt), ("at most", meta.le))
         allowed = " and ".join(f"{words} {bound:.15g}" for words, bound in bounds if bound is not None)
         raise ConfigurationError(f"must be {allowed}, not {_shown(value)}") from None
+    is_a_share = meta.le == 1
+    if not is_a_share:
+        warn_if_doubtful(name, value, number, extra.get("unit", ""))
+    return checked
 
 
 def _parts(kind: Any) -> tuple[Any, Meta]:
@@ -196,7 +203,8 @@ def _text(value: object, meta: Meta) -> str:
         value = f"{match[1]:0>2}:{match[2]}"
     if not isinstance(value, str):
         # Without the value, which may be a secret.
-        raise ConfigurationError(f"must be text, not {type(value).__name__}; put it in quotes")
+        given = "float" if isinstance(value, float) else type(value).__name__
+        raise ConfigurationError(f"must be text, not {given}; put it in quotes")
     if meta.pattern is None:
         return value
     for form in (value, unwrapped(value)):

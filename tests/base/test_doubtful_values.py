@@ -1,0 +1,75 @@
+"""A value that probably means something else keeps its meaning, and the log says once how it was read."""
+
+import copy
+import pickle
+from datetime import UTC, datetime
+
+import msgspec
+import pytest
+
+from zzol_relay import Settings, Stream
+from zzol_relay.base.settings_file import load_settings, read_file
+from zzol_relay.base.spellings import doubts
+from zzol_relay.base.spellings.values import moment
+from zzol_relay.hub import Limits
+from zzol_relay.server.config import load_config
+
+
+@pytest.fixture
+def said(caplog):
+    doubts._warn.cache_clear()
+    return lambda: [(each.written, each.read_as, each.write) for each in caplog.records if hasattr(each, "read_as")]
+
+
+@pytest.mark.parametrize(
+    ("name", "written", "value", "advice"),
+    [
+        ("audit_retention", "6M", 360, "6m for minutes, or 180d for months"),
+        ("audit_retention", "1.30h", 4680, "1h30m for hours and minutes, or 78m"),
+        ("audit_retention", "86.400", 86.4, "86400 if the dot separates thousands, or 86.4"),
+        ("poll_interval", "1.125 ms", 0.001125, "1125 ms if the dot separates thousands, or 1.1250 ms"),
+        ("direct_queue", "20.000", 20, "20000 if the dot separates thousands, or 20"),
+        ("batch_bytes", "1M", 1048576, "1MiB for steps of 1024, or 1MB for steps of 1000"),
+    ],
+)
+def test_an_argument_and_a_variable_keep_their_meaning(said, name, written, value, advice):
+    assert getattr(Settings(**{name: written}), name) == value
+    assert getattr(Settings.load({f"ZZOL_{name.upper()}": written}), name) == value
+    assert [(text, float(read_as.split()[0]), write) for text, read_as, write in said()] == [
+        (written, value, advice)
+    ] * 2
+
+
+def test_ordinary_spellings_and_texts_get_no_warning(said):
+    for written in ("6m", "6 MIN", "1H30M", "500MS", "0.250", "1.5", "1.25h", "1000.000", "1.000e3", 1.125):
+        Settings.load({}, audit_retention=written)
+    for written in ("1MB", "1MiB", "1Mi", "1.5 MB", "20,000"):
+        Settings.load({}, batch_bytes=written)
+    Settings.load({}, cleanup_share="1.000", api_key="20.000", source="6M")
+    assert said() == []
+
+
+def test_copies_do_not_say_it_again(said):
+    for _ in range(2):
+        for made in (Stream(name="room", keep="6M"), Settings.load({}, retention="60M")):
+            msgspec.structs.replace(pickle.loads(pickle.dumps(copy.deepcopy(made))))
+        Limits(connections="20.000")
+    assert [each[:2] for each in said()] == [("6M", "360 seconds"), ("60M", "3600 seconds"), ("20.000", "20")]
+
+
+def test_a_float_of_the_file_counts_as_it_is_written(said, tmp_path):
+    path = tmp_path / "relay.toml"
+    path.write_text(
+        "claim_lease = 30.000\nbatch_rows = 20.0\n[streams.a]\nkeep = 3.600\n[limits]\nconnections = 20.000"
+    )
+    for _ in range(2):
+        file = read_file(path)
+        values = [load_settings(file, {}).claim_lease, load_config(file, {}).streams["a"].keep]
+        values.append(load_config(file, {}).limits.connections)
+    assert [repr(value) for value in values] == ["30.0", "3.6", "20"]
+    assert [each[0] for each in said()] == ["30.000", "3.600", "20.000"]
+
+
+def test_a_time_of_a_command_is_doubted_too(said):
+    assert moment("6M ago", datetime(2026, 1, 1, 0, 6, tzinfo=UTC)) == datetime(2026, 1, 1, tzinfo=UTC)
+    assert [each[:2] for each in said()] == [("6M", "360 seconds")]
