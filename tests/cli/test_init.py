@@ -88,7 +88,7 @@ def test_the_lines_that_are_comments_work_too(everything, tmp_path):
     (tmp_path / "relay.toml").write_text(text)
     file = read_file(tmp_path / "relay.toml")
     config = load_config(file, {})
-    assert (count, file["schema"], config.probe_port, config.streams["room"].durable) == (3, "relay", 9100, True)
+    assert (count, file["schema"], config.probe_port, config.streams["room"].durable) == (4, "relay", 9100, True)
 
 
 def test_a_password_stays_as_it_is_and_is_not_printed(tmp_path):

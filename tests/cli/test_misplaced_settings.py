@@ -33,7 +33,10 @@ def test_a_command_warns_and_prints_the_same(file, table, name):
     before = run_cli("--config", str(file), "settings")
     file.write_text(f'{file.read_text()}{table}\n{name} = "s3cret"\n')
     after = run_cli("--config", str(file), "settings")
-    assert (after.code, after.out, before.err) == (0, before.out, "")
+    without_database = (
+        "zzol-relay: the values of the deployment are not shown: the file of the database does not exist\n"
+    )
+    assert (after.code, after.out, before.err) == (0, before.out, without_database)
     assert f"a setting in {table or '[streams.room]'} is ignored: move {name!r} to the top" in after.err
     assert "s3cret" not in after.err
 
@@ -46,7 +49,7 @@ def test_serve_only_refuses(file):
 
 
 def test_a_setting_that_the_stream_has_too_is_explained(file):
-    file.write_text(f'{file.read_text()}retention = "7d"\n')
+    file.write_text(f'{file.read_text()}retention = "10m"\nretention = "7d"\n')
     assert "belongs above the first [table]" in run_cli("--config", str(file), "settings").err
 
 

@@ -1,8 +1,15 @@
 """``zzol-relay settings``, and the page docs/settings.md."""
 
+import socket
+
+import pytest
+
 from tests.support.cli import run_cli
 from tests.support.settings_page import PATH, markdown
-from zzol_relay import Settings
+from tests.support.waiting import wait_until
+from zzol_relay import Relay, Settings, Stream
+from zzol_relay.app.entrance import process_of
+from zzol_relay.base.deployment.sql.agreement import AgreementStore
 
 
 def test_docs_settings_md_is_up_to_date():
@@ -33,3 +40,84 @@ def test_current_values_and_their_sources_are_shown(tmp_path):
     assert piped.rows[0] == ["setting", "value", "source"]
     assert ["poll_interval", "2.0", "ZZOL_POLL_INTERVAL"] in piped.rows
     assert "s3cret" not in answer.out + piped.out
+
+
+def shown_rows(*arguments, **env):
+    answer = run_cli(*arguments, "settings", **env)
+    assert answer.code == 0
+    return {name: (value, source) for name, value, source in answer.rows}
+
+
+def test_what_holds_in_the_deployment_is_added(cli_env, monkeypatch):
+    monkeypatch.setattr("zzol_relay.cli.deployment_settings.PATIENCE", 60)
+    assert run_cli("migrate", **cli_env).code == 0
+    streams = [Stream(name="room", shards=2, groups=True, durable=True, keep="2d")]
+    settings = Settings.load(cli_env, retention="30d")
+    with Relay(settings.database_url, streams, settings=settings) as relay:
+        store = AgreementStore(process_of(relay).database, settings)
+        stored = {"on_dead_letter": "block", "streams.room.retention": 3600.0, "streams.room.per_user": "hands"}
+        assert store.store(store.read(), stored)
+        wait_until(lambda: store.read().agreement.running)
+        running = f"process {store.read().agreement.running[0].process}"
+        rows = shown_rows(**cli_env)
+        plain = run_cli("settings", "--json", **cli_env).json
+        everything = run_cli("settings", "--json", "--all", **cli_env).json
+    assert rows["retention"] == ("86400.0", "default")
+    assert {name.removeprefix("deployment."): rows[name] for name in rows if name.startswith("deployment.")} == {
+        "retention": ("2592000.0", running),
+        "inbox_retention": ("604800.0", "default"),
+        "checkpoint_retention": ("7776000.0", "default"),
+        "audit_retention": ("7776000.0", "default"),
+        "on_dead_letter": ("block", "stored"),
+        "streams.room.shards": ("2", "stored"),
+        "streams.room.retention": ("3600.0", "stored"),
+        "streams.room.groups": ("True", running),
+        "streams.room.durable": ("True", "stored"),
+        "streams.room.keep": ("172800.0", "stored"),
+        "streams.room.per_user": ("hands", "stored"),
+    }
+    assert tuple(plain) == Settings.__struct_fields__
+    holds = {"value": "block", "source": "stored"}
+    assert plain["on_dead_letter"] == {"value": "skip", "source": "default", "deployment": holds}
+    assert everything.keys() == rows.keys() - {"setting"}
+
+
+@pytest.mark.parametrize("case", ["no database URL", "does not exist", "zzol-relay migrate", "does not answer"])
+def test_it_needs_no_database(case, tmp_path, monkeypatch):
+    file = tmp_path / "relay.db"
+    url = "" if case == "no database URL" else f"sqlite:///{file}"
+    if case == "zzol-relay migrate":
+        file.touch()
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        is_silent = case == "does not answer"
+        monkeypatch.setattr("zzol_relay.cli.deployment_settings.PATIENCE", 0.05 if is_silent else 60)
+        if is_silent:
+            url = f"mysql://u:s3cret@127.0.0.1:{silent.getsockname()[1]}/game"
+        answer = run_cli("settings", ZZOL_DATABASE_URL=url)
+    assert (answer.code, len(answer.rows)) == (0, 1 + len(Settings.__struct_fields__))
+    assert case in answer.err
+    assert "s3cret" not in answer.err
+    assert file.exists() == (case == "zzol-relay migrate")
+
+
+def test_the_rules_and_limits_of_the_server_are_shown_as_they_were_read(tmp_path):
+    path = tmp_path / "relay.toml"
+    hook = '[webhooks.mail]\nstream = "room"\nurl = "http://127.0.0.1/s3cret"\n'
+    path.write_text(f'[streams.room]\nkeep = "6m"\nsubscribe = "USER"\n{hook}[limits]\nconnections = "20,000"\n')
+    rows = shown_rows("--config", str(path), ZZOL_PORT="81")
+    assert rows["serve.streams.room.keep"] == ("360.0", "--config")
+    assert rows["serve.streams.room.subscribe"] == ("user", "--config")
+    assert rows["serve.streams.room.publish"] == ("nobody", "default")
+    assert rows["serve.streams.room.groups"] == ("True", "--config")
+    assert rows["serve.limits.connections"] == ("20000", "--config")
+    assert rows["serve.port"] == ("81", "ZZOL_PORT")
+    assert "s3cret" not in str(rows)
+
+    path.write_text('[limits]\nconnections = "many"\n')
+    answer = run_cli("--config", str(path), "settings")
+    assert (answer.code, "not a whole number" in answer.err) == (0, True)
+
+
+def test_the_file_of_init_leaves_the_retention_to_the_deployment(tmp_path):
+    assert run_cli("init", str(tmp_path)).code == 0
+    assert shown_rows("--config", str(tmp_path / "relay.toml"))["serve.streams.room.retention"] == ("600.0", "default")

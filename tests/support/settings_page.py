@@ -32,6 +32,16 @@ A setting comes from the first of these that has it:
 when the relay is created. Variables that Kubernetes sets for a service named `zzol-...` (`ZZOL_RELAY_SERVICE_HOST`)
 are ignored.
 
+## Settings of the deployment
+
+Most settings belong to one process. These belong to the whole deployment, so you name them only in your application:
+
+- `retention`, `inbox_retention`, `checkpoint_retention`, `audit_retention` and `on_dead_letter`
+- a stream's `retention`, `groups`, `durable` and `keep`
+
+[One deployment, one set of rules](deployment-settings.md) says which value holds. `zzol-relay settings`
+[shows it](cli.md#see-the-settings).
+
 ## How to write a value
 
 Arguments, variables and the file take the same spellings, in small or capital letters.
@@ -45,6 +55,15 @@ Arguments, variables and the file take the same spellings, in small or capital l
 | URL | see [Connections](connections.md) |
 
 On this page, durations are in seconds and sizes in bytes. Each number must be above 0, unless its row says otherwise.
+
+Some spellings are easy to misread. The log warns once of each, and says how it was read:
+
+| You write | It is read as | Write instead |
+|---|---|---|
+| `6M` | 6 minutes | `6m`, or `180d` for 6 months |
+| `20.000`, also without quotes in the file | 20 | `20000`, or `20` |
+| `1.30h` | 78 minutes | `1h30m` |
+| `1M` as a size | 1,048,576 bytes | `1MiB`, or `1MB` |
 
 Quotes, a line end or a byte order mark around such a value do no harm. A key or password with them is accepted both
 with and without them, and the log has a warning. Tokens are signed with the key as it is written.
@@ -70,7 +89,8 @@ Give these to `Stream(name=...)`, or write them under `[streams.NAME]`. In the f
 | `durable` | off | Clients get the recorded events that they have missed [from the database](recovery.md). |
 | `keep` | 0 | How long the database keeps the events, if that is longer than the setting `retention`. |
 
-The database remembers `durable` and `keep`. A process that leaves them out does not change them.
+The database [remembers](deployment-settings.md) `retention`, `durable` and `keep`. A process that leaves them out
+does not change them.
 
 ## Limits of the hub
 

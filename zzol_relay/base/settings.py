@@ -182,7 +182,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """``hybrid`` publishes events right after the commit, and polls for those that are left. ``polling`` only polls."""
     on_dead_letter: Literal["skip", "block"] = LEFT_OUT["on_dead_letter"]
     """What happens to a channel with a dead letter: ``skip`` publishes its later events, ``block`` lets them wait until
-    an operator has replayed or discarded it."""
+    an operator has replayed or discarded it. It belongs to the deployment."""
     max_payload_bytes: Annotated[int, Meta(gt=0, lt=1 << 24, extra={"unit": "bytes"})] = 256 * 1024
     """The largest data of one event, as JSON. The database column takes less than 16 MiB."""
     tracing: bool = False
@@ -226,9 +226,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     retention: Seconds = LEFT_OUT["retention"]
     """The outbox keeps published and discarded events for this long. Then the next daily cleanup deletes them,
-    unless a consumer group still needs them."""
+    unless a consumer group still needs them. It belongs to the deployment."""
     audit_retention: Seconds = LEFT_OUT["audit_retention"]
-    """Entries of the audit log (what operators did) are deleted after this time."""
+    """Entries of the audit log (what operators did) are deleted after this time. It belongs to the deployment."""
     cleanup_at: TimeOfDay = "04:00"
     """When the daily cleanup runs."""
     cleanup_timezone: str = "UTC"
@@ -338,9 +338,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     inbox_retention: Seconds = LEFT_OUT["inbox_retention"]
     """Consumers remember for this long which events they have handled. Keep it longer than events stay in a stream,
     much longer than ``heartbeat_interval``, and longer than any outage. If the cleanup deletes a consumer's last events
-    from the inbox, the consumer can conclude that the database has lost them, and handle them again."""
+    from the inbox, the consumer can conclude that the database has lost them, and handle them again. It belongs to
+    the deployment."""
     checkpoint_retention: Seconds = LEFT_OUT["checkpoint_retention"]
-    """Consumers remember the last sequence of an inactive channel for this long."""
+    """Consumers remember the last sequence of an inactive channel for this long. It belongs to the deployment."""
 
     def __post_init__(self) -> None:
         for name, kind in _kinds(Settings).items():

@@ -2,29 +2,108 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
-from typing import Any
+from collections.abc import Mapping
+from typing import Annotated, Any
 
+import msgspec
 import typer
 
+from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.reporting.masking import mask_value
-from zzol_relay.base.settings import SECRETS, Settings, origins
-from zzol_relay.cli.context import Json, options_of
+from zzol_relay.base.settings import ENV_PREFIX, SECRETS, Settings, origins, server_variables
+from zzol_relay.base.settings_file import OF_THE_SERVER, require_variables, without_misplaced
+from zzol_relay.cli import logs
+from zzol_relay.cli.context import Json, Options, options_of
+from zzol_relay.cli.deployment_settings import Shown, read_deployment
 from zzol_relay.cli.output import print_json, print_table
 
+_PLAIN = tuple(name for name in OF_THE_SERVER if name not in ("streams", "limits", "webhooks", "backend"))
+"""Webhooks and the backend are not shown, because any part of their URLs may be a secret."""
 
-def settings(context: typer.Context, json: Json = False) -> None:
-    """Show the current settings and where each one comes from. Passwords are masked."""
+
+def settings(
+    context: typer.Context,
+    json: Json = False,
+    everything: Annotated[bool, typer.Option("--all", help="With --json: also streams, rules and limits.")] = False,
+) -> None:
+    """Show the current settings and where each one comes from. Passwords are masked.
+
+    Rows that begin with "serve." are the rules and limits of --config. Rows that begin with "deployment." are the
+    values that hold for all processes. They are left out if the database does not answer.
+    """
     options = options_of(context)
+    own = _of_this_command(options)
+    notes = []
+    try:
+        served = _of_the_server(options.file)
+    except ConfigurationError as error:
+        served = {}
+        notes.append(f"the rules and limits of serve are not shown: {error}")
+    deployment = read_deployment(options.settings)
+    if isinstance(deployment, str):
+        notes.append(f"the values of the deployment are not shown: {deployment}")
+        deployment = {}
+
+    rows = own | _below("serve", served) | _below("deployment", deployment)
+    if json:
+        # Scripts take each key for the name of a setting, so only --all adds keys.
+        entries = {name: each._asdict() for name, each in (rows if everything else own).items()}
+        for name in own.keys() & deployment.keys():
+            entries[name]["deployment"] = deployment[name]._asdict()
+        print_json(entries)
+    else:
+        print_table(("Setting", "Value", "Source"), [(name, *each) for name, each in rows.items()])
+    for note in notes:
+        logs.tell(note)
+
+
+def _of_this_command(options: Options) -> dict[str, Shown]:
     sources = origins(os.environ, options.given)
     sources |= {name: "--config" for name in options.file if sources.get(name) == "default"}
-    shown = [
-        (name, _masked(name, getattr(options.settings, name)), sources[name]) for name in Settings.__struct_fields__
-    ]
-    if json:
-        print_json({name: {"value": value, "source": source} for name, value, source in shown})
-    else:
-        print_table(("Setting", "Value", "Source"), shown)
+    return {
+        name: Shown(_masked(name, getattr(options.settings, name)), sources[name])
+        for name in Settings.__struct_fields__
+    }
+
+
+def _of_the_server(file: Mapping[str, Any]) -> dict[str, Shown]:
+    """What ``serve`` makes of the file. Raises ``ConfigurationError`` if it would refuse it."""
+    if file.keys().isdisjoint(OF_THE_SERVER):
+        return {}
+    # This loads the hub, which is slow.
+    from zzol_relay.server.config import load_config
+
+    variables = server_variables(os.environ)
+    values = without_misplaced(file) | variables
+    require_variables([values.get(name) for name in (*_PLAIN, "streams", "limits")])
+    if isinstance(values.get("webhooks"), dict):
+        values["webhooks"] = {name: table for name, table in values["webhooks"].items() if table}
+    tables = values.get("streams", {})
+    # A file without streams is valid, because serve also takes them from --stream.
+    config = load_config(values, {} if tables else {"room": {}})
+
+    shown = _with_sources({name: getattr(config, name) for name in _PLAIN}, values)
+    shown |= {name: Shown(shown[name].value, ENV_PREFIX + name.upper()) for name in variables}
+    for name, table in tables.items():
+        fields = msgspec.structs.asdict(config.streams[name])
+        del fields["name"]
+        # A webhook turns groups on.
+        written = {"groups": True, **table} if fields["groups"] else table
+        shown |= _below(f"streams.{name}", _with_sources(fields, written))
+    return shown | _below("limits", _with_sources(dataclasses.asdict(config.limits), values.get("limits", {})))
+
+
+def _with_sources(values: Mapping[str, Any], written: Mapping[str, Any]) -> dict[str, Shown]:
+    return {
+        name: Shown(list(value) if isinstance(value, tuple) else value, "--config" if name in written else "default")
+        for name, value in values.items()
+    }
+
+
+def _below(prefix: str, shown: Mapping[str, Shown]) -> dict[str, Shown]:
+    return {f"{prefix}.{name}": each for name, each in shown.items()}
 
 
 def _masked(name: str, value: Any) -> Any:

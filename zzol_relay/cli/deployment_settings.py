@@ -1,0 +1,102 @@
+"""For ``zzol-relay settings``: the values that hold in the deployment, from its database."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from sqlalchemy.exc import SQLAlchemyError
+
+from zzol_relay.base.agreement import RETENTIONS, SETTINGS, Agreement, Trimming, is_left_out, key_of
+from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.deployment.sql.agreement import AgreementStore, Reading
+from zzol_relay.base.deployment.sql.durable_streams import DurableStore
+from zzol_relay.base.errors import RelayError
+from zzol_relay.base.settings import DEFAULT_STREAM_RETENTION, Settings
+from zzol_relay.cli.failures import explain
+
+PATIENCE = 2.0
+"""Seconds for the database. People also ask for the settings to find out why it does not answer."""
+
+
+class Shown(NamedTuple):
+    value: Any
+    source: str
+
+
+def read_deployment(settings: Settings) -> dict[str, Shown] | str:
+    """The values by their keys, or why they cannot be read."""
+    if not settings.database_url:
+        return "there is no database URL"
+    answer: Future[dict[str, Shown] | str] = Future()
+
+    def ask() -> None:
+        try:
+            answer.set_result(_read(settings))
+        except (RelayError, SQLAlchemyError) as error:
+            answer.set_result(explain(error)[1])
+        except Exception as error:
+            # The text of a driver's error may have a part of the URL.
+            answer.set_result(f"the database driver has raised {type(error).__name__}")
+
+    # A thread, because no timeout of the driver covers the lookup of a name.
+    threading.Thread(target=ask, name="zzol-settings", daemon=True).start()
+    with suppress(TimeoutError):
+        return answer.result(PATIENCE)
+    return f"the database does not answer within {PATIENCE:g} s"
+
+
+def _read(settings: Settings) -> dict[str, Shown] | str:
+    database = Database(settings.database_url, settings)
+    try:
+        # Connecting would create the file.
+        if database.is_sqlite and not os.path.exists(str(database.url.database).removeprefix("file:")):
+            return "the file of the database does not exist"
+        reading = AgreementStore(database, settings).read()
+        durable = DurableStore(database)
+        epochs = durable.epochs()
+        keeps = durable.keeps()
+    finally:
+        database.dispose()
+    shown = {name: _of_setting(reading.agreement, name, getattr(settings, name)) for name in SETTINGS}
+    for stream in sorted(reading.layouts):
+        shown |= {key_of(stream, name): each for name, each in _of_stream(reading, stream)}
+        shown[key_of(stream, "durable")] = Shown(True, "stored") if stream in epochs else Shown(False, "default")
+        shown[key_of(stream, "keep")] = Shown(keeps[stream], "stored") if stream in keeps else Shown(0.0, "default")
+    return shown
+
+
+def _of_setting(agreement: Agreement, name: str, own: Any) -> Shown:
+    # The daily cleanup follows a shorter retention only when it is stored.
+    value = agreement.value(name, own, cautious=name in RETENTIONS)
+    return _with_source(agreement, name, value, otherwise="default" if is_left_out(name, own) else "this command")
+
+
+def _of_stream(reading: Reading, stream: str) -> Iterator[tuple[str, Shown]]:
+    agreement = reading.agreement
+    layout = reading.layouts[stream]
+    yield "shards", Shown(layout.shards, "stored")
+
+    trimming = agreement.trimming_of(stream) or Trimming(layout.retention_ms / 1000, layout.has_groups)
+    defaults = Trimming(DEFAULT_STREAM_RETENTION, groups=False)
+    for name, value, default in zip(Trimming._fields, trimming, defaults, strict=True):
+        otherwise = "default" if value == default else "stored"
+        yield name, _with_source(agreement, key_of(stream, name), value, otherwise=otherwise)
+
+    key = key_of(stream, "per_user")
+    names = (agreement.stored.get(key), *(claim.values.get(key) for claim in agreement.running))
+    per_user = next(filter(None, names), None)
+    if per_user is not None:
+        yield "per_user", _with_source(agreement, key, per_user, otherwise="stored")
+
+
+def _with_source(agreement: Agreement, key: str, value: Any, *, otherwise: str) -> Shown:
+    """A stored value outlives the processes that name it, so that source comes first."""
+    if agreement.stored.get(key) == value:
+        return Shown(value, "stored")
+    processes = [claim.process for claim in agreement.running if claim.values.get(key) == value]
+    return Shown(value, f"process {min(processes)}" if processes else otherwise)
