@@ -28,14 +28,20 @@ ZZOL_RELAY |= {"redis_url": os.environ["REDIS_URL"], "schema": "production"}
 MORE = """
 import threading
 from contextlib import suppress
+from unittest import mock
 
 from asgiref.sync import sync_to_async
+from django.conf import settings
 from django.db import connection, transaction
 from django.test import TestCase, TransactionTestCase, override_settings
 
 from moves import move
 from rooms import open_room
+from tests.support.waiting import wait_until
 from zzol_relay import RecordingError, UnknownStreamError
+from zzol_relay.app.entrance import process_of
+from zzol_relay.base.agreement import Agreement
+from zzol_relay.base.deployment.sql.agreement import read_agreement
 from zzol_relay.django import apublish, get_relay, publish, record, record_at_commit
 from zzol_relay.django.testing import recorded_events
 from zzol_relay.testing import run_relay_once, stream_entries
@@ -110,6 +116,19 @@ class InATransaction(TestCase):
             assert events.committed.types == ["opened"]
 
 
+class WithOtherSettings(TestCase):
+    @override_settings(ZZOL_RELAY=settings.ZZOL_RELAY | {"retention": "30d", "heartbeat_interval": 0.1})
+    @mock.patch("zzol_relay.base.agreement.STORED_AFTER", 0)
+    def test_no_value_is_inherited(self):
+        relay = get_relay()
+        database = process_of(relay).database
+        assert read_agreement(database, relay.settings) == Agreement([], [], {})
+        relay.start()
+        wait_until(lambda: "retention" in read_agreement(database, relay.settings).stored)
+
+    test_again = test_no_value_is_inherited
+
+
 class WithCommits(TransactionTestCase):
     # With this, Django sends no signal after the flush.
     available_apps = ["zzol_relay.django"]
@@ -134,7 +153,7 @@ class WithCommits(TransactionTestCase):
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("command", "passed"),
-    [("django test --no-input", r"Ran 9 tests"), ("pytest -q -p no:cacheprovider -p no:asyncio", r"\b10 passed")],
+    [("django test --no-input", r"Ran 11 tests"), ("pytest -q -p no:cacheprovider -p no:asyncio", r"\b12 passed")],
     ids=["django", "pytest"],
 )
 def test_the_tests_of_a_project(command, passed, tmp_path, child_env, engine, redis_client):

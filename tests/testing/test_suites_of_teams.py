@@ -197,6 +197,26 @@ def test_it(zzol_relay, zzol_engine, case):
     assert "fails" not in case
     session.commit()
 """
+NAMING = """
+import pytest
+
+from tests.support.waiting import wait_until
+from zzol_relay.app.entrance import process_of
+from zzol_relay.base.agreement import Agreement
+from zzol_relay.base.deployment.sql.agreement import read_agreement
+
+@pytest.fixture(scope="session")
+def zzol_settings():
+    return {"retention": "30d", "heartbeat_interval": 0.1}
+
+@pytest.mark.parametrize("turn", [1, 2])
+def test_it(zzol_relay, monkeypatch, turn):
+    monkeypatch.setattr("zzol_relay.base.agreement.STORED_AFTER", 0)
+    database = process_of(zzol_relay).database
+    assert read_agreement(database, zzol_relay.settings) == Agreement([], [], {})
+    zzol_relay.start()
+    wait_until(lambda: "retention" in read_agreement(database, zzol_relay.settings).stored)
+"""
 BEFORE_LOOP_SCOPE = """
 import pytest
 import pytest_asyncio
@@ -252,6 +272,11 @@ def test_consumers_run_under_freezegun_and_see_its_date(run_pytest):
 def test_a_test_that_fails_in_a_transaction_harms_no_other(run_pytest):
     output = run_pytest(CONFTEST + ON_OUR_SERVERS, FAILING)
     assert re.search(r"^2 failed, 2 passed(, \d+ warnings?)? in", output, re.MULTILINE), output
+
+
+def test_a_test_inherits_no_stored_or_running_values(run_pytest):
+    output = run_pytest(CONFTEST + ON_OUR_SERVERS, NAMING)
+    assert re.search(r"^2 passed", output, re.MULTILINE), output
 
 
 def test_only_players_need_a_recent_pytest_asyncio(run_pytest):

@@ -19,7 +19,7 @@ from zzol_relay.app import Relay
 from zzol_relay.app.entrance import process_of
 from zzol_relay.app.forks import notice_fork
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.django.config import Config, alias_of, configs, forget_configs
+from zzol_relay.django.config import Config, alias_of, configs, forget_configs, in_tests
 from zzol_relay.django.databases import engine_of, is_closed_to_tests
 from zzol_relay.typed.declarations import EventTypes
 
@@ -30,6 +30,7 @@ class _Made(NamedTuple):
     relay: Relay
     config: Config
     name: object
+    has_test_database: bool
 
 
 event_types = EventTypes()
@@ -57,7 +58,7 @@ def new_relay(using: str | None = None, *, worker: bool | None = None) -> Relay:
 def running_relay(alias: str) -> Relay:
     """Like ``get_relay``, and start it unless ``autostart`` is off. That waits briefly for servers that are away."""
     notice_fork()
-    relay, config, _ = _current(alias)
+    relay, config, *_ = _current(alias)
     if config.autostart and (process_of(relay).is_new or _lock(f"start {alias}").locked()) and _may_start(alias):
         _start(relay, _lock(f"start {alias}"))
     return relay
@@ -72,8 +73,21 @@ def stop_relays(**signal: object) -> None:
 def reset_relays() -> None:
     """Stop all relays. The next ones are made from the settings as they are then."""
     stop_relays()
+    for made in tuple(_made.values()):
+        if made.has_test_database:
+            _forget_values_of_test(made)
     _made.clear()
     forget_configs()
+
+
+def _forget_values_of_test(made: _Made) -> None:
+    """The relay stores them on its own connection, so the rollback of a ``TestCase`` leaves them for the next test."""
+    database = process_of(made.relay).database
+    may_have_stored = bool(database.agreement.stored or database.agreement.to_store())
+    if may_have_stored:
+        from zzol_relay.testing.sql import forget_stored_values
+
+        forget_stored_values(database)
 
 
 def update_declarations() -> None:
@@ -116,7 +130,8 @@ def _make(config: Config, worker: bool | None) -> _Made:
         worker=config.worker if worker is None else worker,
     )
     _declare_types(relay)
-    made = _made[alias] = _Made(relay, config, connections.settings[alias]["NAME"])
+    has_test_database = in_tests() and not is_closed_to_tests(alias)
+    made = _made[alias] = _Made(relay, config, connections.settings[alias]["NAME"], has_test_database)
     return made
 
 

@@ -75,6 +75,16 @@ def move_timers(database: Database, left: Mapping[int, timedelta]) -> None:
     database.run("testing", work)
 
 
+def forget_stored_values(database: Database) -> None:
+    """Delete the settings that the deployment has stored, and close the connection that this has needed."""
+    duty = database.tables.lease
+    delete = duty.delete().where(duty.c.name == "settings")
+    try:
+        database.run("testing", lambda connection: connection.execute(delete))
+    finally:
+        database.dispose()
+
+
 class Cleaner:
     """Empties the database of an engine after a test.
 
