@@ -14,7 +14,7 @@ from enum import Enum
 from loadtest.schedules.ledger import Recorded
 from loadtest.schedules.process import Subscriber
 from loadtest.schedules.servers import Entry
-from loadtest.schedules.steps import Wait
+from loadtest.schedules.steps import Script, Wait
 from loadtest.schedules.world import World
 
 _LATE_SEND = 60
@@ -224,7 +224,9 @@ class Verdict:
         schedule = self._world.schedule
         without_worker = sum(step.seconds for step in schedule.steps if isinstance(step, Wait))
         # The database keeps events twice as long as the stream.
-        return Excuse.CANNOT_TELL if schedule.readers and without_worker > schedule.retention else None
+        was_raised = any(isinstance(step, Script) and step.asks_for == "endless retentions" for step in schedule.steps)
+        needs_old_events = schedule.readers or (was_raised and without_worker > 2 * schedule.retention)
+        return Excuse.CANNOT_TELL if needs_old_events and without_worker > schedule.retention else None
 
     def _why_dead(self, row: _Row) -> Excuse | None:
         if self._events[row.number].has_poison:

@@ -147,6 +147,13 @@ FOUND = {
     "a consumer's bookmark is older than all entries, and Redis loses those": Schedule(
         (Failover(), Wait(250), RedisFault(0, "comes back empty")), retention=300, readers=True
     ),
+    "a script asks for an endless retention during a move, after a long time without a worker": Schedule(
+        (
+            *(Wait(700), Start("W", "worker", redis=1), Start("A", "app", redis=1)),
+            *(Freeze("W", "cleanup", 7), Script("endless retentions")),
+        ),
+        retention=300,
+    ),
     "ten events of a channel are refused": Schedule((Record("A", "room:A", 10, "with poison"),)),
     "Redis loses only handled events, which have expired while no worker ran": Schedule(
         (StopAll(), Start("W", "worker", redis=1), Wait(700), Round()), retention=300, readers=True
