@@ -97,6 +97,35 @@ def test_a_group_holds_entries_until_it_has_handled_them_or_is_removed(start, en
     wait_until(lambda: trimmed_after(redis_client) == "600000")
 
 
+def test_a_relay_without_a_database_trims_behind_a_group(make_relay, redis_client):
+    add_old_entries(redis_client)
+    redis_client.xgroup_create(KEY, "mail", "150-0")
+    redis_client.xreadgroup("mail", "one", {KEY: ">"})
+    publish_for_a_while(make_relay("mysql+pymysql://nobody@127.0.0.1:1/none", [PLAIN], start=False))
+    assert redis_client.xrange(KEY, count=1)[0][0] == "101-0"
+
+
+def test_a_user_without_consumers_need_not_see_groups(start, redis_client, redis_server):
+    redis_client.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-xinfo|groups")
+    url = redis_server.url.replace("//", "//app:secret@")
+    add_old_entries(redis_client)
+    start(Stream(name="room", retention=0), redis_url=url).stop()
+    publish_for_a_while(start(Stream(name="room", retention=5), redis_url=url))
+    assert redis_client.xlen(KEY) == 110
+
+
+def test_a_plain_worker_does_not_undo_a_raise(start, stored, worker, engine, redis_client):
+    app = start(Stream(name="room", retention=60))
+    pass_ten_minutes(engine)
+    wait_until(stored)
+    app.stop()
+    start(Stream(name="room", retention="1h", groups=True)).stop()
+    worker.run_once()
+    worker.run_once()
+    assert trimmed_after(redis_client) == "0"
+    assert column(engine, "SELECT retention_ms FROM zzol_relay_stream") == [3600000]
+
+
 @pytest.mark.parametrize(("retention", "while_it_runs"), [(5, "5000"), (0, "0")])
 def test_a_script_leaves_nothing_behind(start, stored, engine, redis_client, retention, while_it_runs):
     app = start(Stream(name="room", retention="1h"))
@@ -107,6 +136,9 @@ def test_a_script_leaves_nothing_behind(start, stored, engine, redis_client, ret
     script = start(Stream(name="room", retention=retention), retention="1h", name="script")
     wait_until(lambda: trimmed_after(redis_client) == while_it_runs)
     script.stop()
+    if not retention:
+        # A plain worker only raises a retention.
+        start(PLAIN)
     wait_until(lambda: trimmed_after(redis_client) == "3600000")
     assert stored() == {"streams.room.retention": 3600, "streams.room.groups": False}
 

@@ -58,7 +58,9 @@ def test_the_retention_of_a_process(own, running, stored, holds):
     [
         ([], {}, None),
         ([{GROUPS: False}], {}, (600, False)),
-        ([{GROUPS: False}, {GROUPS: True, RETENTION: 60}], {}, (60, True)),
+        ([{GROUPS: False}, {GROUPS: True, RETENTION: 60}], {}, (600, True)),
+        ([{GROUPS: False}, {GROUPS: True, RETENTION: 60}], {RETENTION: 60}, (60, True)),
+        ([{GROUPS: False}, {GROUPS: False, RETENTION: 60}], {RETENTION: HOUR}, (HOUR, False)),
         ([{GROUPS: False, RETENTION: 0}, {GROUPS: False, RETENTION: HOUR}], {}, (0, False)),
         ([{GROUPS: False}], {GROUPS: True, RETENTION: HOUR}, (HOUR, False)),
         ([{GROUPS: False}], {GROUPS: False, RETENTION: 60}, (600, False)),

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.outbox import KEY, column
+from tests.support.outbox import KEY, column, execute
 from tests.support.releases import check_out
 from tests.support.waiting import wait_until
 from zzol_relay import Stream
@@ -38,6 +38,11 @@ def test_beside_release_1_2(tmp_path, run_child, make_relay, sqlite_engine, sqli
     new = make_relay(sqlite_engine, [Stream(name="room")], heartbeat_interval=0.1)
     assert trimmed_after() == "3600000"
     assert process_of(new).outbox.claims.on_dead_letter == "block"
+    new.beat()
+    execute(sqlite_engine, "UPDATE zzol_relay_instance SET started_at = '2020-01-01 00:00:00.000000'")
+    agreements = process_of(new).deployment.agreements
+    agreements.keep(with_redis=False)
+    assert agreements.read().agreement.stored == {"streams.room.groups": False}, "only what the new process names"
     # It writes its own value at its start, and the new process raises that again.
     start_earlier('{"retention": 5}', 2)
     wait_until(lambda: trimmed_after() == "3600000")

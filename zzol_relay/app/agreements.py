@@ -5,7 +5,9 @@ The values get to their users in three ways:
 - ``database.agreement`` is for the poller, the cleanup and the consumers of this process.
 - ``relay_stream`` has each stream's retention for the loss check, and for earlier releases.
 - A shard's hash in Redis has it for all who add entries. A new connection only raises that value, because its process
-  may know little of the deployment. Only ``Agreements`` lowers it, and only right after it has read the database.
+  may know little of the deployment. Only ``Agreements`` lowers it, right after it has read the database.
+
+Only a process that declares a stream makes its retention shorter, or ends its ``groups``.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from zzol_relay.base.agreement import Agreement, Claim, Trimming, Value, key_of, named_by
+from zzol_relay.base.agreement import Agreement, Claim, Trimming, Value, key_of, named_by, safest
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.deployment.layouts import KnownLayouts
 from zzol_relay.base.deployment.redis.trimming import set_trimming
@@ -63,7 +65,6 @@ class Agreements(Part):
         """The rules of new hubs. If the relay never starts, the oldest ones are dropped."""
         self._lock = threading.RLock()
         self._read_at = -math.inf
-        self._differing: set[str] = set()
         self._told: object = None
         self._tell_at = 0.0
         self.undeclared_groups: Mapping[str, float] = {}
@@ -134,21 +135,20 @@ class Agreements(Part):
     def _write_layouts(self, reading: Reading) -> dict[str, Trimming]:
         """Returns the streams whose rows have the values that hold."""
         settled = {}
-        differing = set()
         for name, layout in reading.layouts.items():
             trimming = reading.agreement.trimming_of(name)
             if trimming is None:
                 continue
+            if name not in self._declared:
+                # The application may have raised a value a few minutes ago, and be away.
+                retention = safest(key_of(name, "retention"), [trimming.retention, layout.retention_ms / 1000])
+                trimming = Trimming(retention, trimming.groups or layout.has_groups)
             wanted = StreamLayout(layout.shards, trimming.retention_ms, trimming.groups)
             if wanted != layout:
-                differing.add(name)
-                # A process that starts writes the row just before its first heartbeat. So look twice before lowering.
-                may_write = name in self._declared or name in self._differing or _trims_later(wanted, layout)
-                if not (may_write and self._layouts.set_trimming(name, layout, wanted)):
+                if not self._layouts.set_trimming(name, layout, wanted):
                     continue
                 self._told = None
             settled[name] = trimming
-        self._differing = differing - settled.keys()
         return settled
 
     def _tell_redis(self, reading: Reading, trimmings: Mapping[str, Trimming]) -> None:
@@ -185,7 +185,3 @@ def _check_per_user(per_user: Mapping[str, str], agreement: Agreement) -> None:
                 " rule, or see docs/private-data.md to rename the field",
                 extra={"stream": stream, "per_user": field, "deployment": ", ".join(sorted(others))},
             )
-
-
-def _trims_later(new: StreamLayout, old: StreamLayout) -> bool:
-    return (new.trim_ms or math.inf) > (old.trim_ms or math.inf)

@@ -130,17 +130,18 @@ class Agreement:
         """For what all processes trim alike. None if the deployment knows nothing of the stream."""
         retention_key = key_of(stream, "retention")
         groups_key = key_of(stream, "groups")
-        groups = safest(groups_key, _asked(groups_key, self.running))
-        is_declared = groups is not None
-        if not is_declared:
-            groups = safest(groups_key, [self.stored.get(groups_key)])
+        declarers = [claim for claim in self.running if groups_key in claim.values]
+        groups = safest(groups_key, _asked(groups_key, declarers) or [self.stored.get(groups_key)])
         if groups is None:
             return None
-        retention = safest(retention_key, _asked(retention_key, self.running))
-        if retention is None:
-            retention = safest(retention_key, [self.stored.get(retention_key)])
-            if is_declared or retention is None:
-                retention = safest(retention_key, [DEFAULT_STREAM_RETENTION, retention])
+        named = safest(retention_key, _asked(retention_key, declarers))
+        stored = safest(retention_key, [self.stored.get(retention_key)])
+        retention = stored if named is None else named
+        # Less than another process's default holds only when it is stored. So a script cannot cut its events short.
+        one_leaves_it_out = any(retention_key not in claim.values for claim in declarers)
+        is_confirmed = named is not None and named == stored
+        if retention is None or (one_leaves_it_out and not is_confirmed):
+            retention = safest(retention_key, [DEFAULT_STREAM_RETENTION, named, stored])
         return Trimming(
             retention=safest(retention_key, [retention, *_asked(retention_key, self.missed)]),
             groups=safest(groups_key, [groups, *_asked(groups_key, self.missed)]),

@@ -7,6 +7,7 @@
 --
 -- Replies 1 if the shard has a consumer group, and otherwise 0. It leaves a shard alone that no publisher has set up.
 
+-- include count_groups.lua
 -- include formats.lua
 
 local shard = redis.call('HMGET', KEYS[2], 'format', 'retention_ms')
@@ -14,7 +15,7 @@ local refusal = unknown_format(KEYS[2], shard[1])
 if refusal then
   return refusal
 end
-local has_groups = redis.call('TYPE', KEYS[1]).ok == 'stream' and #redis.call('XINFO', 'GROUPS', KEYS[1]) > 0
+local has_groups = redis.call('TYPE', KEYS[1]).ok == 'stream' and count_groups(KEYS[1]) > 0
 local retention = has_groups and '0' or ARGV[1]
 if shard[2] and shard[2] ~= retention then
   redis.call('HSET', KEYS[2], 'retention_ms', retention)

@@ -42,6 +42,8 @@ class _Known(NamedTuple):
     name: str
     values: Values
     interval: float
+    is_guess: bool = False
+    """It runs an earlier release. Another process may have written the values, so they are never stored."""
 
 
 class AgreementStore:
@@ -78,7 +80,9 @@ class AgreementStore:
         running = {id_: each for id_, each in self._known.items() if times[id_][0] <= longest_silence(each.interval)}
         self._note_missed(running)
         agreement = Agreement(
-            running=[Claim(each.name, each.values, times[id_][1]) for id_, each in running.items()],
+            running=[
+                Claim(each.name, each.values, 0.0 if each.is_guess else times[id_][1]) for id_, each in running.items()
+            ],
             missed=[Claim(each.name, each.values) for each, _ in self._missed.values()],
             stored=_decoded(progress),
         )
@@ -113,7 +117,9 @@ class AgreementStore:
         ):
             heartbeat = Heartbeat.read(orjson.loads(counters))
             values = _of_earlier_release(heartbeat, layouts) if heartbeat.named is None else heartbeat.named
-            self._known[bytes(id_)] = _Known(name, values, heartbeat.interval or self._interval)
+            self._known[bytes(id_)] = _Known(
+                name, values, heartbeat.interval or self._interval, heartbeat.named is None
+            )
 
     def _note_missed(self, running: dict[bytes, _Known]) -> None:
         """A failover may have lost the row of a process. After an outage of the database, all of them look silent."""
