@@ -101,7 +101,9 @@ def _different_values(running: Sequence[_Process]) -> Iterator[Problem]:
             continue
         problem = f"Processes disagree about {key}: {_by_value(key, by_value)}."
         holding = safest(key, by_value)
-        if holding is None:
+        if key.endswith((".keep", ".durable")):
+            advice = "The value of the last process to start holds. Finish the rollout, or name it only in one program."
+        elif holding is None:
             advice = "Each process uses its own value. Finish the rollout, or give these processes the same value."
         else:
             problem += f" The value that loses nothing holds: {_shown(key, holding)}."
