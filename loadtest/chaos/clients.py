@@ -17,6 +17,7 @@ import os
 import random
 import sys
 import time
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -60,6 +61,7 @@ class _Listener(centrifuge.SubscriptionEventHandler):
     def __init__(self, log: ActionLog, name: str, channel: str) -> None:
         self._log, self._prefix, self._channel = log, f"{name} {channel}", channel
         self.has_loaded = False
+        self._loadings = 0
         self._write("waits")
 
     async def on_subscribing(self, context: centrifuge.SubscribingContext) -> None:
@@ -88,6 +90,19 @@ class _Listener(centrifuge.SubscriptionEventHandler):
         self.has_loaded = True
         self._write(f"loads {position.offset}")
         return position
+
+    async def load(
+        self, read_position: Callable[[], Awaitable[centrifuge.StreamPosition]]
+    ) -> centrifuge.StreamPosition:
+        """For ``get_state``. Notes the position only if the SDK can still use it.
+
+        If the connection ends during a call, the SDK calls again, and drops the answer to the earlier call.
+        """
+        self._loadings += 1
+        number = self._loadings
+        position = await read_position()
+        is_newest = number == self._loadings
+        return self.loaded(position) if is_newest else position
 
     def _write(self, line: str) -> None:
         self._log.write(f"{self._prefix} {line}")
@@ -135,7 +150,7 @@ async def _run_client(
     async def get_state(channel: str) -> centrifuge.StreamPosition:
         if listeners[channel].has_loaded:
             # The hub has refused its position, as it does when the database has gone back.
-            return listeners[channel].loaded(await asyncio.to_thread(_position, engine, channel))
+            return await listeners[channel].load(lambda: asyncio.to_thread(_position, engine, channel))
         # It must not wait: the SDK calls it again if the connection ends meanwhile, which would look like a loss.
         return listeners[channel].loaded(position if number % 3 == 1 else centrifuge.StreamPosition(0, position.epoch))
 
