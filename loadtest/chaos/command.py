@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import pickle
 import shutil
 import tempfile
 from collections import Counter
@@ -54,6 +55,7 @@ def chaos(
         bool, typer.Option("--silences", help="Let connections to both servers go silent, for a while or for good.")
     ] = False,
     redis: Annotated[_Redis, typer.Option(help="One Redis, or several with failovers.")] = _Redis.SINGLE,
+    keep: Annotated[bool, typer.Option("--keep", help="Keep the logs and the evidence of a good run too.")] = False,
     json: Annotated[Path | None, typer.Option(help="Write the result to this file; - for standard output.")] = None,
 ) -> None:
     """Let everything fail at once, and check that every event still arrives once and in order.
@@ -82,10 +84,13 @@ def chaos(
             outcome = run(plan, directory, progress=status.update)
     _show(console, outcome, directory)
     write_json(json, _as_json(plan, outcome, directory))
-    if outcome.findings:
+    if outcome.findings or keep:
+        (directory / "evidence.pickle").write_bytes(pickle.dumps(outcome.evidence))
         console.print(f"logs: {directory}")
+    else:
+        shutil.rmtree(directory)
+    if outcome.findings:
         raise typer.Exit(1)
-    shutil.rmtree(directory)
 
 
 def _show(console: Console, outcome: Outcome, directory: Path) -> None:

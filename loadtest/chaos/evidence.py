@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
+import re
 import uuid
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -14,7 +16,7 @@ from typing import cast
 import redis
 from sqlalchemy import Connection, Engine, text
 
-from loadtest.chaos.facts import Client, Direct, Entry, Evidence, Got, Handled, Listed, Row, Span
+from loadtest.chaos.facts import Client, Direct, Entry, Evidence, Got, Handled, Listed, Loss, Row, Scheduled, Span
 from loadtest.chaos.projection import read_states
 from loadtest.chaos.shared import ALL_KEYS, DURABLE, HEARD, RECEIVED, TAPPED, TOLD
 from loadtest.chaos.webhook import POSTED
@@ -34,6 +36,7 @@ __all__ = [
 ]
 
 _PAGE = 5_000
+_SCHEDULED = re.compile(r"scheduled \S+ (\S+) due from ([\d.]+) to ([\d.]+)")
 
 
 def collect(engine: Engine, redis_url: str, directory: Path) -> Evidence:
@@ -69,6 +72,9 @@ def collect(engine: Engine, redis_url: str, directory: Path) -> Evidence:
         last_posted={words[0]: at for at, words in posted},
         listed=listed,
         told=[at for at, _ in _lines(directory / TOLD)],
+        losses=[Loss(at, words[0]) for at, words in _lines(directory / TOLD)],
+        heard_at=_times_of_hearing(directory),
+        scheduled=list(_scheduled(directory)),
         projected="room",
         states=read_states(directory),
         clients=_clients(directory / RECEIVED),
@@ -176,6 +182,23 @@ def _heard(directory: Path, listed: Iterable[Listed]) -> list[Entry]:
             if (entry.event_id, entry.sequence) not in known:
                 heard.append(entry)
     return heard
+
+
+def _times_of_hearing(directory: Path) -> dict[tuple[str, str], float]:
+    times: dict[tuple[str, str], float] = {}
+    for log in sorted(directory.glob(f"*.{HEARD}")):
+        for at, (entry_id, event_id, *_) in _lines(log):
+            times.setdefault((entry_id, event_id), at)
+    return times
+
+
+def _scheduled(directory: Path) -> Iterator[Scheduled]:
+    """A transaction is logged when it has ended. One that has failed may be committed at any time."""
+    for log in directory.glob("*.actions"):
+        for at, words in _lines(log):
+            committed = at if words[:2] == ["transaction", "committed:"] else math.inf
+            for event_id, earliest, latest in _SCHEDULED.findall(" ".join(words)):
+                yield Scheduled(event_id, float(earliest), float(latest), committed)
 
 
 def _sides_of_move(directory: Path) -> dict[tuple[str, str], bool]:

@@ -19,8 +19,10 @@ __all__ = [
     "Got",
     "Handled",
     "Listed",
+    "Loss",
     "Period",
     "Row",
+    "Scheduled",
     "Setback",
     "Span",
     "during",
@@ -49,6 +51,22 @@ class Got(NamedTuple):
     event_id: str
     offset: int
     entry_id: str = ""
+
+
+class Loss(NamedTuple):
+    """A call of a subscription's ``on_loss``, about the shard with this ``key``."""
+
+    at: float
+    key: str
+
+
+class Scheduled(NamedTuple):
+    """An event that is due between ``earliest`` and ``latest``. Its transaction had ended by ``committed``."""
+
+    event_id: str
+    earliest: float
+    latest: float
+    committed: float
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -199,6 +217,8 @@ class Evidence:
     - ``moved``: when the move to another Redis was over.
     - ``is_on_new_redis``: after a move, by (entry id, event id), from which Redis a subscription has read the entry.
     - ``deploys``: those of ``split`` in which processes got another ``redis_url``. No Redis erases entries in them.
+    - ``losses``: the calls of the subscription's ``on_loss``. ``heard_at``: when it first got each of ``heard``.
+    - ``scheduled``: the events that the producers have scheduled.
     - ``redis_of``: in a run with deploys, by (entry id, event id), the Redis in which the run saw the entry.
     """
 
@@ -238,6 +258,9 @@ class Evidence:
     kills: Sequence[Period] = ()
     deploys: Sequence[Period] = ()
     redis_of: Mapping[tuple[str, str], str] = dataclasses.field(default_factory=dict)
+    losses: Sequence[Loss] = ()
+    heard_at: Mapping[tuple[str, str], float] = dataclasses.field(default_factory=dict)
+    scheduled: Sequence[Scheduled] = ()
 
     @functools.cached_property
     def sent(self) -> dict[str, Direct]:

@@ -170,11 +170,16 @@ class Producer:
                 target.execute(text("INSERT INTO chaos_cancelled (event_id) VALUES (:id)"), {"id": event_id.bytes})
                 self._steps.append(f"cancelled {event_id}")
             return
-        event = self._recorder.record(target, self._event(), at=timedelta(seconds=self._rng.uniform(0.0, 3.0)))
+        event = self._event()
+        delay = self._rng.uniform(0.0, 3.0)
+        # The delay begins at some moment of the call, which may wait for the channel.
+        earliest = time.time() + delay
+        event = self._recorder.record(target, event, at=timedelta(seconds=delay))
+        latest = time.time() + delay
         remember(target, event)
         assert event.event_id is not None
         self._scheduled.append(event.event_id)
-        self._steps.append(f"scheduled {event.channel} {event.event_id}")
+        self._steps.append(f"scheduled {event.channel} {event.event_id} due from {earliest:.6f} to {latest:.6f}")
 
     def _touch(self, target: Target) -> None:
         target.execute(

@@ -17,6 +17,7 @@ from loadtest.chaos.projection import project, report_states
 from loadtest.chaos.shared import HEARD, TOLD, ActionLog, stop_event, streams
 from loadtest.chaos.webhook import backend
 from zzol_relay import Entry, Relay, Settings
+from zzol_relay.base.telemetry import DataLossDetected, EntriesMissed
 from zzol_relay.cli.logs import configure
 
 __all__: list[str] = []
@@ -32,8 +33,8 @@ async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
         for entry in entries:
             heard.write(f"{entry.id} {entry.event_id} {entry.channel} {entry.sequence or 0}")
 
-    def on_loss(loss: object) -> None:
-        told.write(repr(loss))
+    def on_loss(loss: DataLossDetected | EntriesMissed) -> None:
+        told.write(f"{loss.stream_key} {loss!r}")
 
     async with Relay(Settings.load().database_url, streams(activities), worker=False, name=name) as relay:
         for stream in relay.streams:
