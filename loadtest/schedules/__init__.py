@@ -6,7 +6,7 @@ schedule moves it. So a schedule takes no waiting, plays the same way each time,
 
 1. ``steps``: what can happen. ``plan`` chooses steps for a seed.
 2. ``world``: plays them. ``ledger`` notes what the application has committed.
-3. ``verdict``: compares the end with the promises, and has the excuses that the manual names.
+3. ``verdict``: compares the ``end`` with the promises. ``excuses`` has the cases that the manual names.
 4. ``search``: plays seeds, and shrinks a schedule that fails. ``command`` prints that.
 
 These replace threads and time:

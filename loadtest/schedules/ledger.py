@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 
 @dataclasses.dataclass(eq=False)
@@ -19,6 +19,11 @@ class Recorded:
     """When the database has lost its commit."""
     looks_deleted: bool = False
     """It was lost by a restore of only seconds, without a restart, and its channel has no counter since."""
+    due_at: float = 0.0
+    recordings_undone_at: list[float] = dataclasses.field(default_factory=list)
+    """When the database has lost the row that a worker had written for this scheduled event."""
+    markings_undone_at: list[float] = dataclasses.field(default_factory=list)
+    """When the database has gone back to where it was unsent."""
 
     @property
     def is_alive(self) -> bool:
@@ -35,6 +40,8 @@ class Ledger:
         """By number."""
         self.setbacks: list[float] = []
         """When the database has gone back."""
+        self.checks: list[float] = []
+        """When a worker has checked both servers for losses, undisturbed."""
         self._in_backup: set[Recorded] = set()
         self._backup_at = 0.0
 
@@ -54,8 +61,15 @@ class Ledger:
         self._in_backup = set(self.alive())
         self._backup_at = now
 
-    def go_back(self, now: float, *, has_restarted: bool) -> None:
+    def go_back(self, now: float, before: Mapping[int, str], after: Mapping[int, str], *, has_restarted: bool) -> None:
+        """``before`` and ``after`` have the status of each row of the outbox, by the number of its event."""
         self.setbacks.append(now)
+        for number, status in before.items():
+            event = self.events[number]
+            if event.is_scheduled and number not in after:
+                event.recordings_undone_at.append(now)
+            if status == "PUBLISHED" and after.get(number) != status:
+                event.markings_undone_at.append(now)
         leaves_no_trace = not has_restarted and now - self._backup_at <= 5
         counted = {event.channel for event in self._in_backup if event.has_key}
         for event in set(self.alive()) - self._in_backup:

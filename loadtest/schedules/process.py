@@ -45,13 +45,15 @@ class Subscriber:
 
     began_behind: int
     numbers: list[int] = dataclasses.field(default_factory=list)
-    was_told_of_trimming: bool = False
+    told_of_trimming_at: list[float] = dataclasses.field(default_factory=list)
+    is_running: bool = True
 
     def listen(self, stream: str, entries: Sequence[Any]) -> None:
         self.numbers += (int(entry.data) for entry in entries)
 
     def note_loss(self, loss: object) -> None:
-        self.was_told_of_trimming |= isinstance(loss, EntriesMissed)
+        if isinstance(loss, EntriesMissed):
+            self.told_of_trimming_at.append(time.time())
 
 
 class SteppedProcess:
@@ -74,12 +76,28 @@ class SteppedProcess:
             "script's cleanup": lambda: self._process.cleanup.run_once(not_within=0.0),
         }
         self._marking: list[Any] = []
+        self.on_check: Callable[[float], None] = lambda began: None
+        """Called when this worker has settled the database's state, with the time at which it began to."""
+        self._watch_checks()
         # All of Relay.start() but the threads, and the check of the tables, which would take a tenth of the time.
         self._process.monitor._schema_fits = True
         self._after_commit._dispatcher = SimpleNamespace(is_alive=lambda: True)  # type: ignore[assignment]
         self._process._begin()
         self._process._connect()
         self.run("heartbeat")
+
+    def _watch_checks(self) -> None:
+        detector = self._process.recovery.detector
+        run_once = detector.run_once
+
+        def watched(*args: Any, **kwargs: Any) -> bool:
+            began = time.time()
+            is_settled = run_once(*args, **kwargs)
+            if is_settled:
+                self.on_check(began)
+            return is_settled
+
+        detector.run_once = watched  # type: ignore[method-assign]
 
     def start_reading(self, subscriber: Subscriber) -> None:
         @self.relay.consumer("effects", stream="room")
@@ -135,6 +153,8 @@ class SteppedProcess:
         self.kill()
 
     def kill(self) -> None:
+        if self.subscriber is not None:
+            self.subscriber.is_running = False
         if self._frozen is not None and self._frozen.is_frozen:
             self._frozen.kill()
         if self._loop is not None:

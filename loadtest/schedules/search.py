@@ -9,12 +9,13 @@ from collections.abc import Iterator
 from contextlib import closing
 
 from loadtest.schedules import traps
+from loadtest.schedules.end import end_of
 from loadtest.schedules.plan import schedule_of
 from loadtest.schedules.process import without_threads
 from loadtest.schedules.servers import Servers
-from loadtest.schedules.steps import Record, Round, Schedule, Wait
+from loadtest.schedules.steps import MAX_ATTEMPTS, Record, Round, Schedule, Wait
 from loadtest.schedules.verdict import Finding, Verdict
-from loadtest.schedules.world import MAX_ATTEMPTS, World
+from loadtest.schedules.world import World
 
 _PAUSES = (0, 0, 1, 3, 3, 8, 8, 8, 8, 8, 8, 8, 8, 200, 0, 0, 3, 8, 2200, 0, 0, 3, 8, 8)
 """Seconds before each round after the faults. The short ones let leases end and killed processes fall silent. The long
@@ -66,12 +67,12 @@ def _let_it_heal(world: World) -> Outcome:
     attempts = MAX_ATTEMPTS * sum(event.has_poison for event in world.ledger.events)
     for pause in (*_PAUSES, *[_BETWEEN_ATTEMPTS] * attempts):
         world.play([Wait(pause), Round()])
-        verdict = Verdict(world)
-        found = verdict.findings()
+        end = end_of(world)
+        found = Verdict(end).findings()
         findings = [each for each in found if each.excuse is None]
         if not findings or any(each.kind in _FOR_GOOD for each in findings):
             break
-    return Outcome(findings, [each for each in found if each.excuse is not None], str(verdict))
+    return Outcome(findings, [each for each in found if each.excuse is not None], str(end))
 
 
 def report(servers: Servers, seed: int, outcome: Outcome) -> str:

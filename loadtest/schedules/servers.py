@@ -88,6 +88,10 @@ class Database:
             cursor.execute(query)
             return list(cursor.fetchall())
 
+    def statuses(self) -> dict[int, str]:
+        """Of the outbox's rows, by the number of the event."""
+        return {int(payload): status for payload, status in self.rows("SELECT payload, status FROM zzol_outbox_event")}
+
     def empty(self) -> None:
         self._run(*(f"DELETE FROM {table}" for table in self._tables))
         self._renew_outbox()
@@ -143,6 +147,8 @@ class Entry:
     was_lost: bool = False
     """It stays set if an older copy brings the entry back."""
     last_seen_at: float = 0.0
+    checked_at: list[float] = dataclasses.field(default_factory=list)
+    """When a worker has checked its Redis while it was there."""
 
     @property
     def added_at(self) -> float:
@@ -194,9 +200,12 @@ class Redis:
                 self.history.append(new)
                 self.ever.append(new)
 
-    def knows_origin(self, entry: Entry) -> bool:
-        """Whether a process has told it of the database that this entry comes from."""
-        return entry.origin in json.loads(self.client.get("zzol:origins") or "{}")
+    def known_origins(self) -> set[str]:
+        """The databases of which a process has told it."""
+        return set(json.loads(self.client.get("zzol:origins") or "{}"))
+
+    def retentions_ms(self) -> set[str]:
+        return {self.client.hget(shard, "retention_ms") for shard in self.client.keys("*:shard")} - {None}
 
     def copy(self) -> None:
         self.client.eval(_COPY_KEYS, 0, self._number, self._number_of_copy)

@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
+MAX_ATTEMPTS = 4
+
 Role = Literal["worker", "app", "reader"]
 """All record events. A worker also polls. A reader has a consumer and a subscription."""
 Way = Literal["plainly", "in a savepoint", "in a savepoint that it rolls back", "for 5 s later", "with poison"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -16,6 +17,7 @@ from loadtest.schedules.ledger import Ledger, Recorded
 from loadtest.schedules.process import LOCK_TIMEOUT, SteppedProcess, Subscriber
 from loadtest.schedules.servers import Servers
 from loadtest.schedules.steps import (
+    MAX_ATTEMPTS,
     Backup,
     Commit,
     Ending,
@@ -43,7 +45,6 @@ from zzol_relay import Event, Settings, Stream
 from zzol_relay.base.database.connections.errors import error_code
 from zzol_relay.base.redis.keys import ShardKeys, stream_keys
 
-MAX_ATTEMPTS = 4
 _NEVER = 1e6
 """Seconds. A request that waits while the clock jumps must not time out."""
 _SCRIPT = "script"
@@ -168,12 +169,21 @@ class World:
         for redis in self.servers.redises:
             redis.look(self._keys)
 
+    def _note_check(self, redis: int, began: float) -> None:
+        """A check counts for the entries that were there from its beginning to its end."""
+        self.ledger.checks.append(began)
+        self._look_at_streams()
+        for entry in self.servers.redises[redis].history:
+            if not entry.is_trimmed and entry.added_at < began:
+                entry.checked_at.append(began)
+
     # Processes
 
     def _start(self, name: str, role: Role, redis: int) -> None:
         retention = max(600, 2 * self.schedule.retention)
         settings = msgspec.structs.replace(self._settings(redis), **{"retention": retention, **self.schedule.settings})
         process = SteppedProcess(name, role, redis, self.servers, self._stream, settings)
+        process.on_check = functools.partial(self._note_check, redis)
         self.processes[name] = process
         if role == "reader":
             self.subscribers.append(Subscriber(began_behind=len(self.ledger.events) - 1))
@@ -257,7 +267,8 @@ class World:
         now = datetime.fromtimestamp(self._clock.now(), UTC)
         events = [Event(each.channel, "happened", each.number, occurred_at=now) for each in recorded]
         if recorded[0].is_scheduled:
-            for event in events:
+            for each, event in zip(recorded, events, strict=True):
+                each.due_at = now.timestamp() + 5
                 process.relay.record(session, event, at=timedelta(seconds=5))
             return
         written = process.relay.record_all(session, events)
@@ -298,7 +309,9 @@ class World:
     def _go_back(self, *, has_restarted: bool) -> None:
         for name in list(self._transactions):
             self._end_transaction(name, "rolls back")
+        before = self.servers.database.statuses()
         self.servers.database.go_back()
-        self.ledger.go_back(self._clock.now(), has_restarted=has_restarted)
+        after = self.servers.database.statuses()
+        self.ledger.go_back(self._clock.now(), before, after, has_restarted=has_restarted)
         if has_restarted:
             self.servers.database.restart()

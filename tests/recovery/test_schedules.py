@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+from loadtest.schedules.excuses import Excuse
 from loadtest.schedules.plan import schedule_of
 from loadtest.schedules.search import play, report, shrink
 from loadtest.schedules.servers import start_servers
@@ -26,7 +27,6 @@ from loadtest.schedules.steps import (
     Thaw,
     Wait,
 )
-from loadtest.schedules.verdict import Excuse
 from loadtest.schedules.world import World
 from tests.support.processes import ROOT
 from zzol_relay.app.agreements import Agreements

@@ -22,8 +22,10 @@ import hashlib
 import msgspec
 
 from zzol_relay.base.events.entry_ids import entry_order
+from zzol_relay.base.events.event import ORIGIN
 from zzol_relay.base.redis.entry import Entry, former_ids
 
+_ORIGIN = ORIGIN.encode()
 _GENERATION = 2048
 """At least so many of the newest events are remembered by their ids, and at most twice as many."""
 _MARKS_OF_LOSSES = 4 * _GENERATION
@@ -117,8 +119,8 @@ class SeenEvents(msgspec.Struct, array_like=True):
             name += fields.get(b"replay", b"")
         mark = int.from_bytes(hashlib.blake2b(name, digest_size=7).digest())
         repeat = False
-        # Direct events have neither field. Those that come again do so on purpose, like those of ``republish``.
-        is_from_outbox = b"prevsequence" in fields or b"formerids" in fields
+        # Direct events have none of these fields. Those that come again do so on purpose, like those of ``republish``.
+        is_from_outbox = b"prevsequence" in fields or b"formerids" in fields or _ORIGIN in fields
         if is_from_outbox and b"restored" not in fields:
             former = former_ids(entry)
             # The open span's range may include ids that were lost unread, if Redis's clock went back.

@@ -1,0 +1,119 @@
+"""All that the verdict knows of a schedule: what has happened, and what the servers and the readers have now."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from loadtest.schedules.ledger import Ledger, Recorded
+from loadtest.schedules.process import Subscriber
+from loadtest.schedules.servers import Entry
+from loadtest.schedules.steps import Schedule
+
+if TYPE_CHECKING:
+    from loadtest.schedules.world import World
+
+
+@dataclasses.dataclass(frozen=True)
+class Row:
+    number: int
+    status: str = "PUBLISHED"
+    entry_ids: str = ""
+    """Its entry, and those that Redis has lost, with spaces between them."""
+    error: str | None = None
+    attempts: int = 0
+    sequence: int | None = None
+
+
+@dataclasses.dataclass(frozen=True)
+class End:
+    """``history`` and ``ever`` are as in ``Redis``: the first of the last Redis, the second of all."""
+
+    schedule: Schedule
+    ledger: Ledger
+    history: Sequence[Entry] = ()
+    ever: Sequence[Entry] = ()
+    rows: Mapping[int, Row] = dataclasses.field(default_factory=dict)
+    listed: Mapping[tuple[int, str], str] = dataclasses.field(default_factory=dict)
+    """The status of each undone event, by its number and its entry id."""
+    alerts: Sequence[str] = ()
+    effects: Sequence[int] = ()
+    """The numbers of the events that the consumer has applied."""
+    subscribers: Sequence[Subscriber] = ()
+    faults_ended_at: float = 0.0
+    redis_has_failed: bool = False
+    known_origins: Collection[str] = ()
+    """The databases of which a process has told Redis."""
+    retentions_ms: Collection[str] = ()
+    """Those that the shards have."""
+
+    @property
+    def valid(self) -> list[Entry]:
+        """The history without the entries that are listed."""
+        return [entry for entry in self.history if (entry.number, entry.id) not in self.listed]
+
+    def event_of(self, entry: Entry) -> Recorded:
+        return self.ledger.events[entry.number]
+
+    def entries_of(self, event: Recorded) -> list[Entry]:
+        """The oldest first."""
+        return sorted((each for each in self.ever if each.number == event.number), key=lambda each: each.added_at)
+
+    def is_before(self, first: Recorded, second: Recorded) -> bool:
+        """Whether the channel of both has them in this order.
+
+        The numbers follow the commits, and so do the times at which scheduled events are due. But between the two
+        kinds only the database decides: a scheduled event gets its sequence when a worker records it.
+        """
+        if first.is_scheduled == second.is_scheduled:
+            return first.number < second.number
+        return 0 < self._sequence_of(first) < self._sequence_of(second)
+
+    def _sequence_of(self, event: Recorded) -> int:
+        """0 if it has none yet."""
+        if event.number in self.rows:
+            return self.rows[event.number].sequence or 0
+        return next((entry.sequence or 0 for entry in reversed(self.entries_of(event))), 0)
+
+    def __str__(self) -> str:
+        def entry_text(entry: Entry) -> str:
+            listed = self.listed.get((entry.number, entry.id), "").lower()
+            return " ".join(filter(None, (str(entry.number), "trimmed" * entry.is_trimmed, listed)))
+
+        def event_text(event: Recorded) -> str:
+            fate = "" if event.is_alive else " undone" if event.was_committed else " rolled back"
+            return f"{event.number} in {event.channel}{fate}"
+
+        lines = {
+            "events": map(event_text, self.ledger.events),
+            "stream": map(entry_text, self.history),
+            "rows": (f"{row.number} {row.status.lower()}" for row in self.rows.values()),
+            "consumer": map(str, self.effects),
+            "subscriptions": (str(each.numbers) for each in self.subscribers),
+        }
+        return "\n".join(f"{name}: {', '.join(values)}" for name, values in lines.items())
+
+
+def end_of(world: World) -> End:
+    """The present state of the world."""
+    redis = world.servers.redises[world.schedule.ends_on]
+    read = world.servers.database.rows
+    columns = "status, CONCAT_WS(' ', stream_entry_id, former_entry_ids), last_error, retry_count, sequence"
+    rows = read(f"SELECT payload, {columns} FROM zzol_outbox_event ORDER BY id")
+    listed = read("SELECT payload, entry_id, status FROM zzol_outbox_undone ORDER BY id")
+    return End(
+        schedule=world.schedule,
+        ledger=world.ledger,
+        history=redis.history,
+        ever=[entry for each in world.servers.redises for entry in each.ever],
+        rows={int(payload): Row(int(payload), *rest) for payload, *rest in rows},
+        listed={(int(payload), entry_id): status for payload, entry_id, status in listed},
+        alerts=[why for (why,) in read("SELECT lost_why FROM zzol_relay_shard WHERE lost_since IS NOT NULL")],
+        effects=[number for (number,) in read("SELECT number FROM effect ORDER BY id")],
+        subscribers=world.subscribers,
+        faults_ended_at=world.faults_ended_at,
+        redis_has_failed=redis.has_failed,
+        known_origins=redis.known_origins(),
+        retentions_ms=redis.retentions_ms(),
+    )
