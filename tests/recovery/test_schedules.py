@@ -154,6 +154,10 @@ FOUND = {
         ),
         retention=300,
     ),
+    "Redis loses an event without a key whose sender has died before marking it": Schedule(
+        (Record("A", "room"), Run("A", "send"), Run("R", "read"), Kill("A"), RedisFault(0, "comes back empty")),
+        readers=True,
+    ),
     "ten events of a channel are refused": Schedule((Record("A", "room:A", 10, "with poison"),)),
     "Redis loses only handled events, which have expired while no worker ran": Schedule(
         (StopAll(), Start("W", "worker", redis=1), Wait(700), Round()), retention=300, readers=True
