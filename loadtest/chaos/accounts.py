@@ -11,35 +11,76 @@ from typing import Literal, NamedTuple
 from loadtest.chaos.facts import Finding
 from loadtest.chaos.shared import LEAST_UNDONE
 
-__all__ = ["Account", "Case", "Excuse", "Remark", "Topic", "count", "too_little"]
+__all__ = ["Account", "Case", "Excuse", "Remark", "Topic", "count", "too_little", "uses"]
 
 Topic = tuple[str, Literal["recorded", "direct"]]
 """A path of the verdict, and a kind of event."""
 
 _LEAST_JUDGED = 20
-_LEAST_SHARE = 0.1
-_OWED_EVERYTHING = ("consumer", "webhook", "subscription", "projection")
-"""These readers must have a share of their events judged. A client may be offline, and a stream may be trimmed."""
+_LEAST_SHARES = {
+    "consumer": 0.5,
+    "webhook": 0.5,
+    "subscription": 0.5,
+    "projection": 0.5,
+    "durable_client": 0.25,
+    "ordinary_client": 0.25,
+}
+"""This share of a reader's events must be judged. A client's is lower, because it goes offline on purpose."""
 
 
-class Excuse(enum.StrEnum):
-    """All reasons why an event may be missing, late, repeated or undone. ``loadtest/README.md`` has their terms."""
+class Excuse(enum.Enum):
+    """All reasons why an event may be missing, late, repeated or undone. ``loadtest/README.md`` has their terms.
 
-    LOST_BY_REDIS = "lost by Redis"
-    OTHER_REDIS = "on the other Redis"
-    REPEATED_BY_SENDER = "repeated by its sender"
-    OLDER_COPY = "back with an older copy"
-    HANDLING_LOST = "handling lost"
-    TRIMMED = "trimmed"
-    RELOADED = "told to load again"
-    NOT_RECOVERED = "not recovered on a durable stream"
-    UNDONE = "undone"
-    SLIPPED_IN = "slipped in"
-    RECORDED_AGAIN = "recorded again"
-    SENT_AGAIN = "trimmed and sent again"
-    FORGOTTEN_SENDING = "sending forgotten"
-    GONE_BEFORE_THE_LOOK = "gone before the relay looked"
-    LEFT_BEHIND = "left behind in a move"
+    Each has its name in the report, and the page and the words of the manual that allow it.
+    """
+
+    LOST_BY_REDIS = ("lost by Redis", "guarantees.md", "If Redis loses the event, it is gone, also for consumers")
+    OTHER_REDIS = (
+        "on the other Redis",
+        "guarantees.md",
+        "gets only the direct events of the server that it reads from",
+    )
+    REPEATED_BY_SENDER = ("repeated by its sender", "guarantees.md", "repeat it with `once=True`, it can arrive twice")
+    OLDER_COPY = ("back with an older copy", "guarantees.md", "After a loss in Redis, a direct event can arrive late")
+    HANDLING_LOST = ("handling lost", "guarantees.md", "For a direct event, that works only if Redis still has it")
+    TRIMMED = ("trimmed", "guarantees.md", "sends again only the events that are within the stream's retention")
+    RELOADED = ("told to load again", "guarantees.md", "and loads its state again")
+    NOT_RECOVERED = ("not recovered on a durable stream", "guarantees.md", "and on a durable stream, direct events")
+    UNDONE = ("undone", "guarantees.md", "Clients, subscriptions, projections and webhooks may have got it")
+    SLIPPED_IN = (
+        "slipped in",
+        "failovers.md",
+        "a new 6 follows the old 5 in the stream before the new 4 and 5 are sent",
+    )
+    RECORDED_AGAIN = (
+        "recorded again",
+        "failovers.md",
+        "A subscription gets the event again, and a projection applies it once",
+    )
+    SENT_AGAIN = ("trimmed and sent again", "guarantees.md", "deleted for its age, can come again behind newer ones")
+    FORGOTTEN_SENDING = (
+        "sending forgotten",
+        "guarantees.md",
+        "if Redis has lost the event, and the database does not know that it was sent",
+    )
+    GONE_BEFORE_THE_LOOK = (
+        "gone before the relay looked",
+        "failovers.md",
+        "Redis has trimmed or lost it before the worker looked",
+    )
+    LEFT_BEHIND = (
+        "left behind in a move",
+        "guarantees.md",
+        "a projection has only the events that the stream still had to keep",
+    )
+
+    def __init__(self, title: str, page: str, words: str) -> None:
+        self.title = title
+        self.page = page
+        self.words = words
+
+    def __str__(self) -> str:
+        return self.title
 
 
 class Case(NamedTuple):
@@ -76,14 +117,23 @@ def count(cases: Iterable[Case], direct: Collection[str]) -> dict[Topic, Account
     return accounts
 
 
-def too_little(accounts: Mapping[Topic, Account], expected: Iterable[Topic]) -> Iterator[Finding]:
-    """A finding for each of the ``expected`` topics about which the run proves nothing."""
+def uses(accounts: Mapping[Topic, Account]) -> dict[Excuse, int]:
+    """For how many events each excuse was used, at all readers together. Unused ones are there too."""
+    return {excuse: sum(account.excused.get(excuse, 0) for account in accounts.values()) for excuse in Excuse}
+
+
+def too_little(accounts: Mapping[Topic, Account], expected: Iterable[Topic], margin: float = 0.0) -> Iterator[Finding]:
+    """A finding for each of the ``expected`` topics about which the run proves too little.
+
+    ``margin`` is added to the share of events that must be judged.
+    """
     for path, events in expected:
         account = accounts.get((path, events), Account())
         excused = sum(account.excused.values())
         least = LEAST_UNDONE if path == "undone" else _LEAST_JUDGED
-        if path in _OWED_EVERYTHING:
-            least = max(least, round(_LEAST_SHARE * (account.judged + excused)))
+        if path in _LEAST_SHARES:
+            share = _LEAST_SHARES[path] + margin
+            least = max(least, round(share * (account.judged + excused)))
         if account.judged < least:
             about = f"the run has judged too little: {account.judged} {events} events instead of {least}"
             yield Finding(path, "unjudged", "", f"{about}, and has excused {excused}")

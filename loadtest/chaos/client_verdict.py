@@ -150,7 +150,7 @@ class _ClientJudge:
 
     def _once_in_order(self) -> Iterator[Remark]:
         """Within a span, and against what it has kept from earlier ones."""
-        direct: set[str] = set()
+        copies: dict[str, list[str]] = collections.defaultdict(list)
         kept: _Had = {}
         for span in self._client.spans:
             kept = {number: each for number, each in kept.items() if not self._is_taken_back(span, each[0])}
@@ -160,9 +160,10 @@ class _ClientJudge:
             for got in span.events:
                 version = self._version(got)
                 if version is None:
-                    if got.event_id in direct:
-                        yield repeat_of(self._evidence, self._path, self._client.name, got.event_id)
-                    direct.add(got.event_id)
+                    of_event = copies[got.event_id]
+                    of_event.append(got.entry_id)
+                    if len(of_event) > 1:
+                        yield repeat_of(self._evidence, self._path, self._client.name, got.event_id, of_event)
                     continue
                 if version.sequence <= max(reached, kept_up_to) and self._goes_on_after_setback(span):
                     of_span = self._still_valid(of_span, version)
@@ -203,8 +204,9 @@ class _ClientJudge:
     def _old(self, span: Span, version: Version, got: Got, kept: _Had) -> Remark:
         """Judge an event that is not newer than what the client had before it loaded its room again."""
         before = kept.get(version.sequence)
-        is_new_entry = bool(got.entry_id) and (before is None or before[1].entry_id != got.entry_id)
-        if is_new_entry and self._history.was_sending_forgotten(got.event_id, got.entry_id):
+        former_entry_id = before[1].entry_id if before else ""
+        is_new_entry = got.entry_id not in ("", former_entry_id)
+        if is_new_entry and self._history.was_sending_forgotten(got.event_id, got.entry_id, former_entry_id):
             return self._case(got.event_id, Excuse.FORGOTTEN_SENDING)
         if before is not None:
             return self._fault(span, "duplicated", got.event_id, f"got {version} again")
@@ -312,9 +314,18 @@ class _ClientJudge:
 
     def _lacks(self, span: Span, event_id: str, what: str, since: float, until: float) -> Remark:
         """With two servers, a client gets the entries of one. Another client of its epoch has read the same one."""
-        if during(self._evidence.split, since, until) and span.epoch not in self._peers.entries[event_id]:
+        was_in_reach = span.epoch in self._peers.entries[event_id] or self._is_on_redis_of(span, event_id)
+        if during(self._evidence.split, since, until) and not was_in_reach:
             return self._case(event_id, Excuse.OTHER_REDIS)
         return self._fault(span, "lost", event_id, f"never got {what}")
+
+    def _is_on_redis_of(self, span: Span, event_id: str) -> bool:
+        """Whether the run saw this direct event in the one Redis that has the entries of the span."""
+        evidence = self._evidence
+        direct = evidence.sent.get(event_id)
+        side = evidence.redis_of.get((direct.entry_id, event_id)) if direct else None
+        sides = {evidence.redis_of.get((got.entry_id, got.event_id)) for got in span.events}
+        return side is not None and sides - {None} == {side}
 
     def _never_got(self) -> Iterator[Case]:
         """Only for the account: what it has missed since it came, because it was told to load its room again."""

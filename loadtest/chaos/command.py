@@ -16,7 +16,7 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from loadtest.chaos.accounts import Account, Topic
+from loadtest.chaos.accounts import Account, Topic, uses
 from loadtest.chaos.evidence import find_in_logs
 from loadtest.chaos.facts import Finding
 from loadtest.chaos.plan import PARTS, Plan, operations, schedule
@@ -110,6 +110,7 @@ def _show(console: Console, outcome: Outcome, directory: Path) -> None:
         console.print(f"the database lost {outcome.undone} events, and {outcome.listed} of them are listed as undone")
     console.print(", ".join(f"{count} {what}" for what, count in outcome.did.most_common()), soft_wrap=True)
     console.print(_table_of_accounts(outcome))
+    console.print(_table_of_excuses(outcome))
     counts = Counter((finding.path, finding.kind) for finding in outcome.findings)
     table = Table(box=None, pad_edge=False)
     table.add_column("")
@@ -136,6 +137,15 @@ def _table_of_accounts(outcome: Outcome) -> Table:
     for (path, events), account in _accounts(outcome):
         why = "\n".join(f"{count} {excuse}" for excuse, count in account.excused.items())
         table.add_row(path.replace("_", " "), events, str(account.judged), str(sum(account.excused.values())), why)
+    return table
+
+
+def _table_of_excuses(outcome: Outcome) -> Table:
+    table = Table(box=None, pad_edge=False)
+    table.add_column("excuse")
+    table.add_column("events", justify="right")
+    for excuse, count in uses(outcome.accounts).items():
+        table.add_row(str(excuse), str(count))
     return table
 
 
@@ -168,10 +178,11 @@ def _as_json(plan: Plan, outcome: Outcome, directory: Path) -> dict[str, Any]:
                 "path": path,
                 "events": events,
                 "judged": account.judged,
-                "excused": {excuse.value: count for excuse, count in account.excused.items()},
+                "excused": {str(excuse): count for excuse, count in account.excused.items()},
             }
             for (path, events), account in _accounts(outcome)
         ],
+        "excuses": {str(excuse): count for excuse, count in uses(outcome.accounts).items()},
         "examples": [
             {**dataclasses.asdict(finding), "trace": lines} for finding, lines in _examples(outcome.findings, directory)
         ],

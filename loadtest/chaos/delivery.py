@@ -19,6 +19,7 @@ __all__ = [
     "OwedDirect",
     "arrivals",
     "direct_in_order",
+    "excuse_for_losses",
     "once_in_order",
     "owed_direct",
     "repeat_of",
@@ -79,6 +80,8 @@ class Order:
         if not may_need_it_again or not self._history.was_trimmed_and_sent_again(late):
             return None
         for late_entry in [late_entry_id] if late_entry_id else self._entries_of(late):
+            if not self._history.is_repeat_of_trimmed(late, late_entry):
+                continue
             for ahead_entry in [ahead_entry_id] if ahead_entry_id else self._entries_of(ahead):
                 if self._was_there_before(ahead, ahead_entry, late_entry):
                     return Excuse.SENT_AGAIN
@@ -108,15 +111,15 @@ def once_in_order(history: History, path: str, who: str, got: Iterable[tuple[str
     ``got`` are (entry id, event id). The entry id is empty if the reader does not know it.
     """
     evidence = history.evidence
-    seen: set[str] = set()
+    copies: dict[str, list[str]] = collections.defaultdict(list)
     order = Order(history, path)
     for entry_id, event_id in got:
         direct = evidence.sent.get(event_id)
         row = evidence.rows.get(event_id)
-        if event_id in seen:
-            yield repeat_of(evidence, path, who, event_id)
+        copies[event_id].append(entry_id)
+        if len(copies[event_id]) > 1:
+            yield repeat_of(evidence, path, who, event_id, copies[event_id])
             continue
-        seen.add(event_id)
         if direct is not None:
             if direct.outcome == "refused":
                 yield Finding(path, "invented", event_id, f"{who} got {direct.channel}, which was refused")
@@ -131,13 +134,30 @@ def once_in_order(history: History, path: str, who: str, got: Iterable[tuple[str
                 yield Finding(path, "out_of_order", event_id, f"{who} got {row} after #{ahead}")
 
 
-def repeat_of(evidence: Evidence, path: str, who: str, event_id: str) -> Remark:
-    """Judge an event that comes again. Redis forgets a direct event's id together with its entry."""
+def repeat_of(evidence: Evidence, path: str, who: str, event_id: str, copies: Sequence[str]) -> Remark:
+    """Judge an event that comes again. ``copies`` are the entries by which it came so far, each empty if unknown."""
     direct = evidence.sent.get(event_id)
-    if direct and direct.repeated and during(evidence.lossy, direct.sent, direct.answered):
+    has_inbox = path == "consumer"
+    if direct and not has_inbox and _may_be_added_again(evidence, direct, copies):
         return Case(path, who, event_id, Excuse.REPEATED_BY_SENDER)
     what = direct.channel if direct else evidence.rows.get(event_id, "it")
     return Finding(path, "duplicated", event_id, f"{who} got {what} again")
+
+
+def _may_be_added_again(evidence: Evidence, direct: Direct, copies: Sequence[str]) -> bool:
+    """Redis forgets a direct event's id together with its entry. So each loss allows one more entry."""
+    losses = during(evidence.lossy, direct.sent, direct.answered)
+    # One fault may restore a copy twice, or go to another Redis and back.
+    twice = [one for one in losses if one in evidence.copies or one in evidence.split]
+    *earlier, newest = copies
+    is_same_entry = bool(newest) and newest in earlier
+    return direct.repeated and not is_same_entry and len(earlier) <= len(losses) + len(twice)
+
+
+def excuse_for_losses(evidence: Evidence, losses: Iterable[Period]) -> Excuse:
+    """Why a direct event may be missing after these losses. A deploy erases nothing."""
+    is_erased = any(one not in evidence.deploys for one in losses)
+    return Excuse.LOST_BY_REDIS if is_erased else Excuse.OTHER_REDIS
 
 
 def arrivals(got: Iterable[tuple[str, str]]) -> list[Arrival]:
@@ -187,10 +207,17 @@ def _excuse_for_place(evidence: Evidence, path: str, ahead: Arrival, late: Arriv
     since = late_sent if path == "subscription" and ahead_side is not None else ahead_sent
     if not is_same_redis and any(began <= since and ahead_sent <= over for began, over in evidence.split):
         return Excuse.OTHER_REDIS
-    is_back = any(late_sent <= saved and ahead_sent <= over for (_, over), (_, saved) in evidence.copies.items())
-    if is_back and during(evidence.lossy, late_sent, ahead_sent):
-        return Excuse.OLDER_COPY
-    return None
+    return Excuse.OLDER_COPY if _is_back_with_a_copy(evidence, late.latest, ahead_sent) else None
+
+
+def _is_back_with_a_copy(evidence: Evidence, entry_id: str, overtaken: float) -> bool:
+    """A copy has got the entry, Redis has lost it, another entry has ``overtaken`` it, and then the copy came back."""
+    losses = evidence.losses_of(entry_id, overtaken)
+    for (_, restored), (saving, saved) in evidence.copies.items():
+        has_entry = time_of(entry_id) <= saved and any(saving <= over for _, over in losses)
+        if has_entry and overtaken <= restored:
+            return True
+    return False
 
 
 def _may_have_come_from_another_redis(evidence: Evidence, ahead: Arrival, late: Arrival) -> bool:
@@ -206,7 +233,7 @@ def owed_direct(evidence: Evidence, got: Sequence[Arrival], passed: Collection[s
     """Each acknowledged direct event, for a reader that has ``got`` these.
 
     Redis loses the end of a stream. So a loss explains nothing if a later entry of the channel came before it. Nor
-    does it explain the events that the reader is known to have ``passed``.
+    does it explain the events that the reader is known to have ``passed``, or those that Redis still had afterwards.
     """
     times = _times_by_channel(evidence, got)
     have = {one.event_id for one in got}
@@ -217,6 +244,7 @@ def owed_direct(evidence: Evidence, got: Sequence[Arrival], passed: Collection[s
         first_later = bisect.bisect_right(of_channel, (time_of(direct.entry_id), math.inf))
         until = min((latest for _, latest in of_channel[first_later:]), default=math.inf)
         losses = [] if direct.event_id in passed else evidence.losses_of(direct.entry_id, until)
+        losses = [one for one in losses if not evidence.has_outlived(direct.entry_id, direct.event_id, one)]
         yield OwedDirect(direct, direct.event_id in have, losses)
 
 

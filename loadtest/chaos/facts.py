@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 __all__ = [
     "MARK",
+    "MILLISECOND",
     "Applied",
     "Client",
     "Direct",
@@ -32,7 +33,7 @@ __all__ = [
 ]
 
 Period = tuple[float, float]
-_MILLISECOND = 0.001
+MILLISECOND = 0.001
 """The time in an entry's id is rounded down to this."""
 MARK = 4
 """A projection keeps so many characters of each event's id."""
@@ -131,9 +132,6 @@ class Setback:
     unsent: Collection[str] = ()
     changed: Mapping[str, Row] = dataclasses.field(default_factory=dict)
 
-    def has_lost_events_of(self, channel: str) -> bool:
-        return any(row.channel == channel for row in self.lost.values())
-
 
 @dataclasses.dataclass(slots=True)
 class Direct:
@@ -202,7 +200,7 @@ class Evidence:
     - ``kept_from``: by stream, the time from which it must still have its entries.
     - ``direct``: the direct events of each process, in the order of sending.
     - ``taps``: what the players sent, in order. The id of a tap is its player's name, a slash and a number.
-    - ``heard``: (entry id, event id) as a subscription of all streams got them. ``told``: when it was told of losses.
+    - ``heard``: (entry id, event id) as a subscription of all streams got them. ``told``: the calls of its ``on_loss``.
     - ``posted``: the event ids as the backend of a webhook of ``room`` got them, with repeats.
     - ``states``: for each process with the projection of ``projected``, the events that it applied, by channel.
     - ``alerts``: what the operator is asked to do. ``notices``: the names of what the operator is only told.
@@ -217,7 +215,7 @@ class Evidence:
     - ``moved``: when the move to another Redis was over.
     - ``is_on_new_redis``: after a move, by (entry id, event id), from which Redis a subscription has read the entry.
     - ``deploys``: those of ``split`` in which processes got another ``redis_url``. No Redis erases entries in them.
-    - ``losses``: the calls of the subscription's ``on_loss``. ``heard_at``: when it first got each of ``heard``.
+    - ``heard_at``: when the subscription first got each of ``heard``.
     - ``scheduled``: the events that the producers have scheduled.
     - ``redis_of``: in a run with deploys, by (entry id, event id), the Redis in which the run saw the entry.
     """
@@ -232,7 +230,7 @@ class Evidence:
     handled: Handled | None = None
     heard: Sequence[tuple[str, str]] | None = None
     posted: Sequence[str] | None = None
-    told: Sequence[float] = ()
+    told: Sequence[Loss] = ()
     projected: str = ""
     states: Mapping[str, Mapping[str, Sequence[Applied]]] = dataclasses.field(default_factory=dict)
     clients: Sequence[Client] = ()
@@ -258,7 +256,6 @@ class Evidence:
     kills: Sequence[Period] = ()
     deploys: Sequence[Period] = ()
     redis_of: Mapping[tuple[str, str], str] = dataclasses.field(default_factory=dict)
-    losses: Sequence[Loss] = ()
     heard_at: Mapping[tuple[str, str], float] = dataclasses.field(default_factory=dict)
     scheduled: Sequence[Scheduled] = ()
 
@@ -276,8 +273,21 @@ class Evidence:
         return found
 
     def may_be_trimmed(self, channel: str, entry_id: str) -> bool:
-        """Whether this entry is too old to be kept, or to be sent again after a loss."""
-        return bool(entry_id) and time_of(entry_id) < self.kept_from.get(channel.partition(":")[0], 0.0)
+        """Whether this entry is too old to be kept, or to be sent again after a loss. Trimming leaves no hole."""
+        if not entry_id:
+            return False
+        sent = time_of(entry_id)
+        is_too_old = sent < self.kept_from.get(channel.partition(":")[0], 0.0)
+        is_older_one_kept = self._oldest_kept.get(channel, math.inf) < sent
+        return is_too_old and (not is_older_one_kept or bool(self.losses_of(entry_id, math.inf)))
+
+    @functools.cached_property
+    def _oldest_kept(self) -> dict[str, float]:
+        """By channel, the time of the oldest entry at the end. A change of shards may leave the old shards behind."""
+        by_shard: dict[str, dict[str, float]] = {}
+        for entry in self.entries:
+            by_shard.setdefault(entry.channel, {}).setdefault(entry.key, time_of(entry.id))
+        return {channel: max(oldest.values()) for channel, oldest in by_shard.items()}
 
     def settled_at(self, setback: Setback) -> float:
         """When the relay had judged this setback for good."""
@@ -291,7 +301,19 @@ class Evidence:
         """The faults up to this time in which Redis may have lost the entry. A copy keeps what is older than it."""
         sent = time_of(entry_id)
         losses = during(self.lossy, sent, until)
-        return [one for one in losses if one not in self.copies or self.copies[one][0] <= sent + _MILLISECOND]
+        return [one for one in losses if one not in self.copies or self.copies[one][0] <= sent + MILLISECOND]
+
+    def has_outlived(self, entry_id: str, event_id: str, loss: Period) -> bool:
+        """Whether the run saw the entry after this fault, and before the next one could bring it back.
+
+        A look that began before the end of a move or a failover may still read the old Redis.
+        """
+        _, over = loss
+        is_rolled_back = loss in self.deploys and over != self.moved
+        if loss in self.split and not is_rolled_back:
+            return False
+        next_loss = min((began for began, ended in self.lossy if ended > over), default=math.inf)
+        return any(over < at < next_loss for at in self.sightings.get((entry_id, event_id), ()))
 
     def may_be_gone(self, channel: str, entry_id: str, setback: Setback) -> bool:
         """Whether Redis may have lost or trimmed this entry before the relay could judge the setback."""
@@ -309,7 +331,11 @@ class Evidence:
     def cannot_be_handled_again(self, direct: Direct) -> bool:
         """The database has lost the handling of this direct event, and Redis may not have had it any more."""
         setbacks = [one for one in self.setbacks if direct.entry_id and direct.event_id in one.unhandled]
-        return any(self.may_be_gone(direct.channel, direct.entry_id, one) for one in setbacks)
+        may_be_gone = any(self.may_be_gone(direct.channel, direct.entry_id, one) for one in setbacks)
+        if not may_be_gone:
+            return False
+        is_still_there = any(entry.event_id == direct.event_id for entry in self.entries)
+        return not is_still_there or bool(self.losses_of(direct.entry_id, math.inf))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

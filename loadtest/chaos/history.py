@@ -13,7 +13,7 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from loadtest.chaos.facts import Entry, Evidence, Listed, Row, Setback, during, time_of
+from loadtest.chaos.facts import MILLISECOND, Entry, Evidence, Listed, Row, Setback, during, time_of
 from zzol_relay.base.events.entry_ids import entry_order
 
 __all__ = ["History", "Slip", "Version"]
@@ -118,10 +118,19 @@ class History:
                     last_undone[entry.channel] = entry
                 elif undone is not None:
                     continues_its_numbers = entry.sequence > (undone.sequence or 0)
+                    if not continues_its_numbers and self._ends_the_slipping(entry, setback):
+                        del last_undone[entry.channel]
                     if continues_its_numbers and time_of(entry.id) < evidence.settled_at(setback):
                         stays = evidence.may_have_escaped(undone.channel, undone.id, undone.event_id, setback)
                         slips[entry.event_id, entry.sequence] = Slip(setback, stays)
         return slips
+
+    def _ends_the_slipping(self, entry: Entry, setback: Setback) -> bool:
+        """When Redis has taken a new event with an undone sequence, it has the new numbers. A loss can undo that."""
+        evidence = self.evidence
+        row = evidence.rows.get(entry.event_id)
+        is_new = row is not None and entry.event_id not in setback.lost and row.created > setback.began
+        return is_new and not during(evidence.lossy, setback.since, evidence.settled_at(setback))
 
     def slip_ahead_of(self, ahead: Version, late: Version) -> Slip | None:
         """If ``ahead`` has slipped in, and ``late`` is a new event that was sent only afterwards."""
@@ -146,19 +155,32 @@ class History:
         noticed = max(evidence.last_noticed, *map(evidence.settled_at, evidence.setbacks))
         return time_of(row.first_entry_id) + evidence.retention_of(row.channel) < noticed
 
-    def was_sending_forgotten(self, event_id: str, entry_id: str) -> bool:
-        """Whether the database knew of no sending before this entry, and Redis may have lost an earlier one.
+    def is_repeat_of_trimmed(self, event_id: str, entry_id: str) -> bool:
+        """Whether this entry was added after a setback, and when the event's first one had left its retention."""
+        evidence = self.evidence
+        row = evidence.rows[event_id]
+        sent_again = time_of(entry_id)
+        age = sent_again - self.first_sent(event_id, row.sequence)
+        is_after_a_setback = any(one.began <= sent_again for one in evidence.setbacks)
+        return is_after_a_setback and age + MILLISECOND >= evidence.retention_of(row.channel)
+
+    def was_sending_forgotten(self, event_id: str, entry_id: str, former_entry_id: str) -> bool:
+        """Whether the database knew of no sending before this entry, and Redis may have lost the former one.
 
         A setback has taken the row's marking, or the sender was killed before it had marked the row.
+        ``former_entry_id`` is empty if it is unknown.
         """
         evidence = self.evidence
         sent_again = time_of(entry_id)
-        unknown_since = [one.since for one in evidence.setbacks if event_id in one.unsent]
+        first_sent = time_of(former_entry_id) if former_entry_id else 0.0
+        setbacks = [one for one in evidence.setbacks if one.began <= sent_again]
+        unknown_since = [one.since for one in setbacks if event_id in one.unsent]
         row = evidence.rows.get(event_id)
         is_first_marked = row is not None and entry_id == (row.first_entry_id or row.entry_id)
-        if row is not None and is_first_marked and during(evidence.kills, row.created, sent_again):
+        if row is not None and is_first_marked and during(evidence.kills, max(row.created, first_sent), sent_again):
             unknown_since.append(row.created)
-        return any(during(evidence.lossy, since, sent_again) for since in unknown_since)
+        losses = evidence.losses_of(former_entry_id, sent_again) if former_entry_id else evidence.lossy
+        return any(during(losses, since, sent_again) for since in unknown_since)
 
     def _all_rows(self) -> Iterator[tuple[str, Row]]:
         yield from self.evidence.rows.items()

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 from loadtest.chaos.accounts import Case, Excuse, Remark
-from loadtest.chaos.delivery import Arrival, arrivals, direct_in_order, once_in_order, owed_direct
-from loadtest.chaos.facts import Evidence, Finding, Handled, during, mark_of, time_of
+from loadtest.chaos.delivery import Arrival, arrivals, direct_in_order, excuse_for_losses, once_in_order, owed_direct
+from loadtest.chaos.facts import Direct, Evidence, Finding, Handled, Period, during, mark_of, time_of
 from loadtest.chaos.history import History
+from loadtest.chaos.on_loss import OnLoss
 from loadtest.chaos.undone_verdict import surviving_hearings, surviving_posts, surviving_state
 from zzol_relay.base.events.entry_ids import entry_order
 
@@ -38,7 +39,7 @@ def judge_consumer(history: History, handled: Handled) -> Iterator[Remark]:
         if evidence.cannot_be_handled_again(direct):
             excuse = Excuse.HANDLING_LOST
         elif losses:
-            excuse = Excuse.LOST_BY_REDIS
+            excuse = excuse_for_losses(evidence, losses)
         has_reached_it = direct.event_id in handled.dead or direct.event_id in handled.outcomes
         if not is_got and (has_reached_it or excuse is None):
             missing[direct.event_id] = f"{direct.channel} ({direct.entry_id})"
@@ -77,7 +78,7 @@ def judge_webhook(history: History, posted: Sequence[str]) -> Iterator[Remark]:
         if not losses:
             yield Case("webhook", who, direct.event_id)
         if not is_got and losses:
-            yield Case("webhook", who, direct.event_id, Excuse.LOST_BY_REDIS)
+            yield Case("webhook", who, direct.event_id, excuse_for_losses(evidence, losses))
         elif not is_got:
             yield Finding("webhook", "stuck", direct.event_id, f"{direct.channel} has not reached the backend")
 
@@ -136,7 +137,7 @@ def judge_subscription(history: History, heard: Sequence[tuple[str, str]]) -> It
         if event_id not in have:
             yield Finding("subscription", "lost", event_id, f"{row} never came")
 
-    last_told = max(evidence.told, default=0.0)
+    on_loss = OnLoss(history)
     for direct, is_got, losses in owed_direct(evidence, arrivals(got), _passed_in_shard(evidence, heard)):
         about = f"{direct.entry_id} of {direct.channel} never came"
         if not losses:
@@ -145,10 +146,19 @@ def judge_subscription(history: History, heard: Sequence[tuple[str, str]]) -> It
             continue
         if not losses:
             yield Finding("subscription", "lost", direct.event_id, about)
-        elif last_told < min(losses)[0]:
-            yield Finding("subscription", "lost", direct.event_id, f"{about}, and on_loss was not called")
+        elif _was_told(evidence, on_loss, direct, losses):
+            yield Case("subscription", who, direct.event_id, excuse_for_losses(evidence, losses))
         else:
-            yield Case("subscription", who, direct.event_id, Excuse.LOST_BY_REDIS)
+            yield Finding("subscription", "lost", direct.event_id, f"{about}, and on_loss was not called in time")
+
+
+def _was_told(evidence: Evidence, on_loss: OnLoss, direct: Direct, losses: Sequence[Period]) -> bool:
+    """With two servers, later entries can come from one while the event is on the other."""
+    first_loss = min(losses)
+    if first_loss in evidence.split:
+        began, _ = first_loss
+        return on_loss.was_told_since(began)
+    return on_loss.was_told_of_direct(direct, losses)
 
 
 def _passed_in_shard(evidence: Evidence, heard: Iterable[tuple[str, str]]) -> set[str]:
@@ -183,7 +193,9 @@ def judge_projection(history: History) -> Iterator[Remark]:
 
         have = set(got)
         for event_id, row in rows.items():
-            is_owed = row.created >= evidence.projected_from or event_id in on_new_redis
+            # The retention begins with the entry, and a pause can hold an event back.
+            first_sent = history.first_sent(event_id, row.sequence)
+            is_owed = max(row.created, first_sent) >= evidence.projected_from or event_id in on_new_redis
             if is_owed:
                 yield Case("projection", process, event_id)
             if event_id in have:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
 import sys
@@ -33,6 +34,9 @@ _LONGEST_WAIT = 10
 """So many times the patience, even if something still moves."""
 _LEAST_IN_CALM = 60
 """After the faults, the producers commit at least so many transactions, and publish as many direct events."""
+_MARGIN = 0.05
+"""They go on until each reader's share of judged events is this much above the least. A few excuses may follow."""
+_UNREADABLE = (redis.RedisError, SQLAlchemyError, RelayError, OSError)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -155,7 +159,7 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
             nonlocal evidence
             try:
                 evidence = _gather(plan, stack, operator, directory, happened, views)
-            except (redis.RedisError, SQLAlchemyError, RelayError, OSError) as error:
+            except _UNREADABLE as error:
                 return [Finding("process", "stuck", "", f"the evidence cannot be read: {error!r}")]
             return judge(evidence)
 
@@ -250,6 +254,7 @@ def _break_things(
     faults.finish()
     (directory / CALM).touch()
     _wait_for_calm_events(plan, directory)
+    _wait_until_enough_is_judged(plan, lambda: _gather(plan, stack, operator, directory, faults.occurrences, views))
     if "deadlocks" not in plan.without:
         _wait_for_a_deadlock(directory)
     troubles = stop_all(stack.producers)
@@ -339,15 +344,16 @@ def _gather(
         kills=[(one.began, one.over) for one in happened if one.killed],
         deploys=deploys,
         # Without a deploy, the one URL may stand for two primaries.
-        redis_of=views.redis_of if deploys else {},
+        redis_of=views.redis_of.copy() if deploys else {},
         setbacks=stack.setbacks.happened if stack.setbacks else (),
         undone_alert=UNDONE in notices,
         last_noticed=stack.setbacks.last_noticed if stack.setbacks else 0.0,
         retention=retention,
         moved=moved or math.inf,
         projected_from=moved - retention[evidence.projected],
-        earlier=views.shards,
-        sightings=views.sightings,
+        # The views may still grow.
+        earlier=views.shards.copy(),
+        sightings=views.sightings.copy(),
         acknowledged={"consumer": views.acknowledged["chaos"], "webhook": views.acknowledged["chaos-webhook"]},
         copies=_copies(happened),
         kept_from=kept_from,
@@ -369,6 +375,19 @@ def _wait_for_calm_events(plan: Plan, directory: Path) -> None:
     while any(did[action] < wanted[action] for action in actions) and time.monotonic() < deadline:
         time.sleep(0.5)
         did = count_actions(directory)
+
+
+def _wait_until_enough_is_judged(plan: Plan, gather: Callable[[], Evidence]) -> None:
+    """On a busy machine the readers are behind, so each loss takes many of their events. Let the producers go on."""
+    # More events add nothing to the list of undone ones.
+    topics = [(path, events) for path, events in _topics(plan) if path != "undone"]
+    deadline = time.monotonic() + _LONGEST_WAIT * plan.patience
+    while time.monotonic() < deadline:
+        with contextlib.suppress(*_UNREADABLE):
+            accounts = examine(gather()).accounts
+            if not any(too_little(accounts, topics, _MARGIN)):
+                return
+        time.sleep(2.0)
 
 
 def _wait_for_a_deadlock(directory: Path) -> None:

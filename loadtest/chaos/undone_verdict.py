@@ -11,8 +11,9 @@ from collections.abc import Iterator, Sequence
 from typing import Generic, NamedTuple, TypeVar
 
 from loadtest.chaos.accounts import Case, Excuse, Remark
-from loadtest.chaos.facts import Applied, Evidence, Finding, mark_of, time_of
+from loadtest.chaos.facts import Applied, Evidence, Finding, Listed, Setback, mark_of, time_of
 from loadtest.chaos.history import History
+from loadtest.chaos.on_loss import OnLoss
 
 __all__ = ["judge_undone", "surviving_hearings", "surviving_posts", "surviving_state", "void_entries"]
 
@@ -47,8 +48,8 @@ def _wrongly_listed(history: History) -> Iterator[Finding]:
     for listed in evidence.listed:
         what = f"{listed.channel}#{listed.sequence} ({listed.entry_id}) is listed as {listed.status}"
         if listed.status == "REPLACED":
-            if not any(one.has_lost_events_of(listed.channel) for one in evidence.setbacks):
-                yield Finding("undone", "invented", listed.event_id, f"{what}, but its channel has lost nothing")
+            if not any(_may_follow_undone(listed, one) for one in evidence.setbacks):
+                yield Finding("undone", "invented", listed.event_id, f"{what}, but it follows no lost event")
             continue
         lost = [one.lost[listed.event_id] for one in history.lost_in(listed.event_id, listed.sequence)]
         if not lost:
@@ -60,6 +61,11 @@ def _wrongly_listed(history: History) -> Iterator[Finding]:
     for (event_id, sequence), count in counts.items():
         if count > max(1, len(history.lost_in(event_id, sequence))):
             yield Finding("undone", "duplicated", event_id, f"#{sequence} is listed {count} times")
+
+
+def _may_follow_undone(listed: Listed, setback: Setback) -> bool:
+    lost = [row for row in setback.lost.values() if row.channel == listed.channel]
+    return any(row.sequence < listed.sequence and row.created <= time_of(listed.entry_id) for row in lost)
 
 
 def _not_listed(history: History) -> Iterator[Remark]:
@@ -90,13 +96,13 @@ def _not_listed(history: History) -> Iterator[Remark]:
 
 
 def _not_told(history: History) -> Iterator[Finding]:
-    last_told = max(history.evidence.told, default=0.0)
+    on_loss = OnLoss(history)
     for entry in history.evidence.heard_entries:
         if not history.is_undone(entry.event_id, entry.sequence):
             continue
-        lost_at = history.lost_in(entry.event_id, entry.sequence)[0].began
-        if last_told < max(time_of(entry.id), lost_at):
-            about = f"the listener got the undone {entry.channel}#{entry.sequence}, and on_loss was not called"
+        setbacks = history.lost_in(entry.event_id, entry.sequence)
+        if not any(on_loss.was_told_of_undone(entry, setback) for setback in setbacks):
+            about = f"the listener got the undone {entry.channel}#{entry.sequence}, and on_loss was not called in time"
             yield Finding("subscription", "invented", entry.event_id, about)
 
 
@@ -124,19 +130,22 @@ def void_entries(history: History) -> dict[tuple[str, str], Excuse]:
 def surviving_hearings(history: History, heard: Sequence[tuple[str, str]]) -> _Surviving[tuple[str, str]]:
     """A listener that has got a replaced entry need not get its replacement. No entry is excused twice.
 
-    It may get an event again that was lost and then recorded again, even with the same sequence.
+    It may get an event once more each time that it was lost and then recorded again, even with the same sequence.
     """
     evidence = history.evidence
     void = void_entries(history)
     undone = {(one.id, one.event_id) for one in evidence.heard_entries if history.is_undone(one.event_id, one.sequence)}
     with_valid_entry = {event_id for entry_id, event_id in heard if (entry_id, event_id) not in void}
     last_entry = {event_id: entry_id for entry_id, event_id in heard}
+    used: set[tuple[str, float]] = set()
 
     def excuse_of(entry_id: str, event_id: str) -> Excuse | None:
         if (entry_id, event_id) in undone:
             return Excuse.UNDONE
-        is_of_lost_row = any(event_id in one.lost and time_of(entry_id) < one.over for one in evidence.setbacks)
-        if is_of_lost_row and entry_id != last_entry[event_id]:
+        lost_in = [one for one in evidence.setbacks if event_id in one.lost and time_of(entry_id) < one.over]
+        unused = [one for one in lost_in if (event_id, one.began) not in used]
+        if unused and entry_id != last_entry[event_id]:
+            used.add((event_id, unused[0].began))
             return Excuse.RECORDED_AGAIN
         stands_for_its_event = event_id in evidence.rows and event_id not in with_valid_entry
         return None if stands_for_its_event else void.get((entry_id, event_id))
@@ -185,8 +194,8 @@ def surviving_state(history: History, state: Sequence[tuple[str, Applied]]) -> _
     spare = collections.defaultdict(list)
     for setback in evidence.setbacks:
         for event_id, row in setback.lost.items():
-            excuse = Excuse.UNDONE if history.is_undone(event_id, row.sequence) else Excuse.RECORDED_AGAIN
-            spare[row.channel, Applied(row.sequence, mark_of(event_id))].append((event_id, excuse))
+            if history.is_undone(event_id, row.sequence):
+                spare[row.channel, Applied(row.sequence, mark_of(event_id))].append((event_id, Excuse.UNDONE))
     for listed in {one for one in history.ever_listed if one.status == "REPLACED"}:
         applied = Applied(listed.sequence, mark_of(listed.event_id))
         spare[listed.channel, applied].append((listed.event_id, Excuse.SLIPPED_IN))

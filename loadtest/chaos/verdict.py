@@ -11,19 +11,21 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from loadtest.chaos.accounts import Account, Case, Excuse, Remark, Topic, count
 from loadtest.chaos.client_verdict import judge_clients
-from loadtest.chaos.delivery import Order, arrivals, owed_direct
+from loadtest.chaos.delivery import Order, arrivals, excuse_for_losses, owed_direct
 from loadtest.chaos.facts import Entry, Evidence, Finding
 from loadtest.chaos.history import History
 from loadtest.chaos.reader_verdict import judge_consumer, judge_projection, judge_subscription, judge_webhook
+from loadtest.chaos.scheduled_verdict import judge_scheduled
 from loadtest.chaos.undone_verdict import judge_undone, void_entries
 
 __all__ = ["KINDS", "PATHS", "Evidence", "Verdict", "examine", "judge"]
 
 PATHS = (
-    "outbox", "direct", "consumer", "webhook", "subscription", "projection", "durable_client", "ordinary_client",
-    "undone", "operator", "process",
+    "outbox", "scheduled", "direct", "consumer", "webhook", "subscription", "projection", "durable_client",
+    "ordinary_client", "undone", "operator", "process",
 )  # fmt: skip
 KINDS = ("lost", "invented", "duplicated", "out_of_order", "dead", "stuck")
+_GONE = (Excuse.LOST_BY_REDIS, Excuse.HANDLING_LOST)
 _UNFINISHED = ("PENDING", "IN_PROGRESS")
 
 
@@ -46,7 +48,7 @@ def examine(evidence: Evidence) -> Verdict:
     """All faults, and how much was judged and excused."""
     remarks = list(_remarks(History(evidence)))
     cases = [remark for remark in remarks if isinstance(remark, Case)]
-    lacking = [one for one in cases if one.excuse in (Excuse.LOST_BY_REDIS, Excuse.HANDLING_LOST)]
+    lacking = [one for one in cases if one.excuse in _GONE]
     return Verdict(
         findings=[remark for remark in remarks if isinstance(remark, Finding)],
         accounts=count(cases, direct={*evidence.sent, *(tap.event_id for tap in evidence.taps)}),
@@ -58,6 +60,7 @@ def _remarks(history: History) -> Iterator[Remark]:
     evidence = history.evidence
     yield from judge_undone(history)
     yield from _judge_streams(history)
+    yield from judge_scheduled(evidence)
     if evidence.handled is not None:
         yield from judge_consumer(history, evidence.handled)
     if evidence.posted is not None:
@@ -147,7 +150,7 @@ def _judge_direct(evidence: Evidence, entries: Sequence[tuple[str, str]]) -> Ite
     for direct, is_there, losses in owed_direct(evidence, arrivals(entries)):
         excuse = None
         if losses:
-            excuse = Excuse.LOST_BY_REDIS
+            excuse = excuse_for_losses(evidence, losses)
         elif evidence.may_be_trimmed(direct.channel, direct.entry_id):
             excuse = Excuse.TRIMMED
         if excuse is None or not is_there:

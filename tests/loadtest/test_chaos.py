@@ -11,6 +11,7 @@ import pytest
 from typer.testing import CliRunner
 
 from loadtest.chaos import command, session
+from loadtest.chaos.accounts import Excuse
 from loadtest.chaos.operations import Operator
 from loadtest.chaos.plan import SILENCES
 from loadtest.chaos.shared import ActionLog
@@ -69,6 +70,8 @@ def test_a_short_chaos_run_finds_no_fault(chaos):
     assert found["committed"] > 20
     assert found["did"]["deadlock caught, then committed"] > 0
     assert found["restored"] > 0
+    assert list(found["excuses"]) == list(map(str, Excuse))
+    assert "scheduled" in {account["path"] for account in found["accounts"]}
     assert min(found["did"][f"{kind} client got an event"] for kind in ("durable", "ordinary")) > 0
     assert min(found["did"][f"client connected by {each}"] for each in ("http_stream", "sse", "events")) > 0
     assert_that_planted_faults_are_found(evidence)

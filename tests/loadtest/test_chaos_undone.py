@@ -9,6 +9,7 @@ from loadtest.chaos.facts import Applied, Client, Direct, Entry, Evidence, Got, 
 from loadtest.chaos.plan import MISTAKES, SETBACKS, Plan, schedule
 from loadtest.chaos.shared import streams
 from loadtest.chaos.verdict import judge
+from tests.loadtest.test_chaos_verdict import SHARD, told
 
 # The database loses u, which was sent, and v, which was not. Then b gets the sequence of u. The entry C of the event c
 # follows u, so c is sent again. Each entry has its second and its sequence.
@@ -25,7 +26,7 @@ C = Listed("c", "7000-0", "room:A", 3, "REPLACED")
 
 
 def entries(names: str) -> list[Entry]:
-    return [Entry("room:0", f"{SENT[name][0]}000-0", name.lower(), "room:A", SENT[name][1]) for name in names]
+    return [Entry(SHARD, f"{SENT[name][0]}000-0", name.lower(), "room:A", SENT[name][1]) for name in names]
 
 
 def pairs(names: str) -> list[tuple[str, str]]:
@@ -56,7 +57,7 @@ GOOD = Evidence(
     handled=Handled("room", pairs("abc")),
     posted=list("auabc"),
     last_posted={"u": 3.0},
-    told=[8.0],
+    told=told(8.0),
     projected="room",
     setbacks=[SETBACK],
     listed=[U, C],
@@ -91,7 +92,7 @@ def test_a_setback_that_the_relay_has_handled_has_no_findings():
         ({"handled": Handled("room", pairs("aCb"))}, ["consumer out_of_order b"]),
         ({"handled": Handled("room", pairs("ac"), outcomes={"b": "stale"})}, ["consumer lost b"]),
         ({"last_posted": {"u": 20.0}}, ["webhook invented u"]),
-        ({"told": [3.5]}, ["subscription invented u"]),
+        ({"told": told(3.5)}, ["subscription invented u"]),
         (heard("auCc"), ["subscription lost b"]),
         (state("auCc"), ["projection lost b"]),
         (state("auuCbc"), ["projection invented room:A#2"]),
@@ -193,7 +194,7 @@ def test_an_entry_stays_where_it_has_slipped_in_if_the_undone_one_was_trimmed(re
 
 @pytest.mark.parametrize(("retention", "findings"), [(4.0, []), (60.0, ["outbox out_of_order a"])])
 def test_a_trimmed_event_that_is_sent_again_may_come_behind_newer_ones(retention, findings):
-    again = Entry("room:0", "11000-0", "a", "room:A", 1)
+    again = Entry(SHARD, "11000-0", "a", "room:A", 1)
     rows = ROWS | {"a": Row("room:A", 1, 1.0, again.id, first_entry_id="1000-0")}
     changes = {"entries": [*entries("bc"), again], "rows": rows, "notices": ["repaired"]}
     assert found(**changes, retention={"room": retention}) == findings

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from loadtest.chaos.accounts import Account, Excuse, too_little
-from loadtest.chaos.facts import Applied, Client, Direct, Entry, Evidence, Finding, Got, Handled, Row, Span
+from loadtest.chaos.facts import Applied, Client, Direct, Entry, Evidence, Finding, Got, Handled, Loss, Row, Span
 from loadtest.chaos.plan import LOSSES, PARTS, Plan, operations, schedule
 from loadtest.chaos.session import settle
 from loadtest.chaos.verdict import examine, judge
@@ -17,6 +17,7 @@ from zzol_relay.loadtest.errors import PlanError
 
 # One event in each second: the recorded a, b and c, and the direct tap and tip.
 SECONDS = {"a": 1, "tap": 2, "b": 3, "tip": 4, "c": 5, "x": 6, "no": 7}
+SHARD = "zzol:{room:0}"
 ALL = "a tap b tip c"
 ROWS = {name: Row("room:A", n, SECONDS[name], f"{SECONDS[name]}000-0") for n, name in enumerate("abc", 1)}
 
@@ -27,13 +28,17 @@ def got(names: str) -> list[tuple[str, str]]:
 
 def entries(names: str) -> list[Entry]:
     return [
-        Entry("room:0", id_, name, "room:A", ROWS[name].sequence if name in ROWS else None) for id_, name in got(names)
+        Entry(SHARD, id_, name, "room:A", ROWS[name].sequence if name in ROWS else None) for id_, name in got(names)
     ]
 
 
 def direct(name: str, outcome: str = "acknowledged", **changes: Any) -> Direct:
     at = SECONDS[name]
     return dataclasses.replace(Direct(name, "room:A", at - 0.1, outcome, at + 0.1, f"{at}000-0"), **changes)
+
+
+def told(at: float, key: str = SHARD) -> list[Loss]:
+    return [Loss(at, key)]
 
 
 def handled(names: str, **more: Any) -> Handled:
@@ -72,7 +77,7 @@ GOOD = Evidence(
     clients=[*ordinary(span(ALL))["clients"], *durable(span(ALL, after=0))["clients"]],
     **states(1, 2, 3),
 )
-ALWAYS_LOSSY = {"lossy": [(0.0, 99.0)], "split": [(0.0, 99.0)], "told": [99.0]}
+ALWAYS_LOSSY = {"lossy": [(0.0, 99.0)], "split": [(0.0, 99.0)], "told": told(99.0)}
 REPAIRED = {"rows": ROWS | {"a": dataclasses.replace(ROWS["a"], first_entry_id="100-0")}, "notices": {"repaired"}}
 
 
@@ -162,8 +167,8 @@ def test_each_fault_is_found_once_whatever_happened_to_redis(changes, finding, e
     ],
 )
 def test_a_loss_excuses_a_direct_event_only_if_it_came_before_the_next_entry(changes, finding):
-    assert found(**changes, lossy=[(2.4, 2.6)], told=[2.7]) == []
-    assert found(**changes, lossy=[(1.4, 1.6), (3.4, 3.6)], told=[3.7]) == [finding]
+    assert found(**changes, lossy=[(2.4, 2.6)], told=told(2.7)) == []
+    assert found(**changes, lossy=[(1.4, 1.6), (3.4, 3.6)], told=told(3.7)) == [finding]
 
 
 @pytest.mark.parametrize(
@@ -197,7 +202,7 @@ def test_a_direct_event_may_be_late_only_if_it_came_back_with_a_copy_or_was_on_a
     ],
 )
 def test_a_loss_does_not_excuse_a_direct_event_that_the_reader_has_passed_or_redis_has_kept(changes, proof, finding):
-    loss = {"lossy": [(2.4, 2.6)], "told": [2.7]}
+    loss = {"lossy": [(2.4, 2.6)], "told": told(2.7)}
     assert found(**changes, **loss) == []
     assert found(**changes, **loss, **proof) == [finding]
 
@@ -264,9 +269,10 @@ def test_the_accounts_say_for_each_reader_what_was_judged_and_what_was_excused()
     [
         ("consumer", 20, 0, True),
         ("consumer", 19, 0, False),
-        ("consumer", 100, 900, True),
-        ("consumer", 100, 1125, False),
-        ("ordinary_client", 100, 1125, True),
+        ("consumer", 100, 100, True),
+        ("consumer", 100, 110, False),
+        ("ordinary_client", 100, 300, True),
+        ("ordinary_client", 100, 330, False),
         ("undone", 5, 100, True),
         ("undone", 0, 100, False),
     ],
@@ -283,11 +289,11 @@ def test_a_reader_that_has_got_nothing_is_unjudged():
 
 def test_the_readme_lists_every_excuse():
     section = (ROOT / "loadtest" / "README.md").read_text().partition("### Excuses")[2].partition("\n#")[0]
-    assert re.findall(r"^\| `(.+?)` \|", section, re.MULTILINE) == list(Excuse)
+    assert re.findall(r"^\| `(.+?)` \|", section, re.MULTILINE) == list(map(str, Excuse))
 
 
 def test_a_subscription_must_be_told_that_it_missed_a_direct_event():
-    assert found(heard=got("a b tip c"), lossy=[(2.4, 2.6)], told=[1.0]) == ["subscription lost tap"]
+    assert found(heard=got("a b tip c"), lossy=[(2.4, 2.6)], told=told(1.0)) == ["subscription lost tap"]
 
 
 def test_a_client_must_not_recover_across_a_direct_event_that_redis_lost():
@@ -298,7 +304,8 @@ def test_a_client_must_not_recover_across_a_direct_event_that_redis_lost():
 
 
 def test_a_direct_event_may_come_twice_only_if_its_sender_repeated_it_across_a_loss():
-    twice = {"direct": [[direct("tap", repeated=True), direct("tip")]], "heard": got("a tap tap b tip c")}
+    heard = [*got("a tap"), ("2090-0", "tap"), *got("b tip c")]
+    twice = {"direct": [[direct("tap", repeated=True), direct("tip")]], "heard": heard}
     assert found(**twice, lossy=[(2.0, 2.05)]) == []
     assert found(**twice, lossy=[(3.0, 3.05)]) == ["subscription duplicated tap"]
 

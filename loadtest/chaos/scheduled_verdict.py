@@ -1,0 +1,34 @@
+"""Judges when scheduled events were recorded. From then on they are judged like all others, by their sequences."""
+
+from __future__ import annotations
+
+import collections
+import itertools
+from collections.abc import Iterator
+
+from loadtest.chaos.accounts import Case, Remark
+from loadtest.chaos.facts import MILLISECOND, Evidence, Finding, Scheduled
+
+__all__ = ["judge_scheduled"]
+
+
+def judge_scheduled(evidence: Evidence) -> Iterator[Remark]:
+    """None is early, and those of one channel follow each other by their due times."""
+    rows = evidence.rows
+    by_channel: dict[str, list[Scheduled]] = collections.defaultdict(list)
+    recorded = [one for one in evidence.scheduled if one.event_id in rows]
+    for one in sorted(recorded, key=lambda one: rows[one.event_id].sequence):
+        row = rows[one.event_id]
+        by_channel[row.channel].append(one)
+        yield Case("scheduled", "", one.event_id)
+        if row.created < one.earliest - MILLISECOND:
+            about = f"{row} was recorded {one.earliest - row.created:.3f} s before it was due"
+            yield Finding("scheduled", "out_of_order", one.event_id, about)
+
+    for of_channel in by_channel.values():
+        for ahead, behind in itertools.combinations(of_channel, 2):
+            # No worker can see an event before its commit.
+            was_waiting = max(behind.latest, behind.committed) + MILLISECOND < ahead.earliest
+            if was_waiting:
+                about = f"{rows[behind.event_id]} was due before {rows[ahead.event_id]}"
+                yield Finding("scheduled", "out_of_order", behind.event_id, about)

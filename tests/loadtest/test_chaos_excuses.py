@@ -1,0 +1,295 @@
+"""Each excuse of the chaos verdict is in the manual, and covers nothing that the manual does not name."""
+
+import dataclasses
+from typing import Any, NamedTuple
+
+import pytest
+
+from loadtest.chaos.accounts import Excuse, uses
+from loadtest.chaos.facts import Client, Entry, Evidence, Got, Handled, Listed, Row, Scheduled, Setback, Span
+from loadtest.chaos.verdict import examine
+from tests.loadtest import test_chaos_undone as back
+from tests.loadtest import test_chaos_verdict as plain
+from tests.loadtest.test_chaos_verdict import SHARD, direct, durable, entries, got, handled, ordinary, span, told
+from tests.support.processes import ROOT
+
+replace = dataclasses.replace
+
+
+class Planted(NamedTuple):
+    """The ``excuse`` covers an event in ``sound``. With the changes of ``fault``, the verdict has the ``finding``."""
+
+    excuse: Excuse
+    name: str
+    sound: Evidence
+    fault: dict[str, Any]
+    finding: str
+
+
+def heard(pairs: list[tuple[str, str]]) -> dict[str, Any]:
+    """The listener gets each entry 0.1 s after Redis has added it."""
+    rows = plain.ROWS
+    return {
+        "heard": pairs,
+        "heard_entries": [
+            Entry("", id_, name, "room:A", rows[name].sequence if name in rows else None) for id_, name in pairs
+        ],
+        "heard_at": {(id_, name): int(id_.partition("-")[0]) / 1000 + 0.1 for id_, name in pairs},
+    }
+
+
+def tap_again(*entry_ids: str) -> list[tuple[str, str]]:
+    return [*got("a tap"), *((entry_id, "tap") for entry_id in entry_ids), *got("b tip c")]
+
+
+def twice_at_client(first_entry_id: str) -> dict[str, Any]:
+    before_the_loss = Span(0.0, 0, [Got("a", 1, "1000-0"), Got("b", 2, first_entry_id)])
+    spans = [before_the_loss, Span(8.5, 1, [Got("b", 2, "9000-0"), Got("c", 3, "10000-0")])]
+    return {"clients": [Client("ann", "room:A", False, spans, subscribed=True)]}
+
+
+def sent_again_as(entry_id: str) -> dict[str, Any]:
+    """The stream had a at 1 s, and has it again behind b."""
+    stream = [Entry(SHARD, "1500-0", "b", "room:A", 2), Entry(SHARD, entry_id, "a", "room:A", 1)]
+    rows = {"a": Row("room:A", 1, 1.0, entry_id, first_entry_id="1000-0"), "b": Row("room:A", 2, 1.5, "1500-0")}
+    return {"entries": stream, "rows": rows, "committed": set(rows), "outbox": dict.fromkeys(rows, "PUBLISHED")}
+
+
+def ahead_of_the_third(*first: Entry) -> dict[str, Any]:
+    """The database has lost the second and the third event. The listener gets the new fourth before the new third."""
+    new = {
+        "b": Row("room:A", 2, 6.0, "6500-0"),
+        "c": Row("room:A", 3, 6.1, "7500-0"),
+        "d": Row("room:A", 4, 6.2, "6800-0"),
+    }
+    last = [Entry("", "6800-0", "d", "room:A", 4), Entry("", "7500-0", "c", "room:A", 3)]
+    all_heard = [*back.entries("au"), Entry("", "3500-0", "v", "room:A", 3), *first, *last]
+    return {
+        "rows": {"a": back.ROWS["a"], **new},
+        "committed": {"a", *new},
+        "heard_entries": all_heard,
+        "heard": [(entry.id, entry.event_id) for entry in all_heard],
+    }
+
+
+FLUSH = (2.4, 2.6)
+RESTORE = (3.4, 3.6)
+DEPLOY = (1.5, 2.6)
+TAP = ("2000-0", "tap")
+LOST_TAP = replace(plain.GOOD, **heard(got("a b tip c")), lossy=[FLUSH], told=told(2.7))
+IN_A_DEPLOY = replace(plain.GOOD, lossy=[DEPLOY], split=[DEPLOY], deploys=[DEPLOY], told=told(2.7))
+REPEATED = replace(
+    plain.GOOD, direct=[[direct("tap", repeated=True), direct("tip")]], heard=tap_again("2080-0"), lossy=[(2.0, 2.05)]
+)
+UNHANDLED = replace(
+    plain.GOOD,
+    entries=entries("b tip c"),
+    kept_from={"room": 2.5},
+    retention={"room": 4.0},
+    handled=handled("a b tip c"),
+    setbacks=[Setback(5.5, 6.0, 7.0, {}, unhandled={"tap"}, judged=8.0)],
+)
+UNDONE = replace(back.GOOD, heard_at={("9000-0", "b"): 9.1, ("10000-0", "c"): 10.1})
+RECORDED_AGAIN = replace(
+    back.GOOD,
+    setbacks=[replace(back.SETBACK, lost=back.LOST | {"b": Row("room:A", 2, 3.0)})],
+    heard=[*back.pairs("auC"), ("3100-0", "b"), *back.pairs("bc")],
+)
+SENT_AGAIN = Evidence(
+    **sent_again_as("6000-0"),
+    notices={"repaired"},
+    retention={"room": 2.0},
+    setbacks=[Setback(3.5, 4.0, 5.0, {}, judged=8.0)],
+)
+FORGOTTEN = replace(
+    Evidence(back.GOOD.committed, back.GOOD.outbox, back.entries("abc"), back.ROWS),
+    kills=[(6.6, 6.7)],
+    lossy=[(7.0, 7.5)],
+    **twice_at_client("6500-0"),
+)
+
+PLANTED = [
+    Planted(
+        Excuse.LOST_BY_REDIS, "on_loss follows a later entry", LOST_TAP, {"told": told(3.5)}, "subscription lost tap"
+    ),
+    Planted(
+        Excuse.LOST_BY_REDIS,
+        "on_loss names another shard",
+        LOST_TAP,
+        {"told": told(2.7, "zzol:{room:1.36}")},
+        "subscription lost tap",
+    ),
+    Planted(
+        Excuse.LOST_BY_REDIS, "Redis has kept the entry", LOST_TAP, {"sightings": {TAP: [2.8]}}, "subscription lost tap"
+    ),
+    Planted(
+        Excuse.OTHER_REDIS,
+        "the client reads this Redis",
+        replace(IN_A_DEPLOY, **ordinary(span("a b tip c")), redis_of={TAP: "new", ("3000-0", "b"): "old"}),
+        {"redis_of": {TAP: "old", ("3000-0", "b"): "old"}},
+        "ordinary_client lost tap",
+    ),
+    Planted(
+        Excuse.OTHER_REDIS,
+        "the subscription reads this Redis",
+        replace(IN_A_DEPLOY, **heard(got("a b tip c"))),
+        {"sightings": {TAP: [2.8]}},
+        "subscription lost tap",
+    ),
+    Planted(
+        Excuse.REPEATED_BY_SENDER,
+        "the same entry",
+        REPEATED,
+        {"heard": tap_again("2000-0")},
+        "subscription duplicated tap",
+    ),
+    Planted(
+        Excuse.REPEATED_BY_SENDER,
+        "three times for one loss",
+        REPEATED,
+        {"heard": tap_again("2080-0", "2090-0")},
+        "subscription duplicated tap",
+    ),
+    Planted(
+        Excuse.REPEATED_BY_SENDER,
+        "at the consumer",
+        REPEATED,
+        {"handled": Handled("room", tap_again("2080-0"))},
+        "consumer duplicated tap",
+    ),
+    Planted(
+        Excuse.OLDER_COPY,
+        "the copy was made after the loss",
+        replace(plain.GOOD, heard=got("a b tap tip c"), lossy=[FLUSH, RESTORE], copies={RESTORE: (2.2, 2.3)}),
+        {"copies": {RESTORE: (2.7, 2.8)}},
+        "subscription out_of_order tap",
+    ),
+    Planted(
+        Excuse.HANDLING_LOST,
+        "Redis still has the entry",
+        UNHANDLED,
+        {"entries": entries(plain.ALL)},
+        "consumer stuck tap",
+    ),
+    Planted(
+        Excuse.TRIMMED,
+        "an older entry is kept",
+        replace(plain.GOOD, entries=entries("tip c"), kept_from={"room": 3.5}),
+        {"entries": entries("a tap tip c")},
+        "outbox lost b",
+    ),
+    Planted(
+        Excuse.RELOADED,
+        "the event is newer than the loaded state",
+        replace(plain.GOOD, **ordinary(span("a tap"), span("c", began=6.0, after=2))),
+        ordinary(span("a tap"), span("c", began=6.0, after=1)),
+        "ordinary_client lost b",
+    ),
+    Planted(
+        Excuse.NOT_RECOVERED,
+        "a recorded event",
+        replace(plain.GOOD, **durable(span("a b c", after=0))),
+        durable(span("a c", after=0)),
+        "durable_client lost b",
+    ),
+    Planted(Excuse.UNDONE, "on_loss follows the new event", UNDONE, {"told": told(9.5)}, "subscription invented u"),
+    Planted(
+        Excuse.UNDONE,
+        "on_loss names another stream",
+        UNDONE,
+        {"told": told(8.0, "zzol:{chat:0}")},
+        "subscription invented u",
+    ),
+    Planted(
+        Excuse.SLIPPED_IN,
+        "the replaced entry is older than the lost events",
+        back.GOOD,
+        {"listed": [back.U, back.C, Listed("a", "900-0", "room:A", 1, "REPLACED")]},
+        "undone invented a",
+    ),
+    Planted(
+        Excuse.SLIPPED_IN,
+        "Redis has the new numbers already",
+        back.GOOD,
+        ahead_of_the_third(Entry("", "6500-0", "b", "room:A", 2)),
+        "subscription out_of_order c",
+    ),
+    Planted(
+        Excuse.RECORDED_AGAIN,
+        "three times for one setback",
+        RECORDED_AGAIN,
+        {"heard": [*back.pairs("auC"), ("3100-0", "b"), ("3200-0", "b"), *back.pairs("bc")]},
+        "subscription duplicated b",
+    ),
+    Planted(Excuse.RECORDED_AGAIN, "at the projection", RECORDED_AGAIN, back.state("abbc"), "projection duplicated b"),
+    Planted(Excuse.SENT_AGAIN, "before the setback", SENT_AGAIN, sent_again_as("3200-0"), "outbox out_of_order a"),
+    Planted(
+        Excuse.SENT_AGAIN, "within the retention", SENT_AGAIN, {"retention": {"room": 6.0}}, "outbox out_of_order a"
+    ),
+    Planted(
+        Excuse.FORGOTTEN_SENDING,
+        "the kill came before the sending",
+        FORGOTTEN,
+        {"kills": [(6.1, 6.2)]},
+        "ordinary_client duplicated b",
+    ),
+    Planted(
+        Excuse.FORGOTTEN_SENDING,
+        "the loss came before the sending",
+        FORGOTTEN,
+        {"lossy": [(6.1, 6.2)]},
+        "ordinary_client duplicated b",
+    ),
+    Planted(
+        Excuse.GONE_BEFORE_THE_LOOK,
+        "the loss came after the look",
+        replace(back.GOOD, **back.GONE, lossy=[(6.0, 6.5)]),
+        {"lossy": [(8.5, 9.0)]},
+        "undone lost u",
+    ),
+    Planted(
+        Excuse.LEFT_BEHIND,
+        "the event was sent late",
+        replace(back.GOOD, projected_from=2.0, **back.state("bc")),
+        {"rows": back.ROWS | {"b": Row("room:A", 2, 1.5, "9000-0")}, **back.state("c")},
+        "projection lost b",
+    ),
+]
+
+
+def findings_of(evidence: Evidence) -> list[str]:
+    return [f"{one.path} {one.kind} {one.event_id}" for one in examine(evidence).findings]
+
+
+@pytest.mark.parametrize("excuse", Excuse, ids=str)
+def test_the_manual_has_the_words_of_each_excuse(excuse):
+    page = (ROOT / "docs" / excuse.page).read_text()
+    assert excuse.words in " ".join(page.split())
+
+
+def test_each_excuse_has_a_planted_fault():
+    assert {one.excuse for one in PLANTED} == set(Excuse)
+
+
+@pytest.mark.parametrize("planted", PLANTED, ids=lambda one: f"{one.excuse}: {one.name}")
+def test_an_excuse_does_not_cover_a_fault_that_resembles_its_case(planted):
+    sound = examine(planted.sound)
+    assert sound.findings == []
+    assert uses(sound.accounts)[planted.excuse] > 0
+    assert planted.finding in findings_of(replace(planted.sound, **planted.fault))
+
+
+@pytest.mark.parametrize(
+    ("second", "findings"),
+    [
+        pytest.param(Scheduled("b", 0.95, 0.96, 0.1), [], id="due later"),
+        pytest.param(Scheduled("b", 0.5, 0.6, 0.1), ["scheduled out_of_order b"], id="due earlier"),
+        pytest.param(Scheduled("b", 0.5, 0.85, 0.1), [], id="due at about the same time"),
+        pytest.param(Scheduled("b", 0.5, 0.6, 0.85), [], id="committed when the other was due"),
+        pytest.param(Scheduled("b", 3.5, 3.6, 0.1), ["scheduled out_of_order b"], id="recorded early"),
+        pytest.param(Scheduled("x", 0.5, 0.6, 0.1), [], id="cancelled"),
+    ],
+)
+def test_scheduled_events_follow_each_other_by_their_due_times(second, findings):
+    scheduled = [Scheduled("a", 0.8, 0.9, 0.1), second]
+    assert findings_of(replace(plain.GOOD, scheduled=scheduled)) == findings
