@@ -240,11 +240,16 @@ def owed_direct(evidence: Evidence, got: Sequence[Arrival], passed: Collection[s
     for direct in evidence.sent.values():
         if direct.outcome != "acknowledged":
             continue
+        later_losses = evidence.losses_of(direct.entry_id, math.inf)
+        outlived = [one for one in later_losses if evidence.has_outlived(direct.entry_id, direct.event_id, one)]
+        # Until a deploy is rolled back, later entries may come from the other Redis.
+        rolled_back = [over for began, over in outlived if (began, over) in evidence.deploys]
+        since = max([time_of(direct.entry_id), *rolled_back])
         of_channel = times.get(direct.channel, ())
-        first_later = bisect.bisect_right(of_channel, (time_of(direct.entry_id), math.inf))
+        first_later = bisect.bisect_right(of_channel, (since, math.inf))
         until = min((latest for _, latest in of_channel[first_later:]), default=math.inf)
         losses = [] if direct.event_id in passed else evidence.losses_of(direct.entry_id, until)
-        losses = [one for one in losses if not evidence.has_outlived(direct.entry_id, direct.event_id, one)]
+        losses = [one for one in losses if one not in outlived]
         yield OwedDirect(direct, direct.event_id in have, losses)
 
 

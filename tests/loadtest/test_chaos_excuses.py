@@ -293,3 +293,12 @@ def test_an_excuse_does_not_cover_a_fault_that_resembles_its_case(planted):
 def test_scheduled_events_follow_each_other_by_their_due_times(second, findings):
     scheduled = [Scheduled("a", 0.8, 0.9, 0.1), second]
     assert findings_of(replace(plain.GOOD, scheduled=scheduled)) == findings
+
+
+@pytest.mark.parametrize(("flush", "findings"), [((3.6, 3.7), []), ((4.4, 4.5), ["consumer stuck tap"])])
+def test_an_entry_of_a_wrong_deploy_does_not_prove_that_a_reader_has_passed_a_direct_event(flush, findings):
+    """The consumer has b from the wrong Redis. The right one keeps tap until the flush, and gets tip at 4 s."""
+    deploy = (1.5, 3.2)
+    faults = {"lossy": [deploy, flush], "split": [deploy], "deploys": [deploy]}
+    evidence = replace(plain.GOOD, handled=handled("a b tip c"), sightings={TAP: [3.4]}, **faults)
+    assert findings_of(evidence) == findings
