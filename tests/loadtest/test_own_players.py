@@ -322,3 +322,52 @@ async def test_a_wrong_file_or_address_is_explained(file, options, code, said):
         bound.bind(("127.0.0.1", 0))
         answer = await loadtest(file, f"--target 127.0.0.1:{bound.getsockname()[1]} {options}")
     assert (answer.code, said in answer.err) == (code, True), answer.err
+
+
+SENT_AWAY = """\
+from zzol_relay.hub import RefusedError
+
+async def play(player):
+    player.cookies = {"its": "own"}
+    assert player.cookies == {"its": "own"}
+    await player.publish({"x": 1})
+    await player.rpc("send me away", f"room:{player.room['code']}")
+    try:
+        await player.publish({"x": 1})
+    except ConnectionError as error:
+        assert isinstance(error, RefusedError)
+    else:
+        raise AssertionError("it was accepted")
+    finally:
+        await join(player)
+"""
+
+
+async def test_a_file_may_keep_its_own_cookies_and_catch_either_error_after_it_was_sent_away(play):
+    members = {}
+
+    async def publish(member, data):
+        members[member.user] = member
+        member.send(data)
+
+    async def rpc(client, method, data):
+        members[client.user].unsubscribe()
+
+    answer = await play(JOIN + SENT_AWAY, "--players 1 --rate 2", database=False, publish=publish, rpc=rpc)
+    assert (answer.code, answer.json["traceback"]) == (0, ""), answer.err
+    assert answer.json["steps"]["play"]["failed"] == 0
+
+
+async def test_the_address_is_not_doubted_once_it_has_worked(play):
+    file = """\
+async def play(player):
+    target = player._device.target
+    player._device.target = target.replace("/ws", "/gone")
+    try:
+        await player.enter("room:1")
+    finally:
+        player._device.target = target
+        await join(player)
+"""
+    answer = await play(JOIN + file, "--players 1 --patience 2", database=False)
+    assert ("The address has worked before" in answer.err, "Is --target" in answer.err) == (True, False), answer.err

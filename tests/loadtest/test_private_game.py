@@ -150,7 +150,22 @@ def test_a_sound_game_survives_the_faults_that_the_standard_set_lacks():
     answer = loadtest(*WHOLE, *faults, "--seconds", "7", "--drops", "20")
     assert (answer.code, answer.json["check"]["passed"]) == (0, True), answer.err
     assert sorted(fault["kind"] for fault in answer.json["faults"]) == sorted(kinds)
+    assert "It survived 5 faults" in answer.err
     assert answer.err.index("must take their addresses from ZZOL_DATABASE_URL") < answer.err.index("Running")
+
+
+def test_a_game_that_fails_every_move_after_its_restart_fails_although_the_load_was_over(monkeypatch):
+    monkeypatch.setattr("zzol_relay.loadtest.game.private.session._TIMES_PATIENCE", 0.25)
+    broken_by_a_restart = """\
+was_restarted = os.path.exists("joined")
+
+def roll(member):
+    assert not was_restarted
+    return relay.publish_sync(member.channel, "rolled")
+"""
+    plant("def roll(member):\n", broken_by_a_restart)
+    answer = loadtest("--setup", SETUP, "--run", SERVER, "--fault", "kill-instance@0.9:0")
+    assert (answer.code, "Failed: the game did not recover" in answer.err) == (1, True), answer.err
 
 
 def test_a_publish_after_the_commit_fails_in_the_words_of_the_game():
@@ -329,11 +344,42 @@ def test_the_standard_faults_never_overlap():
     assert [name.partition(".")[2] for name, _, _ in servers.mock_calls] == ["kill", "start"] * 3
 
 
+def kill_with(wait_for_work, **consumers):
+    """Runs the first standard fault. Returns the runner, and what it has done."""
+    done = Mock()
+    done.worker.name = "worker"
+    done.keep_busy.return_value = 0
+    done.configure_mock(**consumers)
+    first, *_ = standard_faults(0.01, 1, has_consumers=True, has_database_server=False, wait_for_work=wait_for_work)
+    looks = {"consumers_have_worked": done.have_worked, "count_backlog": done.count}
+    targets = Targets(Mock(), None, [Mock()], [done.worker], keep_workers_busy=done.keep_busy, **looks)
+    runner = FaultRunner(targets, [first], time.time(), seed=1)
+    runner.start()
+    wait_until(lambda: not runner.running)
+    return runner, [name for name, _, _ in done.mock_calls]
+
+
+def test_the_standard_kill_waits_until_a_consumer_is_at_work():
+    runner, done = kill_with(60, **{"have_worked.side_effect": [False, True], "count.side_effect": [0, 2]})
+    assert done == ["have_worked", "have_worked", "keep_busy", "count", "count", "worker.kill", "worker.start"]
+    assert (runner.found_no_work, runner.backlogs_at_kills) == (False, [2])
+
+
+def test_the_report_says_if_no_consumer_was_ever_at_work():
+    runner, done = kill_with(0.02, **{"have_worked.return_value": False})
+    assert (runner.found_no_work, done[-3:]) == (True, ["keep_busy", "worker.kill", "worker.start"])
+    result = result_with([("kill-busy-worker", 5.0, 8.0)])
+    result.found_no_work = True
+    assert "No consumer was at work" in result.headline
+    assert "None had handled an event" in " ".join(result.not_judged)
+
+
 def result_with(faults, broken=()):
     """Each second has a turn."""
     plan = LoadPlan(rooms=1, players=1, publishers=1, rate=1, size=60, seconds=30, drops=0, patience=1)
     result = PrivateGameResult(plan, "here", faults=faults, whole_seconds=30, verdict=Counter(expected=1))
     result.turns = Counter(Turn(second, second, broken=second in broken) for second in range(30))
+    result.last_successes = {0: max(set(range(30)) - set(broken))}
     for second in range(30):
         result.add(second, Meter(Counter(sent=1, acknowledged=1, delivered=1, uncertain=second in broken)))
     result.cpu[0] = [0.1] * 30
@@ -356,6 +402,7 @@ def test_turns_may_break_only_around_a_fault(fault, broken, headline):
 def test_the_report_says_why_no_turn_shows_whether_the_game_has_recovered(over, said):
     result = result_with([("redis-down", 5.0, over)])
     result.turns = Counter(Turn(second, second) for second in range(5))
+    result.last_successes = {0: 4}
     assert said in " ".join(result.not_judged)
 
 
@@ -385,9 +432,44 @@ def test_a_game_that_refuses_every_turn_after_a_fault_is_not_said_to_have_surviv
     result = result_with([("kill-instance", 5.0, 6.0)])
     assert "It survived 1 fault" in result.headline
     result.turns = Counter(Turn(second, second, refused=second >= 5) for second in range(30))
+    result.last_successes = {0: 4}
     assert "survived" not in result.headline
     assert "No turn succeeded after the last fault" in result.headline
     assert "the game may stand still" in " ".join(result.not_judged)
+
+
+@pytest.mark.parametrize(
+    ("last_successes", "said"),
+    [
+        ({}, "No turn succeeded after the last fault"),
+        ({0: 7, 1: 7}, "not seen to work"),
+        ({0: 7, 1: 29}, "Only 1 of 2 rooms"),
+    ],
+    ids=["nobody moves", "one more move", "one room is stuck"],
+)
+def test_a_game_has_survived_only_if_each_room_was_seen_to_work(last_successes, said):
+    result = result_with([("kill-instance", 5.0, 6.0)])
+    result.plan = dataclasses.replace(result.plan, rooms=2)
+    result.last_successes = last_successes
+    assert (result.exact, said in result.headline, "survived" in result.headline) == (True, True, False)
+
+
+def test_refusals_do_not_hide_that_each_real_move_breaks_after_the_last_fault():
+    result = result_with([("kill-instance", 20.0, 21.0)], broken=range(20, 30))
+    result.turns.update({Turn(second, second, refused=True): 4 for second in range(30)})
+    assert "the game did not recover: after the last fault, no turn succeeded, and 4 ended" in result.headline
+
+
+def test_a_quick_success_does_not_end_the_load_while_other_turns_may_time_out():
+    result = result_with([("kill-instance", 26.0, 27.0)])
+    assert (result.works_again(settled=27.5), result.works_again(settled=29.0)) == (False, True)
+
+
+@pytest.mark.parametrize(("begun", "said"), [(0, "none was sent"), (1, "none was answered")])
+def test_the_report_of_a_fault_tells_silent_players_from_a_silent_game(begun, said):
+    result = result_with([("kill-instance", 5.0, 6.0)])
+    result.timeline[5] = Meter(Counter({"cut off": 1, "inputs begun": begun}))
+    assert said in result.disturbances[0].meanwhile[0]
 
 
 def test_a_turn_that_outlasts_a_fault_counts_for_that_fault():

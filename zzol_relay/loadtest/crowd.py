@@ -1,7 +1,7 @@
 """A process with players. It has whole rooms, so it can compare what they sent with what they got.
 
-Its parent sends the time at which to begin, perhaps ``STOP``, and then the scenario's order to judge. It sends
-``Entered`` until all are in, a ``Second`` each second, and at last its ``Verdict``. Times are those of
+Its parent sends the time at which to begin, perhaps ``FINISH`` or ``STOP``, and then the scenario's order to judge.
+It sends ``Entered`` until all are in, a ``Second`` each second, and at last its ``Verdict``. Times are those of
 ``time.monotonic()``, which all processes of a machine share.
 """
 
@@ -31,6 +31,8 @@ from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.plan import LoadPlan
 
 STOP = "stop"
+FINISH = "finish"
+"""Players that play on beyond the planned time may end their turns now."""
 LONGEST_WAIT = 10
 """At the end, players wait so many times ``patience`` if messages keep coming."""
 
@@ -72,6 +74,7 @@ class Crowd(abc.ABC, Generic[_Order]):
         self._plan = plan
         self._meter = meter
         self._orders: asyncio.Queue[Any] = asyncio.Queue()
+        self._may_finish = asyncio.Event()
 
     async def run(self) -> None:
         """It ends when the parent closes the pipe."""
@@ -91,9 +94,11 @@ class Crowd(abc.ABC, Generic[_Order]):
         async with asyncio.TaskGroup() as tasks:
             reporting = tasks.create_task(_report_seconds(self._pipe, self._meter, began, self._inside))
             playing = self._begin(tasks, began + self._plan.seconds)
-            while (order := await self._orders.get()) == STOP:
-                for task in playing:
-                    task.cancel()
+            while (order := await self._orders.get()) in (FINISH, STOP):
+                self._may_finish.set()
+                if order == STOP:
+                    for task in playing:
+                        task.cancel()
             verdict = await self._judge(order)
             reporting.cancel()
         self._pipe.send(verdict)

@@ -36,6 +36,7 @@ DURABLE = {"appendonly": "yes", "appendfsync": "no", "auto-aof-rewrite-percentag
 """With these settings Redis loses no acknowledged write when it is killed, because it hands each write to the kernel
 before it replies. With ``everysec`` a write may wait in the process for two seconds."""
 
+_POLL = 0.005
 _FAULT = re.compile(r"^([a-z-]+)@(\d+(?:\.\d+)?)(?::(\d+(?:\.\d+)?))?$")
 
 
@@ -44,12 +45,15 @@ class Fault:
     """``at`` counts the seconds after the ramp. ``seconds`` is its length, or 0 if it has none.
 
     With ``waits_for_others``, it begins only when all faults that are planned before it are over.
+    A ``kill-busy-worker`` waits up to ``waits_for_work`` seconds until a consumer is at work. That delays the faults
+    that wait for others.
     """
 
     kind: str
     at: float
     seconds: float = 0.0
     waits_for_others: bool = False
+    waits_for_work: float = 0.0
 
     def __str__(self) -> str:
         return f"{self.kind}@{self.at:g}" + (f":{self.seconds:g}" if self.seconds else "")
@@ -84,7 +88,8 @@ class Targets:
     """What can be broken. ``servers`` are killed one at a time, ``workers`` together. ``flush`` erases Redis.
 
     ``keep_workers_busy(wait)`` lets a backlog grow while it calls ``wait``. It returns when the workers are in the
-    middle of it, with the number of events that are left.
+    middle of it, with the number of events that are left. ``count_backlog`` returns that number at any time, and
+    ``consumers_have_worked`` whether a handler has ever run.
     """
 
     redis: RedisServer
@@ -93,6 +98,8 @@ class Targets:
     workers: Sequence[Killable] = ()
     flush: Callable[[], object] = lambda: None
     keep_workers_busy: Callable[[Callable[[], object]], int] = lambda wait: 0
+    count_backlog: Callable[[], int] = lambda: 0
+    consumers_have_worked: Callable[[], bool] = lambda: False
 
 
 @dataclasses.dataclass(slots=True)
@@ -118,6 +125,10 @@ class FaultRunner:
         self.occurrences: list[Occurrence] = []
         self.backlogs_at_kills: list[int] = []
         """Of each ``kill-busy-worker``."""
+        self.found_no_work = False
+        """A fault has waited in vain for a consumer to handle an event."""
+        self._delay = 0.0
+        """Seconds that faults have waited for that."""
         self._targets = targets
         self._stopping, self._hurrying = threading.Event(), threading.Event()
         rng = random.Random(seed)
@@ -167,6 +178,11 @@ class FaultRunner:
             self._stopping.wait(max(0.0, at - time.time()))
             for each in earlier:
                 each.wait()
+            if fault.waits_for_others:
+                self._stopping.wait(max(0.0, at + self._delay - time.time()))
+            if fault.waits_for_work:
+                has_worked = self._delay_until(self._targets.consumers_have_worked, fault.waits_for_work)
+                self.found_no_work = not has_worked
             if self._stopping.is_set():
                 return
             occurrence = Occurrence(fault, time.time(), killed=[program.name for program in killed])
@@ -179,6 +195,15 @@ class FaultRunner:
         finally:
             over.set()
         self._after(occurrence)
+
+    def _delay_until(self, look: Callable[[], int], seconds: float) -> int:
+        """Returns the first answer that is not 0 or False, or the last one if the time or the load is over first."""
+        began = time.monotonic()
+        while not (found := look()):
+            if time.monotonic() > began + seconds or self._stopping.wait(_POLL):
+                break
+        self._delay += time.monotonic() - began
+        return found
 
     def _after(self, occurrence: Occurrence) -> None:
         """Called when a fault is over."""
@@ -205,8 +230,18 @@ class FaultRunner:
             case "kill-instance" | "kill-worker":
                 self._restart(killed, after=fault.seconds)
             case "kill-busy-worker":
-                self.backlogs_at_kills.append(targets.keep_workers_busy(lambda: self._hurrying.wait(fault.seconds)))
+                self.backlogs_at_kills.append(self._make_workers_busy(fault))
                 self._restart(killed, after=0.0)
+
+    def _make_workers_busy(self, fault: Fault) -> int:
+        """Returns how many events they have left."""
+        targets = self._targets
+        left = targets.keep_workers_busy(lambda: self._hurrying.wait(fault.seconds))
+        expects_work = bool(fault.waits_for_work) and not self.found_no_work
+        if left or not expects_work:
+            return left
+        # No round has ended meanwhile, or its timer has hung together with the workers. So wait for the next one.
+        return self._delay_until(targets.count_backlog, fault.waits_for_work)
 
     def _restart(self, programs: Sequence[Killable], *, after: float) -> None:
         for program in programs:

@@ -88,6 +88,11 @@ class LoadPlan:
         return self.rooms * self.players
 
     @property
+    def plays_on(self) -> bool:
+        """Whether the user's players go on beyond ``seconds``, until the game is seen to work after the last fault."""
+        return bool(self.private.game and self.private.faults)
+
+    @property
     def prefix(self) -> str:
         """The beginning of its channels. Neither real users nor other runs use them."""
         return f"{self.stream}:load-{self.run_id}-"

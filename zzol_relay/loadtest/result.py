@@ -99,6 +99,8 @@ class Result:
     """The kind, and the seconds at which it began and was over."""
     backlogs_at_kills: list[int] = dataclasses.field(default_factory=list)
     """How many events the consumers had left at each ``kill-busy-worker``."""
+    found_no_work: bool = False
+    """The standard faults have waited in vain for a consumer to handle an event."""
     problems: list[str] = dataclasses.field(default_factory=list)
     """Of the private deployment."""
     traceback: str = ""

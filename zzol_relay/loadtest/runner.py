@@ -96,6 +96,9 @@ class Load:
         private = result.plan.private
         self._faults = deployment and FaultRunner(deployment.targets, private.faults, self._unix_began, private.seed)
         self._faults_shown = 0
+        self._has_noted_faults = False
+        self.is_stopped = False
+        """The load has ended early."""
         self._interrupted = threading.Event()
         self._heard_at = dict.fromkeys(range(result.plan.processes), self.began)
         """Of each process that has not sent its verdict yet. It reports each second."""
@@ -110,9 +113,7 @@ class Load:
                 exits.callback(faults.hurry)
                 faults.start()
             self._scenario.play(self)
-            if faults:
-                self.wait_until(lambda: not faults.running)
-                self._note_faults(faults)
+            self.wait_for_faults()
             self._scenario.judge(self)
         if self._deployment:
             self._result.problems += self._deployment.crashes()
@@ -126,6 +127,27 @@ class Load:
             if is_late and not is_done():
                 raise TimeoutError(self._scenario.no_answer)
 
+    def wait_for_faults(self) -> None:
+        """Return when the last one is over, and all are in the result."""
+        faults = self._faults
+        if faults and not self._has_noted_faults:
+            self.wait_until(lambda: not faults.running)
+            self._note_faults(faults)
+            self._has_noted_faults = True
+
+    @property
+    def elapsed(self) -> float:
+        """Seconds since the load began."""
+        return time.monotonic() - self.began
+
+    def say(self, text: str) -> None:
+        """Tell the user."""
+        self._watcher.say(text)
+
+    def tell_players(self, order: object) -> None:
+        """Send each process an order of the scenario."""
+        self._crowds.send(order)
+
     def pause(self, seconds: float) -> None:
         """Let about so much time pass, and go on watching the players."""
         for _ in range(round(seconds / _POLL)):
@@ -138,7 +160,8 @@ class Load:
 
     def stop(self) -> None:
         """End the load now. What was sent until now is still judged."""
-        self._result.seconds = min(self._result.seconds, time.monotonic() - self.began)
+        self.is_stopped = True
+        self._result.seconds = min(self._result.seconds, self.elapsed)
         self._crowds.send(STOP)
         self._scenario.on_stop()
         if self._faults:
@@ -183,6 +206,8 @@ class Load:
 
     def _note_faults(self, faults: FaultRunner) -> None:
         self._result.backlogs_at_kills = faults.backlogs_at_kills
+        # A run that was stopped during the wait has killed nothing.
+        self._result.found_no_work = faults.found_no_work and bool(faults.backlogs_at_kills)
         for each in faults.occurrences:
             self._result.faults.append((each.fault.kind, each.began - self._unix_began, each.over - self._unix_began))
             if each.went_wrong:

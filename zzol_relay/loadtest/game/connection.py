@@ -13,7 +13,7 @@ import orjson
 
 from zzol_relay.hub.wire.codes import ErrorCode, RefusedError
 from zzol_relay.loadtest.game.channel import Channel
-from zzol_relay.loadtest.game.shared import ServerError, Shared, UnansweredError
+from zzol_relay.loadtest.game.shared import SentAwayError, ServerError, Shared, UnansweredError
 from zzol_relay.loadtest.plan import shown
 from zzol_relay.loadtest.sdk import LONGEST_PAUSE, ConnectionEvents, Trouble, new_client, trouble_of
 
@@ -113,7 +113,13 @@ class Connection:
         # A subscription waits until it is subscribed again. The server's channels come with the connection.
         subscription = None if channel.is_the_servers else self._client.get_subscription(channel.name)
         answer = subscription.publish(encoded) if subscription else self._client.publish(channel.name, encoded)
-        await self._command("publish", answer)
+        was_sent_away = channel is self._entered and self.sent_away
+        try:
+            await self._command("publish", answer)
+        except RefusedError as error:
+            if was_sent_away and not isinstance(error, ServerError):
+                raise SentAwayError(str(error), error.code, temporary=error.temporary) from None
+            raise
 
     async def rpc(self, method: str, data: Any) -> Any:
         result = await self._command("rpc", self._client.rpc(method, self._encoded(data)))

@@ -31,12 +31,26 @@ from zzol_relay.loadtest.sql.recorded import Recorded
 
 _AT_ONCE = 20
 """Rooms that join at the same time."""
+_BETWEEN_REPORTS = 0.25
+_ADDRESS_IS_RIGHT = "The address has worked before, so the server is down or overloaded."
 
 
 class Broken(NamedTuple):
     """The user's file has raised an error during the load."""
 
     traceback: str
+
+
+class Progress(NamedTuple):
+    """The ``turns`` that have ended since the last report, and ``Room.last_success`` by the number of the room.
+
+    All turns of this ``process`` that began before the second ``settled`` are over.
+    """
+
+    process: int
+    turns: Counter[Turn]
+    last_successes: dict[int, float]
+    settled: float
 
 
 class Played(NamedTuple):
@@ -48,7 +62,6 @@ class Played(NamedTuple):
     channels: set[str]
     types: set[str]
     streams: set[str]
-    turns: Counter[Turn]
 
 
 class Compare(NamedTuple):
@@ -107,12 +120,15 @@ class _GameCrowd(Crowd[Compare]):
 
     def _begin(self, tasks: asyncio.TaskGroup, end: float) -> list[asyncio.Task[None]]:
         self._shared.load_has_begun = True
+        self._shared.about_the_address = _ADDRESS_IS_RIGHT
+        if not self._plan.plays_on:
+            self._may_finish.set()
         if self._objection:
             self._pipe.send(self._objection)
         # The events of the joins must not hide that the load has brought none.
         del self._meter.counts["delivered"]
         playing = tasks.create_task(self._play(end))
-        tasks.create_task(self._tell_when_over(playing))
+        tasks.create_task(self._tell_when_over(playing, began=end - self._plan.seconds))
         return [playing]
 
     async def _judge(self, order: Compare) -> Verdict:
@@ -165,15 +181,19 @@ class _GameCrowd(Crowd[Compare]):
         try:
             async with asyncio.TaskGroup() as tasks:
                 for room in self._rooms:
-                    tasks.create_task(room.play(end))
+                    tasks.create_task(room.play(end, self._may_finish))
         except* ScriptError as errors:
             error: BaseException = errors
             while isinstance(error, BaseExceptionGroup):
                 error = error.exceptions[0]
             self._pipe.send(Broken(str(error)))
 
-    async def _tell_when_over(self, playing: asyncio.Task[None]) -> None:
-        await asyncio.wait([playing])
+    async def _tell_when_over(self, playing: asyncio.Task[None], began: float) -> None:
+        is_over = False
+        while not is_over:
+            await asyncio.wait([playing], timeout=_BETWEEN_REPORTS if self._plan.plays_on else None)
+            is_over = playing.done()
+            self._report_progress(began)
         # Only a new connection shows whether a silent server still lets its players in.
         for room in self._rooms:
             for device in room.devices:
@@ -181,7 +201,15 @@ class _GameCrowd(Crowd[Compare]):
                     await device.connection.drop()
         away = [each for each in self._connections() if each.is_returning]
         await asyncio.gather(*(each.come_back() for each in away))
-        self._pipe.send(Played(set(self._shared.logs), self._types(), self._streams(), self._shared.turns))
+        self._pipe.send(Played(set(self._shared.logs), self._types(), self._streams()))
+
+    def _report_progress(self, began: float) -> None:
+        turns = self._shared.turns
+        successes = {room.number: room.last_success for room in self._rooms if room.last_success is not None}
+        open_turns = [each for room in self._rooms for each in room.open_turns]
+        settled = min(open_turns, default=time.monotonic()) - began
+        self._pipe.send(Progress(self._number, turns, successes, settled))
+        turns.clear()
 
     def _connections(self) -> list[Connection]:
         """The end of the load can cut ``enter`` off between two connections. Such a player is not stranded."""

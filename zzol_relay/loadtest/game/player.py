@@ -34,6 +34,8 @@ class Device:
     """In this turn, the player has sent something, or waited for something."""
     last_input_broke: bool = False
     """The last input of this turn got an internal error or no answer, even if the user's file has caught that."""
+    has_moved: bool = False
+    """The game has accepted an input of this turn."""
 
     async def close(self) -> None:
         if self.connection:
@@ -65,11 +67,17 @@ class Player:
         self._device = device
         self._next_input_begins_step = False
         self._watcher: Callable[[Any], object] | None = None
+        self._own_cookies: dict[str, str] | None = None
 
     @property
     def cookies(self) -> dict[str, str]:
         """A copy of its cookies by name, for example to send a CSRF cookie back as a header."""
-        return self._device.browser.cookies()
+        return self._device.browser.cookies() if self._own_cookies is None else self._own_cookies
+
+    @cookies.setter
+    def cookies(self, value: dict[str, str]) -> None:
+        # A file may keep its own data under this name. That changes nothing in the requests.
+        self._own_cookies = value
 
     async def request(self, method: str, path: str, *, json: Any = None, form: Mapping[str, str] | None = None) -> Any:
         """Send an HTTP request to the host of ``--target``, or to a whole URL. Returns the answer's JSON or text."""
@@ -196,6 +204,7 @@ class Player:
         self._next_input_begins_step = False
         if not self._shared.load_has_begun:
             return await answer
+        self._shared.meter.counts["inputs begun"] += 1
         try:
             result = await answer
         except RefusedError as error:
@@ -214,3 +223,4 @@ class Player:
         self._shared.meter.counts[outcome] += 1
         self._device.is_in_doubt = outcome == "uncertain"
         self._device.last_input_broke = broke
+        self._device.has_moved |= outcome == "acknowledged"

@@ -15,7 +15,7 @@ from zzol_relay.loadtest.errors import PlanError, UnreachableError
 from zzol_relay.loadtest.game.browser import Browser
 from zzol_relay.loadtest.game.player import Device, Player
 from zzol_relay.loadtest.game.script import Script
-from zzol_relay.loadtest.game.shared import ServerError, Shared, Turn, UnansweredError
+from zzol_relay.loadtest.game.shared import SentAwayError, ServerError, Shared, Turn, UnansweredError
 from zzol_relay.loadtest.plan import LoadPlan
 
 _POLL = 0.05
@@ -27,6 +27,9 @@ class ScriptError(Exception):
 
 class Room:
     def __init__(self, plan: LoadPlan, shared: Shared, script: Script, number: int) -> None:
+        self.number = number
+        self.last_success: float | None = None
+        """The second of the load in which its newest successful turn began. The game has accepted an input of it."""
         self._plan = plan
         self._meter = shared.meter
         self._turns = shared.turns
@@ -53,8 +56,13 @@ class Room:
             if device.connection is None:
                 raise PlanError(f"join() of {self._script.path} must call 'await player.enter(channel, token)'.")
 
-    async def play(self, end: float) -> None:
-        """Raises ``ScriptError`` in a group.
+    @property
+    def open_turns(self) -> list[float]:
+        """When each turn began that is not over."""
+        return list(self._turn_began.values())
+
+    async def play(self, end: float, may_finish: asyncio.Event) -> None:
+        """Play until ``end``, and then until ``may_finish`` is set. Raises ``ScriptError`` in a group.
 
         A turn may wait for another player's move. So all play on until the turns from before the end are over.
         """
@@ -64,8 +72,11 @@ class Room:
                 for player, device in zip(self._players, self.devices, strict=True)
             ]
             await asyncio.sleep(end - time.monotonic())
+            if not may_finish.is_set():
+                await may_finish.wait()
+                end = time.monotonic()
             # Each turn has a time limit, so this ends.
-            while any(began < end for began in self._turn_began.values()):
+            while any(began < end for began in self.open_turns):
                 await asyncio.sleep(_POLL)
             for seat in seats:
                 seat.cancel()
@@ -95,6 +106,7 @@ class Room:
         began = self._turn_began[player.seat] = time.monotonic()
         device.was_used = False
         device.last_input_broke = False
+        device.has_moved = False
         cause = None
         try:
             await self._call("play", self._script.play, player)
@@ -111,14 +123,17 @@ class Room:
             return
         # A file that catches the game's refusals also catches its internal errors.
         has_caught_a_break = cause is None and device.last_input_broke
+        has_raised_a_break = isinstance(cause, ServerError | ConnectionError | TimeoutError)
         turn = Turn(
             began=int(began - load_began),
             ended=int(time.monotonic() - load_began),
-            broken=has_caught_a_break or isinstance(cause, ServerError | ConnectionError | TimeoutError),
+            broken=has_caught_a_break or (has_raised_a_break and not isinstance(cause, SentAwayError)),
             unanswered=isinstance(cause, UnansweredError),
             refused=isinstance(cause, RefusedError),
         )
         self._turns[turn] += 1
+        if cause is None and device.has_moved and not turn.broken:
+            self.last_success = max(self.last_success or 0.0, began - load_began)
 
     async def _call(self, name: str, function: Callable[[Player], Awaitable[object]], player: Player) -> None:
         """Run a function of the file as a step, with a time limit."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import time
-from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from sqlalchemy.exc import SQLAlchemyError
@@ -14,7 +13,7 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import format_error
 from zzol_relay.base.errors import RelayError
 from zzol_relay.loadtest.crowd import LONGEST_WAIT
-from zzol_relay.loadtest.game.crowd import Broken, Compare, Hidden, Played, crowd
+from zzol_relay.loadtest.game.crowd import Broken, Compare, Hidden, Played, Progress, crowd
 from zzol_relay.loadtest.game.result import GameResult
 from zzol_relay.loadtest.game.script import Script
 from zzol_relay.loadtest.plan import LoadPlan, shown
@@ -76,7 +75,6 @@ class Game(Scenario):
         load.collect_verdicts(order, within=self._overtime)
         result = self._result
         result.without_stream = sum(":" not in channel for channel in channels)
-        result.turns = sum((each.turns for each in self._played), Counter())
         result.verdict["unanswered"] = sum(count for turn, count in result.calm_turns.items() if turn.unanswered)
 
     def on_message(self, load: Load, message: object) -> None:
@@ -84,6 +82,8 @@ class Game(Scenario):
             case Broken() if not self._result.traceback:
                 self._result.traceback = message.traceback
                 load.stop()
+            case Progress():
+                self._result.turns.update(message.turns)
             case Played():
                 self._played.append(message)
             case Hidden():

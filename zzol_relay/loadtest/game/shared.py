@@ -20,6 +20,10 @@ class ServerError(RefusedError):
     """The error 100 of the hub, or an HTTP status from 500 on. It is no refusal by a rule of the game."""
 
 
+class SentAwayError(RefusedError, ConnectionError):
+    """An input was refused, because the server has taken the player out of its channel. A file may catch either."""
+
+
 class Turn(NamedTuple):
     """``began`` and ``ended`` are whole seconds of the load.
 

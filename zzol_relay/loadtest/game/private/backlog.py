@@ -9,13 +9,16 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 
+from sqlalchemy.exc import SQLAlchemyError
+
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 from zzol_relay.base.deployment.sql.instances import Instance, InstanceStore
-from zzol_relay.base.errors import BrokerUnavailableError
+from zzol_relay.base.errors import BrokerUnavailableError, RelayError
 from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.base.settings import Settings
 from zzol_relay.loadtest.sql.dead_letters import last_dead_letters
+from zzol_relay.loadtest.sql.inbox import has_handled_an_event
 from zzol_relay.loadtest.sql.timers import seconds_since_last_timer
 from zzol_relay.operations.redis.diagnostics import Inspector
 from zzol_relay.operations.sql.statistics import StatisticsStore
@@ -113,6 +116,12 @@ class GameBacklog:
             unhandled, _ = self._unhandled()
             return unhandled.total()
         return 0
+
+    def consumers_have_worked(self) -> bool:
+        """Whether a handler has ever run. It is False while the database is away."""
+        with contextlib.suppress(SQLAlchemyError, RelayError):
+            return has_handled_an_event(self._database)
+        return False
 
     def close(self) -> None:
         self._redis.close()

@@ -37,7 +37,7 @@ _LEAD_ELSEWHERE = {
     f"{ENV_PREFIX}{name}{ending}" for name in ("DATABASE_URL", "REDIS_URL", "SCHEMA") for ending in ("", "_FILE")
 }
 _TIMES_PATIENCE = 3
-"""For the first heartbeat of a command."""
+"""For the first heartbeat of a command, and for a consumer to get work."""
 _POLL = 0.1
 
 
@@ -80,7 +80,9 @@ def private_game(plan: LoadPlan, say: Callable[[str], None]) -> Iterator[Private
             _start_here(command, backlog, redis, seconds=_TIMES_PATIENCE * plan.patience)
 
         if game.standard_faults:
-            plan = _with_standard_faults(plan, started, has_consumers=bool(workers or backlog.consumers))
+            plan = _with_standard_faults(
+                plan, started, has_workers=bool(workers), has_consumers=bool(backlog.consumers)
+            )
         if workers:
             keep_busy = functools.partial(busy.by_stopping_workers, workers, backlog)
         else:
@@ -94,6 +96,8 @@ def private_game(plan: LoadPlan, say: Callable[[str], None]) -> Iterator[Private
             workers or servers,
             flush=lambda: redis._ask(["FLUSHALL"], timeout=30.0),
             keep_workers_busy=keep_busy,
+            count_backlog=backlog.count,
+            consumers_have_worked=backlog.consumers_have_worked,
         )
         deployment = Deployment(
             dataclasses.replace(plan, targets=urls, settings=settings, environment=environment),
@@ -109,10 +113,18 @@ def _start_database(plan: LoadPlan, settings: Settings) -> contextlib.AbstractCo
     return temporary_database(plan.private.database or ("sqlite" if uses_sqlite else None))
 
 
-def _with_standard_faults(plan: LoadPlan, database: StartedDatabase, *, has_consumers: bool) -> LoadPlan:
+def _with_standard_faults(
+    plan: LoadPlan, database: StartedDatabase, *, has_workers: bool, has_consumers: bool
+) -> LoadPlan:
     private = plan.private
-    has_server = database.server is not None
-    standard = standard_faults(plan.seconds, private.seed, has_consumers=has_consumers, has_database_server=has_server)
+    standard = standard_faults(
+        plan.seconds,
+        private.seed,
+        has_consumers=has_workers or has_consumers,
+        has_database_server=database.server is not None,
+        # A worker that only polls the outbox will never handle an event.
+        wait_for_work=_TIMES_PATIENCE * plan.patience if has_consumers else 0.0,
+    )
     return dataclasses.replace(plan, private=dataclasses.replace(private, faults=(*standard, *private.faults)))
 
 

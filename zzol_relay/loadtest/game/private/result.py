@@ -38,6 +38,8 @@ class PrivateGameResult(GameResult):
     """None if the file has no ``check``."""
     never_rested: bool = False
     """Its timers have kept the game busy to the end."""
+    last_successes: dict[int, float] = dataclasses.field(default_factory=dict)
+    """By the number of a room, the second in which its newest successful turn began."""
 
     @property
     def calm_turns(self) -> Counter[Turn]:
@@ -45,7 +47,7 @@ class PrivateGameResult(GameResult):
 
     @property
     def breakdown(self) -> str:
-        if self.faults and (text := mostly_broken(self._turns_after_faults())):
+        if self.faults and (text := self._broken_after_faults()):
             return f"the game did not recover: after the last fault, {text}"
         text = super().breakdown
         return f"outside the faults, {text}" if text and self.faults else text
@@ -55,17 +57,58 @@ class PrivateGameResult(GameResult):
         ended_by = turn.ended + 1
         return any(at < ended_by and turn.began < over + _AFTERMATH for _, at, over in self.faults)
 
-    def _calm_from(self) -> float:
-        return max((over + _AFTERMATH for _, _, over in self.faults), default=0.0)
+    @property
+    def calm_from(self) -> float:
+        """The second from which no fault excuses a broken turn."""
+        return self._faults_over + _AFTERMATH
 
-    def _turns_after_faults(self) -> Counter[Turn]:
-        calm_from = self._calm_from()
-        return Counter({turn: count for turn, count in self.turns.items() if turn.began >= calm_from})
+    @property
+    def _faults_over(self) -> float:
+        return max((over for _, _, over in self.faults), default=0.0)
 
-    def _may_stand_still(self) -> bool:
-        """That fails no run, because a game whose rounds are all over refuses each move too."""
-        late_turns = self._turns_after_faults()
-        return bool(self.faults and late_turns) and all(turn.refused or turn.broken for turn in late_turns)
+    @property
+    def _proof_from(self) -> float:
+        """If the load has lasted until the calm, only that counts. A stuck round may still take one move of each."""
+        return self.calm_from if self.seconds >= self.calm_from else self._faults_over
+
+    def works_again(self, settled: float = math.inf) -> bool:
+        """Whether the players have shown that: a turn has succeeded in each room, and most turns do not break.
+
+        All turns that began before the second ``settled`` are over. Only they count, because a timeout comes late.
+        """
+        if self._rooms_with_success(since=self._proof_from) < self.plan.rooms:
+            return False
+        # The seconds of a turn are rounded down.
+        turns = self._turns_between(self._proof_from, settled - 1)
+        is_too_early = not turns and settled < math.inf
+        return not is_too_early and not mostly_broken(turns)
+
+    def _rooms_with_success(self, since: float) -> int:
+        return sum(second >= since for second in self.last_successes.values())
+
+    def _turns_between(self, first: float, last: float = math.inf) -> Counter[Turn]:
+        return Counter({turn: count for turn, count in self.turns.items() if first <= turn.began <= last})
+
+    def _broken_after_faults(self) -> str:
+        turns = self._turns_between(self.calm_from)
+        if text := mostly_broken(turns):
+            return text
+        # The refusals of players who move out of turn must not hide that each real move breaks.
+        broken = sum(count for turn, count in turns.items() if turn.broken)
+        if broken and not self._rooms_with_success(since=self.calm_from):
+            return f"no turn succeeded, and {broken:,} ended in an internal error, a timeout or a lost connection"
+        return ""
+
+    def _on_survival(self) -> str:
+        """A game that is not seen to work fails no run, because a game whose rounds are all over takes no move."""
+        if self.works_again():
+            return f"It survived {len(self.faults)} fault{'s' * (len(self.faults) > 1)}."
+        if not self._rooms_with_success(since=self._faults_over):
+            return "No turn succeeded after the last fault."
+        rooms = self._rooms_with_success(since=self._proof_from)
+        if 0 < rooms < self.plan.rooms:
+            return f"Only {rooms:,} of {self.plan.rooms:,} rooms were seen to work after the last fault."
+        return "The game was not seen to work after the last fault."
 
     def _outcome(self) -> str:
         if self.checked and self.checked.error:
@@ -73,35 +116,48 @@ class PrivateGameResult(GameResult):
             return f"Failed: {', '.join([*others, f'check() says: {self.checked.error}'])}"
         if not self.exact:
             return super()._outcome()
-        faults = f" It survived {len(self.faults)} fault{'s' * (len(self.faults) > 1)}." if self.faults else ""
-        if self._may_stand_still():
-            faults = " No turn succeeded after the last fault."
-        return f"{super()._outcome()}{faults}{' check() holds.' if self.checked else ''}"
+        sentences = [super()._outcome()]
+        if self.faults:
+            sentences.append(self._on_survival())
+        if self.found_no_work:
+            sentences.append("No consumer was at work before the kill.")
+        if self.checked:
+            sentences.append("check() holds.")
+        return " ".join(sentences)
 
     @property
     def not_judged(self) -> list[str]:
         lines = super().not_judged
         if not self.checked:
             lines.append(f"Whether your own data is right. Add a function check() to {self.plan.script}.")
-        if self.faults and not self._turns_after_faults():
-            lines.append(f"Whether the game recovers from the last fault. {self._why_no_late_turn()}")
-        if self._may_stand_still():
-            lines.append(
-                "Whether the game recovers from the last fault. It accepted no turn after it. Unless all games were"
-                " over, the game may stand still: let check() look for rounds that have never ended."
-            )
+        if self.faults and not self.works_again() and not self._broken_after_faults():
+            lines.append(f"Whether the game recovers from the last fault. {self._why_not_seen()}")
         if self.never_rested:
             lines.append("The newest events. The game never came to rest, because its scheduled events keep firing.")
-        if 0 in self.backlogs_at_kills:
+        if self.found_no_work:
+            lines.append(
+                "Whether a consumer survives a kill in its work. None had handled an event, although the kill waited"
+                " for that. Let the players cause such an event, make the rounds shorter, or raise --patience."
+            )
+        elif 0 in self.backlogs_at_kills:
             lines.append("Whether a consumer survives a kill in its work. No event was waiting for one at the kill.")
         return lines
 
-    def _why_no_late_turn(self) -> str:
+    def _why_not_seen(self) -> str:
+        if self.interrupted or self.traceback or self.problems:
+            return "The run ended before the players could show it."
         # Each player has a turn within this time, and the seconds of a turn are rounded down.
-        had_time = self._calm_from() + 1 / self.plan.rate + 1 < self.seconds
-        if had_time:
-            return "No player began a move after it. Unless all games were over, the game may stand still."
-        return "No turn came late enough: raise --seconds."
+        had_time = self.calm_from + 1 / self.plan.rate + 1 < self.seconds
+        if not had_time:
+            return "No turn came late enough: raise --seconds."
+        rooms = self.plan.rooms - self._rooms_with_success(since=self._proof_from)
+        if not rooms:
+            return "Most turns broke right after it."
+        return (
+            f"In {rooms:,} of {self.plan.rooms:,} rooms, no turn succeeded in the last"
+            f" {self.seconds - self._proof_from:.0f} s. Unless their games were over, the game may stand"
+            " still: let check() look for rounds that have never ended."
+        )
 
     def _on_deliveries(self) -> list[str]:
         leftovers = self.leftovers
@@ -177,7 +233,8 @@ def _what_players_got(meter: Meter) -> list[str]:
         (counts["internal errors"], "internal errors"),
         (counts["uncertain"], "without an answer"),
     )
-    lines = [f"Inputs: {counted(*(each for each in inputs if each[0])) or 'none was answered'}."]
+    without_any = "none was answered" if counts["inputs begun"] else "none was sent"
+    lines = [f"Inputs: {counted(*(each for each in inputs if each[0])) or without_any}."]
     if slowest := meter.percentile(_TURN, 1.0):
         lines.append(f"The slowest turn took {slowest / 1000:.1f} s.")
     if counts["cut off"]:

@@ -11,8 +11,9 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from zzol_relay.base.database.connections.errors import format_error
 from zzol_relay.base.errors import RelayError
-from zzol_relay.loadtest.crowd import LONGEST_WAIT
+from zzol_relay.loadtest.crowd import FINISH, LONGEST_WAIT
 from zzol_relay.loadtest.game.check import Checked
+from zzol_relay.loadtest.game.crowd import Progress
 from zzol_relay.loadtest.game.private.backlog import GameBacklog
 from zzol_relay.loadtest.game.private.deployment import USE_THE_VARIABLES, private_game
 from zzol_relay.loadtest.game.private.result import PrivateGameResult
@@ -26,6 +27,9 @@ _WARNING = (
     f"Starting a private database and Redis. Your commands {USE_THE_VARIABLES}: with other addresses, they would work"
     " on your own data."
 )
+_PLAYING_ON = "The players play on, until they have shown that the game works after the last fault."
+_TIMES_PATIENCE = 3
+"""For the players to show that. A turn that a fault has held up, and the next one, may each take one ``patience``."""
 _PAUSE = 0.25
 _RECENT = 0.1
 """This share of the wait for rest, at its end, is one ``patience``."""
@@ -63,6 +67,16 @@ class _GameWithFaults(Game):
         self._backlog = backlog
         # check() has as much time as a turn.
         self._overtime += LONGEST_WAIT * result.plan.patience
+        self._settled = dict.fromkeys(range(result.plan.processes), 0.0)
+        """``Progress.settled`` of each process."""
+        self._is_playing_on = result.plan.plays_on
+
+    def play(self, load: Load) -> None:
+        if self._is_playing_on:
+            self._play_on(load)
+            self._is_playing_on = False
+            load.tell_players(FINISH)
+        super().play(load)
 
     def judge(self, load: Load) -> None:
         result = self._result
@@ -73,12 +87,36 @@ class _GameWithFaults(Game):
             result.verdict["unhandled"] = result.leftovers.unhandled.total()
             result.verdict["dead_letters"] = result.leftovers.dead_letters
 
+    def on_poll(self, load: Load) -> None:
+        is_overtime = load.elapsed > self._plan.seconds + _PAUSE
+        if self._is_playing_on and is_overtime and not load.is_stopped:
+            self._result.seconds = load.elapsed
+
     def on_message(self, load: Load, message: object) -> None:
+        if isinstance(message, Progress):
+            self._result.last_successes |= message.last_successes
+            self._settled[message.process] = message.settled
         if isinstance(message, Checked):
             self._result.checked = message
             self._result.traceback = self._result.traceback or message.traceback
         else:
             super().on_message(load, message)
+
+    def _play_on(self, load: Load) -> None:
+        """Return when the planned time and the faults are over, and the game works or has had its time to."""
+        result = self._result
+        load.wait_for_faults()
+        load.wait_until(lambda: load.is_stopped or load.elapsed >= self._plan.seconds)
+        limit = result.calm_from + _TIMES_PATIENCE * self._plan.patience
+
+        def is_over() -> bool:
+            # A server that has not started again will not let anybody play.
+            has_no_chance = load.is_stopped or bool(result.problems) or load.elapsed > limit
+            return has_no_chance or result.works_again(settled=min(self._settled.values()))
+
+        if not is_over():
+            load.say(_PLAYING_ON)
+            load.wait_until(is_over)
 
     def _wait_for_outbox(self, load: Load, outbox: RecordedEvents, channels: set[str]) -> None:
         """``_wait_for_rest`` has done that."""

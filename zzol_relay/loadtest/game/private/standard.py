@@ -17,8 +17,10 @@ _AT = (0.25, 0.42, 0.59)
 _SHIFT = 0.03
 
 
-def standard_faults(seconds: float, seed: int, *, has_consumers: bool, has_database_server: bool) -> list[Fault]:
-    """The seed chooses their order, and shifts their times.
+def standard_faults(
+    seconds: float, seed: int, *, has_consumers: bool, has_database_server: bool, wait_for_work: float = 0.0
+) -> list[Fault]:
+    """The seed chooses their order, and shifts their times. The first waits up to ``wait_for_work`` for a consumer.
 
     They never overlap, also on a slow machine: a sound web server may refuse to start while the database is away.
     """
@@ -34,5 +36,6 @@ def standard_faults(seconds: float, seed: int, *, has_consumers: bool, has_datab
     faults = []
     for share, (kind, length) in planned:
         at = round((share + rng.uniform(0, _SHIFT)) * seconds, 1)
-        faults.append(Fault(kind, at, length, waits_for_others=True))
+        waits_for_work = wait_for_work if kind == "kill-busy-worker" else 0.0
+        faults.append(Fault(kind, at, length, waits_for_others=True, waits_for_work=waits_for_work))
     return faults

@@ -1,0 +1,12 @@
+"""Whether the consumers of a private game have had anything to do."""
+
+from __future__ import annotations
+
+from sqlalchemy import select
+
+from zzol_relay.base.database.connections.connection import Database
+
+
+def has_handled_an_event(database: Database) -> bool:
+    """An event that a consumer skips because of its type does not count."""
+    return bool(database.read("loadtest", select(database.tables.inbox.c.consumer).limit(1)))
