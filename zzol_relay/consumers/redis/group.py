@@ -31,6 +31,7 @@ _KEEP_SKIPPED_MS = 24 * 3600 * 1000
 """``status`` shows skipped events for so long after the last one. Their process is usually gone much sooner."""
 _MEMBER_LEASE = read_script(__package__, "member_lease.lua")
 _SHARD_LEASE = read_script(__package__, "shard_lease.lua")
+_STORE_DELIVERIES = read_script(__package__, "store_deliveries.lua")
 
 
 class _ShardAction(enum.Enum):
@@ -282,9 +283,9 @@ class Group:
             if one.life == self.life:
                 ids_by_count.setdefault(one.deliveries - less, []).append(one.id)
         commands = [
-            ("XCLAIM", self.key, self.name, self.member, 0, *some, "RETRYCOUNT", count, "JUSTID")
+            ("EVAL", _STORE_DELIVERIES, 1, self.key, self.name, self.member, count, *some)
             for count, ids in ids_by_count.items()
-            for some in batched(ids, _ACKS_AT_ONCE)
+            for some in batched(ids, _AGAIN_AT_ONCE)
         ]
         if commands:
             await self._ask(*commands)
