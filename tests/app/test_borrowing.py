@@ -18,7 +18,7 @@ from loadtest.harness.proxy import TcpProxy
 from tests.support.consumers import add_numbers, order, write
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.outbox import execute
-from tests.support.waiting import PATIENCE, until
+from tests.support.waiting import PATIENCE, until, wait_until
 from zzol_relay import Stream
 from zzol_relay.base.background.own_threads import OwnThreads
 from zzol_relay.core.telemetry import ConsumerHandled
@@ -67,9 +67,34 @@ def test_no_module_uses_the_default_executor():
 
 
 @ON_ONE_DATABASE
-@pytest.mark.parametrize("driver", ["pymysql", "asyncmy"])
+@pytest.mark.parametrize("has_hub", [False, True])
+def test_without_snapshots_a_slow_handler_leaves_a_connection_to_another_consumer(
+    has_hub, relay_tables, engine, make_engine, make_shop, redis_client
+):
+    relay = make_shop(on=make_engine(engine.url, pool_size=3, max_overflow=0))
+    if has_hub:
+        relay.hub("orders", tokens=None, anonymous=True)
+    go_on = threading.Event()
+    begun = []
+
+    def hang(session, event):
+        begun.append(event.key)
+        go_on.wait(60)
+
+    for name in ("billing", "mail"):
+        relay.consumer(name, stream="orders")(hang)
+    add_numbers(redis_client, "A", [1])
+    with relay:
+        try:
+            wait_until(lambda: len(begun) == 2)
+        finally:
+            go_on.set()
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize(("driver", "sign"), [("pymysql", "hub"), ("asyncmy", "hub"), ("pymysql", "first snapshot")])
 async def test_hanging_handlers_leave_a_connection_to_snapshots_and_one_to_the_application(
-    driver, relay_tables, engine, make_engine, make_shop, redis_client
+    driver, sign, relay_tables, engine, make_engine, make_shop, redis_client
 ):
     is_async = driver == "asyncmy"
     make = create_async_engine if is_async else make_engine
@@ -92,6 +117,10 @@ async def test_hanging_handlers_leave_a_connection_to_snapshots_and_one_to_the_a
         go_on.wait(60)
 
     relay = make_shop(on=own)
+    if sign == "hub":
+        relay.hub("orders", tokens=None, anonymous=True, snapshot=lambda member: None)
+    else:
+        await relay.snapshot("orders:A", lambda session: 1)
     for name in ("billing", "mail"):
         relay.consumer(name, stream="orders")(hang_async if is_async else hang)
     for channel in "ABCD":

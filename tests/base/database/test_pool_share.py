@@ -38,6 +38,9 @@ def test_threads(size, consumers, most):
     # Consumers that have waited in vain keep no place.
     assert (take_all(for_snapshot=True), take_all()) == (most, most)
     give_back()
+    assert take_all() == most
+    share.expect_snapshots()
+    give_back()
     assert (take_all(), take_all(for_snapshot=True)) == (consumers, most)
     give_back()
 
@@ -70,6 +73,9 @@ async def test_tasks(size, consumers, most):
         held.clear()
 
     assert (await take_all(for_snapshot=True), await take_all()) == (most, most)
+    await give_back()
+    assert await take_all() == most
+    share.expect_snapshots()
     await give_back()
     assert (await take_all(), await take_all(for_snapshot=True)) == (consumers, most)
     await give_back()

@@ -22,10 +22,12 @@ _has_place: ContextVar[bool] = ContextVar("zzol_relay_has_place", default=False)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Places(Generic[S]):
-    """Two semaphores. A consumer needs both, and waits for the smaller one first."""
+    """Two semaphores. A consumer needs both, and waits for its own one first."""
 
     of_consumers: S
     of_all: S
+    given_up: threading.Lock = dataclasses.field(default_factory=threading.Lock)
+    """Locked for good once ``of_consumers`` has lost the place that is kept for snapshots."""
 
     def needed(self, for_snapshot: bool) -> tuple[S, ...]:
         return (self.of_all,) if for_snapshot else (self.of_consumers, self.of_all)
@@ -34,8 +36,8 @@ class _Places(Generic[S]):
 class PoolShare:
     """Leaves the application a fifth of ``pool``, and at least one connection: we use 12 of 15, and 1 of 2.
 
-    If we have at least two places, one is only for snapshots, so that slow handlers keep no client from joining. So
-    consumers use 11 of the 12, and snapshots use any that are free.
+    After ``expect_snapshots``, one of at least two places is only for snapshots, so that slow handlers keep no client
+    from joining. Then consumers use 11 of the 12, and snapshots use any that are free.
 
     Take a place before you connect. The wait ends as that for the pool does: after ``pool_timeout``, with SQLAlchemy's
     ``TimeoutError``. Without a pool, or with one that has no limit, nobody waits.
@@ -50,11 +52,15 @@ class PoolShare:
             capacity = pool.size() + pool._max_overflow
             self.most = max(1, capacity - max(1, capacity // 5))
             self._timeout = pool.timeout()
-        self._most_of_consumers = max(1, self.most - 1)
+        self._keeps_one = False
         # An engine serves either threads or tasks, so only one of these is in use.
         self._for_threads = self._places(threading.Semaphore)
         self._for_tasks = self._places(asyncio.Semaphore)
         self._loop: asyncio.AbstractEventLoop | None = None
+
+    def expect_snapshots(self) -> None:
+        """Keep a place for snapshots from now on. If consumers have all places, it is the next that they give back."""
+        self._keeps_one = self.most > 1
 
     @contextmanager
     def place(self, *, for_snapshot: bool = False) -> Iterator[None]:
@@ -63,11 +69,17 @@ class PoolShare:
             yield
             return
         started = time.monotonic()
+
+        def acquire(semaphore: threading.Semaphore) -> None:
+            left = None if self._timeout is None else self._timeout - (time.monotonic() - started)
+            if not semaphore.acquire(timeout=left):
+                raise self._all_in_use(for_snapshot)
+
         with ExitStack() as taken:
             for semaphore in self._for_threads.needed(for_snapshot):
-                left = None if self._timeout is None else self._timeout - (time.monotonic() - started)
-                if not semaphore.acquire(timeout=left):
-                    raise self._all_in_use(for_snapshot)
+                acquire(semaphore)
+                if self._must_give_up(semaphore, self._for_threads):
+                    acquire(semaphore)
                 taken.callback(semaphore.release)
             token = _has_place.set(True)
             try:
@@ -84,8 +96,11 @@ class PoolShare:
         with ExitStack() as taken:
             try:
                 async with asyncio.timeout(self._timeout):
-                    for semaphore in self._of_running_loop().needed(for_snapshot):
+                    places = self._of_running_loop()
+                    for semaphore in places.needed(for_snapshot):
                         await semaphore.acquire()
+                        if self._must_give_up(semaphore, places):
+                            await semaphore.acquire()
                         taken.callback(semaphore.release)
             except TimeoutError:
                 raise self._all_in_use(for_snapshot) from None
@@ -96,7 +111,12 @@ class PoolShare:
                 _has_place.reset(token)
 
     def _places(self, semaphore: Callable[[int], S]) -> _Places[S]:
-        return _Places(of_consumers=semaphore(self._most_of_consumers), of_all=semaphore(self.most))
+        return _Places(of_consumers=semaphore(self.most), of_all=semaphore(self.most))
+
+    def _must_give_up(self, acquired: S, places: _Places[S]) -> bool:
+        """True only once. A semaphore cannot shrink, so one consumer never releases it, and acquires it again."""
+        is_too_large = self._keeps_one and acquired is places.of_consumers
+        return is_too_large and places.given_up.acquire(blocking=False)
 
     def _of_running_loop(self) -> _Places[asyncio.Semaphore]:
         """After ``dispose()``, an engine may go on with another event loop. A semaphore cannot."""
@@ -107,7 +127,7 @@ class PoolShare:
         return self._for_tasks
 
     def _all_in_use(self, for_snapshot: bool) -> PoolTimeoutError:
-        most = self.most if for_snapshot else self._most_of_consumers
+        most = self.most - 1 if self._keeps_one and not for_snapshot else self.most
         return PoolTimeoutError(
             f"consumers and snapshots have used their {most} connections of your engine's pool for"
             f" {self._timeout} s; look for a slow handler or snapshot, or raise pool_size"
