@@ -126,6 +126,11 @@ class Consumers(Part):
         found = {runner.name: runner.waiting() for runner in list(self._running.values())}
         return {name: reason for name, reason in found.items() if reason}
 
+    async def end_waits(self) -> None:
+        """For tests: try the events again whose handler has raised ``RetryLater``."""
+        for runner in list(self._running.values()):
+            await runner.end_waits()
+
     def held(self) -> dict[str, HeldChannels]:
         found = {runner.name: runner.held() for runner in list(self._running.values())}
         return {name: held for name, held in found.items() if held is not None}

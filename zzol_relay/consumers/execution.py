@@ -40,7 +40,7 @@ from zzol_relay.base.database.connections.errors import (
 )
 from zzol_relay.base.database.connections.pool_share import PoolShare
 from zzol_relay.base.database.connections.tcp_limits import checking_out, limit_for_good, prepare_pool
-from zzol_relay.base.database.failures.failed_attempts import FailedAttempt, Wait
+from zzol_relay.base.database.failures.failed_attempts import WAITS_FOR_RELEASE, FailedAttempt, Wait
 from zzol_relay.base.errors import (
     BrokerUnavailableError,
     ConfigurationError,
@@ -185,6 +185,10 @@ class Execution:
     def waiting_replay(self) -> str:
         """The reason of a replay whose handler has asked to wait, or an empty text. Thread-safe."""
         return next((each.reason for each in self._waiting_replays.copy().values() if each.reason), "")
+
+    def forget_waiting_replays(self) -> None:
+        """Let ``replay_next`` try them again."""
+        self._waiting_replays = {}
 
     async def _run(self, batches: list[Batch]) -> list[BatchResult]:
         """Adds the lanes that join to ``batches``, and returns a result for each."""
@@ -538,7 +542,9 @@ class Execution:
         return await self._note_takers.run(self._books.failures.note, self._consumer.name, attempt)
 
     def _report(self, received: Received, error: Exception) -> ErrorReport:
-        data = self._data(received)
+        # That reason has no data, and a discard recognises it by its words.
+        waits_for_release = isinstance(error, RetryLater) and str(error).startswith(WAITS_FOR_RELEASE)
+        data = None if waits_for_release else self._data(received)
         report = report_error(error, data, self._consumer.package)
         if not isinstance(error, RetryLater):
             return report

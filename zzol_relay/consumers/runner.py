@@ -97,6 +97,9 @@ class ConsumerRunner:
         self._failing: dict[tuple[str, str], tuple[str, Failing]] = {}
         # The same for entries whose handler has asked to wait. They have not failed.
         self._waiting: dict[tuple[str, str], tuple[str, Failing]] = {}
+        self._waits_ended = 0
+        """How often ``end_waits`` has run."""
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._readers: list[asyncio.Task[None]] = []
         self._others: list[asyncio.Task[None]] = []
         self._busy = 0
@@ -128,6 +131,21 @@ class ConsumerRunner:
         reasons = (each.error for key, (_, each) in self._waiting.copy().items() if self._lanes.holds(*key))
         return next(reasons, "") or self._execution.waiting_replay()
 
+    async def end_waits(self) -> None:
+        """For tests: try the events again whose handler has asked to wait. Await it on any event loop.
+
+        A handler that runs right now may still ask to wait for an old reason. Its event is tried again too.
+        """
+
+        async def end() -> None:
+            self._waits_ended += 1
+            self._lanes.retry_now({lane for lane, _ in self._waiting.values()})
+            self._waiting = {}
+            self._execution.forget_waiting_replays()
+
+        if self._loop is not None:
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(end(), self._loop))
+
     def held(self) -> HeldChannels | None:
         """The channels that have waited for another transaction for some time. Thread-safe."""
         return self._held.report()
@@ -144,6 +162,7 @@ class ConsumerRunner:
 
     def start(self) -> None:
         """Start the tasks on the running event loop. Redis and the database may be unavailable."""
+        self._loop = asyncio.get_running_loop()
         self._execution.start()
         self._readers = [self._spawn(shard.loop, shard.read) for shard in self._shards]
         name = f"consumer {self.name}"
@@ -219,6 +238,7 @@ class ConsumerRunner:
                 continue
             self._busy += 1
             self._progress.begin()
+            waits_ended = self._waits_ended
             results = []
             try:
                 await self._count_redelivery(batch)
@@ -232,6 +252,9 @@ class ConsumerRunner:
                 self._progress.end(has_progressed=any(not result.outage and not result.held for result in results))
                 self._batch_done.set()
             for result in results:
+                if result.waits_for and waits_ended != self._waits_ended:
+                    result.waits_for = ""
+                    result.retry_in = 0.0
                 self._finish(result)
             stopped = next((result for result in results if result.stops_all), None)
             if stopped is not None:
@@ -353,12 +376,15 @@ class ConsumerRunner:
             await self._wait_while_paused()
             # So that stop() waits for it. A cancelled transaction may never give its connection back to the pool.
             self._busy += 1
+            waits_ended = self._waits_ended
             try:
                 is_ours = self._execution.locks_replays or self._shards[0].has_lease
                 replayed = is_ours and not self._stopping and await self._execution.replay_next()
             finally:
                 self._busy -= 1
                 self._batch_done.set()
+            if waits_ended != self._waits_ended:
+                self._execution.forget_waiting_replays()
             if not replayed:
                 await asyncio.sleep(_REPLAY_INTERVAL)
 

@@ -54,6 +54,9 @@ async def _run_consumers(relay: Relay, timeout: float) -> None:
             stack.push_async_callback(group.close)
         process.observers.add(progress.observe)
         stack.callback(process.observers.remove, progress.observe)
+        # The consumers of a started relay remember their waits. If their event loop stands still, wait() reports that.
+        with suppress(TimeoutError):
+            await asyncio.wait_for(process.consumers.end_waits(), timeout)
         await stack.enter_async_context(process.consumers.running())
         await progress.wait(timeout)
 

@@ -23,6 +23,8 @@ from zzol_relay.base.reporting.error_report import MAX_ERROR, ErrorReport
 
 RETRYING = "RETRYING"
 ENDED = "ENDED"
+WAITS_FOR_RELEASE = 'with unknown="leave", it waits for a release'
+"""The reason begins with this if a consumer leaves an event to a newer release."""
 _TIMES = 20
 """The times of so many attempts are kept."""
 _BATCH = 1000
@@ -121,6 +123,16 @@ def is_retrying(tables: Tables) -> ColumnElement[bool]:
     status, outcome = outcome_columns(tables)
     unpublished = and_(c.consumer == "", status.in_(sorted(UNPUBLISHED)))
     return and_(c.status == RETRYING, or_(unpublished, and_(c.consumer != "", outcome.is_(None))))
+
+
+def waits_for_release_or_outage(tables: Tables) -> ColumnElement[bool]:
+    """Whether the event of a row of ``relay_failure`` only needs a newer release, or the database or Redis back."""
+    c = tables.failure.c
+    # Release 1.2 writes <data> for "unknown" and "leave" if the event's data has these words.
+    for_release = c.last_error.like(Wait.ASKED.before('with %="%", it waits for a %'))
+    for_database = c.last_error.startswith(Wait.INTERRUPTED.before(""))
+    for_redis = [c.last_error.startswith(f"{name}: ") for name in ("BrokerUnavailableError", "UnknownFormatError")]
+    return and_(c.consumer != "", or_(for_release, for_database, *for_redis))
 
 
 def read_waiting(connection: Connection, tables: Tables, limit: int) -> list[WaitingEvent]:
