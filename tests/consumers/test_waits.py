@@ -4,6 +4,7 @@ import math
 import pickle
 import threading
 import time
+from contextlib import nullcontext
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,12 +14,13 @@ from sqlalchemy import event as events
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from tests.support.cli import run_cli
 from tests.support.consumers import KEY, add_entry, add_numbers, group_is_done, inbox, pending, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.waiting import until, wait_until
 from zzol_relay import BrokerUnavailableError, ConfigurationError, DeadLetterFilter, RejectedError, RetryLater
-from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed, EntriesTakenOver
+from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled, EntriesTakenOver
 from zzol_relay.testing import run_consumers
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
@@ -220,6 +222,19 @@ def test_a_deploy_costs_no_attempt_for_events_that_were_only_read(engine, start_
     assert inbox(engine) == {"applied": 3}
 
 
+def test_events_that_were_read_and_then_trimmed_count_as_lost_after_a_stop(start_consumer, redis_client, effects):
+    add_numbers(redis_client, "A", range(1, 21))
+    relay = start_consumer(Mailer())
+    the_retry(relay)
+    wait_until(lambda: len(pending(redis_client)) == 20)
+    redis_client.xtrim(KEY, maxlen=0, approximate=False)
+    relay.stop()
+    relay = start_consumer()
+    add_numbers(redis_client, "B", [21])
+    wait_until(lambda: effects.of("B") and group_is_done(redis_client))
+    assert sum(fact.lost for fact in relay.facts.of(ConsumerHandled)) == 20
+
+
 def test_a_handover_costs_no_attempt_for_events_behind_the_running_one(
     engine, start_consumer, redis_client, effects, monkeypatch
 ):
@@ -369,6 +384,47 @@ def test_a_handler_that_misses_redis_stands_in_the_retries(start_consumer, redis
     assert the_retry(relay, tries=3).last_error == "BrokerUnavailableError: no answer"
 
 
+@pytest.fixture
+def three_spared_and_two_others(start_consumer, redis_client, effects):
+    """A relay whose events in A, B and C wait for a release or through an outage. Those in D and E came later."""
+
+    def handler(session, event):
+        if event.key == "B":
+            lose_the_connection(session, event)
+        if event.key == "C":
+            raise BrokerUnavailableError("no answer")
+        if event.key == "D":
+            raise ValueError("a bug")
+        raise RetryLater("the mail service is down", after=3600)
+
+    declare = {"types": ["order.paid"], "unknown": "leave"}
+    relay = start_consumer(handler, declare=declare, retry_delay=600.0, retry_delay_max=600.0)
+    # The values of an event's data are hidden in its error.
+    add_entry(redis_client, "A", '["leave", "waits"]', type="order.strange")
+    for count, channel in enumerate("BCDE", 2):
+        add_numbers(redis_client, channel, [1])
+        wait_until(lambda count=count: relay.retries.count() == count)
+    return relay
+
+
+def test_a_filter_discards_nothing_that_waits_for_a_release_or_through_an_outage(three_spared_and_two_others, caplog):
+    relay = three_spared_and_two_others
+    assert relay.retries.discard(ALL, limit=1) == 1
+    assert relay.retries.discard(ALL) == 1
+    left = relay.retries.list()
+    assert sorted(each.channel for each in left) == ["orders:A", "orders:B", "orders:C"]
+    assert [record.spared for record in caplog.records if hasattr(record, "spared")] == [3, 3]
+    assert relay.retries.discard([each.id for each in left]) == 3
+
+
+def test_the_command_says_how_many_it_has_spared(three_spared_and_two_others, database_url, redis_server):
+    env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}
+    result = run_cli("retries", "discard", "--all", "--yes", **env)
+    assert (result.code, result.out) == (0, "discarded 2\n")
+    assert "zzol-relay: spared 3 event(s)" in result.err
+    assert "have ended" not in result.err
+
+
 def test_a_dead_letter_that_cannot_be_saved_stands_in_the_retries(engine, start_consumer, redis_client, effects):
     refuse = "SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'too large'"
     execute(engine, f"CREATE TRIGGER refuse BEFORE INSERT ON zzol_inbox_dead_letter FOR EACH ROW {refuse}")
@@ -377,6 +433,42 @@ def test_a_dead_letter_that_cannot_be_saved_stands_in_the_retries(engine, start_
     wait_until(lambda: relay.retries.discard(ALL))
     wait_until(lambda: group_is_done(redis_client))
     assert effects.of("A") == [2]
+
+
+@pytest.mark.parametrize("is_started", [False, True])
+async def test_run_consumers_tries_all_waiting_channels_again(is_started, make_shop, redis_client, effects):
+    """The handler of B meets the outage, and asks to wait only during the next call."""
+    relay = make_shop()
+    b_has_begun, service_is_back = threading.Event(), threading.Event()
+
+    @relay.consumer("billing", stream="orders")
+    def handler(session, event):
+        if service_is_back.is_set():
+            return write(session, event)
+        if event.key == "A":
+            b_has_begun.wait(60)
+        else:
+            b_has_begun.set()
+            wait_until(lambda: not is_started or effects.of("A"))
+        raise RetryLater("down", after=3600)
+
+    add_numbers(redis_client, "A", [1])
+    add_numbers(redis_client, "B", [2])
+    with relay if is_started else nullcontext():
+        with pytest.raises(AssertionError, match="waits: RetryLater: down"):
+            await run_consumers(relay)
+        service_is_back.set()
+        await run_consumers(relay)
+    assert sorted(effects.all()) == [("A", 1), ("B", 2)]
+
+
+async def test_run_consumers_tries_a_waiting_replay_again(replaying, engine):
+    mailer = Mailer()
+    relay = replaying(mailer)
+    the_retry(relay)
+    mailer.error = None
+    await run_consumers(relay)
+    assert (len(mailer.calls), inbox(engine)) == (2, {"applied": 2})
 
 
 async def test_run_consumers_says_at_once_that_a_handler_waits(make_shop, redis_client, effects):

@@ -180,6 +180,16 @@ def test_the_command_line(engine, database_url, redis_server, start_consumer, ef
 
 
 @ON_ONE_DATABASE
+def test_the_dashboard_says_how_many_a_filter_spares(engine, start_consumer, admin):
+    relay = start_consumer(declare={"types": ["order.other"], "unknown": "leave"})
+    record(relay, engine, [order("A", 1)])
+    the_retry(relay)
+    question = admin.post("/retries/preview", {"do": "discard-matching"}).text
+    assert "Discard 0 " in question
+    assert "This spares 1 that waits for a release" in question
+
+
+@ON_ONE_DATABASE
 def test_the_dashboard_discards_nothing_that_failed_after_its_question(engine, producer, admin):
     def fail(channel: str) -> None:
         outbox.record(producer, engine, channel)

@@ -14,6 +14,11 @@ from zzol_relay.cli.filters import InGroup, Limit, OfChannel, OfConsumer, OfType
 from zzol_relay.cli.output import print_groups, print_json, print_table
 from zzol_relay.operations.formatting import format_relative
 
+_DISCARD_HELP = (
+    "Give up events for good. Asks for confirmation.\n\n"
+    "--all spares the events that wait for a release or through an outage."
+)
+
 app = typer.Typer(
     help="List, retry and discard events that are failing.\n\n"
     "The poller or a consumer will try them again. NO is the number that list shows."
@@ -59,7 +64,7 @@ def errors(context: typer.Context, consumer: OfConsumer = None, json: Json = Fal
 
 
 @app.command("now", help="Make the next attempt now. It counts like any other.")
-@app.command("discard", help="Give up events for good. Asks for confirmation.")
+@app.command("discard", help=_DISCARD_HELP)
 def move(
     context: typer.Context,
     ids: Annotated[list[int] | None, typer.Argument(metavar="NO", show_default=False)] = None,
@@ -82,10 +87,15 @@ def move(
         else:
             # Nobody confirms what begins to fail while the question is open.
             wanted = dataclasses.replace(wanted, failed_before=relay.retries.store.now())
-            if total := len(ids) if ids else relay.retries.count(wanted):
+            spared = 0 if ids else relay.retries.store.count_spared(wanted)
+            total = len(ids) if ids else max(0, relay.retries.count(wanted) - spared)
+            if total:
                 confirm(f"Discard {total} event(s) for good?", yes)
             moved = relay.retries.discard(ids or wanted, limit=total)
             print(f"discarded {moved}")
+            if spared:
+                why = "wait for a release or through an outage; to discard them, give their numbers"
+                typer.echo(f"zzol-relay: spared {spared} event(s) that {why}", err=True)
             if moved < total:
                 why = "have ended, are being tried right now, or wait behind an unpublished event"
                 typer.echo(f"zzol-relay: {total - moved} of {total} {why}", err=True)

@@ -184,6 +184,11 @@ class ListPages:
         if not choice.selected and "group" in choice.query.given and counted.number:
             page = await self._site.ask(self._letters.store.page, choice.query.filter(), limit=1)
             example = page.letters[0].last_error if page.letters else None
+        spared = 0
+        if self._kind == RETRIES and choice.action == "discard" and not choice.selected:
+            count_spared = self._site.parts.retries.store.count_spared
+            spared = await self._site.ask(count_spared, choice.query.filter(), scan_limit=_COUNTED)
+            counted = dataclasses.replace(counted, number=max(0, counted.number - spared))
         await self._site.read_header(request)
         sample = await self._site.live.latest()
         settings = deployment_settings(sample, self._site.settings)
@@ -197,7 +202,7 @@ class ListPages:
         ]
         return self._site.render(
             request, "preview.html", viewer, path=self._kind, noun=_NOUNS[self._kind], choice=choice, example=example,
-            counted=counted, fields=[*fields, *(("id", id) for id in choice.ids)],
+            counted=counted, spared=spared, fields=[*fields, *(("id", id) for id in choice.ids)],
             worker=has_worker, redis=sample.redis_error is None,
             policy=settings.on_dead_letter, retention=settings.retention, inbox_retention=settings.inbox_retention,
         )  # fmt: skip

@@ -6,8 +6,11 @@ from builtins import list as list_of
 from collections.abc import Sequence
 
 from zzol_relay.base.database.failures.failure_list import DeadLetterFilter
+from zzol_relay.base.log import get_logger
 from zzol_relay.operations.dead_letters import FailedEvents, Progress
-from zzol_relay.operations.sql.retries import Retry
+from zzol_relay.operations.sql.retries import Retry, RetryStore
+
+_log = get_logger("zzol_relay")
 
 
 class Retries(FailedEvents[Retry, int]):
@@ -15,6 +18,8 @@ class Retries(FailedEvents[Retry, int]):
 
     Their ids are row numbers. Events that wait for a consumer without using up attempts are among them.
     """
+
+    store: RetryStore
 
     def list(self, filter: DeadLetterFilter | None = None, *, limit: int = 100) -> list_of[Retry]:
         """The first ``limit`` that match: those of the outbox, then those of each consumer."""
@@ -31,3 +36,25 @@ class Retries(FailedEvents[Retry, int]):
     ) -> int:
         """Make the next attempt now. It counts like any other. The parameters are those of ``DeadLetters.replay``."""
         return self._move("retry", which, limit=limit, actor=actor, progress=progress, tag=tag)
+
+    def discard(
+        self,
+        which: Sequence[int] | DeadLetterFilter,
+        *,
+        limit: int | None = None,
+        actor: str | None = None,
+        progress: Progress | None = None,
+        tag: str | None = None,
+    ) -> int:
+        """Give up events for good. The parameters are those of ``DeadLetters.replay``. Returns how many.
+
+        A filter spares the events that a consumer leaves to a newer release, and those whose handler has lost its
+        connection or cannot reach Redis. A warning in the log says how many. To discard these, pass their ids.
+        """
+        spared = self.store.count_spared(which) if isinstance(which, DeadLetterFilter) else 0
+        if spared:
+            _log.warning(
+                "the discard spares events that wait for a release or through an outage; discard them by their ids",
+                extra={"spared": spared},
+            )
+        return super().discard(which, limit=limit, actor=actor, progress=progress, tag=tag)

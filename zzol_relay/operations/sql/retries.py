@@ -8,13 +8,18 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import Connection, Row, case, exists, select, update
+from sqlalchemy import ColumnElement, Connection, Row, case, exists, func, select, update
 from sqlalchemy.exc import IntegrityError
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
-from zzol_relay.base.database.failures.failed_attempts import RETRYING, is_retrying, outcome_columns
-from zzol_relay.base.database.failures.failure_list import Action, FailureList
+from zzol_relay.base.database.failures.failed_attempts import (
+    RETRYING,
+    is_retrying,
+    outcome_columns,
+    waits_for_release_or_outage,
+)
+from zzol_relay.base.database.failures.failure_list import Action, DeadLetterFilter, FailureList
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 from zzol_relay.base.deployment.sql.agreement import on_dead_letter_in
 from zzol_relay.base.settings import Settings
@@ -69,6 +74,18 @@ class RetryStore(FailureList[Retry, int]):
         chosen = select(*self._columns(False)).where(self._t.c.event_id == event_id.bytes).order_by(self._t.c.consumer)
         rows = self._db.read("failures", chosen)
         return [self._letter(row, False) for row in rows]
+
+    def count_spared(self, wanted: DeadLetterFilter, *, scan_limit: int | None = None) -> int:
+        """How many of those that ``count`` finds a discard by this filter leaves alone."""
+        rows, _ = self._searched(wanted, "oldest", scan_limit)
+        spared = rows.where(waits_for_release_or_outage(self._db.tables))
+        [(number,)] = self._db.read("failures", spared.with_only_columns(func.count()))
+        return int(number)
+
+    def _movable(self, action: Action) -> list[ColumnElement[bool]]:
+        if action != "discard":
+            return []
+        return [~waits_for_release_or_outage(self._db.tables)]
 
     def _columns(self, payloads: bool) -> list[Any]:
         status, outcome = outcome_columns(self._db.tables)

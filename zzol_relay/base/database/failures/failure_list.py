@@ -149,15 +149,16 @@ class FailureList(Generic[Letter, Id]):
         limit: int = 50,
         scan_limit: int | None = None,
         payloads: bool = False,
+        only: Sequence[ColumnElement[bool]] = (),
     ) -> Page[Letter]:
-        """The next ``limit`` dead letters that match.
+        """The next ``limit`` dead letters that match, and meet the conditions in ``only``.
 
         If few match, this reads many rows. With ``scan_limit`` the search stops after so many.
         """
 
         def read(connection: Connection) -> Page[Letter]:
             dead = self._listed(wanted, order, after)
-            matching = self._matching(wanted)
+            matching = [*self._matching(wanted), *only]
             chosen: Select[Any] = dead.with_only_columns(*self._columns(payloads), self._sorted_by.label("sorted_by"))
             stopped_at: ListCursor | None = None
             if scan_limit is not None and matching:
@@ -242,7 +243,7 @@ class FailureList(Generic[Letter, Id]):
         left = sys.maxsize if limit is None else limit
         position: ListCursor | None = None
         while left > 0:
-            page = self.page(which, order="oldest", after=position, limit=min(BATCH, left))
+            page = self.page(which, order="oldest", after=position, limit=min(BATCH, left), only=self._movable(action))
             if page.letters:
                 ids = [getattr(letter, self._id.name) for letter in page.letters]
                 yield self._move(action, ids, page.letters, actor, detail, now)
@@ -250,6 +251,10 @@ class FailureList(Generic[Letter, Id]):
                 return
             left -= len(page.letters)
             position = page.next
+
+    def _movable(self, action: Action) -> list[ColumnElement[bool]]:
+        """What a row must meet besides the filter. An operator can still move the others by their ids."""
+        return []
 
     def _move(
         self,
