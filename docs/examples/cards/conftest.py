@@ -3,6 +3,7 @@
 import os
 
 import pytest
+from sqlalchemy import NullPool, create_engine, text
 
 from zzol_relay import migrate
 from zzol_relay.embedded import DatabaseServer, RedisServer
@@ -20,6 +21,14 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ["GAME_KEY"] = "only-for-these-tests-at-least-32-bytes"
     os.environ["GAME_TURN_SECONDS"] = "60"
     migrate(database.url)
+
+
+@pytest.fixture(autouse=True)
+def no_old_timers() -> None:
+    """Otherwise pass_time() would also fire the timers of earlier tests."""
+    url = os.environ["ZZOL_DATABASE_URL"].replace("+asyncmy", "+pymysql")
+    with create_engine(url, poolclass=NullPool).begin() as connection:
+        connection.execute(text("DELETE FROM zzol_outbox_scheduled WHERE due_at IS NOT NULL"))
 
 
 @pytest.fixture(scope="session")
