@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from zzol_relay.base.errors import InvalidEventError
+from zzol_relay.base.events.class_values import keep_class_values
 from zzol_relay.base.events.client_info import ClientInfo, Sends
 
 # Maximum lengths, in characters. A type's limit also applies to correlation and causation ids.
@@ -73,6 +74,11 @@ class Event:
     latest: str | None = None
     sender: ClientInfo | None = None
     tags: Mapping[str, str] | None = None
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        # slots=True makes a new class, in which super() needs its arguments.
+        super(Event, cls).__init_subclass__(**options)
+        keep_class_values(cls, Event)
 
     @property
     def stream(self) -> str:
