@@ -21,6 +21,8 @@ class _Recorded:
     transactions: list[OpenTransaction] = dataclasses.field(default_factory=list)
     event_ids: set[uuid.UUID] = dataclasses.field(default_factory=set)
     committed: bool = False
+    has_late_check: bool = False
+    """Whether the events are checked after the application's listeners, and not by ours."""
 
 
 def follow(session: Session, recorded: OpenTransaction) -> None:
@@ -29,14 +31,26 @@ def follow(session: Session, recorded: OpenTransaction) -> None:
     if recorded not in transactions:
         transactions.append(recorded)
         recorded.users += 1
-        if len(session.dispatch.before_commit) > 1:
+        if _has_other_listeners(session):
             # One of the application's listeners may be recording. Then ours has run already, and has found nothing.
-            finish_at_commit(recorded.connection)
+            _check_late(session)
 
 
 def note_events(session: Session, event_ids: Iterable[uuid.UUID]) -> None:
     """This Session has recorded these events. Call ``follow`` first."""
     session.info[_KEY].event_ids.update(event_ids)
+
+
+def _has_other_listeners(session: Session) -> bool:
+    return len(session.dispatch.before_commit) > 1
+
+
+def _check_late(session: Session) -> None:
+    """Check the events when their connections commit: after all listeners, and after the Session's last flush."""
+    state: _Recorded = session.info[_KEY]
+    state.has_late_check = True
+    for recorded in state.transactions:
+        finish_at_commit(recorded.connection)
 
 
 # These listen to all Sessions, because it costs 150 µs to add listeners to a Session of its own. Sessions without
@@ -50,17 +64,18 @@ def _before_commit(session: Session) -> None:
     if _KEY not in session.info:
         return
     transactions: list[OpenTransaction] = session.info[_KEY].transactions
-    is_nested = session.in_nested_transaction()
-    if not is_nested:
+    if _has_other_listeners(session):
+        # They may run after ours. They expect the changes in session.new and session.dirty, so we must not flush.
+        _check_late(session)
+    elif session.in_nested_transaction():
+        # This may be the last call: a commit with an open savepoint looks like the end of that savepoint.
+        for recorded in transactions:
+            finish_at_commit(recorded.connection)
+    else:
         # Flush first, so that only the commit follows.
         session.flush()
         for recorded in transactions:
             recorded.check()
-    if is_nested or len(session.dispatch.before_commit) > 1:
-        # More may happen before the commit, and this may be the last call: the application's listeners run after
-        # ours, and a commit with an open savepoint looks like the end of that savepoint.
-        for recorded in transactions:
-            finish_at_commit(recorded.connection)
 
 
 @event.listens_for(Session, "after_commit")
@@ -74,4 +89,7 @@ def _after_transaction_end(session: Session, transaction: SessionTransaction) ->
     if _KEY in session.info and transaction.parent is None:
         ended: _Recorded = session.info.pop(_KEY)
         for recorded in ended.transactions:
+            if ended.committed and ended.has_late_check and recorded.connection.in_transaction():
+                # The Session has joined an outer transaction. Its connection has not committed, so nothing is checked.
+                recorded.check()
             recorded.leave(committed=ended.committed, own=ended.event_ids)
