@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any, NamedTuple
@@ -14,14 +14,19 @@ from sqlalchemy.exc import DBAPIError, OperationalError
 from sqlalchemy.pool import PoolProxiedConnection
 
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.connections.errors import is_lock_timeout
+from zzol_relay.base.database.connections.errors import error_code, is_lock_timeout
 from zzol_relay.base.database.dialect import from_now, utc_now
 from zzol_relay.outbox.scheduled.job import ScheduledEvents
 
-_OPEN_TRANSACTIONS = text(
+_TRANSACTIONS_WITH_LOCKS = text(
     "SELECT id FROM information_schema.processlist JOIN information_schema.innodb_trx ON trx_mysql_thread_id = id"
-    " WHERE db = DATABASE() AND id <> CONNECTION_ID()"
+    " WHERE db = DATABASE() AND id <> CONNECTION_ID() AND trx_lock_structs > 0"
 )
+_NEEDS_PRIVILEGE = 1227
+_BEFORE_ENDING = 5
+"""Seconds that a transaction of another engine gets to end by itself. A thread of the test may still be at work."""
+_LONGEST_WAIT = 50
+"""Seconds. It is the default of ``innodb_lock_wait_timeout``."""
 
 
 class Timer(NamedTuple):
@@ -101,12 +106,12 @@ class Cleaner:
             if connection.is_valid:
                 connection.invalidate()
         try:
-            self._delete_rows(patience=1)
+            self._delete_rows(patience=_BEFORE_ENDING)
         except OperationalError as error:
             if not is_lock_timeout(error):
                 raise
             self._end_transactions_of_other_engines()
-            self._delete_rows(patience=50)
+            self._delete_rows(patience=_LONGEST_WAIT)
 
     def _on_checkout(self, _connection: Any, _record: Any, lent: PoolProxiedConnection) -> None:
         self._lent.add(lent)
@@ -120,7 +125,17 @@ class Cleaner:
 
     def _end_transactions_of_other_engines(self) -> None:
         with self._engine.connect() as connection:
-            for id_ in connection.execute(_OPEN_TRANSACTIONS).scalars().all():
+            for id_ in _holders_of_locks(connection):
                 # It may have ended meanwhile.
                 with suppress(DBAPIError):
                     connection.execute(text(f"KILL {int(id_)}"))
+
+
+def _holders_of_locks(connection: Connection) -> Sequence[int]:
+    """The ids of their connections. A user without the privilege PROCESS finds none, and can only wait."""
+    try:
+        return connection.execute(_TRANSACTIONS_WITH_LOCKS).scalars().all()
+    except DBAPIError as error:
+        if error_code(error) != _NEEDS_PRIVILEGE:
+            raise
+        return []
