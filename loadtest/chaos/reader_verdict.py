@@ -191,7 +191,8 @@ def judge_projection(history: History) -> Iterator[Remark]:
         got = [ids.get((channel, one), f"{channel}#{one.sequence}") for channel, one in applied]
         yield from once_in_order(history, "projection", process, (("", event_id) for event_id in got))
 
-        have = set(got)
+        # It applies an event once, also if that is recorded again with another sequence.
+        have = {*got, *(event_id for event_id, excuse in excused if excuse is Excuse.UNDONE)}
         for event_id, row in rows.items():
             # The retention begins with the entry, and a pause can hold an event back.
             first_sent = history.first_sent(event_id, row.sequence)

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from loadtest.chaos.accounts import Excuse, uses
-from loadtest.chaos.facts import Client, Entry, Evidence, Got, Handled, Listed, Row, Scheduled, Setback, Span
+from loadtest.chaos.facts import Applied, Client, Entry, Evidence, Got, Handled, Listed, Row, Scheduled, Setback, Span
 from loadtest.chaos.verdict import examine
 from tests.loadtest import test_chaos_undone as back
 from tests.loadtest import test_chaos_verdict as plain
@@ -302,3 +302,10 @@ def test_an_entry_of_a_wrong_deploy_does_not_prove_that_a_reader_has_passed_a_di
     faults = {"lossy": [deploy, flush], "split": [deploy], "deploys": [deploy]}
     evidence = replace(plain.GOOD, handled=handled("a b tip c"), sightings={TAP: [3.4]}, **faults)
     assert findings_of(evidence) == findings
+
+
+@pytest.mark.parametrize(("first_copy", "findings"), [([Applied(2, "c")], []), ([], ["projection lost c"])])
+def test_a_projection_skips_an_event_that_is_recorded_again_only_if_it_has_applied_it(first_copy, findings):
+    setback = replace(back.SETBACK, lost=back.LOST | {"c": Row("room:A", 2, 3.0)})
+    states = {"hub": {"room:A": [Applied(1, "a"), *first_copy, Applied(2, "b")]}}
+    assert findings_of(replace(back.GOOD, setbacks=[setback], states=states)) == findings
