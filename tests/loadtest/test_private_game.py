@@ -178,7 +178,14 @@ def test_a_publish_after_the_commit_fails_in_the_words_of_the_game():
 
 
 @pytest.mark.parametrize("commands", [WHOLE, WITHOUT_WORKER], ids=["in a worker", "in the web server"])
-def test_a_consumer_with_a_session_of_its_own_fails_when_it_is_killed_in_a_backlog(commands):
+def test_a_consumer_with_a_session_of_its_own_fails_when_it_is_killed_in_a_backlog(commands, monkeypatch):
+    # The players roll for three seconds. With more, the slow consumer would not get through its backlog.
+    fifteen_rolls = """\
+player.rolls = getattr(player, "rolls", 0) + 1
+    if player.rolls <= 15:
+        await player.publish("roll")"""
+    Path("players.py").write_text(PLAYERS.replace('await player.publish("roll")', fifteen_rolls))
+    monkeypatch.setattr("zzol_relay.loadtest.game.private.session._TIMES_PATIENCE", 0)
     # The pause keeps this test from depending on luck.
     plant('save(session, "ranking")', 'with engine.begin() as own: save(own, "ranking")\n        time.sleep(0.05)')
     options = ("--fault", "kill-busy-worker@0.5:2", "--seconds", "3", "--rooms", "6")
