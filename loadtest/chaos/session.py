@@ -253,18 +253,20 @@ def _break_things(
         runner.cancel()
     faults.finish()
     (directory / CALM).touch()
+    longest_command = _LONGEST_WAIT * plan.patience + 90.0
+    operator.give_up_in(_LONGEST_WAIT * plan.patience)
+    pauses.wait(longest_command)
+    # A setback may have brought a pause back. That would hold up the next events, and a change of shards.
+    troubles = _failure_of(operator.resume_again) if plan.setbacks else []
+    operator.give_up_in(math.inf)
+
     _wait_for_calm_events(plan, directory)
     _wait_until_enough_is_judged(plan, lambda: _gather(plan, stack, operator, directory, faults.occurrences, views))
     if "deadlocks" not in plan.without:
         _wait_for_a_deadlock(directory)
-    troubles = stop_all(stack.producers)
+    troubles += stop_all(stack.producers)
     # On a busy machine, the consumer catches up only now. A change of shards waits for that.
     operator.give_up_in(_LONGEST_WAIT * plan.patience)
-    longest_command = _LONGEST_WAIT * plan.patience + 90.0
-    pauses.wait(longest_command)
-    if plan.setbacks:
-        # First, because a change of shards would wait for a consumer whose pause has come back.
-        troubles += _failure_of(operator.resume_again)
     reshards.wait(longest_command)
     if plan.setbacks:
         troubles += _failure_of(operator.change_shards_again)
