@@ -20,8 +20,9 @@ import functools
 import random
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeVar
 
 from sqlalchemy import Engine
@@ -323,7 +324,7 @@ class Execution:
         work: Callable[[Transaction], T],
         watch: Watch,
     ) -> T:
-        with watch, keep_thread_alive(), session.begin():
+        with watch, keep_thread_alive(), _hiding_parameters(), session.begin():
             try:
                 with checking_out(self._settings.database_timeout):
                     scope = SessionScope(session, call_handler)
@@ -335,12 +336,8 @@ class Execution:
                 raise
 
     def _work_in(self, scope: Scope, work: Callable[[Transaction], T], watch: Watch) -> T:
-        try:
+        with _hiding_parameters():
             return work(Transaction(self._consumer, self._books, scope, self._results, watch, shares=self._shares))
-        except StatementError as error:
-            # The error will be logged, and its parameters may come from the payload.
-            error.hide_parameters = True
-            raise
 
     def _handle(
         self, batches: list[Batch], failures: list[tuple[Received, Exception]], transaction: Transaction
@@ -588,3 +585,13 @@ def _pause_for(error: RetryLater) -> float:
 def _is_unavailable(error: BaseException) -> bool:
     # A missing table usually means that a migration has not run yet.
     return is_outage(error) or is_missing_table(error) or isinstance(error, BrokerUnavailableError)
+
+
+@contextmanager
+def _hiding_parameters() -> Iterator[None]:
+    """An error will be logged, and the parameters of its statement may come from the payload."""
+    try:
+        yield
+    except StatementError as error:
+        error.hide_parameters = True
+        raise

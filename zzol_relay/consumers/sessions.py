@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Protocol
 
 from sqlalchemy import Connection
-from sqlalchemy.exc import StatementError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.orm.exc import FlushError
@@ -65,7 +64,6 @@ class SessionScope:
         session = self._session
         if self._sharing.listens_before_commit():
             # Such a listener expects the changes in session.new and session.dirty. The commit follows, and flushes.
-            vars(session)["_zzol_is_committing"] = True
             return
         # A listener of a flush may make further changes.
         for _ in range(_MOST_FLUSHES):
@@ -90,18 +88,6 @@ class SessionScope:
 
 class HandlerSession(Session):
     """The session that a handler gets. The relay commits it together with the inbox."""
-
-    _zzol_is_committing = False
-    """Whether the handler has returned, and has left its changes to the commit."""
-
-    def flush(self, *args: Any, **kwargs: Any) -> None:
-        try:
-            super().flush(*args, **kwargs)
-        except StatementError as error:
-            if self._zzol_is_committing:
-                # The error will be logged, and its parameters may come from the payload.
-                error.hide_parameters = True
-            raise
 
     def commit(self) -> None:
         raise RelayError(
