@@ -62,3 +62,15 @@ def test_what_is_sent_again_on_purpose_is_news(again):
 
 def test_former_ids_that_another_program_has_written_do_no_harm():
     assert not SeenEvents.up_to("5-0").is_repeat(entry(9, "event", formerids="x-y - ٣-1 7"))
+
+
+def test_without_a_key_a_recorded_event_repeats_only_a_recorded_one():
+    no_key = {"subject": "room", "sequence": None, "prevsequence": None}
+    seen = SeenEvents.up_to("0-0")
+    direct, recorded, repaired = (
+        entry(1, "a", **no_key),
+        *(entry(at, "a", zzolorigin="db", **no_key) for at in (2, 3)),
+    )
+    assert [seen.is_repeat(each) for each in (direct, recorded, repaired)] == [False, False, True]
+    assert not seen.is_repeat(entry(4, "b", **no_key))
+    assert seen.is_repeat(entry(5, "b", [4], zzolorigin="db", **no_key))

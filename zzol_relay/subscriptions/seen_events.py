@@ -117,18 +117,26 @@ class SeenEvents(msgspec.Struct, array_like=True):
         if b"reusedsequence" not in fields:
             # Each replay by an operator is news.
             name += fields.get(b"replay", b"")
-        mark = int.from_bytes(hashlib.blake2b(name, digest_size=7).digest())
+        # Without a key, a direct event may have the same id and time. So the origin makes the mark of a recorded one.
+        has_only_origin = b"sequence" not in fields and _ORIGIN in fields
+        mark = _mark(name + _ORIGIN if has_only_origin else name)
         repeat = False
         # Direct events have none of these fields. Those that come again do so on purpose, like those of ``republish``.
         is_from_outbox = b"prevsequence" in fields or b"formerids" in fields or _ORIGIN in fields
         if is_from_outbox and b"restored" not in fields:
             former = former_ids(entry)
-            # The open span's range may include ids that were lost unread, if Redis's clock went back.
-            repeat = self.open.has(mark, former if self.lost_to else [])
-            for span in self.closed:
-                repeat = repeat or span.has(mark, former)
+            repeat = self._has(mark, former)
+            if has_only_origin and former and not repeat:
+                # Its first entry may have had no origin, or an earlier release may have saved its mark.
+                repeat = self._has(_mark(name), former)
         self.open.add(mark, entry.id)
         return repeat
+
+    def _has(self, mark: int, former: list[str]) -> bool:
+        # The open span's range may include ids that were lost unread, if Redis's clock went back.
+        if self.open.has(mark, former if self.lost_to else []):
+            return True
+        return any(span.has(mark, former) for span in self.closed)
 
     def _close(self) -> None:
         if self.open.newer:
@@ -143,3 +151,7 @@ class SeenEvents(msgspec.Struct, array_like=True):
         if len(self.closed) > _SPANS:
             oldest = self.closed.pop(0)
             self.closed[0].begin = oldest.begin
+
+
+def _mark(name: bytes) -> int:
+    return int.from_bytes(hashlib.blake2b(name, digest_size=7).digest())
