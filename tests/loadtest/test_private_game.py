@@ -1,5 +1,6 @@
 """``zzol-relay loadtest players.py --run ...`` starts the user's game, breaks it, and leaves nothing behind."""
 
+import asyncio
 import dataclasses
 import functools
 import math
@@ -14,7 +15,7 @@ import uuid
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import psutil
 import pytest
@@ -29,7 +30,8 @@ from zzol_relay.loadtest.game.private.commands import Command
 from zzol_relay.loadtest.game.private.result import PrivateGameResult
 from zzol_relay.loadtest.game.private.session import _GameWithFaults
 from zzol_relay.loadtest.game.private.standard import standard_faults
-from zzol_relay.loadtest.game.shared import Turn
+from zzol_relay.loadtest.game.room import Room
+from zzol_relay.loadtest.game.shared import ServerError, Shared, Turn
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.page import render
 from zzol_relay.loadtest.plan import LoadPlan
@@ -467,8 +469,78 @@ def test_refusals_do_not_hide_that_each_real_move_breaks_after_the_last_fault():
     assert "the game did not recover: after the last fault, no turn succeeded, and 4 ended" in result.headline
 
 
-def test_a_quick_success_does_not_end_the_load_while_other_turns_may_time_out():
+def test_a_move_right_after_the_last_fault_does_not_end_the_load():
     result = result_with([("kill-instance", 26.0, 27.0)])
+    assert not result.works_again(settled=30.0)
+    assert "not seen to work" in result.headline
+
+
+def test_polls_do_not_hide_that_most_moves_break_after_the_last_fault():
+    result = result_with([("kill-instance", 19.0, 20.0)], broken=range(26, 30))
+    result.turns.update({Turn(second, second, is_move=False): 3 for second in range(30)})
+    assert "the game did not recover: after the last fault, 4 of 5 turns" in result.headline
+    assert not result.works_again()
+
+
+@pytest.mark.parametrize(("broken", "passes"), [(range(25, 30), True), (range(11, 30), False)])
+def test_a_game_that_only_reads_fails_only_if_most_turns_break(broken, passes):
+    result = result_with([("kill-instance", 5.0, 6.0)])
+    result.turns = Counter(Turn(second, second, broken=second in broken, is_move=False) for second in range(30))
+    result.last_successes = {}
+    assert (result.exact, "survived" in result.headline) == (passes, False)
+
+
+@pytest.mark.parametrize(
+    ("methods", "is_move", "broken", "succeeds"),
+    [
+        (["get", "HEAD"], False, False, False),
+        (["POST", "GET"], True, False, True),
+        (["PUT", "GET"], True, True, False),
+    ],
+    ids=["a poll", "a move", "a poll after a broken move"],
+)
+def test_a_request_that_only_reads_is_no_move(methods, is_move, broken, succeeds, monkeypatch):
+    async def answer(method, *rest):
+        if method == "PUT":
+            raise ServerError("it broke", 500)
+
+    async def play(player):
+        for method in methods:
+            with suppress(ServerError):
+                await player.request(method, "/")
+
+    monkeypatch.setattr("zzol_relay.loadtest.game.room.Browser", lambda *_: AsyncMock(request=answer))
+    plan = dataclasses.replace(result_with([]).plan, targets=("unused",))
+    shared = Shared(1, Mock(), load_has_begun=True)
+    room = Room(plan, shared, Mock(play=play), number=7)
+    asyncio.run(room._turn(room._players[0], room.devices[0], load_began=time.monotonic()))
+    [turn] = shared.turns
+    assert (turn.is_move, turn.broken, room.last_success is not None) == (is_move, broken, succeeds)
+    assert (turn.room, shared.meter.counts["sent"]) == (7, 2)
+
+
+def test_a_sound_room_does_not_hide_that_each_real_move_breaks_in_the_others():
+    result = result_with([("kill-instance", 20.0, 21.0)])
+    result.plan = dataclasses.replace(result.plan, rooms=6)
+    for room in range(1, 6):
+        result.turns[Turn(27, 27, broken=True, room=room)] = 3
+        result.turns[Turn(27, 27, refused=True, room=room)] = 9
+    assert "did not recover: after the last fault, no turn succeeded in 5 of 6 rooms, and 15 ended" in result.headline
+
+
+@pytest.mark.parametrize(("timeouts", "passes"), [(1, True), (2, True), (3, False)])
+def test_a_finished_game_fails_only_if_several_turns_of_a_room_break(timeouts, passes):
+    result = result_with([("kill-instance", 5.0, 6.0)])
+    result.plan = dataclasses.replace(result.plan, rooms=2)
+    result.turns = Counter({Turn(20, 20, refused=True): 60})
+    result.turns[Turn(21, 22, broken=True)] = timeouts
+    result.turns[Turn(21, 22, broken=True, room=1)] = 1
+    result.last_successes = {0: 4, 1: 4}
+    assert result.exact == passes
+
+
+def test_a_quick_success_does_not_end_the_load_while_other_turns_may_time_out():
+    result = result_with([("kill-instance", 21.0, 22.0)])
     assert (result.works_again(settled=27.5), result.works_again(settled=29.0)) == (False, True)
 
 

@@ -18,6 +18,7 @@ STEP = "step "
 """In a ``Meter``, the name of each step begins with this."""
 
 _MOST_STEPS = 50
+_READING_METHODS = ("GET", "HEAD")
 _NOT_ASYNC = "watch() takes a plain function: write 'def', not 'async def'"
 
 
@@ -34,8 +35,12 @@ class Device:
     """In this turn, the player has sent something, or waited for something."""
     last_input_broke: bool = False
     """The last input of this turn got an internal error or no answer, even if the user's file has caught that."""
+    has_tried_to_move: bool = False
+    """In this turn, the player has sent a move. Each input is one, except for a GET or HEAD request."""
+    last_move_broke: bool = False
+    """As ``last_input_broke``, but a later request that only reads does not change it."""
     has_moved: bool = False
-    """The game has accepted an input of this turn."""
+    """The game has accepted a move of this turn."""
 
     async def close(self) -> None:
         if self.connection:
@@ -81,7 +86,9 @@ class Player:
 
     async def request(self, method: str, path: str, *, json: Any = None, form: Mapping[str, str] | None = None) -> Any:
         """Send an HTTP request to the host of ``--target``, or to a whole URL. Returns the answer's JSON or text."""
-        return await self._send(self._device.browser.request(method, path, self.headers, json, form))
+        is_move = method.upper() not in _READING_METHODS
+        answer = self._device.browser.request(method, path, self.headers, json, form)
+        return await self._send(answer, is_move=is_move)
 
     async def enter(self, channel: str, token: str = "") -> Any:
         """Leave all channels, connect with this token, and subscribe. Returns the snapshot, or None."""
@@ -196,8 +203,9 @@ class Player:
             raise RuntimeError("the player is in no channel yet: first call 'await player.enter(channel, token)'")
         return self._device.connection
 
-    async def _send(self, answer: Awaitable[Any]) -> Any:
+    async def _send(self, answer: Awaitable[Any], *, is_move: bool = True) -> Any:
         self._device.was_used = True
+        self._device.has_tried_to_move |= is_move
         # What came before cannot be the answer, and would make the step look too fast.
         if self._device.connection and self._next_input_begins_step:
             self._device.connection.forget()
@@ -208,19 +216,21 @@ class Player:
         try:
             result = await answer
         except RefusedError as error:
-            self._count_input("refused", broke=isinstance(error, ServerError))
+            self._count_input("refused", broke=isinstance(error, ServerError), is_move=is_move)
             self._shared.meter.counts["internal errors"] += isinstance(error, ServerError)
             raise
         except ConnectionError:
-            self._count_input("uncertain", broke=True)
+            self._count_input("uncertain", broke=True, is_move=is_move)
             raise
-        self._count_input("acknowledged", broke=False)
+        self._count_input("acknowledged", broke=False, is_move=is_move)
         return result
 
-    def _count_input(self, outcome: str, *, broke: bool) -> None:
+    def _count_input(self, outcome: str, *, broke: bool, is_move: bool) -> None:
         """An input that the end of the load cuts off has no outcome, and does not count."""
         self._shared.meter.counts["sent"] += 1
         self._shared.meter.counts[outcome] += 1
         self._device.is_in_doubt = outcome == "uncertain"
         self._device.last_input_broke = broke
-        self._device.has_moved |= outcome == "acknowledged"
+        if is_move:
+            self._device.last_move_broke = broke
+            self._device.has_moved |= outcome == "acknowledged"

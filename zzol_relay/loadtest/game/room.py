@@ -29,7 +29,7 @@ class Room:
     def __init__(self, plan: LoadPlan, shared: Shared, script: Script, number: int) -> None:
         self.number = number
         self.last_success: float | None = None
-        """The second of the load in which its newest successful turn began. The game has accepted an input of it."""
+        """The second of the load in which its newest successful turn began. The game has accepted a move of it."""
         self._plan = plan
         self._meter = shared.meter
         self._turns = shared.turns
@@ -106,6 +106,8 @@ class Room:
         began = self._turn_began[player.seat] = time.monotonic()
         device.was_used = False
         device.last_input_broke = False
+        device.has_tried_to_move = False
+        device.last_move_broke = False
         device.has_moved = False
         cause = None
         try:
@@ -122,7 +124,7 @@ class Room:
         if is_idle:
             return
         # A file that catches the game's refusals also catches its internal errors.
-        has_caught_a_break = cause is None and device.last_input_broke
+        has_caught_a_break = cause is None and (device.last_input_broke or device.last_move_broke)
         has_raised_a_break = isinstance(cause, ServerError | ConnectionError | TimeoutError)
         turn = Turn(
             began=int(began - load_began),
@@ -130,6 +132,8 @@ class Room:
             broken=has_caught_a_break or (has_raised_a_break and not isinstance(cause, SentAwayError)),
             unanswered=isinstance(cause, UnansweredError),
             refused=isinstance(cause, RefusedError),
+            is_move=device.has_tried_to_move,
+            room=self.number,
         )
         self._turns[turn] += 1
         if cause is None and device.has_moved and not turn.broken:

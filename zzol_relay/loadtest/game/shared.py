@@ -28,7 +28,8 @@ class Turn(NamedTuple):
     """``began`` and ``ended`` are whole seconds of the load.
 
     It is ``broken`` if an internal error, a timeout or a lost connection has ended it, and ``unanswered`` if that was
-    an ``UnansweredError``. It is ``refused`` if a ``RefusedError`` has ended it.
+    an ``UnansweredError``. It is ``refused`` if a ``RefusedError`` has ended it. It ``is_move`` if the player
+    has sent an input other than a GET or HEAD request. ``room`` is the number of its room.
     """
 
     began: int
@@ -36,6 +37,8 @@ class Turn(NamedTuple):
     broken: bool = False
     unanswered: bool = False
     refused: bool = False
+    is_move: bool = True
+    room: int = 0
 
 
 @dataclasses.dataclass(slots=True)

@@ -17,10 +17,16 @@ from zzol_relay.loadtest.result import Disturbance, counted
 
 _AFTERMATH = 5.0
 """Seconds after a fault that still belong to it. Relays and clients pause up to two between attempts to connect."""
+_SEVERAL = 3
+"""So many broken turns are no accident. A finished game may have one late timeout among its refusals."""
 _SIGNS_OF_TROUBLE = ("internal errors", "uncertain", "cut off", "away after a cut", "back after a cut")
 _TURN = f"{STEP}play"
 _SLOW_MS = 1000.0
 """A turn is slow if it takes longer than this, and than twice the slowest one before the first fault."""
+
+
+def _moves_among(turns: Counter[Turn]) -> Counter[Turn]:
+    return Counter({turn: count for turn, count in turns.items() if turn.is_move})
 
 
 @dataclasses.dataclass
@@ -66,22 +72,20 @@ class PrivateGameResult(GameResult):
     def _faults_over(self) -> float:
         return max((over for _, _, over in self.faults), default=0.0)
 
-    @property
-    def _proof_from(self) -> float:
-        """If the load has lasted until the calm, only that counts. A stuck round may still take one move of each."""
-        return self.calm_from if self.seconds >= self.calm_from else self._faults_over
-
     def works_again(self, settled: float = math.inf) -> bool:
         """Whether the players have shown that: a turn has succeeded in each room, and most turns do not break.
 
+        Only turns from ``calm_from`` on count, because a stuck round may still take one move of each player.
         All turns that began before the second ``settled`` are over. Only they count, because a timeout comes late.
         """
-        if self._rooms_with_success(since=self._proof_from) < self.plan.rooms:
+        if self._rooms_with_success(since=self.calm_from) < self.plan.rooms:
             return False
         # The seconds of a turn are rounded down.
-        turns = self._turns_between(self._proof_from, settled - 1)
+        turns = self._turns_between(self.calm_from, settled - 1)
         is_too_early = not turns and settled < math.inf
-        return not is_too_early and not mostly_broken(turns)
+        if is_too_early or mostly_broken(turns):
+            return False
+        return not mostly_broken(_moves_among(turns))
 
     def _rooms_with_success(self, since: float) -> int:
         return sum(second >= since for second in self.last_successes.values())
@@ -93,11 +97,31 @@ class PrivateGameResult(GameResult):
         turns = self._turns_between(self.calm_from)
         if text := mostly_broken(turns):
             return text
-        # The refusals of players who move out of turn must not hide that each real move breaks.
-        broken = sum(count for turn, count in turns.items() if turn.broken)
-        if broken and not self._rooms_with_success(since=self.calm_from):
-            return f"no turn succeeded, and {broken:,} ended in an internal error, a timeout or a lost connection"
-        return ""
+        # Players who only poll must not hide that most moves break.
+        moves = _moves_among(turns)
+        broken_moves = sum(count for turn, count in moves.items() if turn.broken)
+        if broken_moves >= _SEVERAL and (text := mostly_broken(moves)):
+            return text
+        # Neither must the refusals of players who move out of turn, nor the rooms that work.
+        rooms = self._broken_rooms()
+        if not rooms:
+            return ""
+        where = f" in {len(rooms):,} of {self.plan.rooms:,} rooms" if len(rooms) < self.plan.rooms else ""
+        broken = sum(rooms.values())
+        return f"no turn succeeded{where}, and {broken:,} ended in an internal error, a timeout or a lost connection"
+
+    def _broken_rooms(self) -> dict[int, int]:
+        """The number of broken turns of each room in which, since the calm, several broke and none succeeded."""
+        # If the players only ever read, no turn can succeed.
+        if not _moves_among(self.turns):
+            return {}
+        calm_from = self.calm_from
+        broken: Counter[int] = Counter()
+        for turn, count in self._turns_between(calm_from).items():
+            has_room_worked = self.last_successes.get(turn.room, -math.inf) >= calm_from
+            if turn.broken and not has_room_worked:
+                broken[turn.room] += count
+        return {room: count for room, count in broken.items() if count >= _SEVERAL}
 
     def _on_survival(self) -> str:
         """A game that is not seen to work fails no run, because a game whose rounds are all over takes no move."""
@@ -105,7 +129,7 @@ class PrivateGameResult(GameResult):
             return f"It survived {len(self.faults)} fault{'s' * (len(self.faults) > 1)}."
         if not self._rooms_with_success(since=self._faults_over):
             return "No turn succeeded after the last fault."
-        rooms = self._rooms_with_success(since=self._proof_from)
+        rooms = self._rooms_with_success(since=self.calm_from)
         if 0 < rooms < self.plan.rooms:
             return f"Only {rooms:,} of {self.plan.rooms:,} rooms were seen to work after the last fault."
         return "The game was not seen to work after the last fault."
@@ -146,16 +170,18 @@ class PrivateGameResult(GameResult):
     def _why_not_seen(self) -> str:
         if self.interrupted or self.traceback or self.problems:
             return "The run ended before the players could show it."
+        if self.turns and not _moves_among(self.turns):
+            return "The players sent no move. GET and HEAD requests do not show that the game works."
         # Each player has a turn within this time, and the seconds of a turn are rounded down.
         had_time = self.calm_from + 1 / self.plan.rate + 1 < self.seconds
         if not had_time:
             return "No turn came late enough: raise --seconds."
-        rooms = self.plan.rooms - self._rooms_with_success(since=self._proof_from)
+        rooms = self.plan.rooms - self._rooms_with_success(since=self.calm_from)
         if not rooms:
             return "Most turns broke right after it."
         return (
             f"In {rooms:,} of {self.plan.rooms:,} rooms, no turn succeeded in the last"
-            f" {self.seconds - self._proof_from:.0f} s. Unless their games were over, the game may stand"
+            f" {self.seconds - self.calm_from:.0f} s. Unless their games were over, the game may stand"
             " still: let check() look for rounds that have never ended."
         )
 
