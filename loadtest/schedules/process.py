@@ -27,6 +27,7 @@ from zzol_relay.base.database.connections.errors import error_code
 from zzol_relay.base.telemetry import EntriesMissed, LoopSucceeded
 from zzol_relay.outbox import after_commit, poller
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
+from zzol_relay.recovery.failover.timeline import Step
 
 OWN_JOBS = ("circuit", "send", "mark", "read", "cleanup", "script's cleanup")
 """What the threads beside the scheduler do: test Redis after an outage, send the events of commits, mark their rows,
@@ -88,16 +89,16 @@ class SteppedProcess:
 
     def _watch_checks(self) -> None:
         detector = self._process.recovery.detector
-        run_once = detector.run_once
+        # Not run_once, which also returns True while Redis is down.
+        run = detector._run
 
-        def watched(*args: Any, **kwargs: Any) -> bool:
+        def watched(*args: Any, **kwargs: Any) -> None:
             began = time.time()
-            is_settled = run_once(*args, **kwargs)
-            if is_settled:
+            run(*args, **kwargs)
+            if detector._has_current_redis and detector._step is not Step.WAIT_FOR_REPLACED:
                 self.on_check(began)
-            return is_settled
 
-        detector.run_once = watched  # type: ignore[method-assign]
+        detector._run = watched  # type: ignore[method-assign]
 
     def start_reading(self, subscriber: Subscriber) -> None:
         @self.relay.consumer("effects", stream="room")

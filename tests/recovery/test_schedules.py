@@ -158,6 +158,13 @@ FOUND = {
         (Record("A", "room"), Run("A", "send"), Run("R", "read"), Kill("A"), RedisFault(0, "comes back empty")),
         readers=True,
     ),
+    "a worker cannot look while Redis is down, and the undone event is trimmed afterwards": Schedule(
+        (
+            *(Record("W", "room:D"), Run("W", "send"), Failover(), RedisFault(0, "goes down")),
+            *(Record("W", "room:A", 2, ending="leaves the transaction open"), Round(), Wait(700)),
+        ),
+        retention=300,
+    ),
     "ten events of a channel are refused": Schedule((Record("A", "room:A", 10, "with poison"),)),
     "Redis loses only handled events, which have expired while no worker ran": Schedule(
         (StopAll(), Start("W", "worker", redis=1), Wait(700), Round()), retention=300, readers=True
