@@ -78,7 +78,7 @@ def pipelines(monkeypatch):
             self.transport, self.abort = transport, transport.abort
 
         def write(self, data):
-            if events := data.count(b"zzol:{room:") if b"specversion" in data else 0:
+            if events := data.count(b"specversion") if b"zzol:{room:" in data else 0:
                 counts.append(events)
             self.transport.write(data)
 

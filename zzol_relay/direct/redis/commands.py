@@ -27,7 +27,7 @@ from zzol_relay.base.settings import Settings, Stream
 from zzol_relay.outbox.ordering import Mode
 from zzol_relay.outbox.redis.publish_script import PUBLISH, PUBLISH_SHA
 
-_ADD_AND_TRIM = read_script(__package__, "add_and_trim.lua")
+_TRIM = read_script(__package__, "trim.lua")
 _TRIM_EVERY = 100
 """Entries of a shard after which it is trimmed at the latest. Redis drops whole blocks of as many."""
 
@@ -58,6 +58,8 @@ class Prepared:
     once: str = ""
     answer: Answer | None = None
     since: float = 0.0
+    trim: tuple[Any, ...] | None = None
+    """With this command, it is no event. It only holds the place of that command's reply in a pipeline."""
 
     def add_fields(self, more: Fields) -> Prepared:
         """They stand before ``data``, which comes last. Tags and the infos of a sender can be large, so they count."""
@@ -100,6 +102,7 @@ class DirectCommands:
         self._check = check
         self._dedup_ms = str(round(settings.dedup_window * 1000))
         self._trimmed: dict[str, _Trimmed] = {}
+        self._horizons: dict[str, str] = {}
 
     def prepare(self, event: Event, once: bool = False, *, forwarded: bool = False) -> tuple[Event, Prepared]:
         """Check the event and complete it. Raises ``EventError`` if it is invalid.
@@ -169,15 +172,26 @@ class DirectCommands:
         return stream
 
     def add(self, prepared: Prepared) -> tuple[Any, ...]:
-        """The command that adds the entry. Now and then, it also drops entries that are older than the retention.
+        """The command that adds the entry."""
+        if self._horizons and (horizon := self._horizons.pop(prepared.key, None)):
+            return ("XADD", prepared.key, "MINID", "~", horizon, "*", *prepared.fields)
+        return ("XADD", prepared.key, "*", *prepared.fields)
 
-        That takes a script, because only Redis knows for sure whether the deployment wants to keep them.
+    def trim_behind(self, prepared: Prepared) -> tuple[Any, ...] | None:
+        """Now and then, a command for the same pipeline that drops old entries. Give its reply to ``note_trim``.
+
+        It is a script, because only Redis knows for sure whether the deployment wants to keep them.
         """
-        key = prepared.key
         retention = prepared.stream.trim_ms
-        if retention and self._is_time_to_trim(key, retention):
-            return ("EVAL", _ADD_AND_TRIM, "2", key, ShardKeys(key).shard, str(retention), *prepared.fields)
-        return ("XADD", key, "*", *prepared.fields)
+        if prepared.once or not retention or not self._is_time_to_trim(prepared.key, retention):
+            return None
+        return ("EVAL", _TRIM, "2", prepared.key, ShardKeys(prepared.key).shard, str(retention))
+
+    def note_trim(self, prepared: Prepared, reply: object, entry: str) -> None:
+        """A user that may only add entries trims with its next, by its own retention. ``entry`` has Redis's time."""
+        if entry and isinstance(reply, Exception) and error_code(reply) == "NOPERM":
+            now = int(entry.partition("-")[0])
+            self._horizons[prepared.key] = str(max(0, now - prepared.stream.trim_ms))
 
     def _is_time_to_trim(self, key: str, retention_ms: int) -> bool:
         now = time.monotonic()

@@ -234,6 +234,11 @@ class DirectPipeline:
                 size += prepared.size
         if not events:
             return
+        events += [
+            dataclasses.replace(each, answer=None, trim=trim)
+            for each in events
+            if (trim := self._commands.trim_behind(each))
+        ]
         try:
             connection.write(self._pack(events))
         except Exception as error:
@@ -250,7 +255,9 @@ class DirectPipeline:
         # The first script of a pipeline brings its source along, so Redis knows it for the others.
         with_script = True
         for prepared in events:
-            if prepared.once:
+            if prepared.trim:
+                parts.append(pack_command(prepared.trim))
+            elif prepared.once:
                 parts.append(pack_command(self._commands.add_once(prepared, with_script=with_script)))
                 with_script = False
             else:
@@ -421,7 +428,11 @@ class DirectPipeline:
         published = 0
         duplicates = 0
         outage: tuple[str, str] | None = None
+        entry = ""
         for prepared, reply in zip(events, replies, strict=False):
+            if prepared.trim:
+                self._commands.note_trim(prepared, reply, "" if duplicates else entry)
+                continue
             if isinstance(reply, Exception):
                 error = refusal(reply)
                 unavailable = isinstance(error, BrokerUnavailableError)
@@ -459,6 +470,8 @@ class DirectPipeline:
         count = 0
         dropped = 0
         for each in waiting:
+            if each.trim:
+                continue
             if each.answer is None:
                 dropped += 1
             elif not each.answer.done():

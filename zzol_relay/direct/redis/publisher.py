@@ -179,7 +179,10 @@ class SyncDirectPublisher:
                 command = self._commands.add_once(prepared, with_script=with_script)
             else:
                 command = self._commands.add(prepared)
-            (reply,) = exchange(self._servers.of(prepared.key), [command])
+            trim = self._commands.trim_behind(prepared)
+            reply, *of_trim = exchange(self._servers.of(prepared.key), [command, trim] if trim else [command])
+            if of_trim and isinstance(reply, str):
+                self._commands.note_trim(prepared, of_trim[0], reply)
         except RedisError as error:
             reply = NotConnectedError(describe(error))
         if isinstance(reply, Exception):

@@ -1,12 +1,11 @@
-#!lua
--- Add an entry, and drop the entries that both this process and its deployment count as old.
+#!lua flags=allow-oom
+-- Drop the entries that both this process and its deployment count as old.
 --
 -- KEYS  1 the stream
 --       2 hash of the shard (retention_ms)
 -- ARGV  1 this process's retention in milliseconds
---       2 and more: the fields of the entry
 --
--- Replies as XADD does. It drops nothing that a consumer group has not handled.
+-- Replies how many. It drops nothing that a consumer group has not handled.
 
 -- include count_groups.lua
 
@@ -30,7 +29,7 @@ end
 
 local of_shard = tonumber(redis.pcall('HGET', KEYS[2], 'retention_ms') or ARGV[1]) or 0
 if of_shard == 0 then
-  return redis.pcall('XADD', KEYS[1], '*', unpack(ARGV, 2))
+  return 0
 end
 local now = redis.call('TIME')
 local horizon = now[1] * 1000 + math.floor(now[2] / 1000) - math.max(of_shard, tonumber(ARGV[1]))
@@ -38,4 +37,4 @@ local horizon = now[1] * 1000 + math.floor(now[2] / 1000) - math.max(of_shard, t
 if count_groups(KEYS[1]) > 0 then
   horizon = math.min(horizon, needed_from())
 end
-return redis.pcall('XADD', KEYS[1], 'MINID', '~', string.format('%.0f', math.max(0, horizon)), '*', unpack(ARGV, 2))
+return redis.pcall('XTRIM', KEYS[1], 'MINID', '~', string.format('%.0f', math.max(0, horizon)))
