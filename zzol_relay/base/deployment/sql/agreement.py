@@ -23,7 +23,8 @@ from zzol_relay.base.deployment.sql.layouts import StreamLayout
 from zzol_relay.base.settings import DEFAULT_STREAM_RETENTION, Settings
 
 _ROW = "settings"
-_MAX_PROCESSES = 1000
+_LONG_DEAD = 3600.0
+"""Seconds. The heartbeats of processes that have been silent for longer are not read."""
 _COLUMNS = ("id", "age", "run", "name", *StreamLayout._fields, "progress")
 
 
@@ -162,10 +163,9 @@ def _all(tables: Tables) -> CompoundSelect[Any]:
     # A heartbeat from the future was written before the clock was set back, and is no sign of life.
     age = func.abs(seconds_since(process.beat_at))
     processes = rows("process", id=process.instance_id, age=age, run=seconds_since(process.started_at))
-    latest = processes.order_by(process.beat_at.desc()).limit(_MAX_PROCESSES).subquery()
     streams = rows("stream", **{name: layout[name] for name in ("name", *StreamLayout._fields)})
     stored = rows("stored", id=duty.holder, progress=duty.progress).where(duty.name == _ROW)
-    return union_all(select(latest), streams, stored)
+    return union_all(processes.where(age <= _LONG_DEAD), streams, stored)
 
 
 def _of_earlier_release(heartbeat: Heartbeat, layouts: Mapping[str, StreamLayout]) -> Values:
