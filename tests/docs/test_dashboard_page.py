@@ -9,6 +9,7 @@ from tests.support.waiting import wait_until
 from tests.support.web import answers
 from zzol_relay.embedded import free_port
 from zzol_relay.operations.diagnosis import diagnose
+from zzol_relay.operations.disagreements import disagreements
 
 
 def test_the_dashboard_inside_an_application(page, run_program, engine, relay_tables):
@@ -23,8 +24,8 @@ def test_the_dashboard_inside_an_application(page, run_program, engine, relay_ta
 
 
 def test_every_finding_is_explained():
-    source = Path(diagnose.__code__.co_filename).read_text(encoding="utf-8")
-    findings = set(re.findall(r'Finding\(\s*f?"([a-z-]+:?)', source))
+    source = "".join(Path(each.__code__.co_filename).read_text(encoding="utf-8") for each in (diagnose, disagreements))
+    findings = set(re.findall(r'(?:Finding|Problem)\(\s*f?"([a-z-]+:?)', source))
     table = Page("metrics.md").text.partition("| Finding |")[2].partition("\n\n")[0]
     first_column = " ".join(re.findall(r"^\| ([^|]+) \|", table, re.MULTILINE))
     assert set(re.findall(r"`([a-z-]+:?)…?`", first_column)) == findings
