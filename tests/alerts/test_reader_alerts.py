@@ -112,16 +112,16 @@ def test_ConsumerLostEntries(start, stop, prometheus, runbook, engine, redis_cli
     prometheus.expect(after=11)
 
 
-def test_StreamTrimmedByTime(start, stop, prometheus, runbook, engine, monkeypatch):
+def test_StreamTrimmedByTime(start, prometheus, runbook, engine, redis_client, monkeypatch):
     monkeypatch.setattr("zzol_relay.consumers.shard_reader._TRIM_INTERVAL", 0.0)
     # Each new connection of a publisher writes its retention to the shard. A worker would open some at any time.
-    start("app", CONSUMED, Handler(), worker=False)
-    wrong = start("wrong", [Stream(name="room")])
-    record(wrong, engine)
+    record(start("app", CONSUMED, Handler(), worker=False), engine)
+    # A process of release 1.2 without groups does this with each new connection, also right after a correction.
+    monkeypatch.setattr("zzol_relay.app.agreements.set_trimming", lambda servers, trim_ms: set())
+    redis_client.hset(f"{KEY}:shard", "retention_ms", 600_000)
     wait_until(lambda: prometheus.highest("consumer_trimmed_after") == 600)
     prometheus.expect("StreamTrimmedByTime", after=1)
     assert f"trimmed by time, but consumers read them: {KEY}" in runbook.run()
-    stop(wrong)
     record(start("corrected", CONSUMED), engine)
     wait_until(lambda: prometheus.highest("consumer_trimmed_after") == 0)
     prometheus.expect(after=1)
