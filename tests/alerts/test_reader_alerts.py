@@ -112,14 +112,22 @@ def test_ConsumerLostEntries(start, stop, prometheus, runbook, engine, redis_cli
     prometheus.expect(after=11)
 
 
-def test_StreamTrimmedByTime(start, prometheus, runbook, engine, redis_client, monkeypatch):
+def test_StreamTrimmedByTime(start, stop, prometheus, runbook, engine, redis_client, monkeypatch):
     monkeypatch.setattr("zzol_relay.consumers.shard_reader._TRIM_INTERVAL", 0.0)
     # Each new connection of a publisher writes its retention to the shard. A worker would open some at any time.
-    record(start("app", CONSUMED, Handler(), worker=False), engine)
+    start("app", CONSUMED, Handler(), worker=False)
     # A process of release 1.2 without groups does this with each new connection, also right after a correction.
     monkeypatch.setattr("zzol_relay.app.agreements.set_trimming", lambda servers, trim_ms: set())
-    redis_client.hset(f"{KEY}:shard", "retention_ms", 600_000)
-    wait_until(lambda: prometheus.highest("consumer_trimmed_after") == 600)
+    wrong = start("wrong", [Stream(name="room")], worker=False)
+    record(wrong, engine)
+    wait_until(lambda: statuses(engine) == {"PUBLISHED": 1})
+    stop(wrong)
+
+    def is_noticed():
+        redis_client.hset(f"{KEY}:shard", "retention_ms", 600_000)
+        return prometheus.highest("consumer_trimmed_after") == 600
+
+    wait_until(is_noticed)
     prometheus.expect("StreamTrimmedByTime", after=1)
     assert f"trimmed by time, but consumers read them: {KEY}" in runbook.run()
     record(start("corrected", CONSUMED), engine)
