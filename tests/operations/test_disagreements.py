@@ -149,7 +149,7 @@ async def test_the_deployment_remembers_per_user(relay_tables, make_relay, engin
         await until(lambda: not process_of(second).deployment.agreements._unchecked)
     async with hub(first, "hands"):
         first.beat()
-        assert pass_ten_minutes(first) == "hands"
+        await until(lambda: pass_ten_minutes(first) == "hands")
         assert (errors(), problems(first)) == ([], [])
     async with hub(second, None):
         await until(lambda: errors() == [""])
