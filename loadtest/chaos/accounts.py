@@ -44,6 +44,11 @@ class Excuse(enum.Enum):
     OLDER_COPY = ("back with an older copy", "guarantees.md", "After a loss in Redis, a direct event can arrive late")
     HANDLING_LOST = ("handling lost", "guarantees.md", "For a direct event, that works only if Redis still has it")
     TRIMMED = ("trimmed", "guarantees.md", "sends again only the events that are within the stream's retention")
+    LOST_IN_THE_SWITCH = (
+        "lost in a change of shards",
+        "scaling.md",
+        "After a loss during the switch, the moved events are not sent again",
+    )
     RELOADED = ("told to load again", "guarantees.md", "and loads its state again")
     NOT_RECOVERED = ("not recovered on a durable stream", "guarantees.md", "and on a durable stream, direct events")
     UNDONE = ("undone", "guarantees.md", "Clients, subscriptions, projections and webhooks may have got it")

@@ -76,9 +76,8 @@ class _ClientJudge:
             yield from self._as_player()
         if not client.subscribed:
             yield Finding(self._path, "stuck", "", f"{client.name} is not subscribed to {client.channel}")
-        if client.durable and not all(map(self._is_after_a_setback, client.spans[1:])):
-            about = f"{client.name} had to load {client.channel} {len(client.spans)} times"
-            yield Finding(self._path, "lost", "", about)
+        if client.durable:
+            yield from self._needless_loads()
         yield from self._once_in_order()
         for span in client.spans:
             yield from self._wrong(span)
@@ -105,6 +104,54 @@ class _ClientJudge:
         there = sorted(each.id for each in self._evidence.clients if each.channel == client.channel)
         if sorted(client.present) != there:
             yield Finding(self._path, "stuck", "", f"{client.name} sees {sorted(client.present)}, not {there}")
+
+    # Why it had to load a durable room again
+
+    def _needless_loads(self) -> Iterator[Finding]:
+        """Of the causes in docs/recovery.md, a run has only two: lost commits, and an offset above the last sequence.
+
+        Until the relay has judged the setbacks, hubs and database disagree, and a client may be refused several times.
+        A position from after that time is refused only for a new epoch.
+        """
+        evidence = self._evidence
+        settled = max(map(evidence.settled_at, evidence.setbacks), default=-math.inf)
+        calm_from = max(settled, evidence.last_noticed)
+        epochs_left = self._late_epochs()
+        for before, span in itertools.pairwise(self._client.spans):
+            if not self._is_after_a_setback(span):
+                yield self._fault(span, "lost", "", "had to load its room again, without a setback")
+                continue
+            # The SDK drops a position if its connection ends meanwhile, and asks for another one.
+            has_used_position = bool(before.events or before.epoch)
+            if not has_used_position or before.began <= calm_from or self._may_be_ahead_of_database(before):
+                continue
+            is_same_epoch = bool(span.epoch) and span.epoch == before.epoch
+            if is_same_epoch:
+                yield self._fault(span, "lost", "", f"had to load its room again, within the epoch {span.epoch}")
+            elif epochs_left:
+                epochs_left -= 1
+            else:
+                yield self._fault(span, "lost", "", "had to load its room more often than the setbacks explain")
+
+    def _late_epochs(self) -> int:
+        """How often a client may still meet a new epoch, if it has loaded its room after the setbacks were judged."""
+        evidence = self._evidence
+        unsettled = [(one.since, evidence.settled_at(one)) for one in evidence.setbacks]
+        # A hub or a backend may have read the position earlier, and nothing limits how much.
+        count = 1
+        # The relay notes when it noticed a setback, but begins the epoch only when it has listed the undone events.
+        if all(settled < evidence.last_noticed for _, settled in unsettled):
+            count += 1
+        # After such a loss, the operator runs ``database-restored``.
+        if any(during(evidence.lossy, since, settled) for since, settled in unsettled):
+            count += 1
+        return count
+
+    def _may_be_ahead_of_database(self, span: Span) -> bool:
+        """An undone entry can lead a client or its hub ahead, until the channel is past the lost sequences."""
+        position = max([span.after or 0, *(got.offset for got in span.events)])
+        last_lost = self._history.last_lost_sequence(self._client.channel)
+        return last_lost > 0 and position <= last_lost
 
     # What it got
 

@@ -189,9 +189,8 @@ def direct_in_order(evidence: Evidence, path: str, who: str, got: Iterable[Arriv
 
 def _excuse_for_place(evidence: Evidence, path: str, ahead: Arrival, late: Arrival) -> Excuse | None:
     """Entry ids say nothing about the order of two entries that no stream has had together."""
-    direct = evidence.sent.get(late.event_id)
-    if path == "consumer" and direct and evidence.cannot_be_handled_again(direct):
-        return Excuse.HANDLING_LOST
+    if path == "consumer" and _is_back_after_lost_handling(evidence, late.event_id, time_of(ahead.earliest)):
+        return Excuse.OLDER_COPY
     if _may_have_come_from_another_redis(evidence, ahead, late):
         return Excuse.OTHER_REDIS
     late_seen = evidence.sightings.get((late.latest, late.event_id), ())
@@ -208,6 +207,22 @@ def _excuse_for_place(evidence: Evidence, path: str, ahead: Arrival, late: Arriv
     if not is_same_redis and any(began <= since and ahead_sent <= over for began, over in evidence.split):
         return Excuse.OTHER_REDIS
     return Excuse.OLDER_COPY if _is_back_with_a_copy(evidence, late.latest, ahead_sent) else None
+
+
+def _is_back_after_lost_handling(evidence: Evidence, event_id: str, overtaken: float) -> bool:
+    """A direct event was gone when the consumer needed it again, and a later fault of Redis may have brought it back.
+
+    An older copy, or a replica that was behind, also has entries that were trimmed since.
+    """
+    direct = evidence.sent.get(event_id)
+    if direct is None or not evidence.cannot_be_handled_again(direct):
+        return False
+    unhandled_from = min(one.began for one in evidence.setbacks if event_id in one.unhandled)
+    for fault in during(evidence.lossy, max(unhandled_from, overtaken), math.inf):
+        _, saved = evidence.copies.get(fault, fault)
+        if fault not in evidence.deploys and time_of(direct.entry_id) <= saved:
+            return True
+    return False
 
 
 def _is_back_with_a_copy(evidence: Evidence, entry_id: str, overtaken: float) -> bool:

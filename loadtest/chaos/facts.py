@@ -22,6 +22,7 @@ __all__ = [
     "Listed",
     "Loss",
     "Period",
+    "Reshard",
     "Row",
     "Scheduled",
     "Setback",
@@ -59,6 +60,14 @@ class Loss(NamedTuple):
 
     at: float
     key: str
+
+
+class Reshard(NamedTuple):
+    """A change of a stream's shards. It ``began`` to move the entries, and the command had ended by ``over``."""
+
+    stream: str
+    began: float
+    over: float
 
 
 class Scheduled(NamedTuple):
@@ -218,6 +227,7 @@ class Evidence:
     - ``heard_at``: when the subscription first got each of ``heard``.
     - ``scheduled``: the events that the producers have scheduled.
     - ``redis_of``: in a run with deploys, by (entry id, event id), the Redis in which the run saw the entry.
+    - ``reshards``: the changes of shards.
     """
 
     committed: Collection[str]
@@ -258,6 +268,7 @@ class Evidence:
     redis_of: Mapping[tuple[str, str], str] = dataclasses.field(default_factory=dict)
     heard_at: Mapping[tuple[str, str], float] = dataclasses.field(default_factory=dict)
     scheduled: Sequence[Scheduled] = ()
+    reshards: Sequence[Reshard] = ()
 
     @functools.cached_property
     def sent(self) -> dict[str, Direct]:
@@ -276,10 +287,26 @@ class Evidence:
         """Whether this entry is too old to be kept, or to be sent again after a loss. Trimming leaves no hole."""
         if not entry_id:
             return False
+        is_too_old = time_of(entry_id) < self.kept_from.get(channel.partition(":")[0], 0.0)
+        return is_too_old and not self._would_leave_a_hole(channel, entry_id)
+
+    def may_be_lost_in_a_switch(self, channel: str, entry_id: str) -> bool:
+        """Whether a change of shards has moved this entry, and Redis has lost data during that change.
+
+        An entry that is newer than the loss was moved by a later attempt, if at all.
+        """
+        if not entry_id:
+            return False
         sent = time_of(entry_id)
-        is_too_old = sent < self.kept_from.get(channel.partition(":")[0], 0.0)
-        is_older_one_kept = self._oldest_kept.get(channel, math.inf) < sent
-        return is_too_old and (not is_older_one_kept or bool(self.losses_of(entry_id, math.inf)))
+        stream = channel.partition(":")[0]
+        moved_by = [one for one in self.reshards if one.stream == stream and sent < one.over]
+        has_met_a_loss = any(during(self.lossy, max(one.began, sent), one.over) for one in moved_by)
+        return has_met_a_loss and not self._would_leave_a_hole(channel, entry_id)
+
+    def _would_leave_a_hole(self, channel: str, entry_id: str) -> bool:
+        """Whether an older entry of the channel is kept, and no loss explains that this one is not."""
+        is_older_one_kept = self._oldest_kept.get(channel, math.inf) < time_of(entry_id)
+        return is_older_one_kept and not self.losses_of(entry_id, math.inf)
 
     @functools.cached_property
     def _oldest_kept(self) -> dict[str, float]:

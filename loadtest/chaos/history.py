@@ -146,6 +146,11 @@ class History:
         is_undone = any(earlier.created < one.over and one.began < later.created for one in setbacks)
         return is_undone or self.slip_ahead_of(earlier, later) is not None
 
+    def last_lost_sequence(self, channel: str) -> int:
+        """The highest sequence of this channel that a setback has lost, or 0."""
+        lost = (row for setback in self.evidence.setbacks for row in setback.lost.values())
+        return max((row.sequence for row in lost if row.channel == channel), default=0)
+
     def was_trimmed_and_sent_again(self, event_id: str) -> bool:
         """Whether it was sent again, and had left its retention by the time that the relay noticed a setback."""
         evidence = self.evidence

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 from collections.abc import Iterable, Iterator, Sequence
 
 from loadtest.chaos.accounts import Case, Excuse, Remark
@@ -192,7 +193,13 @@ def judge_projection(history: History) -> Iterator[Remark]:
         yield from once_in_order(history, "projection", process, (("", event_id) for event_id in got))
 
         # It applies an event once, also if that is recorded again with another sequence.
-        have = {*got, *(event_id for event_id, excuse in excused if excuse is Excuse.UNDONE)}
+        undone = [event_id for event_id, excuse in excused if excuse is Excuse.UNDONE]
+        have = collections.Counter([*dict.fromkeys(got), *undone])
+        for event_id, times in have.items():
+            if times > 1:
+                about = f"{process} has applied {rows.get(event_id, 'it')} again when it was recorded again"
+                yield Finding("projection", "duplicated", event_id, about)
+
         for event_id, row in rows.items():
             # The retention begins with the entry, and a pause can hold an event back.
             first_sent = history.first_sent(event_id, row.sequence)

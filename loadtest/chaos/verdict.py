@@ -131,8 +131,8 @@ def _judge_outbox(evidence: Evidence, present: Collection[str]) -> Iterator[Rema
         status = evidence.outbox.get(event_id, "missing")
         row = evidence.rows.get(event_id)
         what = f"{row or 'it'} is committed"
-        may_be_trimmed = row is not None and evidence.may_be_trimmed(row.channel, row.entry_id)
-        if not may_be_trimmed:
+        excuse = None if row is None else _excuse_for_absence(evidence, row.channel, row.entry_id)
+        if excuse is None:
             yield Case("outbox", "", event_id)
         if status.startswith("DEAD_LETTER"):
             yield Finding("outbox", "dead", event_id, f"{what}, but its row is {status}")
@@ -140,23 +140,30 @@ def _judge_outbox(evidence: Evidence, present: Collection[str]) -> Iterator[Rema
             yield Finding("outbox", "stuck", event_id, f"{what}, but its row is still {status}")
         elif event_id in present:
             continue
-        elif may_be_trimmed:
-            yield Case("outbox", "", event_id, Excuse.TRIMMED)
+        elif excuse:
+            yield Case("outbox", "", event_id, excuse)
         else:
             yield Finding("outbox", "lost", event_id, f"{what}, but in no stream; its row is {status}")
 
 
 def _judge_direct(evidence: Evidence, entries: Sequence[tuple[str, str]]) -> Iterator[Remark]:
     for direct, is_there, losses in owed_direct(evidence, arrivals(entries)):
-        excuse = None
+        excuse = _excuse_for_absence(evidence, direct.channel, direct.entry_id)
         if losses:
             excuse = excuse_for_losses(evidence, losses)
-        elif evidence.may_be_trimmed(direct.channel, direct.entry_id):
-            excuse = Excuse.TRIMMED
         if excuse is None or not is_there:
             yield Case("direct", "", direct.event_id, excuse)
         if excuse is None and not is_there:
             yield Finding("direct", "lost", direct.event_id, f"acknowledged as {direct.entry_id}, but in no stream")
+
+
+def _excuse_for_absence(evidence: Evidence, channel: str, entry_id: str) -> Excuse | None:
+    """Why the streams need not have this entry at the end."""
+    if evidence.may_be_trimmed(channel, entry_id):
+        return Excuse.TRIMMED
+    if evidence.may_be_lost_in_a_switch(channel, entry_id):
+        return Excuse.LOST_IN_THE_SWITCH
+    return None
 
 
 def _judge_operator(evidence: Evidence) -> Iterator[Finding]:

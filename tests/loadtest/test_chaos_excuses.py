@@ -6,7 +6,21 @@ from typing import Any, NamedTuple
 import pytest
 
 from loadtest.chaos.accounts import Excuse, uses
-from loadtest.chaos.facts import Applied, Client, Entry, Evidence, Got, Handled, Listed, Row, Scheduled, Setback, Span
+from loadtest.chaos.facts import (
+    Applied,
+    Client,
+    Direct,
+    Entry,
+    Evidence,
+    Got,
+    Handled,
+    Listed,
+    Reshard,
+    Row,
+    Scheduled,
+    Setback,
+    Span,
+)
 from loadtest.chaos.verdict import examine
 from tests.loadtest import test_chaos_undone as back
 from tests.loadtest import test_chaos_verdict as plain
@@ -72,6 +86,21 @@ def ahead_of_the_third(*first: Entry) -> dict[str, Any]:
     }
 
 
+def applied(*events: tuple[int, str]) -> dict[str, Any]:
+    return {"states": {"hub": {"room:A": [Applied(*one) for one in events]}}}
+
+
+def loads_again(*later: tuple[float, str]) -> dict[str, Any]:
+    """The relay has judged the setback at 8 s. The client loads its room for that, and then at these (time, epoch).
+
+    It gets a direct event after each of these loads.
+    """
+    spans = [replace(back.span("au"), epoch="old"), Span(8.5, 1, [Got("b", 2), Got("c", 3), Got("d", 4)], "new")]
+    spans += [Span(began, 4, [Got(f"tap{place}", 0)], epoch) for place, (began, epoch) in enumerate(later)]
+    taps = [Direct(f"tap{place}", "room:A", began + 0.1) for place, (began, _) in enumerate(later)]
+    return {"direct": [taps], **back.client(*spans)}
+
+
 FLUSH = (2.4, 2.6)
 RESTORE = (3.4, 3.6)
 DEPLOY = (1.5, 2.6)
@@ -94,6 +123,23 @@ RECORDED_AGAIN = replace(
     back.GOOD,
     setbacks=[replace(back.SETBACK, lost=back.LOST | {"b": Row("room:A", 2, 3.0)})],
     heard=[*back.pairs("auC"), ("3100-0", "b"), *back.pairs("bc")],
+)
+WITH_ANOTHER_SEQUENCE = replace(
+    back.GOOD,
+    setbacks=[replace(back.SETBACK, lost=back.LOST | {"c": Row("room:A", 2, 3.0)})],
+    **applied((1, "a"), (2, "c"), (2, "b")),
+)
+PAST_THE_SETBACK = Evidence(
+    committed={*back.ROWS, "d"},
+    outbox=dict.fromkeys([*back.ROWS, "d"], "PUBLISHED"),
+    rows=back.ROWS | {"d": Row("room:A", 4, 10.5, "10500-0")},
+    entries=[*back.entries("aubc"), Entry(SHARD, "10500-0", "d", "room:A", 4)],
+    setbacks=[back.SETBACK],
+    listed=[back.U],
+    undone_alert=True,
+)
+IN_THE_SWITCH = replace(
+    plain.GOOD, entries=entries("tip c"), lossy=[RESTORE], reshards=[Reshard("room", began=3.2, over=4.5)]
 )
 SENT_AGAIN = Evidence(
     **sent_again_as("6000-0"),
@@ -172,6 +218,37 @@ PLANTED = [
         "consumer stuck tap",
     ),
     Planted(
+        Excuse.HANDLING_LOST,
+        "the event is only late",
+        UNHANDLED,
+        {"handled": handled("a b tap tip c")},
+        "consumer out_of_order tap",
+    ),
+    Planted(
+        Excuse.LOST_IN_THE_SWITCH,
+        "the entry is newer than the loss",
+        IN_THE_SWITCH,
+        {"entries": [], "reshards": [Reshard("room", began=3.2, over=5.5)]},
+        "outbox lost c",
+    ),
+    Planted(
+        Excuse.LOST_IN_THE_SWITCH,
+        "the entry is newer than the change",
+        IN_THE_SWITCH,
+        {"entries": [], "lossy": [(3.4, 5.5)]},
+        "outbox lost c",
+    ),
+    Planted(
+        Excuse.LOST_IN_THE_SWITCH, "the loss came afterwards", IN_THE_SWITCH, {"lossy": [(4.6, 4.7)]}, "outbox lost b"
+    ),
+    Planted(
+        Excuse.LOST_IN_THE_SWITCH,
+        "another stream has changed",
+        IN_THE_SWITCH,
+        {"reshards": [Reshard("chat", began=3.2, over=4.5)]},
+        "outbox lost b",
+    ),
+    Planted(
         Excuse.TRIMMED,
         "an older entry is kept",
         replace(plain.GOOD, entries=entries("tip c"), kept_from={"room": 3.5}),
@@ -184,6 +261,13 @@ PLANTED = [
         replace(plain.GOOD, **ordinary(span("a tap"), span("c", began=6.0, after=2))),
         ordinary(span("a tap"), span("c", began=6.0, after=1)),
         "ordinary_client lost b",
+    ),
+    Planted(
+        Excuse.RELOADED,
+        "a durable client, within one epoch",
+        replace(PAST_THE_SETBACK, **back.client(back.span("a"), Span(11.0, 4, epoch="new"))),
+        loads_again((12.0, "new")),
+        "durable_client lost ",
     ),
     Planted(
         Excuse.NOT_RECOVERED,
@@ -222,6 +306,13 @@ PLANTED = [
         "subscription duplicated b",
     ),
     Planted(Excuse.RECORDED_AGAIN, "at the projection", RECORDED_AGAIN, back.state("abbc"), "projection duplicated b"),
+    Planted(
+        Excuse.UNDONE,
+        "a projection applies both sequences of an event",
+        WITH_ANOTHER_SEQUENCE,
+        applied((1, "a"), (2, "c"), (2, "b"), (3, "c")),
+        "projection duplicated c",
+    ),
     Planted(Excuse.SENT_AGAIN, "before the setback", SENT_AGAIN, sent_again_as("3200-0"), "outbox out_of_order a"),
     Planted(
         Excuse.SENT_AGAIN, "within the retention", SENT_AGAIN, {"retention": {"room": 6.0}}, "outbox out_of_order a"
@@ -309,3 +400,51 @@ def test_a_projection_skips_an_event_that_is_recorded_again_only_if_it_has_appli
     setback = replace(back.SETBACK, lost=back.LOST | {"c": Row("room:A", 2, 3.0)})
     states = {"hub": {"room:A": [Applied(1, "a"), *first_copy, Applied(2, "b")]}}
     assert findings_of(replace(back.GOOD, setbacks=[setback], states=states)) == findings
+
+
+def test_a_projection_applies_only_one_of_two_undone_sequences_of_an_event():
+    second = Setback(5.2, 5.4, 5.6, {"u": Row("room:A", 3, 5.3)}, judged=8.0)
+    evidence = replace(back.GOOD, setbacks=[back.SETBACK, second])
+    once = applied((1, "a"), (3, "u"), (2, "b"), (3, "c"))
+    twice = applied((1, "a"), (2, "u"), (3, "u"), (2, "b"), (3, "c"))
+    assert findings_of(replace(evidence, **once)) == []
+    assert findings_of(replace(evidence, **twice)) == ["projection duplicated u"]
+
+
+@pytest.mark.parametrize(
+    ("epochs", "changes", "has_reasons"),
+    [
+        pytest.param([], {}, True, id="once for the setback"),
+        pytest.param(["new"], {}, False, id="within one epoch"),
+        pytest.param(["new"], {"lossy": [(11.0, 11.5)]}, False, id="after a loss in Redis"),
+        pytest.param(["newer"], {}, True, id="a hub was behind"),
+        pytest.param([""], {}, True, id="a backend was slow"),
+        pytest.param(["newer", "newest"], {}, False, id="an epoch without a setback"),
+        pytest.param(["", ""], {}, False, id="again and again, in unknown epochs"),
+        pytest.param(["newer", "newest"], {"lossy": [(6.0, 6.5)]}, True, id="the operator reports the restore"),
+        pytest.param(["", "", ""], {"lossy": [(6.0, 6.5)]}, False, id="the operator reports it only once"),
+        pytest.param(["newer", "newest"], {"last_noticed": 8.2}, True, id="the relay notices the setback again"),
+        pytest.param(
+            ["new", "new", "new"],
+            {"setbacks": [replace(back.SETBACK, judged=20.0)]},
+            True,
+            id="the relay has not judged the setback",
+        ),
+        pytest.param(
+            ["new"],
+            {"setbacks": [replace(back.SETBACK, lost=back.LOST | {"w": Row("room:A", 4, 3.6)})]},
+            True,
+            id="the channel is not past its lost sequences",
+        ),
+    ],
+)
+def test_a_durable_client_needs_a_reason_for_each_load(epochs, changes, has_reasons):
+    loads = loads_again(*((12.0 + place, epoch) for place, epoch in enumerate(epochs)))
+    findings = findings_of(replace(PAST_THE_SETBACK, **loads, **changes))
+    assert findings == ([] if has_reasons else ["durable_client lost "])
+
+
+def test_a_position_that_a_durable_client_may_never_have_used_needs_no_reason():
+    """The SDK asks for the position again if its connection ends before it has subscribed."""
+    unused = [Span(began, 4) for began in (11.0, 12.0, 13.0, 14.0)]
+    assert findings_of(replace(PAST_THE_SETBACK, **back.client(back.span("au"), *unused))) == []

@@ -253,12 +253,24 @@ def test_a_direct_event_is_handled_again_unless_redis_has_trimmed_it(unhandled, 
     assert [one for one in of_all if one.startswith("consumer")] == findings
 
 
-@pytest.mark.parametrize(("retention", "is_excused"), [(4.0, True), (60.0, False)])
-def test_a_trimmed_direct_event_may_be_handled_late(retention, is_excused):
+@pytest.mark.parametrize(
+    ("retention", "faults", "is_excused"),
+    [
+        pytest.param(4.0, {"lossy": [(11.0, 12.0)], "copies": {(11.0, 12.0): (2.8, 2.9)}}, True, id="a copy has it"),
+        pytest.param(4.0, {"lossy": [(11.0, 12.0)], "copies": {(11.0, 12.0): (2.1, 2.2)}}, False, id="an older copy"),
+        pytest.param(
+            4.0, {"lossy": [(6.0, 6.5)], "copies": {(6.0, 6.5): (2.8, 2.9)}}, False, id="back before the later events"
+        ),
+        pytest.param(4.0, {"lossy": [(11.0, 12.0)], "deploys": [(11.0, 12.0)]}, False, id="a deploy"),
+        pytest.param(4.0, {}, False, id="no loss"),
+        pytest.param(60.0, {"lossy": [(11.0, 12.0)], "copies": {(11.0, 12.0): (2.8, 2.9)}}, False, id="not trimmed"),
+    ],
+)
+def test_a_trimmed_direct_event_may_be_handled_late_only_if_redis_got_it_back(retention, faults, is_excused):
     tap = Direct("tap", "room:A", 2.4, "acknowledged", 2.6, "2500-0")
     setback = dataclasses.replace(SETBACK, unhandled={"tap"})
     handled = Handled("room", [*pairs("abc"), (tap.entry_id, "tap")])
-    of_all = found(direct=[[tap]], setbacks=[setback], handled=handled, retention={"room": retention})
+    of_all = found(direct=[[tap]], setbacks=[setback], handled=handled, retention={"room": retention}, **faults)
     assert ("consumer out_of_order tap" not in of_all) == is_excused
 
 
