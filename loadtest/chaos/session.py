@@ -384,12 +384,17 @@ def _wait_until_enough_is_judged(plan: Plan, gather: Callable[[], Evidence]) -> 
     # More events add nothing to the list of undone ones.
     topics = [(path, events) for path, events in _topics(plan) if path != "undone"]
     deadline = time.monotonic() + _LONGEST_WAIT * plan.patience
-    while time.monotonic() < deadline:
+    while (began := time.monotonic()) < deadline:
         with contextlib.suppress(*_UNREADABLE):
             accounts = examine(gather()).accounts
             if not any(too_little(accounts, topics, _MARGIN)):
                 return
-        time.sleep(2.0)
+        _rest_after_look(began, least=2.0)
+
+
+def _rest_after_look(began: float, *, least: float) -> None:
+    """Wait as long as the look has taken. The database's proxy runs in this process, and is slow during a look."""
+    time.sleep(max(least, time.monotonic() - began))
 
 
 def _wait_for_a_deadlock(directory: Path) -> None:
@@ -417,4 +422,4 @@ def settle(
             least, moved = left, now
         if now - moved >= patience or now - began >= _LONGEST_WAIT * patience:
             return None, findings
-        time.sleep(pause)
+        _rest_after_look(now, least=pause)

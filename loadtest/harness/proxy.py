@@ -265,7 +265,8 @@ class TcpProxy:
                 self._news.notify_all()
 
     def _round(self) -> None:
-        with selectors.DefaultSelector() as selector:
+        # With epoll, each registration is a system call, and each of those waits for a busy thread of this process.
+        with selectors.PollSelector() as selector:
             for waiting in (self._listener, self._ear):
                 selector.register(waiting, selectors.EVENT_READ)
             ready = self._interests(selector)
