@@ -3,6 +3,7 @@
 import dataclasses
 import json
 import logging
+from collections import deque
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -16,12 +17,17 @@ import pytest
 import sqlmodel
 from pydantic import (
     BaseModel,
+    BeforeValidator,
     ConfigDict,
     Field,
+    Json,
+    PlainSerializer,
+    PlainValidator,
     RootModel,
     SecretStr,
     SerializeAsAny,
     SkipValidation,
+    WrapValidator,
     computed_field,
     create_model,
     field_serializer,
@@ -33,7 +39,7 @@ from typing_extensions import TypeAliasType, TypedDict
 
 from tests.support.outbox import column
 from tests.typed.test_sending import RECORDERS
-from zzol_relay import Event
+from zzol_relay import Event, InvalidEventError
 from zzol_relay.base.events.data import encode_data
 from zzol_relay.projections.timers import Timer, Timers
 from zzol_relay.typed.declarations import EventTypes
@@ -318,6 +324,8 @@ class Cat(BaseModel):
         (dict[str, list[SecretStr]], {"a": [SecretStr(SECRET)]}, {}, "asterisks"),
         (bytes, SECRET.encode(), {"ser_json_bytes": "base64"}, "val_json_bytes"),
         (Any, datetime(2026, 1, 1, tzinfo=UTC), {}, "exact type"),
+        (Any, (1, 2), {}, "exact type"),
+        (Sequence[Any], (datetime(2026, 1, 1, tzinfo=UTC),), {}, "exact type"),
         (dict[int | str, int], {1: 1}, {}, "exact type"),
         (User | Cat, Cat(name="tom"), {}, "Literal"),
     ],
@@ -421,9 +429,135 @@ def test_children_that_know_their_parent():
     assert types.check(Event("room:A", "joined", data), text) == text
 
 
-def test_a_field_that_is_neither_validated_nor_written_by_its_type():
-    field = SkipValidation[SerializeAsAny[User]]
-    assert sender(create_model("Lax", user=field))({"user": ANN}) == '{"user":{"name":"ann"}}'
+AS_ACCOUNT = BeforeValidator(Account.model_validate)
+AS_IT_IS = PlainSerializer(lambda user: user)
+UNCHECKED = SerializeAsAny[SkipValidation[User]]
+
+
+class Polymorphic(BaseModel):
+    model_config = {"polymorphic_serialization": True}
+    name: str
+
+
+class PolymorphicAccount(Polymorphic):
+    password_hash: str = SECRET
+
+
+@pytest.mark.parametrize(
+    "annotation",
+    [
+        Annotated[SerializeAsAny[User], AS_ACCOUNT],
+        SerializeAsAny[Annotated[User, AS_ACCOUNT]],
+        Annotated[User, AS_ACCOUNT, AS_IT_IS],
+        Annotated[Polymorphic, BeforeValidator(PolymorphicAccount.model_validate)],
+        Annotated[SerializeAsAny[User], WrapValidator(lambda value, handler: value)],
+        Annotated[SerializeAsAny[User], PlainValidator(Account.model_validate)],
+        Annotated[User, PlainValidator(Account.model_validate), AS_IT_IS],
+    ],
+)
+def test_a_subclass_that_a_validator_builds(annotation):
+    model = create_model("Outer", user=annotation)
+    for data in (model.model_construct(user=ANN), {"user": ANN}, {"user": UserRow(name="ann")}):
+        assert sender(model)(data) == '{"user":{"name":"ann"}}'
+
+
+def test_a_subclass_that_a_validator_cannot_build_without_its_further_fields(caplog):
+    required = create_model("Required", __base__=User, password_hash=str)
+    model = create_model("Outer", user=Annotated[SerializeAsAny[User], BeforeValidator(required.model_validate)])
+    send = sender(model)
+    assert [send(model(user=AS_DICT)) for _ in range(2)] == ['{"user":{"name":"ann"}}'] * 2
+    (warning,) = [each for each in warnings(caplog) if "cannot read" in each]
+    assert "User.password_hash" in warning
+    assert SECRET not in warning
+
+
+@pytest.mark.parametrize("value", [ANN, UserRow(name="ann"), MappedRow("ann")])
+@pytest.mark.parametrize(
+    "annotation",
+    [SkipValidation[User], SkipValidation[SerializeAsAny[User]], UNCHECKED, Annotated[SkipValidation[User], AS_IT_IS]],
+)
+def test_a_field_that_is_not_validated(annotation, value, caplog):
+    model = create_model("Lax", user=annotation, more=dict[str, list[annotation | None]])
+    values = {"user": value, "more": {"a": [value]}}
+    for data in (values, model(**values)):
+        assert sender(model)(data) == '{"user":{"name":"ann"},"more":{"a":[{"name":"ann"}]}}'
+    assert not any("every column" in each for each in warnings(caplog))
+
+
+@pytest.mark.parametrize(
+    "holder",
+    [
+        TypedDict("Holder", {"user": UNCHECKED}),
+        dataclasses.make_dataclass("Holder", [("user", UNCHECKED)]),
+        RootModel[dict[str, UNCHECKED]],
+    ],
+)
+def test_a_field_that_is_not_validated_in_other_classes(holder):
+    assert sender(create_model("Outer", inner=holder))({"inner": {"user": ANN}}) == '{"inner":{"user":{"name":"ann"}}}'
+
+
+def test_a_type_that_is_not_validated_in_other_places():
+    alias = TypeAliasType("alias", UNCHECKED)
+    model = create_model("Outer", users=list[alias], user=alias, seat=NamedTuple("Seat", [("user", UNCHECKED)]))
+    assert SECRET not in sender(model)({"users": [ANN], "user": ANN, "seat": (ANN,)})
+    assert sender(UNCHECKED)(ANN) == '{"name":"ann"}'
+
+
+def test_fields_that_are_not_validated_may_have_their_own_model_or_any_class():
+    class Link(BaseModel, arbitrary_types_allowed=True):
+        next: SerializeAsAny[SkipValidation["Link | None"]] = None
+        other: SerializeAsAny[SkipValidation[ZoneInfo | Session]] = None
+
+    last = create_model("Last", __base__=Link, pin=(int, 7))()
+    assert sender(Link)(Link(next=last)) == '{"next":{"next":null,"other":null},"other":null}'
+
+
+def test_the_json_of_a_model_with_its_own_form_gets_no_warning(caplog):
+    short = Annotated[User, PlainValidator(lambda it: User(name=it["n"])), PlainSerializer(lambda it: {"n": it.name})]
+    model = create_model("Outer", user=short)
+    for data in (model(user={"n": "ann"}), {"user": {"n": "ann"}}):
+        assert sender(model)(data) == '{"user":{"n":"ann"}}'
+    assert not warnings(caplog)
+
+
+@pytest.mark.parametrize("value", [ANN, UserRow(name="ann")])
+def test_a_json_field_refuses_an_object(value):
+    model = create_model("Outer", user=Json[User])
+    for data in ({"user": value}, model.model_construct(user=value)):
+        with pytest.raises(InvalidEventError):
+            sender(model)(data)
+
+
+@pytest.mark.parametrize("value", [ANN, UserRow(name="ann")])
+def test_a_json_field_that_a_serializer_writes_as_a_string(value):
+    model = create_model("Outer", user=Annotated[Json[User], PlainSerializer(lambda user: user.model_dump_json())])
+    assert json.loads(sender(model)(model.model_construct(user=value))) == {"user": '{"name":"ann"}'}
+
+
+def test_a_string_in_a_json_field_stays_whole():
+    data = {"user": json.dumps(AS_DICT)}
+    assert json.loads(sender(create_model("Outer", user=Json[User]))(data)) == data
+
+
+Numbers = TypeAliasType("Numbers", Sequence[int])
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Sequence[int], (1, 2)),
+        (Sequence[int], ()),
+        (Sequence[int], deque([1])),
+        (Sequence[User] | None, (User(name="ann"),)),
+        (dict[str, Sequence[Sequence[int]]], {"a": ((1,), ())}),
+        (tuple[Numbers, Numbers], ((1,), (2,))),
+        (TypedDict("Scores", {"all": Sequence[int]}), {"all": (1,)}),
+    ],
+)
+def test_any_sequence_in_a_sequence_field_gets_no_warning(annotation, value, caplog):
+    model = create_model("Outer", inner=annotation)
+    sender(model)(model(inner=value))
+    assert not warnings(caplog)
 
 
 def test_a_named_tuple_that_is_given_as_a_dict():

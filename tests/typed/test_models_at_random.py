@@ -23,6 +23,9 @@ from pydantic import (
     RootModel,
     SecretStr,
     SerializeAsAny,
+    SkipValidation,
+    WithJsonSchema,
+    WrapValidator,
     computed_field,
     create_model,
 )
@@ -56,6 +59,7 @@ ORDINARY = [
     (Suit, Suit.HEARTS),
     (set[int], {1, 2}),
     (tuple[int, str], (1, "a")),
+    (Sequence[int], (1, 2)),
     (dict[int, list[str]], {1: ["a"]}),
     (Annotated[int, PlainSerializer(str, return_type=str)], 2**60),
     (bytes, b"text"),
@@ -102,6 +106,11 @@ class Generated:
             fields["hidden"] = (str, Field("", exclude=True))
         base = type("Base", (BaseModel,), {"model_config": self.config} | self.some_computed_field())
         self.model = create_model(self.name, __base__=base, **fields)
+        self.subclass = create_model("Sub", __base__=self.model, pin=(str, UNDECLARED))
+
+    def as_subclass(self, value, handler):
+        has_pin = isinstance(value, dict) and "pin" in value
+        return self.subclass.model_validate_json(json.dumps(value), extra="ignore") if has_pin else handler(value)
 
     def some_config(self, is_ordinary):
         config = ConfigDict(extra=self.chance.choice(["ignore", "forbid"]), frozen=self.chance.random() < 0.3)
@@ -128,6 +137,12 @@ class Generated:
                 annotation = Annotated[annotation, Field(discriminator="kind")]
         elif self.chance.random() < 0.5:
             annotation = SerializeAsAny[annotation]
+        elif self.chance.random() < 0.5:
+            annotation = Annotated[SerializeAsAny[annotation], WrapValidator(inner.as_subclass)]
+        elif not is_ordinary:
+            # Pydantic cannot make the JSON Schema of this pair by itself.
+            as_any = Annotated[SerializeAsAny[SkipValidation[annotation]], WithJsonSchema({"type": "object"})]
+            annotation = self.chance.choice([SkipValidation[annotation], as_any])
         contain, fill = self.chance.choice(CONTAINERS)
         if self.chance.random() < 0.2:
             root = RootModel[contain(annotation)]
@@ -139,7 +154,7 @@ class Generated:
         if form == "model":
             return self.model(**values, **{"hidden": UNDECLARED} if "hidden" in self.model.model_fields else {})
         if form == "subclass":
-            return create_model("Sub", __base__=self.model, pin=(str, UNDECLARED))(**values)
+            return self.subclass(**values)
         if form == "dict":
             return self.make("model").model_dump(mode="json") | {"pin": "sent"}
         # The row's own schema says Any, so it writes each inner subclass whole.
@@ -151,10 +166,10 @@ class Generated:
 def declared_values(value):
     if isinstance(value, BaseModel):
         names = [name for name in type(value).model_fields if name not in ("pin", "hidden")]
-        return {name: declared_values(getattr(value, name)) for name in names}
+        return "model", {name: declared_values(getattr(value, name)) for name in names}
     if isinstance(value, dict):
         return {key: declared_values(each) for key, each in value.items()}
-    return type(value)(map(declared_values, value)) if isinstance(value, list | tuple) else value
+    return list(map(declared_values, value)) if isinstance(value, list | tuple) else value
 
 
 @dataclasses.dataclass

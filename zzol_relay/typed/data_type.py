@@ -61,7 +61,7 @@ class DataType:
             raise ConfigurationError(f"{where}: define {error.name} first, because {self.name} uses it") from None
         check_validates(self.adapter.core_schema, where)
         self.fields = fields_in(self.adapter.core_schema)
-        self.shapes = Shapes(self.adapter.core_schema)
+        self.shapes = Shapes(self.adapter.core_schema, annotation)
         self._names = {each.__name__ for each in self.members}
         self._names |= {name for field in self.fields for name in (field.owner, field.name, field.alias)}
 

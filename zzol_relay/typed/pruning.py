@@ -22,7 +22,7 @@ from msgspec import Raw
 
 from zzol_relay.base.events.data import JsonText
 from zzol_relay.base.events.pydantic_models import is_model
-from zzol_relay.typed.shapes import Choice, Entries, Items, Record, Reference, Serialized, Shape, Shapes
+from zzol_relay.typed.shapes import Choice, Entries, Items, Quoted, Record, Reference, Serialized, Shape, Shapes
 
 Key = tuple[str, str]
 """The name of a declared class, and a key in its JSON."""
@@ -32,6 +32,7 @@ _WRITTEN_BY_HAND = (dict, *_COLLECTIONS, NoneType, Mapping, JsonText, orjson.Fra
 """The caller has chosen the keys of such data. Those of all other data come from its class, as with a row."""
 _OBJECT = ord("{")
 _ARRAY = ord("[")
+_STRING = ord('"')
 
 _decode_value = msgspec.json.Decoder(Raw).decode
 _decode_object = msgspec.json.Decoder(dict[str, Raw]).decode
@@ -68,7 +69,8 @@ class Pruning:
     def _value(self, shape: Shape | None, original: Any, text: Raw, mode: _Mode) -> Raw | None:
         """The pruned JSON, or None if it stays as it is. ``original`` is None where it is not known."""
         opening = memoryview(text)[0]
-        if shape is None or opening not in (_OBJECT, _ARRAY):
+        is_made_string = opening == _STRING and not isinstance(original, str | bytes)
+        if shape is None or not (opening in (_OBJECT, _ARRAY) or is_made_string):
             return None
         if not mode.removes and not isinstance(original, _WRITTEN_BY_HAND):
             mode = mode._replace(removes=True)
@@ -87,7 +89,9 @@ class Pruning:
             case Serialized() if mode.is_own:
                 # It may have sorted or filtered the values, so they are not compared with the original ones.
                 return self._value(shape.inner, None, text, self._in_serializer(original, mode))
-            case Serialized():
+            case Quoted() if opening == _STRING:
+                return self._quoted(shape, original, text, mode)
+            case Serialized() | Quoted():
                 return self._value(shape.inner, original, text, mode)
         return self._in_unknown_form(text, mode)
 
@@ -140,10 +144,17 @@ class Pruning:
                 changes[key] = pruned
         return _changed(values, changes)
 
+    def _quoted(self, quoted: Quoted, original: Any, text: Raw, mode: _Mode) -> Raw | None:
+        try:
+            inside = _decode_value(msgspec.json.decode(text))
+        except msgspec.DecodeError:
+            return None
+        pruned = self._value(quoted.inner, original, inside, mode)
+        return None if pruned is None else Raw(_encode(bytes(pruned).decode()))
+
     def _in_serializer(self, original: Any, mode: _Mode) -> _Mode:
-        records = self._shapes.records
-        declared = {key for record in records for key in record.slots}
-        foreign = set(_keys_of_objects(original, {record.cls for record in records})) - declared
+        declared = {key for record in self._shapes.records for key in record.slots}
+        foreign = set(keys_of_objects(original, self._shapes.classes)) - declared
         return mode._replace(foreign=frozenset(foreign) | (mode.foreign or frozenset()))
 
     def _in_unknown_form(self, text: Raw, mode: _Mode) -> Raw | None:
@@ -275,7 +286,7 @@ def _closest_member(choice: Choice, text: Raw) -> Shape | None:
     return next((each for each in choice.members if isinstance(each, kind)), None)
 
 
-def _keys_of_objects(value: Any, declared: set[type]) -> Iterator[str]:
+def keys_of_objects(value: Any, declared: Collection[type]) -> Iterator[str]:
     """The names and aliases of the fields of all objects in ``value`` whose class is not declared."""
     left = [value]
     seen = set()

@@ -5,13 +5,14 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections import deque
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from datetime import datetime
 from enum import Enum
 from typing import Any, NamedTuple
 
 from zzol_relay.base.events.pydantic_models import is_model
 from zzol_relay.typed.pruning import is_object, values_like
+from zzol_relay.typed.shapes import Shapes
 
 _SEQUENCES = (list, tuple, deque)
 _SCALARS = frozenset({str, int, float, bool, type(None)})
@@ -37,12 +38,12 @@ class Change(NamedTuple):
     cure: str
 
 
-def changes_in(recorded: Any, read: Any, declared: Collection[type]) -> Iterator[Change]:
-    """``read`` is what a reader has made of the JSON of ``recorded``. ``declared`` are the classes of its type."""
-    return _changes(recorded, read, declared, open_values=set())
+def changes_in(recorded: Any, read: Any, shapes: Shapes) -> Iterator[Change]:
+    """``read`` is what a reader has made of the JSON of ``recorded``. ``shapes`` are those of its type."""
+    return _changes(recorded, read, shapes, open_values=set())
 
 
-def _changes(recorded: Any, read: Any, declared: Collection[type], open_values: set[int]) -> Iterator[Change]:
+def _changes(recorded: Any, read: Any, shapes: Shapes, open_values: set[int]) -> Iterator[Change]:
     """``open_values`` has the ids of what ``recorded`` lies in. A validator may have linked a child to its parent."""
     if id(recorded) in open_values:
         return
@@ -50,10 +51,10 @@ def _changes(recorded: Any, read: Any, declared: Collection[type], open_values: 
         return
     open_values.add(id(recorded))
     if is_object(read) and (is_object(recorded) or isinstance(recorded, Mapping)):
-        yield from _in_fields(recorded, read, declared, open_values)
+        yield from _in_fields(recorded, read, shapes, open_values)
     else:
         for pair in _pairs(recorded, read):
-            yield from _changes(*pair, declared, open_values)
+            yield from _changes(*pair, shapes, open_values)
     open_values.remove(id(recorded))
 
 
@@ -66,28 +67,31 @@ def is_same_model(recorded: Any, read: Any) -> bool:
         return False
 
 
-def _in_fields(recorded: Any, read: Any, declared: Collection[type], open_values: set[int]) -> Iterator[Change]:
+def _in_fields(recorded: Any, read: Any, shapes: Shapes, open_values: set[int]) -> Iterator[Change]:
     # The values of a row or a dict are meant to be converted, such as its text into an Enum.
-    is_converted = not isinstance(recorded, type(read)) and type(recorded) not in declared
+    is_converted = not isinstance(recorded, type(read)) and type(recorded) not in shapes.classes
     for name in _written_fields(read if is_converted else recorded, type(read)):
         before = _value_of(recorded, name)
         after = _value_of(read, name)
         if before is _MISSING or (type(before) in _SCALARS and before == after):
             continue
-        yield from _changes(before, after, declared, open_values)
-        if cure := _cure(before, after, declared, is_converted):
+        yield from _changes(before, after, shapes, open_values)
+        takes_any_sequence = (type(read), name) in shapes.sequence_fields
+        if cure := _cure(before, after, shapes, is_converted, takes_any_sequence):
             yield Change(type(read).__name__, name, cure)
 
 
-def _cure(before: Any, after: Any, declared: Collection[type], is_converted: bool) -> str | None:
+def _cure(before: Any, after: Any, shapes: Shapes, is_converted: bool, takes_any_sequence: bool) -> str | None:
     """What to do if a value has changed. The fields of objects in it are judged by themselves."""
     if is_object(before) and is_object(after):
-        is_other_member = type(before) in declared and not isinstance(before, type(after))
+        is_other_member = type(before) in shapes.classes and not isinstance(before, type(after))
         return _FOR_UNIONS if is_other_member else None
     if _is_whole_row(before, after):
         return _FOR_ROWS
+    if takes_any_sequence and isinstance(before, _SEQUENCES) and isinstance(after, list):
+        before = list(before)
     if pairs := list(_pairs(before, after)):
-        cures = (_cure(*pair, declared, is_converted) for pair in pairs)
+        cures = (_cure(*pair, shapes, is_converted, takes_any_sequence) for pair in pairs)
         if cure := next(filter(None, cures), None):
             return cure
         return None if is_converted or _has_same_form(before, after) else _FOR_OTHERS

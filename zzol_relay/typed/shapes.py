@@ -8,15 +8,20 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+import operator
+from collections.abc import Callable, Iterator, Sequence
+from types import UnionType
+from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin, get_type_hints
 
 from zzol_relay.typed.model_rules import Schema, field_of, fields_part_of
 
 _CLASSES = ("model", "dataclass", "typed-dict")
+_NAMED_TUPLES = ("named-tuple", "call")
+"""It depends on the version of Pydantic."""
 _SCALARS = ("none", "bool", "int", "float", "str")
-_INNER = ("json_schema", "lax_schema", "arguments_schema", "schema")
+_INNER = ("json_schema", "lax_schema", "schema")
 """Where a validator, a default and the like have the schema of their value."""
+_NESTED = (*_INNER, "python_schema", "items_schema", "values_schema", "choices", "steps", "fields", "arguments_schema")
 
 
 class Slot(NamedTuple):
@@ -73,32 +78,53 @@ class Serialized:
 
 
 @dataclasses.dataclass(eq=False)
+class Quoted:
+    """JSON inside a string, as for ``Json[User]``."""
+
+    inner: Shape
+
+
+@dataclasses.dataclass(eq=False)
 class Reference:
     """A shape that is used in several places, or inside itself."""
 
     target: Shape | None = None
 
 
-Shape = Record | Items | Entries | Choice | Serialized | Reference
+Shape = Record | Items | Entries | Choice | Serialized | Quoted | Reference
 
 
 class Shapes:
     """``root`` is the shape of the whole data, and ``records`` are all that it has."""
 
-    def __init__(self, core_schema: Any) -> None:
+    def __init__(self, core_schema: Any, annotation: Any) -> None:
         self.records: list[Record] = []
         self.has_choices = False
-        self.validates_all = True
-        """False if a reader may get a record as it came, with all its keys."""
+        self.has_serializers = False
+        """Whether the application has a serializer for a record, or for a value with records."""
+        self.writes_only_declared = True
+        """False if Pydantic may write a record with all the keys that it has, as with ``SerializeAsAny``."""
+        self.sequence_fields: set[tuple[type, str]] = set()
+        """The fields with a ``Sequence``. They may have a tuple, and a reader gets a list."""
         self._definitions: dict[str, Schema] = {}
-        self._references: dict[str, Reference] = {}
-        self.root = self._shape(core_schema)
+        self._references: dict[object, Reference] = {}
+        holder = type("Data", (), {"__annotations__": {"root": annotation}})
+        self.root = self._field(holder, "root", core_schema)
+        self.classes = frozenset(record.cls for record in self.records)
 
     def _shape(self, part: Schema) -> Shape | None:
         shape = self._read_shape(part)
-        if shape is not None and part["type"] not in _CLASSES and _has_serializer(part):
-            return Serialized(shape)
-        return shape
+        if shape is None:
+            return None
+        has_serializer = self._note_serializers([part])
+        return Serialized(shape) if has_serializer and part["type"] not in _CLASSES else shape
+
+    def _note_serializers(self, parts: Sequence[Schema]) -> bool:
+        """For the parts of a value with records. Returns whether one has a serializer of the application."""
+        has_serializer = any(map(_has_serializer, parts))
+        self.has_serializers |= has_serializer
+        self.writes_only_declared &= not any(map(_writes_subclasses, parts))
+        return has_serializer
 
     def _read_shape(self, part: Schema) -> Shape | None:
         kind = part["type"]
@@ -106,15 +132,20 @@ class Shapes:
             self._definitions |= {each["ref"]: each for each in part["definitions"]}
         if kind == "definition-ref":
             return self._reference(part["schema_ref"])
-        if kind in _CLASSES and not part.get("root_model"):
+        if part.get("root_model"):
+            return self._field(part["cls"], "root", part["schema"])
+        if kind in _CLASSES:
             return self._record(part)
+        if kind == "json" and "schema" in part:
+            quoted = self._shape(part["schema"])
+            return None if quoted is None else Quoted(quoted)
         if kind in ("union", "tagged-union"):
             return self._choice(part)
-        if kind in ("named-tuple", "arguments"):
+        if kind in _NAMED_TUPLES:
             return self._named_tuple(part)
         if "items_schema" in part:
             items = part["items_schema"]
-            return self._items(items if isinstance(items, list) else [items])
+            return _items([self._shape(each) for each in (items if isinstance(items, list) else [items])])
         if "values_schema" in part:
             values = self._shape(part["values_schema"])
             return None if values is None else Entries(values)
@@ -122,7 +153,7 @@ class Shapes:
         if not inner and "schema" in part.get("serialization", {}):
             # With SkipValidation or a PlainValidator, only the serializer knows the field's type.
             shape = self._shape(part["serialization"]["schema"])
-            self.validates_all &= shape is None
+            self.writes_only_declared &= shape is None
             return shape
         shapes = (self._shape(each) for each in inner)
         return next((each for each in shapes if each is not None), None)
@@ -133,14 +164,48 @@ class Shapes:
             reference.target = self._shape(self._definitions[name])
         return self._references[name]
 
-    def _items(self, parts: Sequence[Schema]) -> Items | None:
-        shapes = [self._shape(each) for each in parts]
-        return Items(shapes) if any(shapes) else None
+    def _field(self, cls: type, name: str, schema: Schema) -> Shape | None:
+        """Where the schema has lost the type of the field, its annotation tells."""
+        if any(map(_takes_any_sequence, self._parts(schema, without=("model", "dataclass")))):
+            self.sequence_fields.add((cls, name))
+        parts = list(self._parts(schema, without=_CLASSES + _NAMED_TUPLES))
+        if not any(map(_has_lost_its_type, parts)):
+            return self._shape(schema)
+        if (cls, name) not in self._references:
+            reference = self._references[cls, name] = Reference()
+            reference.target = self._shape(_schema_of_annotation(cls, name) or schema)
+            if reference.target is None:
+                del self._references[cls, name]
+                return None
+        shape = self._references[cls, name]
+        return Serialized(shape) if self._note_serializers(parts) else shape
+
+    def _parts(self, schema: Schema, without: Sequence[str]) -> Iterator[Schema]:
+        """A schema and all that is inside it. It leaves out the kinds ``without``, and what is inside those."""
+        left: list[Any] = [schema]
+        seen = set()
+        while left:
+            part = left.pop()
+            if id(part) in seen:
+                continue
+            seen.add(id(part))
+            if isinstance(part, list | tuple):
+                left += part
+            elif isinstance(part, dict) and not isinstance(part.get("type"), str):
+                # Fields by their names, or the members of a union by their tags.
+                left += part.values()
+            elif isinstance(part, dict) and part["type"] not in without:
+                yield part
+                left += [part.get(key) for key in _NESTED]
+                left += [self._definitions.get(part.get("schema_ref", "")), part.get("serialization", {}).get("schema")]
 
     def _named_tuple(self, part: Schema) -> Choice | None:
         """It is read from an array, and also from an object."""
-        fields = part.get("fields") or part.get("arguments_schema") or ()
-        items = self._items([each["schema"] for each in fields])
+        if part["type"] == "call":
+            cls, fields = part["function"], part["arguments_schema"].get("arguments_schema", ())
+        else:
+            cls, fields = part["cls"], part["fields"]
+        items = _items([self._field(cls, each["name"], each["schema"]) for each in fields])
         if items is None:
             return None
         slots = {each["name"]: Slot(each["name"], shape) for each, shape in zip(fields, items.shapes, strict=True)}
@@ -158,7 +223,7 @@ class Shapes:
         for name, each in by_name.items():
             field = field_of(part, name, each)
             keys = {field.alias, *map(str, field.names_read)}
-            record.slots |= dict.fromkeys(keys, Slot(name, self._shape(each["schema"])))
+            record.slots |= dict.fromkeys(keys, Slot(name, self._field(record.cls, name, each["schema"])))
             if field.excluded:
                 record.excluded |= keys
         for each in fields_part.get("computed_fields", ()):
@@ -219,6 +284,55 @@ class _Chooser:
 
 def _number(number: int, value: object) -> int:
     return number
+
+
+def _items(shapes: Sequence[Shape | None]) -> Items | None:
+    return Items(shapes) if any(shapes) else None
+
+
+def _takes_any_sequence(part: Schema) -> bool:
+    return part["type"] == "is-instance" and getattr(part["cls"], "__origin__", part["cls"]) is Sequence
+
+
+def _writes_subclasses(part: Schema) -> bool:
+    is_polymorphic = bool(part.get("config", {}).get("polymorphic_serialization"))
+    writes_as_any: bool = part.get("serialization", {}).get("type") == "any"
+    return is_polymorphic or writes_as_any
+
+
+def _has_lost_its_type(part: Schema) -> bool:
+    """Both its validator and its serializer are replaced, as in ``SerializeAsAny[SkipValidation[User]]``."""
+    is_replaced = part["type"] in ("any", "function-plain") and "serialization" in part
+    return is_replaced and "schema" not in part["serialization"]
+
+
+def _schema_of_annotation(cls: Any, name: str) -> Any:
+    """The schema of a field's type without all that ``Annotated`` adds to it. None if Pydantic cannot make one."""
+    from pydantic import ConfigDict, TypeAdapter
+
+    try:
+        fields = getattr(cls, "__pydantic_fields__", None)
+        annotation = _bare(fields[name].annotation if fields else get_type_hints(cls)[name])
+        # Pydantic refuses a config for a model, and accepts one for an optional model.
+        adapter: TypeAdapter[Any] = TypeAdapter(annotation | None, config=ConfigDict(arbitrary_types_allowed=True))
+        adapter.rebuild()
+    except Exception:
+        # The annotation may be one that only a type checker can resolve.
+        return None
+    return adapter.core_schema
+
+
+def _bare(annotation: Any, open_aliases: tuple[object, ...] = ()) -> Any:
+    """``list[User]`` for ``list[SkipValidation[User]]``, also through a ``type`` statement."""
+    if type(annotation).__name__ == "TypeAliasType" and annotation not in open_aliases:
+        return _bare(annotation.__value__, (*open_aliases, annotation))
+    origin = get_origin(annotation)
+    arguments = tuple(_bare(each, open_aliases) for each in get_args(annotation))
+    if origin is Annotated:
+        return arguments[0]
+    if origin in (Union, UnionType):
+        return functools.reduce(operator.or_, arguments)
+    return origin[arguments] if arguments else annotation
 
 
 def _has_serializer(part: Schema) -> bool:

@@ -11,7 +11,7 @@ from zzol_relay.base.errors import InvalidEventError
 from zzol_relay.base.events.data import EncodedData, encode_data
 from zzol_relay.base.log import get_logger
 from zzol_relay.typed.data_type import DataType
-from zzol_relay.typed.pruning import Key, Pruning
+from zzol_relay.typed.pruning import Key, Pruning, keys_of_objects
 from zzol_relay.typed.read_back import changes_in, is_same_model
 
 _log = get_logger("zzol_relay.typed")
@@ -29,7 +29,6 @@ class TypeWriter:
         self._where = {"stream": stream, "type": name}
         self._data_type = data_type
         self._shapes = data_type.shapes
-        self._classes = frozenset(record.cls for record in self._shapes.records)
         self._warned: dict[object, object] = {}
 
     def write(self, data: object, text: bytes) -> bytes:
@@ -37,25 +36,32 @@ class TypeWriter:
         if type(data) is EncodedData:
             data = data.made_of
         read = self._data_type.read(text)
-        for change in changes_in(data, read, self._classes):
-            if self._is_first((change.model, change.field)):
-                _log.warning(
-                    "a model does not read back what it writes, or readers get more of a field than it may seem",
-                    extra=self._where | {"field": f"{change.model}.{change.field}", "cure": change.cure},
-                )
-        # With User | Admin, a subclass of User may have been read as an Admin.
-        is_read_as_meant = not self._shapes.has_choices or is_same_model(data, read)
-        if is_read_as_meant and self._shapes.validates_all and self._is_json_of(read, text):
+        if self._has_only_declared_keys(data, text, read):
+            self._warn_of_changes(data, read)
             return text
         pruning = Pruning(self._shapes)
         pruned = pruning.of(data, text)
-        if pruning.removed and self._read_or_not(pruned) is _UNREADABLE:
-            pruning, pruned = self._readable(data, text, read, pruning)
+        if pruning.removed:
+            read_as_sent = self._read_or_not(pruned)
+            if read_as_sent is _UNREADABLE:
+                pruning, pruned = self._readable(data, text, read, pruning)
+            else:
+                read = read_as_sent
+        self._warn_of_changes(data, read)
         self._warn_of_keys(pruning)
         return pruned
 
-    def _is_json_of(self, read: Any, text: bytes) -> bool:
+    def _has_only_declared_keys(self, data: object, text: bytes, read: Any) -> bool:
         """The quick way for most events: what the declared model itself writes has no undeclared keys."""
+        shapes = self._shapes
+        if not shapes.writes_only_declared:
+            return False
+        # With User | Admin, a subclass of User may have been read as an Admin.
+        if shapes.has_choices and not is_same_model(data, read):
+            return False
+        # A validator may have built the subclass again, and a serializer may write it whole.
+        if shapes.has_serializers and any(keys_of_objects(data, shapes.classes)):
+            return False
         try:
             return self._data_type.adapter.serializer.to_json(read, warnings="error") == text
         except Exception:
@@ -65,7 +71,7 @@ class TypeWriter:
         """A validator needs keys that are no fields: it makes ``name`` of ``first`` and ``last``, for example.
 
         Without them, the event would be lost to its handlers. So the model's own JSON is sent. If the model cannot read
-        that either, the keys that it needs count as declared.
+        that either, the keys that it needs count as declared, unless they are the fields of a subclass that it builds.
         """
         with suppress(InvalidEventError):
             rewritten = Pruning(self._shapes).of(read, encode_data(read, sys.maxsize))
@@ -80,6 +86,10 @@ class TypeWriter:
                 needed.difference_update(group)
             elif half := len(group) // 2:
                 groups += [group[:half], group[half:]]
+        built = set(keys_of_objects(read, self._shapes.classes))
+        if of_subclass := [(owner, key) for owner, key in pruning.removed if (owner, key) in needed and key in built]:
+            self._warn_of_unreadable(of_subclass)
+            needed.clear()
         pruning = Pruning(self._shapes, needed)
         return pruning, pruning.of(data, text)
 
@@ -89,6 +99,22 @@ class TypeWriter:
         except Exception:
             # A validator may raise KeyError for a key that it misses.
             return _UNREADABLE
+
+    def _warn_of_changes(self, data: object, read: Any) -> None:
+        for change in changes_in(data, read, self._shapes):
+            if self._is_first((change.model, change.field)):
+                _log.warning(
+                    "a model does not read back what it writes, or readers get more of a field than it may seem",
+                    extra=self._where | {"field": f"{change.model}.{change.field}", "cure": change.cure},
+                )
+
+    def _warn_of_unreadable(self, keys: Collection[Key]) -> None:
+        if self._is_first("unreadable"):
+            _log.warning(
+                "typed handlers cannot read an event: a validator builds a class that is not declared, and its fields"
+                ' were removed. To send them, declare that class, or give the declared model extra="allow"',
+                extra=self._where | {"keys": _listed(keys)},
+            )
 
     def _warn_of_keys(self, pruning: Pruning) -> None:
         if pruning.removed and self._is_first("removed"):
