@@ -1,55 +1,66 @@
 """Lets a subclass of ``Event`` give a field its value: ``class PaidV2(Event): schema_version = 2``.
 
-The constructor of a dataclass knows only the default of the field. It would store that over the class's value.
+The constructor of a dataclass would store the field's default over that value. This one fills the slots, which a class
+attribute hides. It never changes the subclass, so it does not matter how or when the subclass got the attribute.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import inspect
+import functools
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-
-def keep_class_values(subclass: type, base: Any) -> None:
-    """Protect the attributes of ``subclass`` that are named like a field of ``base``, a dataclass with slots."""
-    for field in dataclasses.fields(base):
-        value = inspect.getattr_static(subclass, field.name)
-        # A slot or a setter takes the argument itself, and @dataclass is about to replace a Field.
-        can_be_set = value.fset is not None if isinstance(value, property) else hasattr(type(value), "__set__")
-        if not can_be_set and not isinstance(value, dataclasses.Field):
-            setattr(subclass, field.name, _ClassValue(field.name, value, slot=getattr(base, field.name)))
+_LEFT_OUT = object()
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class _ClassValue:
-    """The class's value holds unless the constructor got an argument that is not the default. A property always holds.
+def keep_class_values(owner: Any) -> None:
+    """Replace the constructor of ``owner``, a frozen dataclass with slots. Its signature stays the same.
 
-    For a field without a default, such as ``type``, None and an empty text count as no argument.
+    The constructor is generated, as that of a dataclass is, because a wrapper would slow down every event.
     """
+    names: dict[str, Any] = {"owner": owner, "LEFT_OUT": _LEFT_OUT, "finish": _finish_subclass}
+    positional: list[str] = []
+    keywords: list[str] = []
+    body: list[str] = []
+    for field in dataclasses.fields(owner):
+        name = field.name
+        parameters = keywords if field.kw_only else positional
+        parameters.append(name if field.default is dataclasses.MISSING else f"{name}=LEFT_OUT")
+        names[f"set_{name}"] = getattr(owner, name).__set__
+        names[f"default_{name}"] = field.default
+        body.append(f"set_{name}(self, default_{name} if {name} is LEFT_OUT else {name})")
+    body.append("if self.__class__ is not owner: finish(self, owner, locals())")
+    head = f"def __init__(self, {', '.join(positional)}, *, {', '.join(keywords)}):"
+    exec("\n    ".join([head, *body]), names)  # noqa: S102 - only the names of our own fields
+    owner.__init__ = functools.wraps(owner.__init__)(names["__init__"])
+    owner.__setstate__ = _set_state
 
-    name: str
-    value: Any
-    slot: Any
 
-    def __set__(self, event: object, given: object) -> None:
-        self.slot.__set__(event, given)
-
-    def __get__(self, event: Any, owner: type | None = None) -> Any:
-        if event is not None and self._has_argument(event):
-            return self.slot.__get__(event)
-        if hasattr(type(self.value), "__get__"):
-            return self.value.__get__(event, owner)
-        return self.value
-
-    def _has_argument(self, event: Any) -> bool:
-        if isinstance(self.value, property):
-            return False
-        try:
-            given = self.slot.__get__(event)
-        except AttributeError:
-            # The subclass has a constructor of its own, which leaves this field out.
-            return False
-        # A subclass that is a dataclass has its own defaults.
-        default = event.__dataclass_fields__[self.name].default
+def _finish_subclass(event: object, owner: Any, arguments: Mapping[str, Any]) -> None:
+    """Let the arguments win over the class's values. For a required field, None and "" count as no argument."""
+    fields = owner.__dataclass_fields__
+    subclasses = [each for each in reversed(type(event).__mro__) if each not in owner.__mro__]
+    attributes = {name: value for each in subclasses for name, value in vars(each).items() if name in fields}
+    for name, attribute in attributes.items():
+        given, default = arguments[name], fields[name].default
         is_empty = default is dataclasses.MISSING and given in (None, "")
-        return given is not default and not is_empty
+        if hasattr(attribute, "__set__"):
+            # A slot or a setter gets the default too.
+            _store(event, name, default if given is _LEFT_OUT else given)
+        elif given is not _LEFT_OUT and not is_empty:
+            _store(event, name, given)
+
+
+def _set_state(event: Any, state: Sequence[object]) -> None:
+    """For ``copy`` and ``pickle``. The method of a dataclass fails for a field that cannot be set."""
+    for field, value in zip(dataclasses.fields(event), state, strict=False):
+        _store(event, field.name, value)
+
+
+def _store(event: object, name: str, value: object) -> None:
+    # A property without a setter keeps its value. So does the attribute of a class whose objects have only slots.
+    try:  # noqa: SIM105 - suppress() would take longer than the assignment
+        object.__setattr__(event, name, value)
+    except AttributeError:
+        pass

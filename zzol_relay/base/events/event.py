@@ -75,11 +75,6 @@ class Event:
     sender: ClientInfo | None = None
     tags: Mapping[str, str] | None = None
 
-    def __init_subclass__(cls, **options: Any) -> None:
-        # slots=True makes a new class, in which super() needs its arguments.
-        super(Event, cls).__init_subclass__(**options)
-        keep_class_values(cls, Event)
-
     @property
     def stream(self) -> str:
         """The stream: ``room`` for the channel ``room:ABCD``."""
@@ -122,6 +117,8 @@ class Event:
         }
         return Event(type=type, data=data, **(fields | changes))
 
+
+keep_class_values(Event)
 
 DataCheck = Callable[[Event, bytes], bytes]
 """Gets an event with the JSON of its data, and returns the JSON to write. Raises ``InvalidEventError`` to refuse it."""

@@ -7,21 +7,40 @@ import uuid
 from collections.abc import Mapping
 from datetime import datetime
 from types import GenericAlias
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from zzol_relay.base.early.lazy_adapters import load
 from zzol_relay.base.errors import InvalidEventError
+from zzol_relay.base.events.class_values import keep_class_values
 from zzol_relay.base.events.data import decode_data
 from zzol_relay.base.events.direct_fields import bytes_of, sender_of, tags_of
 from zzol_relay.base.events.event import Event, validate
 
 if TYPE_CHECKING:
+    from typing import Generic
+
     import typing_extensions
 
     # With the default, a bare InboundEvent passes strict type checks. Python's own TypeVar has defaults from 3.13 on.
     Data = typing_extensions.TypeVar("Data", covariant=True, default=Any)
 else:
     Data = TypeVar("Data", covariant=True)
+
+    class Generic:
+        """Stands in for ``typing.Generic``. As a base, that would forbid ``class Mine(Generic[T], InboundEvent)``.
+
+        It would also make ``InboundEvent[Rolled](...)`` fail in Python 3.11, where it sets an attribute of the event.
+        """
+
+        __slots__ = ()
+        __class_getitem__ = classmethod(GenericAlias)
+
+        def __init_subclass__(cls, **options: Any) -> None:
+            super().__init_subclass__(**options)
+            # Tools such as msgspec read the type variables here. A subclass of typing.Generic may have them already.
+            if "__parameters__" not in vars(cls):
+                bases = vars(cls).get("__orig_bases__", ())
+                cls.__parameters__ = GenericAlias(cls, bases).__parameters__
 
 
 # old_names.attach() wraps the constructor: old calls go to compat.events.make_event.
@@ -39,9 +58,6 @@ class InboundEvent(Event, Generic[Data]):
 
     if TYPE_CHECKING:
         data: Data = dataclasses.field(default=None, kw_only=False)  # type: ignore[assignment]
-    else:
-        # With that of Generic, InboundEvent[Rolled](...) fails in Python 3.11: it sets an attribute of the event.
-        __class_getitem__ = classmethod(GenericAlias)
 
     entry_id: str
     deliveries: int = 1
@@ -49,6 +65,9 @@ class InboundEvent(Event, Generic[Data]):
     replayed: bool = False
     raw_data: bytes = dataclasses.field(default=b"", repr=False, compare=False)
     data_bytes: bytes = dataclasses.field(default=b"", repr=False, compare=False)
+
+
+keep_class_values(InboundEvent)
 
 
 def decode_event(stream: str, entry_id: str, fields: Mapping[str, bytes], deliveries: int) -> InboundEvent:
