@@ -44,6 +44,7 @@ def judge_consumer(history: History, handled: Handled) -> Iterator[Remark]:
         has_reached_it = direct.event_id in handled.dead or direct.event_id in handled.outcomes
         if not is_got and (has_reached_it or excuse is None):
             missing[direct.event_id] = f"{direct.channel} ({direct.entry_id})"
+            yield Case("consumer", who, direct.event_id)
         elif not is_got or excuse is None:
             yield Case("consumer", who, direct.event_id, excuse)
 

@@ -264,6 +264,13 @@ def test_the_accounts_say_for_each_reader_what_was_judged_and_what_was_excused()
     assert verdict.gone == {"tap"}
 
 
+def test_an_event_that_a_slow_consumer_still_lacks_counts_as_judged():
+    """Otherwise the producers would go on until it had caught up, and so keep it from catching up."""
+    verdict = examine(dataclasses.replace(GOOD, handled=handled("a")))
+    assert verdict.accounts["consumer", "direct"] == Account(judged=2)
+    assert {"tap", "tip"} <= {one.event_id for one in verdict.findings if one.kind == "stuck"}
+
+
 @pytest.mark.parametrize(
     ("path", "judged", "excused", "is_enough"),
     [
