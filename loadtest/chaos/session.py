@@ -17,7 +17,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from loadtest.chaos.accounts import Account, Topic, too_little
 from loadtest.chaos.evidence import collect, count_actions
-from loadtest.chaos.facts import Evidence, Finding, Period, during, settled_at
+from loadtest.chaos.facts import Evidence, Finding, Period, Reshard, during, settled_at
 from loadtest.chaos.operations import UNDONE, Operator
 from loadtest.chaos.plan import DEPLOYS, MISTAKES, SETBACKS, SILENCES, UNDOING, Plan, operations, schedule
 from loadtest.chaos.shared import CALM, DURABLE, GENTLE, ActionLog, streams
@@ -334,10 +334,6 @@ def _gather(
     alerts, notices = operator.status(lost=before_a_loss - {entry.event_id for entry in evidence.entries})
     retention = {stream.name: stream.retention for stream in streams(plan.activities)}
     kept_from = {name: now - seconds for name, seconds in retention.items()}
-    for name, moving, done in operator.moves:
-        # All readers have handled these entries. A loss while they are moved does not bring them back.
-        if during(lossy, moving, done):
-            kept_from[name] = max(kept_from[name], done)
     # No process lives through a move. The new ones build their states from what the new Redis has to keep.
     moved = max((one.over for one in happened if one.fault.kind == "move-redis"), default=0.0)
     deploys = [(one.began, one.over) for one in happened if one.fault.kind in DEPLOYS]
@@ -359,6 +355,7 @@ def _gather(
         acknowledged={"consumer": views.acknowledged["chaos"], "webhook": views.acknowledged["chaos-webhook"]},
         copies=_copies(happened),
         kept_from=kept_from,
+        reshards=[Reshard(*move) for move in operator.moves],
         alerts=alerts,
         notices=notices,
         lossy=lossy,
