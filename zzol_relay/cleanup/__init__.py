@@ -5,10 +5,13 @@
 3. ``cleanup/sql/sweep.py``: walks through the two large tables without reading the rows that stay.
 4. ``cleanup/sql/old_rows.py``: walks through the other tables, where all streams keep their rows equally long.
 5. ``cleanup/sql/by_key.py``: deletes the rows that they have found, and locks no others.
+6. ``pace``: how much of its time the cleanup needs, for ``status``. ``cleanup/sql/pace.py`` stores it.
 
 **Design decisions.**
 
 - *It is a feature of its own,* because it deletes the rows of the outbox, of consumers and of the base alike.
 - *The loss check comes first.* A published row is the only copy of an event that Redis has lost. So the cleanup keeps
   the rows that the check has not looked up, and those that consumer groups still need. See ``recovery/losses``.
+- *An error ends only the cleanup of its table.* So no table may rely on its place in the order. The inbox looks its
+  events up in the outbox, and the starts of consumers stay if the outbox has failed.
 """

@@ -13,6 +13,7 @@ from zzol_relay.base.agreement import RETENTIONS, Agreement, is_left_out
 from zzol_relay.base.background.jobs import DailyJob, Job
 from zzol_relay.base.background.liveness import LivenessTracker
 from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.database.connections.errors import format_error
 from zzol_relay.base.database.leases import LeaseStore
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.part import Part
@@ -20,6 +21,7 @@ from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.base.retry_policy import rest_after
 from zzol_relay.base.settings import Settings
 from zzol_relay.base.telemetry import CleanedUp, Observer
+from zzol_relay.cleanup.sql.pace import save_pace
 from zzol_relay.cleanup.sql.store import CleanupStore
 
 _log = get_logger("zzol_relay.upkeep")
@@ -56,6 +58,8 @@ class Cleanup(Part):
         self._observe = observe
         self._stopping = threading.Event()
         self._renewed = 0.0
+        self._worked = 0.0
+        """Seconds of deleting, with the pauses, that the stored pace does not have yet."""
 
     def worker_jobs(self) -> list[Job | DailyJob]:
         settings = self._settings
@@ -79,12 +83,25 @@ class Cleanup(Part):
 
         Returns None if another process is cleaning up, or if a cleanup ended less than ``not_within`` seconds ago.
         ``on_purpose``: an operator has asked for it, so the retentions that this process names hold.
+
+        If a table fails, it cleans the others, and then raises the first error. The cleanup is then still due.
         """
         if self._leases.take("cleanup", self._holder, _CLEANUP_LEASE, not_within) is None:
             return None
+        began = time.monotonic()
+        self._renewed = began
+        total, complete = self._clean_tables(CleanupStore(self._database, self._holding(on_purpose)))
+        if complete:
+            self._save_pace(finished_in=time.monotonic() - began)
+            self._leases.release("cleanup", self._holder)
+        _log.info("cleanup done", extra={"rows": total})
+        return total
+
+    def _clean_tables(self, store: CleanupStore) -> tuple[int, bool]:
+        """Returns how many rows were deleted, and whether that were all."""
         total = 0
-        self._renewed = time.monotonic()
-        store = CleanupStore(self._database, self._holding(on_purpose))
+        complete = False
+        errors: list[Exception] = []
         for table, batches in (
             ("outbox_event", store.sweep_outbox(functools.partial(stream_keys, self._settings.key_prefix))),
             ("outbox_scheduled", store.delete_scheduled()),
@@ -95,14 +112,32 @@ class Cleanup(Part):
             ("relay_failure", store.delete_failures()),
             ("relay_audit", store.delete_audited()),
         ):
-            deleted, complete = self._delete_all(table, batches)
+            try:
+                deleted, complete = self._delete_all(table, batches)
+            except Exception as error:
+                errors.append(error)
+                _log.warning("the cleanup of a table failed", extra={"table": table, "error": format_error(error)})
+                if self._can_go_on_after(table):
+                    continue
+                break
             total += deleted
             if not complete:
                 break
-        else:
-            self._leases.release("cleanup", self._holder)
-        _log.info("cleanup done", extra={"rows": total})
-        return total
+        if errors:
+            raise errors[0]
+        return total, complete
+
+    def _can_go_on_after(self, failed_table: str) -> bool:
+        """Whether the database answers, and the lease is still ours.
+
+        The error does not tell: a timeout may mean one slow table, or a database that is away.
+        """
+        # Several tables that wait for a lock in turn must not look like a cleanup that hangs.
+        self._liveness(CleanedUp(failed_table, 0))
+        try:
+            return not self._stopping.is_set() and self._renew()
+        except Exception:
+            return False
 
     def _holding(self, on_purpose: bool) -> Settings:
         """The settings, with the retentions by which this cleanup deletes."""
@@ -132,9 +167,27 @@ class Cleanup(Part):
             # Report each batch, so that a cleanup of hours does not look as if it hung.
             self._observe(CleanedUp(table, deleted))
             ended = time.monotonic()
-            if ended - self._renewed > _CLEANUP_LEASE / 3:
-                if not self._leases.renew("cleanup", self._holder, _CLEANUP_LEASE):
-                    break
-                self._renewed = ended
-            self._stopping.wait(rest_after(ended - started, self._settings.cleanup_share, longest=_CLEANUP_LEASE / 3))
+            rest = rest_after(ended - started, self._settings.cleanup_share, longest=_CLEANUP_LEASE / 3)
+            # Empty batches do not count, or frequent retries would look like many events.
+            if deleted:
+                self._worked += ended - started + rest
+            if ended - self._renewed > _CLEANUP_LEASE / 3 and not self._renew():
+                break
+            self._stopping.wait(rest)
         return total, False
+
+    def _renew(self) -> bool:
+        """False if another process has taken over. It also saves the pace, so that a restart does not lose it."""
+        asked = time.monotonic()
+        if not self._leases.renew("cleanup", self._holder, _CLEANUP_LEASE):
+            return False
+        self._renewed = asked
+        if self._worked:
+            self._save_pace()
+        return True
+
+    def _save_pace(self, *, finished_in: float | None = None) -> None:
+        worked = self._worked
+        # If the answer gets lost, these seconds must not count twice.
+        self._worked = 0.0
+        save_pace(self._database, self._holder, worked=worked, finished_in=finished_in)

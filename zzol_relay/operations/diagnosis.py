@@ -34,6 +34,8 @@ _VERY_LATE = 300.0
 _CONSUMER_BEHIND = 60.0
 _UNVERIFIED = 60.0
 _CLEANUP_OVERDUE = 26 * 3600.0
+_CLEANUP_BUSY = 0.5
+"""A cleanup that needs this part of its time falls behind at twice as many events."""
 _MEMORY_FULL = 0.9
 _LONGEST_MOVE = 15 * 60.0
 """A rolling deploy is over by then. Processes that still disagree about their Redis are a mistake."""
@@ -82,6 +84,7 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
         *_overload(sample, settings),
         *_layouts(sample, settings),
         *_events(sample, settings),
+        *_cleanup(sample),
         *_losses(sample, settings),
         *_retries(sample),
         *_asked_waits(sample),
@@ -582,12 +585,28 @@ def _events(sample: Sample, settings: Settings) -> Iterator[Finding]:
             " \"block\".",
             link="dead-letters",
         )  # fmt: skip
+
+
+def _cleanup(sample: Sample) -> Iterator[Finding]:
+    overview = sample.overview
+    if overview is None:
+        return
     if overview.cleanup_age is not None and overview.cleanup_age > _CLEANUP_OVERDUE:
         yield Finding(
             "cleanup", "warning",
             f"The last cleanup finished {format_duration(overview.cleanup_age)} ago. The tables grow.",
             "Check that a worker is running, and search its log for 'cleanup'. To clean up now, run 'zzol-relay"
-            " cleanup'.",
+            " cleanup'. If a cleanup is running and takes this long, raise cleanup_share.",
+        )  # fmt: skip
+    load = overview.cleanup_load
+    if load is not None and load.worked > _CLEANUP_BUSY * load.period:
+        yield Finding(
+            "cleanup-slow", "warning",
+            f"The cleanup needs {load.worked / load.period:.0%} of its time: it took {format_duration(load.worked)} for"
+            f" the rows of {format_duration(load.period)}. Above 100%, it never catches up, and the tables grow.",
+            "Raise cleanup_share in all workers. Twice the share halves the time, and slows your commits more while the"
+            " cleanup runs. If it is 1 already, raise cleanup_batch, or give the database more memory. The next daily"
+            " cleanup measures again.",
         )  # fmt: skip
 
 

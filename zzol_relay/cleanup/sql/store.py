@@ -44,13 +44,17 @@ def longest_hold(settings: Settings, keep: float = 0.0) -> float:
 
 
 class CleanupStore:
-    """Each method deletes batch by batch, and yields the count of each batch. ``job`` decides when."""
+    """For one cleanup. Each method deletes batch by batch, and yields the count of each batch. ``job`` decides when.
+
+    Each method must be safe if an earlier one has failed.
+    """
 
     def __init__(self, database: Database, settings: Settings) -> None:
         self._db = database
         self._settings = settings
         self._durable = DurableStore(database)
         self._verification = VerificationStore(database)
+        self._has_swept_outbox = False
 
     def sweep_outbox(self, keys_of: _KeysOf) -> Iterator[int]:
         """Delete published and discarded rows that are older than ``retention`` and than their stream's ``keep``.
@@ -59,7 +63,7 @@ class CleanupStore:
         with so many shards. Yields the count of each batch.
         """
         c = self._db.tables.outbox.c
-        return Sweep(
+        yield from Sweep(
             database=self._db,
             name="outbox_event",
             at=c.due_at,
@@ -68,6 +72,7 @@ class CleanupStore:
             read_limits=lambda: self._outbox_limits(keys_of),
             batch=self._settings.cleanup_batch,
         ).batches()
+        self._has_swept_outbox = True
 
     def sweep_inbox(self) -> Iterator[int]:
         """Delete the inbox rows of events that the outbox cannot have any more. Yields the count of each batch."""
@@ -86,6 +91,7 @@ class CleanupStore:
         """The inbox rows whose events a repair could send again.
 
         Their age does not tell: a repair makes an outbox row young again, and the outbox may be swept hours earlier.
+        Its sweep may also have failed.
         """
         outbox = self._db.tables.outbox
         lowest = connection.execute(select(func.min(outbox.c.event_id))).scalar()
@@ -182,6 +188,7 @@ class CleanupStore:
         """Delete the checkpoints that have not changed for ``checkpoint_retention``.
 
         The row that says where a consumer has begun never changes. It stays while a repair can send earlier events.
+        So it also stays unless ``sweep_outbox`` has finished.
         """
         t = self._db.tables.checkpoint
         is_inactive = t.c.updated_at <= from_now(-self._settings.checkpoint_retention)
@@ -189,7 +196,8 @@ class CleanupStore:
         hold = longest_hold(self._settings, max(self._durable.keeps().values(), default=0.0))
         # Twice as long, because a repair makes an outbox row young again.
         earlier_events_are_gone = t.c.updated_at <= _before(self._db.now(), 2 * hold)
-        is_old = is_inactive & (~is_a_start | earlier_events_are_gone)
+        is_needless = ~is_a_start | earlier_events_are_gone if self._has_swept_outbox else ~is_a_start
+        is_old = is_inactive & is_needless
         yield from self._batches(OldRows(t, "updated", is_old), self._delete_page)
 
     def _batches(self, old: OldRows, delete_page: Callable[[OldRows, Select[Any]], _Page]) -> Iterator[int]:

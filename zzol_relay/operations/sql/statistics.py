@@ -21,6 +21,7 @@ from zzol_relay.base.database.row_status import SETTLED, UNPUBLISHED, Status
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.deployment.sql.heartbeat import Standing
 from zzol_relay.base.deployment.sql.instances import read_instances
+from zzol_relay.cleanup.pace import Load, pace_in
 from zzol_relay.recovery.failover.sql.undone_list import UNDONE
 from zzol_relay.recovery.losses.sql.reports import DataLoss, Repaired, read_loss, read_repaired
 
@@ -65,6 +66,7 @@ class Overview:
     ``blocked`` counts dead letters (of the first 200) that have an unpublished event behind them in their channel.
     ``cleanup_age`` is in seconds; None if no cleanup has ended yet. ``retrying`` counts the events that will be
     tried again by consumer, with '' for the outbox. ``waiting`` are those of them that use up no attempts.
+    ``cleanup_load`` is how long the cleanup takes; None if that has not been measured.
     """
 
     backlog: Backlog
@@ -72,6 +74,7 @@ class Overview:
     cleanup_age: float | None
     retrying: dict[str, int] = dataclasses.field(default_factory=dict)
     waiting: list[WaitingEvent] = dataclasses.field(default_factory=list)
+    cleanup_load: Load | None = None
 
 
 class StatisticsStore:
@@ -98,9 +101,9 @@ class StatisticsStore:
 
         def read(connection: Connection) -> Overview:
             backlog = _read_backlog(connection, self._tables, _WAITING)
-            lease = self._tables.lease
-            cleanup = select(seconds_since(lease.c.last_run_at)).where(lease.c.name == "cleanup")
-            age = connection.execute(cleanup).scalar_one_or_none()
+            c = self._tables.lease.c
+            cleanup = select(seconds_since(c.last_run_at), c.last_run_at, c.progress).where(c.name == "cleanup")
+            age, ended_at, progress = connection.execute(cleanup).first() or (None, None, None)
             retrying = _count_by_consumer(connection, self._tables.failure, is_retrying(self._tables), MAX_RETRIES)
             return Overview(
                 backlog,
@@ -108,6 +111,7 @@ class StatisticsStore:
                 None if age is None else float(age),
                 retrying,
                 read_waiting(connection, self._tables, MAX_RETRIES) if retrying else [],
+                pace_in(progress).current_load(ended_at),
             )
 
         return self._db.run("overview", read)
