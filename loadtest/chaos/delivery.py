@@ -262,16 +262,23 @@ def owed_direct(evidence: Evidence, got: Sequence[Arrival], passed: Collection[s
         since = max([time_of(direct.entry_id), *rolled_back])
         of_channel = times.get(direct.channel, ())
         first_later = bisect.bisect_right(of_channel, (since, math.inf))
-        until = min((latest for _, latest in of_channel[first_later:]), default=math.inf)
+        until = of_channel[first_later][1] if first_later < len(of_channel) else math.inf
         losses = [] if direct.event_id in passed else evidence.losses_of(direct.entry_id, until)
         losses = [one for one in losses if one not in outlived]
         yield OwedDirect(direct, direct.event_id in have, losses)
 
 
 def _times_by_channel(evidence: Evidence, got: Iterable[Arrival]) -> Mapping[str, Sequence[tuple[float, float]]]:
-    """The earliest and the latest time of each entry, sorted."""
+    """The earliest time of each entry, sorted. With it, the time by which this entry or a later one had come."""
     times = collections.defaultdict(list)
     for event_id, earliest, latest in got:
         if event := evidence.sent.get(event_id) or evidence.rows.get(event_id):
             times[event.channel].append((time_of(earliest), time_of(latest)))
-    return {channel: sorted(each) for channel, each in times.items()}
+    for of_channel in times.values():
+        of_channel.sort()
+        soonest = math.inf
+        for index in reversed(range(len(of_channel))):
+            earliest_time, latest_time = of_channel[index]
+            soonest = min(soonest, latest_time)
+            of_channel[index] = earliest_time, soonest
+    return times
