@@ -8,7 +8,7 @@ from tests.support.ports import NOBODY
 from zzol_relay import ConfigurationError, Settings
 from zzol_relay.base.settings_file import load_settings, read_file
 from zzol_relay.base.spellings import placeholders
-from zzol_relay.consumers.webhook import Webhook
+from zzol_relay.consumers.webhooks.requests import Webhook
 from zzol_relay.dashboard.auth import Access
 from zzol_relay.hub import Backend, Tokens
 from zzol_relay.server.config import api_keys, load_config, tokens_of

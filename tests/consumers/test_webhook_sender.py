@@ -7,8 +7,8 @@ import uuid
 import pytest
 
 from zzol_relay.base.events.inbound_event import decode_event
-from zzol_relay.consumers.webhook import WebhookError
-from zzol_relay.consumers.webhook_sender import Blame, Stake, WebhookSender
+from zzol_relay.consumers.webhooks.requests import WebhookError
+from zzol_relay.consumers.webhooks.sender import Blame, Stake, WebhookSender
 
 
 class Replicas:

@@ -16,10 +16,7 @@ An entry's way from Redis to the commit of your handler, file by file:
    the session that a handler gets, and ``sharing`` decides whether the next handler may have it too. ``mistakes``
    recognizes a handler whose work never runs, and warns of skipped versions. ``watch`` keeps its span.
 
-A webhook is a consumer without a handler. ``webhook_execution`` takes the place of steps 5 and 8 for it.
-``webhook`` makes its requests. ``webhook_sender`` finds out whether the events or the backend are to blame for a
-failure, and ``webhook_inputs`` keeps one player's bad inputs from holding up a room. A request is not a part of a
-transaction, so the backend may get an event twice.
+``webhooks`` has the consumers that send their events to a URL.
 
 ``bookkeeping`` has what steps 5 and 6 keep in the database. ``repaired`` handles entries that were sent again after a
 loss in Redis. ``bookmark`` and ``undone`` are for a database that goes back. ``stalls`` notices lanes that another

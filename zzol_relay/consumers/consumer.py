@@ -19,7 +19,7 @@ from zzol_relay.consumers.sequence_check import GapPolicy, ReplayPolicy
 from zzol_relay.consumers.sessions import Scope, SessionClass
 
 if TYPE_CHECKING:
-    from zzol_relay.consumers.webhook import Webhook
+    from zzol_relay.consumers.webhooks.requests import Webhook
 
 
 Handler = Callable[[Any, InboundEvent], Any]

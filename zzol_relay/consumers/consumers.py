@@ -43,7 +43,7 @@ from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue
 from zzol_relay.consumers.sql.groups import GroupStore
 from zzol_relay.consumers.sql.inbox import Inbox
 from zzol_relay.consumers.undone import UndoneCheck
-from zzol_relay.consumers.webhook_execution import WebhookExecution
+from zzol_relay.consumers.webhooks.execution import WebhookExecution
 from zzol_relay.recovery.failover.timeline import Identity
 from zzol_relay.tracing import handler_span
 

@@ -8,7 +8,7 @@ from http import HTTPStatus
 from zzol_relay.base.http_client import Endpoint, NoAnswerError
 from zzol_relay.base.requirements.server_requirements import Check
 from zzol_relay.base.settings import Settings
-from zzol_relay.consumers.webhook import Request, Webhook, WebhookClient, WebhookError
+from zzol_relay.consumers.webhooks.requests import Request, Webhook, WebhookClient, WebhookError
 from zzol_relay.hub.auth.jwks import KeySet, KeysUnavailableError
 from zzol_relay.hub.backend.backend import CALLS
 from zzol_relay.server.config import Config, backend_of, webhooks_of

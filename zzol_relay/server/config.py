@@ -15,7 +15,7 @@ from zzol_relay.base.settings_file import check_names
 from zzol_relay.base.spellings.key_forms import key_forms, unwrapped
 from zzol_relay.base.spellings.placeholders import refuse_placeholder
 from zzol_relay.base.spellings.values import read, read_limit
-from zzol_relay.consumers.webhook import Webhook
+from zzol_relay.consumers.webhooks.requests import Webhook
 from zzol_relay.hub import Backend, Limits, Tokens
 from zzol_relay.hub.backend.calls import check_backend
 from zzol_relay.hub.rules import HistorySize, Joins, Publishers, Rulebook, Rules, Subscribers

@@ -11,7 +11,7 @@ from zzol_relay.app import Relay
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.settings_file import check_names
 from zzol_relay.base.spellings.values import read
-from zzol_relay.consumers.webhook import Timeout
+from zzol_relay.consumers.webhooks.requests import Timeout
 
 
 class ServedWebhook(msgspec.Struct, frozen=True, kw_only=True):

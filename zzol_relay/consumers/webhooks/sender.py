@@ -25,7 +25,7 @@ from collections.abc import Sequence
 from enum import Enum, auto
 
 from zzol_relay.base.events.inbound_event import InboundEvent
-from zzol_relay.consumers.webhook import Request, WebhookClient, WebhookError
+from zzol_relay.consumers.webhooks.requests import Request, WebhookClient, WebhookError
 
 _UNSTEADY_FOR = 30.0
 """Seconds for which a backend is unsteady after it has failed a good request and accepted another."""

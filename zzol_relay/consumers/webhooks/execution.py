@@ -45,9 +45,9 @@ from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
 from zzol_relay.consumers.sql.inbox import LaneProgress
 from zzol_relay.consumers.transaction import Transaction, decode_or_none, received_again
 from zzol_relay.consumers.watch import Watch
-from zzol_relay.consumers.webhook import WebhookClient, WebhookError
-from zzol_relay.consumers.webhook_inputs import RefusedInputs, player_of
-from zzol_relay.consumers.webhook_sender import Blame, Failure, Stake, WebhookSender
+from zzol_relay.consumers.webhooks.inputs import RefusedInputs, player_of
+from zzol_relay.consumers.webhooks.requests import WebhookClient, WebhookError
+from zzol_relay.consumers.webhooks.sender import Blame, Failure, Stake, WebhookSender
 
 T = TypeVar("T")
 
