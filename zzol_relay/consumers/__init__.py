@@ -18,6 +18,7 @@ An entry's way from Redis to the commit of your handler, file by file:
 
 ``webhooks`` has the consumers that send their events to a URL.
 
+``failure_notes`` tells operators of failed attempts, and ``replays`` follows the dead letters that they replay.
 ``bookkeeping`` has what steps 5 and 6 keep in the database. ``repaired`` handles entries that were sent again after a
 loss in Redis. ``bookmark`` and ``undone`` are for a database that goes back. ``stalls`` notices lanes that another
 transaction holds, and a consumer without progress. ``state_machine`` is a help for your handlers.

@@ -6,6 +6,7 @@ import dataclasses
 
 from zzol_relay.base.database.failures.failed_attempts import FailedAttempts
 from zzol_relay.consumers.repaired import RepairedEntries
+from zzol_relay.consumers.replays import UnfinishedTries
 from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue
 from zzol_relay.consumers.sql.inbox import Inbox
 from zzol_relay.consumers.undone import UndoneCheck
@@ -21,6 +22,8 @@ class Bookkeeping:
     """The events that wait for an operator."""
     failures: FailedAttempts
     """The attempts that have failed, for operators to see."""
+    replay_tries: UnfinishedTries
+    """The tries of replayed dead letters that have begun, and never ended."""
     repaired: RepairedEntries
     """Recognises entries that were sent again after a loss in Redis."""
     undone: UndoneCheck

@@ -37,6 +37,7 @@ from zzol_relay.consumers.lanes import Lanes
 from zzol_relay.consumers.mistakes import warn_of_impossible_types
 from zzol_relay.consumers.redis.group import Group
 from zzol_relay.consumers.repaired import RepairedEntries
+from zzol_relay.consumers.replays import UnfinishedTries
 from zzol_relay.consumers.runner import ConsumerRunner
 from zzol_relay.consumers.sql.bookmarks import BookmarkStore
 from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue
@@ -288,6 +289,7 @@ class Consumers(Part):
             inbox=Inbox(self._database.tables, consumer.name, blocks=consumer.on_dead_letter == "block"),
             dead_letters=DeadLetterQueue(self._database),
             failures=failures,
+            replay_tries=UnfinishedTries(groups[0]),
             repaired=RepairedEntries(as_declared, store, memory),
             undone=UndoneCheck(saved, bookmarks, self._used, self._redis_id, memory),
         )

@@ -15,15 +15,14 @@ transaction fails, each entry is tried in one of its own, so that only the entry
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import functools
 import random
 import time
-import uuid
-from collections.abc import Callable, Iterator
+from collections import ChainMap
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 from sqlalchemy import Engine
 from sqlalchemy.exc import StatementError
@@ -31,19 +30,14 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.util.concurrency import await_
 
-from zzol_relay.base.background.own_threads import OwnThreads
 from zzol_relay.base.database.connections.errors import (
     is_missing_table,
-    is_outage,
     is_read_only,
     is_retryable,
-    log_failure,
 )
 from zzol_relay.base.database.connections.pool_share import PoolShare
 from zzol_relay.base.database.connections.tcp_limits import checking_out, limit_for_good, prepare_pool
-from zzol_relay.base.database.failures.failed_attempts import WAITS_FOR_RELEASE, FailedAttempt, Wait
 from zzol_relay.base.errors import (
-    BrokerUnavailableError,
     ConfigurationError,
     InvalidEventError,
     PausedError,
@@ -52,16 +46,18 @@ from zzol_relay.base.errors import (
 )
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.reporting.error_report import ErrorReport, report_error, without_data
+from zzol_relay.base.reporting.error_report import without_data
 from zzol_relay.base.reporting.tracebacks import hiding
 from zzol_relay.base.retry_policy import backoff, is_last_attempt
 from zzol_relay.base.settings import Settings
 from zzol_relay.base.telemetry import ConsumerDeadLettered, Observer
 from zzol_relay.consumers.bookkeeping import Bookkeeping
 from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.failure_notes import FailureNotes, is_unavailable
 from zzol_relay.consumers.lanes import Batch, BatchResult, Lanes
 from zzol_relay.consumers.mistakes import ResultCheck
 from zzol_relay.consumers.redis.group import Received
+from zzol_relay.consumers.replays import WaitingReplays
 from zzol_relay.consumers.sessions import Scope, SessionScope, handler_session_class
 from zzol_relay.consumers.sharing import NotUndoneError
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
@@ -70,7 +66,6 @@ from zzol_relay.consumers.sql.isolation import read_committed
 from zzol_relay.consumers.transaction import (
     OutOfOrderError,
     Transaction,
-    decode_or_none,
     keep_thread_alive,
     received_again,
 )
@@ -85,6 +80,8 @@ _SHARED_TIME = 0.05
 
 Four busy threads share one interpreter, so each gets a quarter of this time: enough for a few dozen small handlers.
 With less, most transactions would have one lane. With more, handlers would keep their rows locked for longer."""
+_FIRST_ALONE = 2
+"""The first delivery that can be noted beforehand, and made alone. The one before it only says that it was read."""
 _DEADLOCKS = 5
 _RETRY_STOPPED = 2.0
 """Seconds until a lane that cannot go on is tried again."""
@@ -98,13 +95,6 @@ class OutageError(Exception):
 
 class _NothingToCommitError(Exception):
     """The first handler of a transaction failed. Rolling back also tells the application's listeners so."""
-
-
-class _WaitingReplay(NamedTuple):
-    event_id: uuid.UUID | None
-    until: float
-    reason: str
-    """Empty unless the handler has asked for the wait."""
 
 
 class Execution:
@@ -147,14 +137,13 @@ class Execution:
         self._engine = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
         self._share = share
         self._threads: ThreadPoolExecutor | None = None
-        self._note_takers = OwnThreads("failures", settings.consumer_concurrency)
+        self._notes = FailureNotes(consumer, books, settings.consumer_concurrency)
         self._observe = observe
         self._is_paused = is_paused
         self._span_of = span_of
         self._results = ResultCheck(consumer)
         self._shares = not consumer.own_transaction
-        self._waiting_replays: dict[str, _WaitingReplay] = {}
-        """By channel."""
+        self.waiting_replays = WaitingReplays()
         self.width = settings.consumer_batch if self._shares else 1
         """How many entries of a lane are worth taking. Each is decoded and looked up, even if its turn never comes."""
         self._warned_of_commit = False
@@ -182,14 +171,6 @@ class Execution:
         for batch, result in zip(batches, results, strict=True):
             result.refund_rest(batch)
         return results
-
-    def waiting_replay(self) -> str:
-        """The reason of a replay whose handler has asked to wait, or an empty text. Thread-safe."""
-        return next((each.reason for each in self._waiting_replays.copy().values() if each.reason), "")
-
-    def forget_waiting_replays(self) -> None:
-        """Let ``replay_next`` try them again."""
-        self._waiting_replays = {}
 
     async def _run(self, batches: list[Batch]) -> list[BatchResult]:
         """Adds the lanes that join to ``batches``, and returns a result for each."""
@@ -219,41 +200,69 @@ class Execution:
         Raises ``OutageError``.
         """
         rejected: dict[int, str] = {}
-        held = set(self._waiting_replays)
+        held: dict[str, Any] = {}
+        passed_over = ChainMap(held, self.waiting_replays.channels)
         while True:
             found: list[ConsumerDeadLetter] = []
             watch = Watch(self._span_of)
             try:
-                await self._in_transaction(functools.partial(self._replay, found, rejected, held), watch)
+                await self._try_replay(found, rejected, passed_over, watch)
                 for dead in found:
                     self._deadlocks.pop(f"replay {dead.id}", None)
                 if not found:
-                    # Only now, or the first replays that wait would come again and again, and the others never.
-                    await self._end_waits_of_replays()
+                    self.waiting_replays.begin_round(await self._notes.due(self.waiting_replays.event_ids()))
                 return bool(found)
             except LaneHeldError:
-                held.add(found[0].channel)
+                held[found[0].channel] = None
             except RejectedError as error:
                 # Record it in a new transaction: this one was rolled back with the handler's changes.
-                rejected[found[0].id] = without_data(self._data(received_again(found[0])), str(error))
+                rejected[found[0].id] = without_data(self._notes.data(received_again(found[0])), str(error))
             except Exception as error:
                 if watch.has_begun and await self._let_replay_wait(found[0], error):
                     return True
-                if _is_unavailable(error) or not found:
+                if is_unavailable(error) or not found:
                     raise OutageError(repr(error)) from error
                 if is_retryable(error) and self._may_repeat(f"replay {found[0].id}"):
                     return False
                 about = {"consumer": self._consumer.name, "dead_letter": found[0].id}
-                logged = hiding(error, self._data(received_again(found[0])))
+                logged = hiding(error, self._notes.data(received_again(found[0])))
                 _log.warning("replaying a dead letter failed", extra=about, exc_info=logged)
                 await self._fail_replay(found[0], error)
                 return True
 
+    async def _try_replay(
+        self, found: list[ConsumerDeadLetter], rejected: dict[int, str], passed_over: Collection[str], watch: Watch
+    ) -> None:
+        """Adds the dead letter to ``found`` before its handler runs."""
+        loop = asyncio.get_running_loop()
+        waiting = self.waiting_replays
+
+        def replay(transaction: Transaction) -> None:
+            name = self._consumer.name
+            dead = self._books.dead_letters.next_replay(transaction.connection, name, passed_over, waiting.position)
+            if dead is not None:
+                found.append(dead)
+                waiting.position = dead.id
+                self._books.replay_tries.begin(dead, loop, is_on_loop=self._consumer.is_async)
+                transaction.replay(dead, rejected.get(dead.id))
+
+        # A try that a stop cancels has not finished, so this is no "finally".
+        try:
+            await self._in_transaction(replay, watch)
+        except Exception:
+            await self._end_tries(found)
+            raise
+        await self._end_tries(found)
+
+    async def _end_tries(self, found: list[ConsumerDeadLetter]) -> None:
+        for dead in found:
+            await self._books.replay_tries.end(dead)
+
     async def _fail_replay(self, dead: ConsumerDeadLetter, error: Exception) -> None:
         received = received_again(dead)
-        text = self._text(received, error)
-        await self._note(received, error, None)
-        await self._note_takers.run(self._books.dead_letters.fail, dead.id, text)
+        text = self._notes.text(received, error)
+        await self._notes.note(received, error, None)
+        await self._notes.put_back(dead, text)
         self._observe(ConsumerDeadLettered(self._consumer.name, dead.entry_id, text))
 
     async def _let_replay_wait(self, dead: ConsumerDeadLetter, error: Exception) -> bool:
@@ -262,24 +271,16 @@ class Execution:
         reason = ""
         if isinstance(error, RetryLater):
             pause = _pause_for(error)
-            reason = self._text(received, error)
-            await self._note(received, error, pause)
-        elif _is_unavailable(error):
+            reason = self._notes.text(received, error)
+            await self._notes.note(received, error, pause)
+        elif is_unavailable(error):
             pause = _RETRY_STOPPED
-            if not await self._note_outage(received, error, pause):
+            if not await self._notes.note_outage(received, error, pause):
                 return False
         else:
             return False
-        self._waiting_replays[dead.channel] = _WaitingReplay(dead.event_id, time.monotonic() + pause, reason)
+        self.waiting_replays.add(dead, pause, reason)
         return True
-
-    async def _end_waits_of_replays(self) -> None:
-        """End those whose time is over, and those whose event an operator has retried or discarded."""
-        now = time.monotonic()
-        waiting = {channel: each for channel, each in self._waiting_replays.items() if each.until > now}
-        ids = [each.event_id for each in waiting.values() if each.event_id is not None]
-        due = await self._note_takers.run(self._books.failures.due, self._consumer.name, ids) if ids else set()
-        self._waiting_replays = {channel: each for channel, each in waiting.items() if each.event_id not in due}
 
     async def _in_transaction(self, work: Callable[[Transaction], T], watch: Watch | None = None) -> T:
         watch = watch or Watch()
@@ -352,7 +353,7 @@ class Execution:
         while batch is not None:
             earlier_seconds = transaction.handler_seconds
             first = batch.entries[0]
-            if batch.alone and first.deliveries > self._settings.max_attempts:
+            if batch.alone and first.deliveries > max(self._settings.max_attempts, _FIRST_ALONE):
                 error = f"delivered {first.deliveries - 1} times and never finished: does its handler end the process?"
                 result = transaction.dead_letter(batch, error)
                 about = {"consumer": self._consumer.name, "entry_id": first.id, "stream_key": first.key}
@@ -393,14 +394,6 @@ class Execution:
         wanted = 2 * len(last.handled) - 1 if transaction.needs_commit else 2 * self.width
         self.width = min(wanted, self._settings.consumer_batch)
 
-    def _replay(
-        self, found: list[ConsumerDeadLetter], rejected: dict[int, str], held: set[str], transaction: Transaction
-    ) -> None:
-        dead = self._books.dead_letters.next_replay(transaction.connection, self._consumer.name, held)
-        if dead is not None:
-            found.append(dead)
-            transaction.replay(dead, rejected.get(dead.id))
-
     async def _after_rollback(self, batches: list[Batch], error: Exception, *, has_begun: bool) -> list[BatchResult]:
         """Decide what happens to the batches of a transaction that failed as a whole. ``has_begun``: a handler has."""
         if isinstance(error, NotUndoneError):
@@ -410,7 +403,7 @@ class Execution:
             results = [await self._after_failure(batches[0], error, has_begun=has_begun)]
         else:
             # Try each entry alone to find out which one is to blame.
-            outage = repr(error) if _is_unavailable(error) else ""
+            outage = repr(error) if is_unavailable(error) else ""
             results = [BatchResult(each, alone=True, outage=outage) for each in batches]
         results[0].stops_all = bool(results[0].outage) and not results[0].database_answers
         return results
@@ -443,17 +436,17 @@ class Execution:
             return BatchResult(batch, alone=True, held=True)
         if isinstance(error, PausedError):
             # The handler publishes to a paused stream. That costs no attempt, and other lanes go on.
-            await self._note(received, error, _RETRY_STOPPED)
+            await self._notes.note(received, error, _RETRY_STOPPED)
             return BatchResult(batch, alone=True, retry_in=_RETRY_STOPPED)
         if isinstance(error, RetryLater):
             return await self._wait(batch, error)
-        if _is_unavailable(error):
+        if is_unavailable(error):
             longest_pause = self._settings.reconnect_delay_max
-            if has_begun and await self._note_outage(received, error, longest_pause):
+            if has_begun and await self._notes.note_outage(received, error, longest_pause):
                 return BatchResult(batch, alone=True, outage=repr(error), database_answers=True)
             if not has_begun and is_missing_table(error):
                 # This does not end by itself as an outage does.
-                await self._note(received, error, longest_pause)
+                await self._notes.note(received, error, longest_pause)
             return BatchResult(batch, alone=batch.alone, outage=repr(error))
         if is_retryable(error) and self._may_repeat(batch.lane):
             pause = self._random.uniform(0.002, 0.02) * min(self._deadlocks[batch.lane], _DEADLOCKS)
@@ -466,22 +459,22 @@ class Execution:
             "deliveries": received.deliveries,
         }
         if isinstance(error, RejectedError):
-            reason = without_data(self._data(received), str(error))
+            reason = without_data(self._notes.data(received), str(error))
             _log.info("event rejected", extra={**about, "reason": reason})
             return await self._record(batch, lambda transaction: transaction.reject(batch, reason))
-        text = self._text(received, error)
-        logged = hiding(error, self._data(received))
+        text = self._notes.text(received, error)
+        logged = hiding(error, self._notes.data(received))
         is_no_event = isinstance(error, InvalidEventError) and error.field == "entry"
         # Another attempt cannot succeed if the entry is not an event, or if events before it are missing.
         is_hopeless = for_good or is_no_event or isinstance(error, OutOfOrderError)
         if is_hopeless or is_last_attempt(received.deliveries, self._settings.max_attempts):
             _log.error("entry is a dead letter", extra=about, exc_info=logged)
-            await self._note(received, error, None)
+            await self._notes.note(received, error, None)
             return await self._record(batch, lambda transaction: transaction.dead_letter(batch, text))
         base = self._settings.retry_delay
         cap = self._settings.retry_delay_max
         pause = max(least_pause, backoff(received.deliveries, self._random.random(), base=base, cap=cap))
-        if not await self._note(received, error, pause):
+        if not await self._notes.note(received, error, pause):
             # It was discarded meanwhile. This finds that in the inbox, and only finishes the entry.
             return await self._record(batch, lambda transaction: transaction.dead_letter(batch, text))
         _log.warning("handling an entry failed", extra={**about, "again_in": round(pause, 3)}, exc_info=logged)
@@ -490,74 +483,13 @@ class Execution:
     async def _wait(self, batch: Batch, error: RetryLater) -> BatchResult:
         (received,) = batch.entries
         pause = _pause_for(error)
-        if not await self._note(received, error, pause):
+        if not await self._notes.note(received, error, pause):
             # It was discarded meanwhile. The next transaction finds that in the inbox.
             pause = _SHORTEST_WAIT
-        reason = self._text(received, error)
+        reason = self._notes.text(received, error)
         about = {"consumer": self._consumer.name, "entry_id": received.id, "stream_key": received.key}
         _log.info("an event waits, as its handler has asked", extra={**about, "again_in": pause, "reason": reason})
         return BatchResult(batch, alone=True, retry_in=pause, waits_for=reason)
-
-    async def _note(self, received: Received, error: Exception, retry_in: float | None) -> bool:
-        """Note a failed attempt for operators. Returns False if one of them has discarded the event."""
-        try:
-            return await self._store(received, self._report(received, error), retry_in)
-        except Exception as problem:
-            event_id = "" if received.entry is None else received.entry.event_id
-            log_failure(_log, "could not note a failed attempt", problem, event_id=event_id)
-            return True
-
-    async def _note_outage(self, received: Received, error: Exception, retry_in: float) -> bool:
-        """Note what looks like an outage. Returns whether the database has answered, so that it may be none.
-
-        For example, a handler that outlasts ``wait_timeout`` loses its connection each time.
-        """
-        report = self._report(received, error)
-        if is_outage(error):
-            report = dataclasses.replace(report, text=Wait.INTERRUPTED.before(report.text))
-        try:
-            await self._store(received, report, retry_in)
-        except Exception as problem:
-            if not _is_unavailable(problem):
-                log_failure(_log, "could not note a failed attempt", problem, entry_id=received.id)
-            return False
-        return True
-
-    async def _store(self, received: Received, report: ErrorReport, retry_in: float | None) -> bool:
-        event = decode_or_none(self._consumer, received)
-        if event is None or event.event_id is None:
-            return True
-        attempt = FailedAttempt(
-            event_id=event.event_id.bytes,
-            stream_key=received.key,
-            channel=event.channel,
-            sequence=event.sequence,
-            event_type=event.type,
-            error=report,
-            retry_in=retry_in,
-        )
-        return await self._note_takers.run(self._books.failures.note, self._consumer.name, attempt)
-
-    def _report(self, received: Received, error: Exception) -> ErrorReport:
-        # That reason has no data, and a discard recognises it by its words.
-        waits_for_release = isinstance(error, RetryLater) and str(error).startswith(WAITS_FOR_RELEASE)
-        data = None if waits_for_release else self._data(received)
-        report = report_error(error, data, self._consumer.package)
-        if not isinstance(error, RetryLater):
-            return report
-        if error.reason or error.__cause__ is None:
-            # Without the name of its class, which may be a subclass.
-            reason = report.text.partition(": ")[2]
-        else:
-            reason = report_error(error.__cause__, data).text
-        return dataclasses.replace(report, text=Wait.ASKED.before(reason))
-
-    def _text(self, received: Received, error: Exception) -> str:
-        return self._report(received, error).text
-
-    def _data(self, received: Received) -> object:
-        event = decode_or_none(self._consumer, received)
-        return None if event is None else event.data
 
     async def _record(self, batch: Batch, work: Callable[[Transaction], BatchResult]) -> BatchResult:
         """Record a rejection or a dead letter. If that fails, the entry is handled again later."""
@@ -567,24 +499,19 @@ class Execution:
             return BatchResult(batch, alone=True, held=True)
         except Exception as error:
             (received,) = batch.entries
-            if _is_unavailable(error):
+            if is_unavailable(error):
                 # For example, the dead letter is larger than max_allowed_packet.
-                answers = await self._note_outage(received, error, self._settings.reconnect_delay_max)
+                answers = await self._notes.note_outage(received, error, self._settings.reconnect_delay_max)
                 return BatchResult(batch, alone=True, outage=repr(error), stops_all=not answers)
             if not is_retryable(error):
                 about = {"consumer": self._consumer.name, "entry_id": received.id}
                 _log.error("could not record the outcome of an entry; it is tried again", extra=about, exc_info=error)
-                await self._note(received, error, _RETRY_STOPPED)
+                await self._notes.note(received, error, _RETRY_STOPPED)
             return BatchResult(batch, alone=True, retry_in=_RETRY_STOPPED)
 
 
 def _pause_for(error: RetryLater) -> float:
     return max(error.after, _SHORTEST_WAIT)
-
-
-def _is_unavailable(error: BaseException) -> bool:
-    # A missing table usually means that a migration has not run yet.
-    return is_outage(error) or is_missing_table(error) or isinstance(error, BrokerUnavailableError)
 
 
 @contextmanager

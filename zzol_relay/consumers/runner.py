@@ -129,7 +129,7 @@ class ConsumerRunner:
     def waiting(self) -> str:
         """The reason of an event whose handler has asked to wait, or an empty text. Thread-safe."""
         reasons = (each.error for key, (_, each) in self._waiting.copy().items() if self._lanes.holds(*key))
-        return next(reasons, "") or self._execution.waiting_replay()
+        return next(reasons, "") or self._execution.waiting_replays.reason()
 
     async def end_waits(self) -> None:
         """For tests: try the events again whose handler has asked to wait. Await it on any event loop.
@@ -141,7 +141,7 @@ class ConsumerRunner:
             self._waits_ended += 1
             self._lanes.retry_now({lane for lane, _ in self._waiting.values()})
             self._waiting = {}
-            self._execution.forget_waiting_replays()
+            self._execution.waiting_replays.forget()
 
         if self._loop is not None:
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(end(), self._loop))
@@ -188,6 +188,12 @@ class ConsumerRunner:
         while self._busy and time.monotonic() < deadline:
             self._batch_done.clear()
             await wait_for_event(self._batch_done, deadline - time.monotonic())
+        if self._busy:
+            _log.warning(
+                "a consumer's transaction has not ended in time for the stop, so its handler may run again;"
+                " give the handler's calls a shorter timeout, or raise shutdown_timeout",
+                extra={"consumer": self.name, "transactions": self._busy},
+            )
         # Before the workers give their lanes back: a handler that never ends must cost an attempt.
         idle = {key: self._lanes.idle_entries(key) for key in self._groups}
         await end_tasks(self._others)
@@ -384,7 +390,7 @@ class ConsumerRunner:
                 self._busy -= 1
                 self._batch_done.set()
             if waits_ended != self._waits_ended:
-                self._execution.forget_waiting_replays()
+                self._execution.waiting_replays.forget()
             if not replayed:
                 await asyncio.sleep(_REPLAY_INTERVAL)
 

@@ -29,6 +29,8 @@ _ACKS_AT_ONCE = 1000
 _AGAIN_AT_ONCE = 200
 _KEEP_SKIPPED_MS = 24 * 3600 * 1000
 """``status`` shows skipped events for so long after the last one. Their process is usually gone much sooner."""
+_KEEP_REPLAY_MS = 24 * 3600 * 1000
+"""The unfinished tries of a replay are forgotten so long after the last one has begun."""
 _MEMBER_LEASE = read_script(__package__, "member_lease.lua")
 _SHARD_LEASE = read_script(__package__, "shard_lease.lua")
 _STORE_DELIVERIES = read_script(__package__, "store_deliveries.lua")
@@ -318,6 +320,15 @@ class Group:
             received.append(self._received(one[0], fields, int(one[3])))
         return received
 
+    async def begin_replay(self, replay: str, token: str) -> int:
+        """Note that the process ``token`` begins a replay. Returns how many others have begun it, and not ended it."""
+        key = self._replay_key(replay)
+        _, _, count = await self._ask(("HSET", key, token, 1), ("PEXPIRE", key, _KEEP_REPLAY_MS), ("HLEN", key))
+        return int(count) - 1
+
+    async def end_replay(self, replay: str, token: str) -> None:
+        await self._execute("HDEL", self._replay_key(replay), token)
+
     async def state(self) -> GroupLag:
         """How far the group is behind."""
         stream = await self._execute("EVAL", STREAM_STATE, 1, self.key)
@@ -369,6 +380,9 @@ class Group:
     @property
     def _proof_key(self) -> str:
         return f"{self.key}:group:{self.name}:proof"
+
+    def _replay_key(self, replay: str) -> str:
+        return f"{self.key}:group:{self.name}:replay:{replay}"
 
     async def _ack(self, ids: Sequence[str], proof: KeptProof, skipped: NewerVersion | None = None) -> None:
         kept_ms = max(1, round(proof.seconds * 1000))

@@ -1,6 +1,6 @@
 """The dead letters of consumers: stored by the consumer, and handled again after an operator replays them.
 
-``zzol_relay.outbox.sql.dead_letters`` has what operators do with them.
+``dead_letter_list`` has what operators do with them.
 """
 
 from __future__ import annotations
@@ -12,13 +12,15 @@ from datetime import datetime
 from typing import Any
 
 import msgspec
-from sqlalchemy import Connection, Row, select, update
+from sqlalchemy import ColumnElement, Connection, Row, func, select, update
 from sqlalchemy.exc import IntegrityError
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.reporting.error_report import MAX_ERROR
+
+_SEARCHED_AT_ONCE = 100
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -98,15 +100,28 @@ class DeadLetterQueue:
         return True
 
     def next_replay(
-        self, connection: Connection, consumer: str, held: Collection[str] = ()
+        self, connection: Connection, consumer: str, passed_over: Collection[str] = (), first_id: int = 0
     ) -> ConsumerDeadLetter | None:
-        """The oldest replayed dead letter of a consumer outside the ``held`` channels, locked until the commit."""
-        t = self._t
-        chosen = select(t).where(t.c.status == "PENDING", t.c.consumer == consumer).order_by(t.c.id).limit(1)
-        if held:
-            chosen = chosen.where(t.c.channel.not_in(held))
-        row = connection.execute(chosen.with_for_update(skip_locked=True)).one_or_none()
-        return None if row is None else to_dead_letter(row)
+        """The oldest replayed dead letter of a consumer, locked until the commit.
+
+        If channels are ``passed_over``, it is the oldest of the first other channel that has one from ``first_id`` on.
+        """
+        c = self._t.c
+        is_replayed = (c.status == "PENDING") & (c.consumer == consumer)
+        if not passed_over:
+            return self._lock_first(connection, is_replayed)
+        while True:
+            chosen = (
+                select(c.id, c.channel).where(is_replayed, c.id >= first_id).order_by(c.id).limit(_SEARCHED_AT_ONCE)
+            )
+            rows = connection.execute(chosen).all()
+            for channel in dict.fromkeys(row.channel for row in rows if row.channel not in passed_over):
+                oldest = connection.scalar(select(func.min(c.id)).where(is_replayed, c.channel == channel))
+                if dead := self._lock_first(connection, is_replayed & (c.id == oldest)):
+                    return dead
+            if len(rows) < _SEARCHED_AT_ONCE:
+                return None
+            first_id = rows[-1].id + 1
 
     def open_replays(self, consumer: str, limit: int) -> list[int]:
         """The ids of replayed dead letters that wait for the consumer, or are being handled."""
@@ -125,6 +140,11 @@ class DeadLetterQueue:
     def fail(self, id: int, error: str) -> None:
         """``put_back`` in a transaction of its own."""
         self._db.run("inbox_replay", lambda connection: self.put_back(connection, id, error))
+
+    def _lock_first(self, connection: Connection, condition: ColumnElement[bool]) -> ConsumerDeadLetter | None:
+        chosen = select(self._t).where(condition).order_by(self._t.c.id).limit(1)
+        row = connection.execute(chosen.with_for_update(skip_locked=True)).one_or_none()
+        return None if row is None else to_dead_letter(row)
 
     def _leave_pending(self, connection: Connection, id: int, values: dict[str, Any]) -> None:
         pending = (self._t.c.id == id, self._t.c.status == "PENDING")

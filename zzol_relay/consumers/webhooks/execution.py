@@ -279,12 +279,12 @@ class WebhookExecution(Execution):
         if failure.blame is Blame.DOWN:
             if entry is not None and error.status in (None, 502):
                 # It may crash the backend each time. Operators can discard it in their list.
-                await self._note(entry, error, self._settings.reconnect_delay_max)
+                await self._notes.note(entry, error, self._settings.reconnect_delay_max)
             return [BatchResult(batch, limit=_half(batch), outage=str(error), stops_all=True) for batch in batches]
         pause = 0.0 if error.refuses_content else error.retry_after
         if entry is not None and failure.blame is Blame.LATER:
             # This may go on for ever too.
-            await self._note(entry, error, max(pause, self._settings.reconnect_delay_max))
+            await self._notes.note(entry, error, max(pause, self._settings.reconnect_delay_max))
             return [BatchResult(batches[0], limit=1, outage=str(error), asked_pause=pause)]
         if entry is not None:
             return [await self._after_blame(batches[0], error, began)]
@@ -332,7 +332,7 @@ class WebhookExecution(Execution):
         try:
             steps.replay(dead)
         except InvalidEventError as error:
-            self._books.dead_letters.put_back(steps.connection, dead.id, self._text(received_again(dead), error))
+            self._books.dead_letters.put_back(steps.connection, dead.id, self._notes.text(received_again(dead), error))
         if steps.events:
             raise _UnsentError(dead, steps.events[0])
         return True

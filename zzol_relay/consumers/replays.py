@@ -1,0 +1,103 @@
+"""What a process keeps about replayed dead letters: which of them wait, and how often one has never finished."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+import uuid
+from collections.abc import Collection
+from typing import NamedTuple
+
+from redis.exceptions import RedisError
+from sqlalchemy.util.concurrency import await_
+
+from zzol_relay.base.errors import BrokerError, RelayError
+from zzol_relay.base.log import get_logger
+from zzol_relay.consumers.redis.group import Group
+from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
+
+_log = get_logger("zzol_relay.consumer")
+
+_MOST_UNFINISHED = 3
+"""More than one, because another event's handler may have crashed the process."""
+_LONGEST_WAIT = 60.0
+"""Seconds that a handler's thread waits for the event loop, which may have ended."""
+
+
+class _Wait(NamedTuple):
+    event_id: uuid.UUID | None
+    until: float
+    reason: str
+    """Empty unless the handler has asked for the wait."""
+
+
+class WaitingReplays:
+    """The channels whose next replay waits.
+
+    While some wait, each search for a replay begins at ``position``, the id of the last one. So a round through all
+    replays reads each of them once. Waits end only between two rounds, or the first replays would come again and again.
+    """
+
+    def __init__(self) -> None:
+        self.position = 0
+        self.channels: dict[str, _Wait] = {}
+
+    def add(self, dead: ConsumerDeadLetter, seconds: float, reason: str) -> None:
+        self.channels[dead.channel] = _Wait(dead.event_id, time.monotonic() + seconds, reason)
+
+    def reason(self) -> str:
+        """That of a handler which has asked to wait, or an empty text. Thread-safe."""
+        return next((each.reason for each in self.channels.copy().values() if each.reason), "")
+
+    def event_ids(self) -> list[uuid.UUID]:
+        return [each.event_id for each in self.channels.values() if each.event_id is not None]
+
+    def begin_round(self, due: Collection[uuid.UUID]) -> None:
+        """End the waits whose time is over, and those of the events that are ``due``."""
+        now = time.monotonic()
+        self.position = 0
+        self.channels = {
+            channel: each for channel, each in self.channels.items() if each.until > now and each.event_id not in due
+        }
+
+    def forget(self) -> None:
+        self.channels = {}
+
+
+class UnfinishedTries:
+    """Redis notes each process that begins a replay, until that try has ended. A crash leaves the note behind.
+
+    The database would roll such a note back. While Redis is away, replays go on, and nothing is counted.
+    """
+
+    def __init__(self, group: Group) -> None:
+        self._group = group
+        self._token = secrets.token_hex(8)
+
+    def begin(self, dead: ConsumerDeadLetter, loop: asyncio.AbstractEventLoop, *, is_on_loop: bool) -> None:
+        """Call it while the dead letter is locked, so that no other try runs. Raises if too many have not finished."""
+        if is_on_loop:
+            unfinished = await_(self._begin(dead))
+        else:
+            unfinished = asyncio.run_coroutine_threadsafe(self._begin(dead), loop).result(_LONGEST_WAIT)
+        if unfinished >= _MOST_UNFINISHED:
+            raise RelayError(f"begun {unfinished} times and never finished: does its handler end the process?")
+
+    async def end(self, dead: ConsumerDeadLetter) -> None:
+        try:
+            await self._group.end_replay(_name_of(dead), self._token)
+        except (BrokerError, RedisError) as error:
+            _log.info("could not note the end of a replay", extra={"consumer": dead.consumer, "error": repr(error)})
+
+    async def _begin(self, dead: ConsumerDeadLetter) -> int:
+        try:
+            return await self._group.begin_replay(_name_of(dead), self._token)
+        except (BrokerError, RedisError) as error:
+            _log.info("could not count a replay", extra={"consumer": dead.consumer, "error": repr(error)})
+            return 0
+
+
+def _name_of(dead: ConsumerDeadLetter) -> str:
+    """Each replay that an operator asks for is counted by itself."""
+    return f"{dead.id}-{dead.replays}"
